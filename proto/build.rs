@@ -24,24 +24,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     // Reflection exposes only the public API.
     let public = protox::compile(&files[..6], [root])?;
-    std::fs::write(
-        out.join("quorate_v1.bin"),
-        prost::Message::encode_to_vec(&public),
-    )?;
+    std::fs::write(out.join("quorate_v1.bin"), prost::Message::encode_to_vec(&public))?;
     let etcd = protox::compile(&files[6..9], [root])?;
-    std::fs::write(
-        out.join("etcd_v3.bin"),
-        prost::Message::encode_to_vec(&etcd),
-    )?;
+    std::fs::write(out.join("etcd_v3.bin"), prost::Message::encode_to_vec(&etcd))?;
     let mut rpcs = Vec::new();
     for file in public.file.iter().chain(&etcd.file) {
         for service in &file.service {
             let service_path = format!("/{}.{}", file.package(), service.name());
-            let prefix = if file.package() == "quorate.v1" {
-                ""
-            } else {
-                "Etcd"
-            };
+            let prefix = if file.package() == "quorate.v1" { "" } else { "Etcd" };
             rpcs.extend(service.method.iter().map(|method| {
                 let name = format!("{prefix}{}{}", service.name(), method.name());
                 let path = format!("{service_path}/{}", method.name());

@@ -11,19 +11,14 @@ use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
 
 /// Returns a page and whether it was cached. A cache error counts as a miss.
 async fn page(pages: &Client, path: &'static str) -> Result<(Bytes, bool), Box<dyn Error>> {
-    let read = ReadOptions {
-        ladder: Some("eventual:one".parse()?),
-        ..ReadOptions::default()
-    };
+    let read = ReadOptions { ladder: Some("eventual:one".parse()?), ..ReadOptions::default() };
     let cached = pages.get_with(path, read).await;
     if let Some(entry) = cached.ok().and_then(|got| got.entry) {
         return Ok((entry.value, true));
     }
     let rendered = Bytes::from(format!("<h1>{path}</h1>"));
-    let write = WriteOptions {
-        ladder: Some("eventual:one,memory".parse()?),
-        ..WriteOptions::default()
-    };
+    let write =
+        WriteOptions { ladder: Some("eventual:one,memory".parse()?), ..WriteOptions::default() };
     let _ = pages.put_with(path, rendered.clone(), write).await;
     Ok((rendered, false))
 }

@@ -22,10 +22,7 @@ async fn workers(settings: &Cached) -> Result<u32, Box<dyn Error>> {
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let client = client.keyspace("settings")?;
     // If `folder` is set, the copy also survives a restart.
-    let options = CachedOptions {
-        prefix: "services/shop/".into(),
-        folder: None,
-    };
+    let options = CachedOptions { prefix: "services/shop/".into(), folder: None };
     let mut settings = client.cached(options).await?;
     let before = workers(&settings).await?;
     writeln!(out, "starting with {before} workers")?;

@@ -15,10 +15,7 @@ use serde_json::json;
 const LEVEL: &str = "eventual:quorum";
 
 async fn report(readings: &Client, key: String, bar: u32) -> Result<(), Box<dyn Error>> {
-    let options = WriteOptions {
-        ladder: Some(LEVEL.parse()?),
-        ..WriteOptions::default()
-    };
+    let options = WriteOptions { ladder: Some(LEVEL.parse()?), ..WriteOptions::default() };
     let value = json!({"bar": bar}).to_string();
     readings.put_with(key, value, options).await?;
     Ok(())

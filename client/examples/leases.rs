@@ -32,11 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ids: Vec<LeaseId> = (1..=leases.parse()?).map(LeaseId).collect();
     let started = Instant::now();
     grant_all(&client, &ids).await?;
-    println!(
-        "{} leases with keys in {:.1?}",
-        ids.len(),
-        started.elapsed()
-    );
+    println!("{} leases with keys in {:.1?}", ids.len(), started.elapsed());
     let deadline = Instant::now() + Duration::from_secs(seconds.parse()?);
     let mut rounds = 0;
     while Instant::now() < deadline {
@@ -55,12 +51,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         if remaining == 0 {
             return Ok(());
         }
-        tokio::time::sleep(Duration::from_secs(if last.elapsed() < TTL {
-            5
-        } else {
-            1
-        }))
-        .await;
+        tokio::time::sleep(Duration::from_secs(if last.elapsed() < TTL { 5 } else { 1 })).await;
     }
 }
 
@@ -72,13 +63,8 @@ async fn grant_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_clien
             let pipeline = pipeline.clone();
             async move {
                 pipeline.grant_lease(TTL, Some(*id)).await?;
-                let options = WriteOptions {
-                    lease: Some(*id),
-                    ..WriteOptions::default()
-                };
-                pipeline
-                    .put_with(format!("leased/{id}"), "v", options)
-                    .await
+                let options = WriteOptions { lease: Some(*id), ..WriteOptions::default() };
+                pipeline.put_with(format!("leased/{id}"), "v", options).await
             }
         });
         let granted = stream::iter(grants).buffer_unordered(IN_FLIGHT);
@@ -89,9 +75,7 @@ async fn grant_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_clien
 }
 
 async fn renew_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
-    let renewals = ids
-        .chunks(IDS_PER_REQUEST)
-        .map(|chunk| client.renew_leases(chunk, None));
+    let renewals = ids.chunks(IDS_PER_REQUEST).map(|chunk| client.renew_leases(chunk, None));
     let renewed = stream::iter(renewals).buffer_unordered(8);
     let lost = |ttls: &Vec<Option<Duration>>| ttls.iter().filter(|ttl| ttl.is_none()).count();
     let lost: usize = renewed
@@ -105,11 +89,7 @@ async fn renew_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_clien
 }
 
 async fn count(client: &Client) -> Result<usize, quorate_client::ClientError> {
-    let options = ScanOptions {
-        keys_only: true,
-        ..ScanOptions::prefix("leased/")
-    };
+    let options = ScanOptions { keys_only: true, ..ScanOptions::prefix("leased/") };
     let rows = client.scan_all(options);
-    rows.try_fold(0, |total, _| async move { Ok(total + 1) })
-        .await
+    rows.try_fold(0, |total, _| async move { Ok(total + 1) }).await
 }

@@ -15,25 +15,17 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         options.endpoints = endpoints.split(',').map(str::to_owned).collect();
     }
     let client = Client::connect(options)?;
-    let eventual = WriteOptions {
-        ladder: Some("eventual:quorum".parse()?),
-        ..WriteOptions::default()
-    };
+    let eventual =
+        WriteOptions { ladder: Some("eventual:quorum".parse()?), ..WriteOptions::default() };
 
     // An empty context means that neither write has seen the other's value.
     for article in ["apples", "pears"] {
-        let unseen = WriteOptions {
-            context: Some(Bytes::new()),
-            ..eventual.clone()
-        };
+        let unseen = WriteOptions { context: Some(Bytes::new()), ..eventual.clone() };
         client.put_with("cart", article, unseen).await?;
     }
     client.read_modify_write("cart", eventual, union).await?;
 
-    let read = ReadOptions {
-        ladder: Some("eventual:quorum".parse()?),
-        ..ReadOptions::default()
-    };
+    let read = ReadOptions { ladder: Some("eventual:quorum".parse()?), ..ReadOptions::default() };
     let got = client.get_with("cart", read).await?;
     let cart = got.entry.map(|entry| entry.value).unwrap_or_default();
     println!("{}", String::from_utf8_lossy(&cart));
@@ -42,9 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Returns the union of the articles in all carts.
 fn union(carts: &[Entry]) -> Vec<u8> {
-    let lines = carts
-        .iter()
-        .flat_map(|it| it.value.split(|it| *it == b'\n'));
+    let lines = carts.iter().flat_map(|it| it.value.split(|it| *it == b'\n'));
     let mut articles: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).collect();
     articles.sort_unstable();
     articles.dedup();

@@ -16,10 +16,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// Starts a session. A real application would use a long random name.
 async fn sign_in(sessions: &Client, name: &str, user: &str) -> Result<(), ClientError> {
-    let options = WriteOptions {
-        ttl: Some(IDLE_MAX),
-        ..WriteOptions::default()
-    };
+    let options = WriteOptions { ttl: Some(IDLE_MAX), ..WriteOptions::default() };
     let value = json!({"user": user}).to_string();
     sessions.put_with(name.to_owned(), value, options).await?;
     Ok(())

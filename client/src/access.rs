@@ -33,9 +33,7 @@ impl Admin {
     /// See [`ClientError`]; `FIELD_INVALID` explains why the change was rejected and what to do
     /// first.
     pub async fn change_access(&self, change: Change) -> Result<(), ClientError> {
-        let request = v1::ChangeAccessRequest {
-            change: Some(change),
-        };
+        let request = v1::ChangeAccessRequest { change: Some(change) };
         let changed = self.call_service(
             Endpoint::access,
             RetryPolicy::IfNotApplied,
@@ -83,10 +81,7 @@ impl Admin {
         user: &str,
         password: &str,
     ) -> Result<v1::LoginResponse, ClientError> {
-        let request = v1::LoginRequest {
-            user: user.to_owned(),
-            password: password.to_owned(),
-        };
+        let request = v1::LoginRequest { user: user.to_owned(), password: password.to_owned() };
         self.call_service(
             Endpoint::access,
             RetryPolicy::Always,

@@ -85,8 +85,7 @@ impl Admin {
         name: &str,
         options: &KeyspaceOptions,
     ) -> Result<v1::Keyspace, ClientError> {
-        self.create_keyspace_with_defaults(name, options, MaintenanceChange::default())
-            .await
+        self.create_keyspace_with_defaults(name, options, MaintenanceChange::default()).await
     }
 
     /// Creates a keyspace with the given split policy.
@@ -100,10 +99,7 @@ impl Admin {
         options: &KeyspaceOptions,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
-        let maintenance = Upkeep {
-            splitting,
-            ..Upkeep::default()
-        };
+        let maintenance = Upkeep { splitting, ..Upkeep::default() };
         self.create_keyspace_with(name, options, maintenance).await
     }
 
@@ -124,8 +120,7 @@ impl Admin {
             evict_above_bytes: Some(maintenance.evict_above_bytes),
             geography: maintenance.geography,
         };
-        self.create_keyspace_with_defaults(name, options, maintenance)
-            .await
+        self.create_keyspace_with_defaults(name, options, maintenance).await
     }
 
     /// Like [`Admin::create_keyspace_with`], but the cluster chooses each setting that is `None`.
@@ -153,31 +148,18 @@ impl Admin {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(options),
-            split: maintenance
-                .splitting
-                .map_or("", Splitting::as_str)
-                .to_owned(),
-            together: maintenance
-                .together
-                .filter(|separator| !separator.is_empty()),
+            split: maintenance.splitting.map_or("", Splitting::as_str).to_owned(),
+            together: maintenance.together.filter(|separator| !separator.is_empty()),
             evict_above_bytes: maintenance.evict_above_bytes.filter(|bytes| *bytes > 0),
             geography: maintenance.geography.clone(),
         };
         let response = self
-            .call(
-                RetryPolicy::IfNotApplied,
-                request,
-                async |mut admin, request| admin.create_keyspace(request).await,
-            )
+            .call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+                admin.create_keyspace(request).await
+            })
             .await?;
-        let keyspace = response
-            .keyspace
-            .ok_or_else(|| ClientError::malformed("a keyspace"))?;
-        if maintenance.geography.is_some() {
-            require_geography(keyspace)
-        } else {
-            Ok(keyspace)
-        }
+        let keyspace = response.keyspace.ok_or_else(|| ClientError::malformed("a keyspace"))?;
+        if maintenance.geography.is_some() { require_geography(keyspace) } else { Ok(keyspace) }
     }
 
     /// Changes a keyspace's options.
@@ -209,12 +191,9 @@ impl Admin {
         name: &str,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
-        let maintenance = MaintenanceChange {
-            splitting: Some(splitting),
-            ..MaintenanceChange::default()
-        };
-        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
-            .await
+        let maintenance =
+            MaintenanceChange { splitting: Some(splitting), ..MaintenanceChange::default() };
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance).await
     }
 
     /// Keeps keys that are equal up to the first `separator` in one range from now on. An empty
@@ -232,8 +211,7 @@ impl Admin {
             together: Some(separator.to_owned()),
             ..MaintenanceChange::default()
         };
-        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
-            .await
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance).await
     }
 
     /// Turns a keyspace of mode `eventual` into a cache: the least recently written keys are
@@ -251,8 +229,7 @@ impl Admin {
             evict_above_bytes: Some(above_bytes),
             ..MaintenanceChange::default()
         };
-        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
-            .await
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance).await
     }
 
     /// Sets which failures a keyspace must survive, where its leaders run, and whether they use
@@ -267,12 +244,9 @@ impl Admin {
         name: &str,
         geography: v1::Geography,
     ) -> Result<v1::Keyspace, ClientError> {
-        let maintenance = MaintenanceChange {
-            geography: Some(geography),
-            ..MaintenanceChange::default()
-        };
-        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
-            .await
+        let maintenance =
+            MaintenanceChange { geography: Some(geography), ..MaintenanceChange::default() };
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance).await
     }
 
     pub(crate) async fn alter(
@@ -281,15 +255,11 @@ impl Admin {
     ) -> Result<v1::Keyspace, ClientError> {
         // Setting options is idempotent.
         let response = self
-            .call(
-                RetryPolicy::IdempotentChange,
-                request,
-                async |mut admin, request| admin.alter_keyspace(request).await,
-            )
+            .call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.alter_keyspace(request).await
+            })
             .await?;
-        response
-            .keyspace
-            .ok_or_else(|| ClientError::malformed("a keyspace"))
+        response.keyspace.ok_or_else(|| ClientError::malformed("a keyspace"))
     }
 
     /// Drops a keyspace and all its data.
@@ -299,14 +269,10 @@ impl Admin {
     /// See [`ClientError`]; reason `KEYSPACE_NOT_FOUND`.
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), ClientError> {
         validate_keyspace_name(name)?;
-        let request = v1::DropKeyspaceRequest {
-            name: name.to_owned(),
-        };
-        self.call(
-            RetryPolicy::IfNotApplied,
-            request,
-            async |mut admin, request| admin.drop_keyspace(request).await,
-        )
+        let request = v1::DropKeyspaceRequest { name: name.to_owned() };
+        self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+            admin.drop_keyspace(request).await
+        })
         .await
         .map(|_| ())
     }
@@ -378,11 +344,7 @@ impl Admin {
         keyspace: &str,
         hash: bool,
     ) -> Result<Vec<v1::RangeStatus>, ClientError> {
-        let request = v1::RangesRequest {
-            keyspace: keyspace.to_owned(),
-            hash,
-            sizes: false,
-        };
+        let request = v1::RangesRequest { keyspace: keyspace.to_owned(), hash, sizes: false };
         self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.ranges(request).await
         })
@@ -411,11 +373,9 @@ impl Admin {
     /// See [`ClientError`]. If the response was lost, some or all transfers may have happened.
     pub async fn hand_over(&self) -> Result<v1::HandOverResponse, ClientError> {
         let request = v1::HandOverRequest {};
-        self.call(
-            RetryPolicy::IfNotApplied,
-            request,
-            async |mut admin, request| admin.hand_over(request).await,
-        )
+        self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+            admin.hand_over(request).await
+        })
         .await
     }
 
@@ -430,10 +390,7 @@ impl Admin {
         keyspace: &str,
         key: Option<Bytes>,
     ) -> Result<v1::ExplainResponse, ClientError> {
-        let request = v1::ExplainRequest {
-            keyspace: keyspace.to_owned(),
-            key,
-        };
+        let request = v1::ExplainRequest { keyspace: keyspace.to_owned(), key };
         self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.explain(request).await
         })
@@ -454,11 +411,9 @@ impl Admin {
     ) -> Result<Option<v1::ReplaceNodeProgress>, ClientError> {
         let request = v1::ReplaceNodeRequest { node, with };
         let mut steps: Streaming<v1::ReplaceNodeProgress> = self
-            .call(
-                RetryPolicy::IfNotApplied,
-                request,
-                async |mut admin, request| admin.replace_node(request).await,
-            )
+            .call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+                admin.replace_node(request).await
+            })
             .await?;
         let mut last = None;
         loop {
@@ -490,11 +445,9 @@ impl Admin {
         to: u64,
     ) -> Result<v1::MoveRangeResponse, ClientError> {
         let request = v1::MoveRangeRequest { range, from, to };
-        self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.move_range(request).await,
-        )
+        self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+            admin.move_range(request).await
+        })
         .await
     }
 
@@ -509,15 +462,10 @@ impl Admin {
         keyspace: &str,
         key: impl Into<Bytes>,
     ) -> Result<v1::SplitRangeResponse, ClientError> {
-        let request = v1::SplitRangeRequest {
-            keyspace: keyspace.to_owned(),
-            key: key.into(),
-        };
-        self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.split_range(request).await,
-        )
+        let request = v1::SplitRangeRequest { keyspace: keyspace.to_owned(), key: key.into() };
+        self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+            admin.split_range(request).await
+        })
         .await
     }
 
@@ -532,15 +480,10 @@ impl Admin {
         keyspace: &str,
         key: impl Into<Bytes>,
     ) -> Result<v1::MergeRangeResponse, ClientError> {
-        let request = v1::MergeRangeRequest {
-            keyspace: keyspace.to_owned(),
-            key: key.into(),
-        };
-        self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.merge_range(request).await,
-        )
+        let request = v1::MergeRangeRequest { keyspace: keyspace.to_owned(), key: key.into() };
+        self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+            admin.merge_range(request).await
+        })
         .await
     }
 
@@ -556,11 +499,9 @@ impl Admin {
         cancel: bool,
     ) -> Result<v1::DrainNodeResponse, ClientError> {
         let request = v1::DrainNodeRequest { node, cancel };
-        self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.drain_node(request).await,
-        )
+        self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+            admin.drain_node(request).await
+        })
         .await
     }
 
@@ -573,11 +514,10 @@ impl Admin {
     /// the rebuild is in progress: repeat the call.
     pub async fn remove_node(&self, node: u64, force: bool) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node, force };
-        let response = self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.remove_node(request).await,
-        );
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.remove_node(request).await
+            });
         response.await.map(drop)
     }
 
@@ -589,11 +529,10 @@ impl Admin {
     /// See [`ClientError`]; `FIELD_INVALID` names the nodes that do not respond.
     pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
         let request = v1::FinishUpgradeRequest {};
-        let response = self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.finish_upgrade(request).await,
-        );
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.finish_upgrade(request).await
+            });
         Ok(response.await?.cluster_version)
     }
 
@@ -608,9 +547,7 @@ impl Admin {
         keyspace: &str,
         mut progress: impl FnMut(&v1::RepairProgress),
     ) -> Result<(), ClientError> {
-        let request = v1::RepairRequest {
-            keyspace: keyspace.to_owned(),
-        };
+        let request = v1::RepairRequest { keyspace: keyspace.to_owned() };
         let mut steps: Streaming<v1::RepairProgress> = self
             .call(RetryPolicy::Always, request, async |mut admin, request| {
                 admin.repair(request).await
@@ -631,9 +568,7 @@ impl Admin {
 
 fn schemas_to_wire(schemas: impl IntoIterator<Item = (String, String)>) -> Vec<v1::PrefixSchema> {
     let schemas = schemas.into_iter();
-    schemas
-        .map(|(prefix, schema)| v1::PrefixSchema { prefix, schema })
-        .collect()
+    schemas.map(|(prefix, schema)| v1::PrefixSchema { prefix, schema }).collect()
 }
 
 pub(crate) fn change_to_wire(change: KeyspaceChange) -> v1::KeyspaceOptions {

@@ -33,8 +33,7 @@ impl Admin {
         change: KeyspaceChange,
         maintenance: MaintenanceChange,
     ) -> Result<v1::Keyspace, ClientError> {
-        self.alter_keyspace_replicated(name, 0, change, maintenance)
-            .await
+        self.alter_keyspace_replicated(name, 0, change, maintenance).await
     }
 
     /// Like [`Admin::create_keyspace_with_defaults`], but ignores `options.replication`. The cluster chooses
@@ -50,10 +49,7 @@ impl Admin {
         maintenance: MaintenanceChange,
     ) -> Result<v1::Keyspace, ClientError> {
         options.validate()?;
-        let options = v1::KeyspaceOptions {
-            replication: 0,
-            ..to_wire(options)
-        };
+        let options = v1::KeyspaceOptions { replication: 0, ..to_wire(options) };
         self.create(name, options, maintenance).await
     }
 
@@ -71,18 +67,13 @@ impl Admin {
         maintenance: MaintenanceChange,
     ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
-        let options = v1::KeyspaceOptions {
-            replication: replication.into(),
-            ..change_to_wire(change)
-        };
+        let options =
+            v1::KeyspaceOptions { replication: replication.into(), ..change_to_wire(change) };
         let sets_geography = maintenance.geography.is_some();
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
             options: (options != v1::KeyspaceOptions::default()).then_some(options),
-            split: maintenance
-                .splitting
-                .map_or("", Splitting::as_str)
-                .to_owned(),
+            split: maintenance.splitting.map_or("", Splitting::as_str).to_owned(),
             together: maintenance.together,
             evict_above_bytes: maintenance.evict_above_bytes,
             geography: maintenance.geography,

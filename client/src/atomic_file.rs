@@ -58,11 +58,7 @@ fn keep_owner(file: &File, old: &Metadata) -> io::Result<()> {
     }
     fchown(file, Some(user), Some(group)).or_else(|error| {
         let has_group = fchown(file, None, Some(group)).is_ok();
-        let keeps_readers = if old.mode() & 0o040 == 0 {
-            new.uid() == user
-        } else {
-            has_group
-        };
+        let keeps_readers = if old.mode() & 0o040 == 0 { new.uid() == user } else { has_group };
         if keeps_readers || old.mode() & 0o004 != 0 {
             return Ok(());
         }
@@ -80,12 +76,8 @@ fn write(
 ) -> io::Result<()> {
     // Start with mode 0600, so that unauthorized users cannot open the file even briefly.
     let mode = if permissions.is_some() { 0o600 } else { 0o666 };
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(temp_path)?;
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(temp_path)?;
     if let Some(old) = old {
         keep_owner(&file, old)?;
     }

@@ -51,25 +51,16 @@ pub(crate) enum RequestIdSource {
 
 impl CallOptions {
     pub(crate) fn read(timeout: Option<Duration>) -> Self {
-        Self {
-            timeout,
-            id_source: RequestIdSource::Generate,
-        }
+        Self { timeout, id_source: RequestIdSource::Generate }
     }
 
     pub(crate) fn write(options: &WriteOptions) -> Self {
         let id_source = match options.request_id {
-            Some(id) => RequestIdSource::Given {
-                id,
-                first_tried: options.first_tried,
-            },
+            Some(id) => RequestIdSource::Given { id, first_tried: options.first_tried },
             None if options.at_least_once => RequestIdSource::NoId,
             None => RequestIdSource::Generate,
         };
-        Self {
-            timeout: options.timeout,
-            id_source,
-        }
+        Self { timeout: options.timeout, id_source }
     }
 }
 
@@ -186,9 +177,7 @@ impl PendingRequest<'_> {
             let Some(attempt_timeout) = self.attempt_timeout() else {
                 return self.finish();
             };
-            let sent = self
-                .client
-                .destination(&self.request, self.range, self.visited);
+            let sent = self.client.destination(&self.request, self.range, self.visited);
             let index = sent.index;
             self.visited.add(index);
             self.attempts += 1;
@@ -196,10 +185,8 @@ impl PendingRequest<'_> {
             let result = self.monitored_attempt(index, attempt_timeout).await;
             let failure = match self.client.intercept(&self.request, result).await {
                 Ok(response) => {
-                    self.client
-                        .update_routes(&self.request, &response, self.range, sent);
-                    self.client
-                        .notify_observer(&self.request, &response, self.started);
+                    self.client.update_routes(&self.request, &response, self.range, sent);
+                    self.client.notify_observer(&self.request, &response, self.started);
                     if batch_retry::has_reused_id(&response) {
                         self.retire_client_id();
                     }
@@ -272,15 +259,10 @@ impl PendingRequest<'_> {
         let endpoint = self.client.shared.endpoints.get(index);
         match &self.client.streams {
             Some(lanes) => {
-                lanes
-                    .get_or_open(index, || endpoint.kv())
-                    .call(&self.request, timeout)
-                    .await
+                lanes.get_or_open(index, || endpoint.kv()).call(&self.request, timeout).await
             }
             // Boxed: a unary call's future is large and would bloat every pipelined request.
-            None => unary::call(endpoint, self.request.clone(), timeout)
-                .await
-                .map(Box::new),
+            None => unary::call(endpoint, self.request.clone(), timeout).await.map(Box::new),
         }
     }
 
@@ -311,14 +293,8 @@ impl PendingRequest<'_> {
             } else {
                 request::is_repeatable(&self.request)
             };
-        let next = self
-            .retry_state
-            .on_failure(&failure, untried, may_reassign_id);
-        if let RetryDecision::Retry {
-            avoid_endpoint: rest_endpoint,
-            ..
-        } = next
-        {
+        let next = self.retry_state.on_failure(&failure, untried, may_reassign_id);
+        if let RetryDecision::Retry { avoid_endpoint: rest_endpoint, .. } = next {
             if rest_endpoint {
                 shared.endpoints.mark_unhealthy(sent.index);
             }
@@ -412,9 +388,8 @@ impl PendingRequest<'_> {
     fn fate(&mut self) -> Fate {
         let is_write = self.request.is_write();
         let range = self.client.range_for(&self.request).or(self.range);
-        let request = request::request_id_mut(&mut self.request)
-            .and_then(|id| id.as_ref())
-            .map(request_id);
+        let request =
+            request::request_id_mut(&mut self.request).and_then(|id| id.as_ref()).map(request_id);
         let effect = match &self.last_failure {
             _ if !is_write => Effect::None,
             // Report `Applied` only if certain. A later rejection does not clear an unknown effect.

@@ -16,10 +16,7 @@ pub(crate) fn retryable_failure(response: &Response) -> Option<Failure> {
     let Response::Batch(batch) = response else {
         return None;
     };
-    let errors = batch
-        .results
-        .iter()
-        .filter_map(|result| result.error.clone());
+    let errors = batch.results.iter().filter_map(|result| result.error.clone());
     errors
         .map(error_from_wire)
         .filter(is_transient)
@@ -42,10 +39,8 @@ pub(crate) fn mark_effects_unknown(request: &Request, response: &mut Response) {
         return;
     };
     for (operation, result) in request.operations.iter().zip(&mut response.results) {
-        let is_write = matches!(
-            operation.operation,
-            Some(Operation::Put(_) | Operation::Delete(_))
-        );
+        let is_write =
+            matches!(operation.operation, Some(Operation::Put(_) | Operation::Delete(_)));
         if let Some(v1::Error { effect, .. }) = result.error.as_mut().filter(|_| is_write) {
             Effect::Unknown.as_str().clone_into(effect);
         }

@@ -67,10 +67,7 @@ impl Bearer {
 
 fn read(path: &Path) -> Result<HeaderValue, FieldError> {
     let invalid = |problem: String| {
-        FieldError::new(
-            "access_token_file",
-            format!("{}: {problem}", path.display()),
-        )
+        FieldError::new("access_token_file", format!("{}: {problem}", path.display()))
     };
     let mut bytes = Vec::new();
     File::open(path)
@@ -108,10 +105,7 @@ mod tests {
     fn token_must_be_one_line_and_is_redacted() {
         let bearer = Bearer::new("qt_1_secret").unwrap();
         assert!(!format!("{bearer:?}").contains("secret"));
-        assert_eq!(
-            Bearer::new("\u{feff}qt_1_secret\r\n").unwrap().header(),
-            bearer.header()
-        );
+        assert_eq!(Bearer::new("\u{feff}qt_1_secret\r\n").unwrap().header(), bearer.header());
         for invalid_token in ["", "two\nlines"] {
             assert!(Bearer::new(invalid_token).is_err(), "{invalid_token}");
         }

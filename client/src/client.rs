@@ -102,10 +102,7 @@ impl Client {
         services: Arc<dyn InProcess>,
     ) -> Result<Self, ClientError> {
         options.validate()?;
-        Ok(Self::from_endpoints(
-            options,
-            Endpoints::from_transport(Transport::Process(services)),
-        ))
+        Ok(Self::from_endpoints(options, Endpoints::from_transport(Transport::Process(services))))
     }
 
     fn from_endpoints(options: ClientOptions, endpoints: Endpoints) -> Self {
@@ -172,10 +169,7 @@ impl Client {
     /// [`ClientError::Invalid`]: `name` is not a valid keyspace name.
     pub fn keyspace(&self, name: &str) -> Result<Self, ClientError> {
         validate_keyspace_name(name)?;
-        Ok(Self {
-            keyspace: name.into(),
-            ..self.clone()
-        })
+        Ok(Self { keyspace: name.into(), ..self.clone() })
     }
 
     /// The keyspace that requests go to.
@@ -260,11 +254,7 @@ impl Client {
         };
         let route = range.map(|it| shared.routes.route(it)).unwrap_or_default();
         let locations = endpoints.locations();
-        let view = View {
-            locations: &locations,
-            home,
-            preference,
-        };
+        let view = View { locations: &locations, home, preference };
         // Without retries, a route to a replica that has failed would cause an error.
         let routed = route
             .endpoint(view)
@@ -279,12 +269,7 @@ impl Client {
                 _ => home,
             },
         };
-        Destination {
-            index,
-            preference,
-            home,
-            route,
-        }
+        Destination { index, preference, home, route }
     }
 
     /// Updates the routing cache and the endpoint's health from a response.
@@ -303,10 +288,9 @@ impl Client {
         self.identity.observe(Revision(receipt.revision));
         let range = RangeId(receipt.range);
         let eventual = receipt.level.as_ref().is_some_and(is_eventual);
-        if let (true, Some(keyspace)) = (
-            request::rungs(request).is_empty(),
-            request::keyspace_name(request),
-        ) {
+        if let (true, Some(keyspace)) =
+            (request::rungs(request).is_empty(), request::keyspace_name(request))
+        {
             shared.routes.record_default_store(keyspace, eventual);
         }
         if range.0 != 0 {
@@ -342,11 +326,7 @@ impl Client {
         let range = RangeId(receipt.range);
         let keyspace = request::routing(request).map(|(keyspace, _)| keyspace);
         let locations = endpoints.locations();
-        let mut view = View {
-            locations: &locations,
-            home: sent.home,
-            preference: sent.preference,
-        };
+        let mut view = View { locations: &locations, home: sent.home, preference: sent.preference };
         // A request that was not routed by this range must not replace its replica.
         if expected != Some(range) {
             view.preference.target = Target::Leader;

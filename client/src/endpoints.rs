@@ -246,9 +246,7 @@ impl Endpoint {
             Some(_) | None => tls_connector,
         };
         let origin = dialer.uri().to_string().replacen("http://", "https://", 1);
-        let origin = origin
-            .parse()
-            .map_err(|_| invalid_address(address, "is not an address"))?;
+        let origin = origin.parse().map_err(|_| invalid_address(address, "is not an address"))?;
         let secure_dialer = dialer.clone().origin(origin);
         let connect = || match tls_connector {
             // The connector has its own timeouts for TCP and for the handshake.
@@ -331,19 +329,13 @@ impl Endpoint {
             1 => 0,
             count => self.next_index.fetch_add(1, Ordering::Relaxed) % count,
         };
-        AuthChannel {
-            channel: self.channels[next_index].clone(),
-            bearer: self.bearer.clone(),
-        }
+        AuthChannel { channel: self.channels[next_index].clone(), bearer: self.bearer.clone() }
     }
 }
 
 /// Builds the TLS connector.
 fn tls_connector(options: &TlsOptions) -> Result<Connector, FieldError> {
-    let holder = options
-        .user
-        .clone()
-        .map_or(CertificateOwner::AnyUser, CertificateOwner::User);
+    let holder = options.user.clone().map_or(CertificateOwner::AnyUser, CertificateOwner::User);
     let credentials = Credentials::open(&options.certs_dir, holder).map_err(|error| {
         let problem = format!("{error}; {}", error.hint());
         FieldError::new("certs_dir", problem)
@@ -395,9 +387,7 @@ mod tests {
     #[tokio::test]
     async fn endpoints_are_picked_round_robin() {
         let endpoints = three();
-        let picks: Vec<_> = (0..4)
-            .map(|_| endpoints.pick(None, Visited::default()))
-            .collect();
+        let picks: Vec<_> = (0..4).map(|_| endpoints.pick(None, Visited::default())).collect();
         assert_eq!(picks, [0, 1, 2, 0]);
     }
 
@@ -423,11 +413,7 @@ mod tests {
         let mut visited = Visited::default();
         visited.add(2);
         assert!(visited.has_unvisited(3));
-        assert_ne!(
-            endpoints.pick(None, visited),
-            2,
-            "avoided endpoints come before visited ones"
-        );
+        assert_ne!(endpoints.pick(None, visited), 2, "avoided endpoints come before visited ones");
         endpoints.mark_healthy(0);
         assert_eq!(endpoints.pick(None, visited), 0);
         visited.add(0);
@@ -443,11 +429,7 @@ mod tests {
         endpoints.mark_unhealthy(0);
         assert_eq!([pick(), pick()], [1, 1]);
         endpoints.mark_healthy(0);
-        assert_eq!(
-            pick(),
-            1,
-            "the sticky endpoint changes only after a failure"
-        );
+        assert_eq!(pick(), 1, "the sticky endpoint changes only after a failure");
         let mut visited = Visited::default();
         visited.add(1);
         assert_eq!(endpoints.pick_sticky(visited), 2);
@@ -459,12 +441,7 @@ mod tests {
             let invalid_address = dialer(address).err();
             assert!(invalid_address.is_some(), "{address:?}");
         }
-        for address in [
-            "localhost:7450",
-            "[::1]:7450",
-            "http://10.0.0.1:1",
-            "https://a:1",
-        ] {
+        for address in ["localhost:7450", "[::1]:7450", "http://10.0.0.1:1", "https://a:1"] {
             assert!(dialer(address).is_ok(), "{address:?}");
         }
     }

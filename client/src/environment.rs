@@ -79,9 +79,7 @@ pub(crate) fn random_u64() -> u64 {
     reason = "the client's only access to the wall clock; it does not run on a node"
 )]
 fn since_epoch() -> Duration {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -47,12 +47,8 @@ pub struct Fate {
 
 impl Fate {
     /// Nothing is known to have been changed.
-    pub(crate) const UNTOUCHED: Fate = Fate {
-        effect: Effect::None,
-        request: None,
-        handle: None,
-        attempts: 0,
-    };
+    pub(crate) const UNTOUCHED: Fate =
+        Fate { effect: Effect::None, request: None, handle: None, attempts: 0 };
 }
 
 /// An error returned by a server.
@@ -173,10 +169,7 @@ impl ClientError {
             metadata: BTreeMap::new(),
             violations: Vec::new(),
             // The server returned no error, so the request may have been executed.
-            fate: Fate {
-                effect: Effect::Unknown,
-                ..Fate::UNTOUCHED
-            },
+            fate: Fate { effect: Effect::Unknown, ..Fate::UNTOUCHED },
         }))
     }
 }

@@ -34,10 +34,9 @@ impl BestFailure {
 /// Whether a retry may succeed on another node but not on this one: it does not know the keyspace,
 /// or runs an older version.
 pub(crate) fn is_node_local_error(error: &ServerError) -> bool {
-    let is_node_local = matches!(
-        error.reason,
-        Some(Reason::KeyspaceNotFound | Reason::NotImplemented)
-    ) || error.code == Code::Unimplemented;
+    let is_node_local =
+        matches!(error.reason, Some(Reason::KeyspaceNotFound | Reason::NotImplemented))
+            || error.code == Code::Unimplemented;
     is_node_local && error.fate.effect == Effect::None
 }
 
@@ -70,10 +69,7 @@ mod tests {
 
     fn problem(text: &str) -> (Failure, Failure) {
         let problem = text.to_owned();
-        let lost = Failure::Lost {
-            problem: problem.clone(),
-            timed_out: true,
-        };
+        let lost = Failure::Lost { problem: problem.clone(), timed_out: true };
         (lost, Failure::NotSent { problem })
     }
 
@@ -84,21 +80,13 @@ mod tests {
         let missing = refused(Reason::KeyspaceNotFound);
         for (attempts, expected) in [
             (vec![&not_sent, &lost, &not_sent], "silence"),
-            (
-                vec![&not_sent, &no_majority, &lost, &not_sent],
-                "NO_MAJORITY",
-            ),
-            (
-                vec![&no_majority, &refused(Reason::TimedOut), &lost],
-                "NO_MAJORITY",
-            ),
+            (vec![&not_sent, &no_majority, &lost, &not_sent], "NO_MAJORITY"),
+            (vec![&no_majority, &refused(Reason::TimedOut), &lost], "NO_MAJORITY"),
             (vec![&no_majority, &refused(Reason::NoLeader)], "NO_LEADER"),
             (vec![&missing, &no_majority, &lost], "KEYSPACE_NOT_FOUND"),
         ] {
             let mut best_failure = BestFailure::default();
-            attempts
-                .into_iter()
-                .for_each(|one| best_failure.record(one));
+            attempts.into_iter().for_each(|one| best_failure.record(one));
             assert_eq!(best_failure.take().unwrap().problem(), expected);
         }
     }

@@ -57,9 +57,7 @@ impl Failure {
             return Self::Refused(Box::new(server_error(status, info)));
         }
         if is_connect_error(status) {
-            return Self::NotSent {
-                problem: root_cause(status),
-            };
+            return Self::NotSent { problem: root_cause(status) };
         }
         match status.code() {
             Code::Ok
@@ -120,18 +118,13 @@ fn server_error(status: &Status, info: tonic_types::ErrorInfo) -> ServerError {
         .map(|request| request.field_violations)
         .unwrap_or_default()
         .into_iter()
-        .map(|violation| FieldViolation {
-            field: violation.field,
-            problem: violation.description,
-        })
+        .map(|violation| FieldViolation { field: violation.field, problem: violation.description })
         .collect();
     ServerError {
         code: status.code(),
         message: status.message().to_owned(),
         reason: info.reason.parse::<Reason>().ok(),
-        retry_after: status
-            .get_details_retry_info()
-            .and_then(|info| info.retry_delay),
+        retry_after: status.get_details_retry_info().and_then(|info| info.retry_delay),
         fate: fate(&effect, &metadata),
         metadata,
         violations,
@@ -159,21 +152,14 @@ fn bare_error(code: Code, message: &str) -> ServerError {
         retry_after: None,
         metadata: BTreeMap::new(),
         violations: Vec::new(),
-        fate: Fate {
-            effect,
-            ..Fate::UNTOUCHED
-        },
+        fate: Fate { effect, ..Fate::UNTOUCHED },
     }
 }
 
 /// An effect that is missing or not known to this version counts as unknown.
 fn fate(effect: &str, metadata: &BTreeMap<String, String>) -> Fate {
     let handle = metadata.get("handle").and_then(|text| text.parse().ok());
-    Fate {
-        effect: effect.parse().unwrap_or(Effect::Unknown),
-        handle,
-        ..Fate::UNTOUCHED
-    }
+    Fate { effect: effect.parse().unwrap_or(Effect::Unknown), handle, ..Fate::UNTOUCHED }
 }
 
 /// Whether the connection could not be established.
@@ -255,10 +241,7 @@ mod tests {
         let mut details = ErrorDetails::new();
         details.set_error_info("INTERNAL", "quorate", []);
         let status = Status::with_error_details(Code::Internal, "oops", details);
-        assert_eq!(
-            refused(Failure::from_status(&status)).fate.effect,
-            Effect::Unknown
-        );
+        assert_eq!(refused(Failure::from_status(&status)).fate.effect, Effect::Unknown);
         let wire = v1::Error {
             code: Code::Internal as u32,
             reason: "SOMETHING_NEW".to_owned(),

@@ -25,10 +25,7 @@ pub struct IndexOptions {
 impl IndexOptions {
     /// An index of all keys on `expression`.
     pub fn on(expression: impl Into<String>) -> Self {
-        Self {
-            on: expression.into(),
-            ..Self::default()
-        }
+        Self { on: expression.into(), ..Self::default() }
     }
 }
 
@@ -55,11 +52,10 @@ impl Admin {
                 ..v1::Index::default()
             }),
         };
-        let response = self.call(
-            RetryPolicy::IdempotentChange,
-            request,
-            async |mut admin, request| admin.create_index(request).await,
-        );
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.create_index(request).await
+            });
         let index = response.await?.index;
         index.ok_or_else(|| ClientError::malformed("an index"))
     }
@@ -94,9 +90,7 @@ impl Admin {
     ///
     /// See [`ClientError`]; reason `KEYSPACE_NOT_FOUND`.
     pub async fn list_indexes(&self, keyspace: &str) -> Result<Vec<v1::Index>, ClientError> {
-        let request = v1::ListIndexesRequest {
-            keyspace: keyspace.to_owned(),
-        };
+        let request = v1::ListIndexesRequest { keyspace: keyspace.to_owned() };
         let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.list_indexes(request).await
         });
@@ -109,15 +103,10 @@ impl Admin {
     ///
     /// See [`ClientError`]; reason `INDEX_NOT_FOUND`.
     pub async fn drop_index(&self, keyspace: &str, name: &str) -> Result<(), ClientError> {
-        let request = v1::DropIndexRequest {
-            keyspace: keyspace.to_owned(),
-            name: name.to_owned(),
-        };
-        let response = self.call(
-            RetryPolicy::IfNotApplied,
-            request,
-            async |mut admin, request| admin.drop_index(request).await,
-        );
+        let request = v1::DropIndexRequest { keyspace: keyspace.to_owned(), name: name.to_owned() };
+        let response = self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+            admin.drop_index(request).await
+        });
         response.await.map(drop)
     }
 }

@@ -20,10 +20,8 @@ pub(crate) struct KeyBounds {
 impl KeyBounds {
     /// Returns the range whose known interval contains `key`.
     pub(crate) fn range_of(&self, key: &[u8]) -> Option<RangeId> {
-        let (_, (last, range)) = self
-            .bounds
-            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
-            .next_back()?;
+        let (_, (last, range)) =
+            self.bounds.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         (key <= &last[..]).then_some(*range)
     }
 
@@ -59,9 +57,7 @@ mod tests {
             bounds.record(key.as_bytes(), RangeId(range));
         }
         let found = |bounds: &KeyBounds, keys: &str| {
-            let ranges = keys
-                .chars()
-                .map(|key| bounds.range_of(key.to_string().as_bytes()));
+            let ranges = keys.chars().map(|key| bounds.range_of(key.to_string().as_bytes()));
             let ranges = ranges.map(|range| range.map_or(0, |range| range.0));
             ranges.collect::<Vec<_>>()
         };

@@ -174,12 +174,7 @@ impl Routes {
         now_millis >= due
             && self
                 .next_refresh_millis
-                .compare_exchange(
-                    due,
-                    now_millis + pause,
-                    Ordering::Relaxed,
-                    Ordering::Relaxed,
-                )
+                .compare_exchange(due, now_millis + pause, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
     }
 }

@@ -147,10 +147,9 @@ impl Client {
             request_id: None,
         });
         match self.run(request, CallOptions::default()).await? {
-            Response::LeaseRevoke(response) => Ok(Revoked {
-                deleted: response.deleted,
-                receipt: receipt(response.receipt),
-            }),
+            Response::LeaseRevoke(response) => {
+                Ok(Revoked { deleted: response.deleted, receipt: receipt(response.receipt) })
+            }
             _ => Err(ClientError::malformed("a lease revoke response")),
         }
     }
@@ -195,14 +194,8 @@ impl Client {
         let mut leases: BTreeMap<(u64, u64), LeaseListed> = BTreeMap::new();
         while let Some(records) = ranges.try_next().await? {
             for records in records {
-                let listed = LeaseListed {
-                    id: LeaseId(records.id),
-                    ttl: None,
-                    keys: Vec::new(),
-                };
-                let lease = leases
-                    .entry((records.id, records.granted))
-                    .or_insert(listed);
+                let listed = LeaseListed { id: LeaseId(records.id), ttl: None, keys: Vec::new() };
+                let lease = leases.entry((records.id, records.granted)).or_insert(listed);
                 lease.keys.extend(records.keys);
                 if records.ttl_ms > 0 {
                     lease.ttl = Some(Duration::from_millis(records.ttl_ms));
@@ -210,9 +203,7 @@ impl Client {
             }
         }
         let mut leases: Vec<LeaseListed> = leases.into_values().collect();
-        leases
-            .iter_mut()
-            .for_each(|lease| lease.keys.sort_unstable());
+        leases.iter_mut().for_each(|lease| lease.keys.sort_unstable());
         Ok(leases)
     }
 
@@ -261,10 +252,7 @@ impl Client {
             keyspace: self.keyspace.to_string(),
             ids: ids.iter().map(|id| id.0).collect(),
         });
-        let options = WriteOptions {
-            timeout,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions { timeout, ..WriteOptions::default() };
         match self.run(request, CallOptions::write(&options)).await? {
             Response::LeaseKeepAlive(response) if response.kept.len() == ids.len() => {
                 let ttl = |kept: &v1::LeaseKept| {
@@ -297,9 +285,7 @@ impl Client {
         mut lives_until: Instant,
     ) -> LeaseLost {
         let interval = ttl / RENEWALS_PER_TTL;
-        let mut next = lives_until
-            .checked_sub(ttl - interval)
-            .unwrap_or(lives_until);
+        let mut next = lives_until.checked_sub(ttl - interval).unwrap_or(lives_until);
         loop {
             let suspended = wait_until(next).await;
             lives_until = lives_until.checked_sub(suspended).unwrap_or(next);

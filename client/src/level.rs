@@ -53,11 +53,7 @@ fn rung_to_wire(rung: &Rung) -> Result<v1::Rung, FieldError> {
         }
         Level::Session => wire.set_level(v1::Level::Session),
         Level::Stale => wire.set_level(v1::Level::Stale),
-        Level::Eventual {
-            copies,
-            strict,
-            ack,
-        } => {
+        Level::Eventual { copies, strict, ack } => {
             wire.set_level(v1::Level::Eventual);
             set_copies(&mut wire, copies);
             wire.strict = strict;
@@ -138,9 +134,7 @@ mod tests {
             "linearizable@200ms > eventual:quorum,strict,memory@100ms > eventual:3",
         ] {
             let ladder: Ladder = text.parse().unwrap();
-            let wire = consistency(Some(&ladder), &Bytes::new(), false, false)
-                .unwrap()
-                .unwrap();
+            let wire = consistency(Some(&ladder), &Bytes::new(), false, false).unwrap().unwrap();
             let back = Ladder(
                 wire.rungs
                     .iter()
@@ -159,9 +153,8 @@ mod tests {
     #[test]
     fn default_consistency_is_omitted() {
         assert_eq!(consistency(None, &Bytes::new(), false, false), Ok(None));
-        let with_token = consistency(None, &Bytes::from_static(b"t"), false, false)
-            .unwrap()
-            .unwrap();
+        let with_token =
+            consistency(None, &Bytes::from_static(b"t"), false, false).unwrap().unwrap();
         assert!(with_token.rungs.is_empty());
         assert_eq!(with_token.session_token, "t");
     }

@@ -18,15 +18,10 @@ impl Admin {
         &self,
         request: v1::CreateLinkRequest,
     ) -> Result<v1::Link, ClientError> {
-        let response = self.call(
-            RetryPolicy::IfNotApplied,
-            request,
-            async |mut admin, request| admin.create_link(request).await,
-        );
-        response
-            .await?
-            .link
-            .ok_or_else(|| ClientError::malformed("a link"))
+        let response = self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+            admin.create_link(request).await
+        });
+        response.await?.link.ok_or_else(|| ClientError::malformed("a link"))
     }
 
     /// Lists all links and their progress.
@@ -35,11 +30,10 @@ impl Admin {
     ///
     /// See [`ClientError`].
     pub async fn list_links(&self) -> Result<Vec<v1::LinkStatus>, ClientError> {
-        let response = self.call(
-            RetryPolicy::Always,
-            v1::ListLinksRequest {},
-            async |mut admin, request| admin.list_links(request).await,
-        );
+        let response =
+            self.call(RetryPolicy::Always, v1::ListLinksRequest {}, async |mut admin, request| {
+                admin.list_links(request).await
+            });
         Ok(response.await?.links)
     }
 
@@ -53,11 +47,9 @@ impl Admin {
         &self,
         request: v1::DropLinkRequest,
     ) -> Result<v1::DropLinkResponse, ClientError> {
-        self.call(
-            RetryPolicy::IfNotApplied,
-            request,
-            async |mut admin, request| admin.drop_link(request).await,
-        )
+        self.call(RetryPolicy::IfNotApplied, request, async |mut admin, request| {
+            admin.drop_link(request).await
+        })
         .await
     }
 
@@ -75,9 +67,6 @@ impl Admin {
             Some(Step::Write(_)) => RetryPolicy::IfNotApplied,
             Some(_) | None => RetryPolicy::Always,
         };
-        self.call(policy, request, async |mut admin, request| {
-            admin.link_step(request).await
-        })
-        .await
+        self.call(policy, request, async |mut admin, request| admin.link_step(request).await).await
     }
 }

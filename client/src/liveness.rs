@@ -47,12 +47,7 @@ impl<'a> Liveness<'a> {
         let delay = (remaining / PROBES_PER_DEADLINE)
             .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
             .max(PROBE_DELAY_MIN);
-        Self {
-            shared,
-            index,
-            visited,
-            delay,
-        }
+        Self { shared, index, visited, delay }
     }
 
     /// Runs an attempt that is safe to resend, and cancels it if the endpoint is frozen.
@@ -82,9 +77,7 @@ impl<'a> Liveness<'a> {
         }
         match tokio::time::timeout(timeout, Box::pin(self.is_frozen())).await {
             Ok(false) => Ok(()),
-            Ok(true) | Err(_) => Err(Failure::NotSent {
-                problem: UNRESPONSIVE.to_owned(),
-            }),
+            Ok(true) | Err(_) => Err(Failure::NotSent { problem: UNRESPONSIVE.to_owned() }),
         }
     }
 

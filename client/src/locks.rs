@@ -115,10 +115,7 @@ impl Client {
     ) -> Result<Option<Written>, ClientError> {
         let mut waiter = ReleaseWaiter::default();
         loop {
-            let options = WriteOptions {
-                lease: Some(lease.id),
-                ..WriteOptions::default()
-            };
+            let options = WriteOptions { lease: Some(lease.id), ..WriteOptions::default() };
             let acquired =
                 self.compare_and_set(name.clone(), Expect::Absent, value.clone(), options);
             if let CasOutcome::Done(written) = acquired.await? {
@@ -207,15 +204,10 @@ impl ReleaseWaiter {
             }
             return;
         }
-        let options = WatchOptions {
-            no_puts: true,
-            ..WatchOptions::key(name.clone())
-        };
-        let started = tokio::time::timeout_at(
-            deadline.min(now + WATCH_START_TIMEOUT),
-            client.watch(options),
-        )
-        .await;
+        let options = WatchOptions { no_puts: true, ..WatchOptions::key(name.clone()) };
+        let started =
+            tokio::time::timeout_at(deadline.min(now + WATCH_START_TIMEOUT), client.watch(options))
+                .await;
         match started {
             // The lock may have been released before the watch started, so retry immediately.
             Ok(Ok(watch)) => self.watch = Some(watch),
@@ -262,10 +254,8 @@ impl Client {
         // The watch reports later changes, and the read sees earlier ones.
         let mut watch = self.watch(WatchOptions::key(fence.name.clone())).await;
         loop {
-            let options = ReadOptions {
-                ladder: Some(Level::Linearizable.into()),
-                ..ReadOptions::default()
-            };
+            let options =
+                ReadOptions { ladder: Some(Level::Linearizable.into()), ..ReadOptions::default() };
             if let Ok(got) = self.get_with(fence.name.clone(), options).await
                 && got.entry.map(|entry| entry.revision) != Some(fence.token)
             {

@@ -97,17 +97,15 @@ fn has_changed(request: &Request, response: &Response) -> bool {
         (_, Response::Delete(done)) => done.deleted > 0 || !done.dot.is_empty(),
         (Request::Txn(txn), Response::Txn(done)) if done.succeeded => txn.then.iter().any(is_write),
         (Request::Txn(txn), _) => txn.otherwise.iter().any(is_write),
-        (Request::Batch(batch), Response::Batch(done)) => batch
-            .operations
-            .iter()
-            .zip(&done.results)
-            .any(|(operation, result)| {
+        (Request::Batch(batch), Response::Batch(done)) => {
+            batch.operations.iter().zip(&done.results).any(|(operation, result)| {
                 is_write(operation)
                     && result
                         .error
                         .as_ref()
                         .is_none_or(|error| error.effect != Effect::None.as_str())
-            }),
+            })
+        }
         (Request::LeaseKeepAlive(_), _) => false,
         _ => request.is_write(),
     }

@@ -35,12 +35,7 @@ pub enum Operation {
 impl Operation {
     /// A put with the keyspace's default TTL and no lease.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::Put {
-            key: key.into(),
-            value: value.into(),
-            ttl: None,
-            lease: None,
-        }
+        Self::Put { key: key.into(), value: value.into(), ttl: None, lease: None }
     }
 
     /// A delete of `key`.
@@ -56,12 +51,7 @@ impl Operation {
     pub(crate) fn into_wire(self) -> Result<v1::Operation, FieldError> {
         use v1::operation as wire;
         let operation = match self {
-            Self::Put {
-                key,
-                value,
-                ttl,
-                lease,
-            } => wire::Operation::Put(wire::Put {
+            Self::Put { key, value, ttl, lease } => wire::Operation::Put(wire::Put {
                 key,
                 value,
                 ttl_ms: ttl_millis(ttl)?,
@@ -70,9 +60,7 @@ impl Operation {
             Self::Delete { key } => wire::Operation::Delete(wire::Delete { key }),
             Self::Get { key } => wire::Operation::Get(wire::Get { key }),
         };
-        Ok(v1::Operation {
-            operation: Some(operation),
-        })
+        Ok(v1::Operation { operation: Some(operation) })
     }
 }
 
@@ -145,10 +133,7 @@ impl Txn {
     /// Adds a condition.
     #[must_use]
     pub fn compare(mut self, key: impl Into<Bytes>, expect: Expect) -> Self {
-        self.compare.push(Compare {
-            key: key.into(),
-            expect,
-        });
+        self.compare.push(Compare { key: key.into(), expect });
         self
     }
 

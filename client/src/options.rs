@@ -51,10 +51,7 @@ pub struct TlsOptions {
 impl TlsOptions {
     /// Uses the certificate of the only user in `certs_dir`.
     pub fn new(certs_dir: impl Into<PathBuf>) -> Self {
-        Self {
-            certs_dir: certs_dir.into(),
-            user: None,
-        }
+        Self { certs_dir: certs_dir.into(), user: None }
     }
 }
 
@@ -81,10 +78,7 @@ impl ClientOptions {
     /// The first field that is not valid.
     pub fn validate(&self) -> Result<(), FieldError> {
         if self.endpoints.is_empty() || self.endpoints.len() > ENDPOINTS_MAX {
-            let problem = format!(
-                "{} given; allowed: 1 to {ENDPOINTS_MAX}",
-                self.endpoints.len()
-            );
+            let problem = format!("{} given; allowed: 1 to {ENDPOINTS_MAX}", self.endpoints.len());
             return Err(FieldError::new("endpoints", problem));
         }
         validate_keyspace_name(&self.keyspace)?;
@@ -209,9 +203,6 @@ pub struct ScanOptions {
 impl ScanOptions {
     /// All keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        Self {
-            prefix: prefix.into(),
-            ..Self::default()
-        }
+        Self { prefix: prefix.into(), ..Self::default() }
     }
 }

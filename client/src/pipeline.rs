@@ -87,18 +87,12 @@ impl PipelineStreams {
         if let (Ok(request), Ok(kib)) =
             (self.requests.try_acquire(), self.kib.try_acquire_many(kib))
         {
-            return Some(Admission {
-                _request: request,
-                _kib: kib,
-            });
+            return Some(Admission { _request: request, _kib: kib });
         }
         let permits = async {
             let request = self.requests.acquire().await.ok()?;
             let kib = self.kib.acquire_many(kib).await.ok()?;
-            Some(Admission {
-                _request: request,
-                _kib: kib,
-            })
+            Some(Admission { _request: request, _kib: kib })
         };
         tokio::time::timeout(timeout, permits).await.ok().flatten()
     }

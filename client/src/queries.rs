@@ -32,11 +32,7 @@ pub struct QueryOptions {
 impl QueryOptions {
     /// Queries an index for the keys whose terms are in the given spans.
     pub fn new(index: impl Into<String>, terms: Vec<TermSpan>) -> Self {
-        Self {
-            index: index.into(),
-            terms,
-            ..Self::default()
-        }
+        Self { index: index.into(), terms, ..Self::default() }
     }
 
     /// Queries an index for the keys with exactly this term.
@@ -109,7 +105,7 @@ impl Client {
         let scan = options.scan;
         if scan.reverse {
             return Err(
-                FieldError::new("reverse", "an index can be read only in ascending order").into(),
+                FieldError::new("reverse", "an index can be read only in ascending order").into()
             );
         }
         let request = Request::Query(v1::QueryRequest {
@@ -128,10 +124,7 @@ impl Client {
             first_values: options.first_values,
             index_id: 0,
         });
-        let page = match self
-            .run(request, CallOptions::read(scan.read.timeout))
-            .await?
-        {
+        let page = match self.run(request, CallOptions::read(scan.read.timeout)).await? {
             Response::Query(response) => query_page(response),
             _ => None,
         };
@@ -174,10 +167,7 @@ impl Client {
             page_token: scan.page_token,
             consistency: scan.read.consistency()?,
         });
-        let page = match self
-            .run(request, CallOptions::read(scan.read.timeout))
-            .await?
-        {
+        let page = match self.run(request, CallOptions::read(scan.read.timeout)).await? {
             Response::Aggregate(response) => aggregate_page(response).ok(),
             _ => None,
         };

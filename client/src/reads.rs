@@ -41,10 +41,7 @@ impl Client {
             consistency: options.consistency()?,
             at_revision: options.at.unwrap_or(Revision::ZERO).0,
         });
-        match self
-            .run(request, CallOptions::read(options.timeout))
-            .await?
-        {
+        match self.run(request, CallOptions::read(options.timeout)).await? {
             Response::Get(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a get response")),
         }
@@ -70,10 +67,7 @@ impl Client {
         limit: u32,
         options: ReadOptions,
     ) -> Result<History, ClientError> {
-        Ok(self
-            .history_with_authors(key, limit, options)
-            .await?
-            .history)
+        Ok(self.history_with_authors(key, limit, options).await?.history)
     }
 
     /// Like [`history_with`](Self::history_with), but also returns each version's author.
@@ -91,18 +85,11 @@ impl Client {
             keyspace: self.keyspace.to_string(),
             key: key.into(),
             // With a limit, the server returns all versions or an error, never a shorter page.
-            limit: if limit == 0 {
-                HISTORY_ENTRIES_MAX as u32
-            } else {
-                limit
-            },
+            limit: if limit == 0 { HISTORY_ENTRIES_MAX as u32 } else { limit },
             page_token: Bytes::new(),
             consistency: options.consistency()?,
         });
-        match self
-            .run(request, CallOptions::read(options.timeout))
-            .await?
-        {
+        match self.run(request, CallOptions::read(options.timeout)).await? {
             Response::History(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a history response")),
         }
@@ -168,9 +155,7 @@ impl Client {
     ///
     /// As [`get`](Self::get).
     pub async fn outcome(&self, handle: RequestHandle) -> Result<Outcome, ClientError> {
-        let request = Request::Outcome(v1::OutcomeRequest {
-            handle: handle.to_string(),
-        });
+        let request = Request::Outcome(v1::OutcomeRequest { handle: handle.to_string() });
         match self.run(request, CallOptions::default()).await? {
             Response::Outcome(response) => {
                 outcome(response).ok_or_else(|| ClientError::malformed("a known outcome"))

@@ -42,11 +42,7 @@ struct Sequence {
 
 impl Sequence {
     fn new(client: ClientId, first: u64) -> Self {
-        Self {
-            client,
-            oldest: first,
-            in_flight: VecDeque::new(),
-        }
+        Self { client, oldest: first, in_flight: VecDeque::new() }
     }
 
     fn next(&mut self) -> (ClientId, u64) {
@@ -99,10 +95,7 @@ impl RequestIdGuard {
 impl Drop for RequestIdGuard {
     fn drop(&mut self) {
         let client = ClientId(self.wire.client);
-        self.identity
-            .sequence
-            .lock()
-            .finish(client, self.wire.sequence);
+        self.identity.sequence.lock().finish(client, self.wire.sequence);
     }
 }
 
@@ -117,10 +110,7 @@ impl Identity {
 
     /// The same for a client ID that the caller chose.
     pub(crate) fn fixed(client: ClientId, first_sequence: u64) -> Self {
-        Self {
-            is_fixed: true,
-            ..Self::new(client, first_sequence)
-        }
+        Self { is_fixed: true, ..Self::new(client, first_sequence) }
     }
 
     /// Whether the caller chose the client ID.
@@ -171,10 +161,7 @@ impl Identity {
 
 /// Converts a request ID from its wire form.
 pub(crate) fn request_id(wire: &v1::RequestId) -> RequestId {
-    RequestId {
-        client: ClientId(wire.client),
-        sequence: wire.sequence,
-    }
+    RequestId { client: ClientId(wire.client), sequence: wire.sequence }
 }
 
 #[cfg(test)]
@@ -206,20 +193,15 @@ mod tests {
         assert_eq!(fresh.wire().sequence, 1);
         drop(slow);
         drop(fresh);
-        assert_ne!(
-            identity.client(),
-            ClientId(7),
-            "a retired client ID is never reused"
-        );
+        assert_ne!(identity.client(), ClientId(7), "a retired client ID is never reused");
     }
 
     #[test]
     fn writes_can_finish_in_any_order() {
         let identity = Arc::new(Identity::new(ClientId(7), 100));
         for _ in 0..10 {
-            let mut ids: Vec<_> = (0..SEQUENCE_SPREAD_MAX)
-                .map(|_| identity.next_request_id())
-                .collect();
+            let mut ids: Vec<_> =
+                (0..SEQUENCE_SPREAD_MAX).map(|_| identity.next_request_id()).collect();
             ids.rotate_left(SEQUENCE_SPREAD_MAX / 3);
             drop(ids);
         }

@@ -290,9 +290,7 @@ impl From<v1::KeyValue> for Entry {
             key: wire.key,
             value: wire.value,
             revision: Revision(wire.revision),
-            expires_at: Some(wire.expires_at)
-                .filter(|micros| *micros > 0)
-                .map(Timestamp),
+            expires_at: Some(wire.expires_at).filter(|micros| *micros > 0).map(Timestamp),
             dot: wire.dot,
             siblings: wire.siblings,
         }
@@ -354,11 +352,7 @@ impl From<v1::GetResponse> for Got {
 
 impl From<v1::PutResponse> for Written {
     fn from(wire: v1::PutResponse) -> Self {
-        Self {
-            revision: Revision(wire.revision),
-            dot: wire.dot,
-            receipt: receipt(wire.receipt),
-        }
+        Self { revision: Revision(wire.revision), dot: wire.dot, receipt: receipt(wire.receipt) }
     }
 }
 
@@ -394,10 +388,7 @@ impl From<v1::CompareAndSetResponse> for CasOutcome {
                 receipt,
             });
         }
-        Self::Refused {
-            current: wire.current.map(Entry::from),
-            receipt,
-        }
+        Self::Refused { current: wire.current.map(Entry::from), receipt }
     }
 }
 
@@ -437,10 +428,7 @@ impl From<v1::HistoryResponse> for AuthoredHistory {
     fn from(wire: v1::HistoryResponse) -> Self {
         let entries = wire.entries.iter().filter(|entry| entry.version.is_some());
         let authors = entries.map(|entry| Some(entry.author.clone()).filter(|it| !it.is_empty()));
-        Self {
-            authors: authors.collect(),
-            history: wire.into(),
-        }
+        Self { authors: authors.collect(), history: wire.into() }
     }
 }
 
@@ -450,17 +438,10 @@ impl From<v1::HistoryResponse> for History {
             .entries
             .into_iter()
             .filter_map(|entry| {
-                Some(HistoryEntry {
-                    entry: entry.version?.into(),
-                    deleted: entry.deleted,
-                })
+                Some(HistoryEntry { entry: entry.version?.into(), deleted: entry.deleted })
             })
             .collect();
-        Self {
-            entries,
-            floor: Revision(wire.floor),
-            receipt: receipt(wire.receipt),
-        }
+        Self { entries, floor: Revision(wire.floor), receipt: receipt(wire.receipt) }
     }
 }
 
@@ -469,15 +450,11 @@ pub(crate) fn outcome(wire: v1::OutcomeResponse) -> Option<Outcome> {
     use v1::outcome_response::State;
     let state = match wire.state() {
         State::Unspecified => return None,
-        State::Applied => OutcomeState::Applied {
-            revision: Revision(wire.revision),
-            succeeded: wire.succeeded,
-        },
+        State::Applied => {
+            OutcomeState::Applied { revision: Revision(wire.revision), succeeded: wire.succeeded }
+        }
         State::NotApplied => OutcomeState::NotApplied,
         State::TooOld => OutcomeState::TooOld,
     };
-    Some(Outcome {
-        state,
-        receipt: receipt(wire.receipt),
-    })
+    Some(Outcome { state, receipt: receipt(wire.receipt) })
 }

@@ -68,11 +68,7 @@ impl RetryState {
     fn decide(&self, failure: &Failure, untried: bool, is_generated_id: bool) -> RetryDecision {
         match failure {
             Failure::NotSent { .. } | Failure::Lost { .. } => RetryDecision::Retry {
-                pause: if untried {
-                    Duration::ZERO
-                } else {
-                    self.backoff()
-                },
+                pause: if untried { Duration::ZERO } else { self.backoff() },
                 avoid_endpoint: true,
             },
             Failure::Refused(error) if self.is_expired_id(error, is_generated_id) => {
@@ -96,10 +92,7 @@ impl RetryState {
             },
             // The keyspace may just have been created through another node.
             Failure::Refused(error) if untried && is_node_local_error(error) => {
-                RetryDecision::Retry {
-                    pause: Duration::ZERO,
-                    avoid_endpoint: false,
-                }
+                RetryDecision::Retry { pause: Duration::ZERO, avoid_endpoint: false }
             }
             Failure::Refused(_) => RetryDecision::GiveUp,
         }
@@ -137,9 +130,7 @@ impl RetryState {
     /// Doubles with each failure, from [`BACKOFF_FIRST`] to [`BACKOFF_MAX`].
     fn backoff(&self) -> Duration {
         let doublings = self.failures.min(16);
-        BACKOFF_FIRST
-            .saturating_mul(1 << doublings)
-            .min(BACKOFF_MAX)
+        BACKOFF_FIRST.saturating_mul(1 << doublings).min(BACKOFF_MAX)
     }
 }
 
@@ -225,10 +216,7 @@ fn is_final_rejection(failure: &Failure) -> bool {
 
 /// Whether the error is specific to this node, so that another node may succeed.
 fn is_node_specific(error: &ServerError) -> bool {
-    matches!(
-        error.reason,
-        Some(Reason::NodeStopping | Reason::ClockOffset)
-    )
+    matches!(error.reason, Some(Reason::NodeStopping | Reason::ClockOffset))
 }
 
 #[cfg(test)]
@@ -246,27 +234,18 @@ mod tests {
             retry_after: None,
             metadata: BTreeMap::new(),
             violations: Vec::new(),
-            fate: Fate {
-                effect,
-                ..Fate::UNTOUCHED
-            },
+            fate: Fate { effect, ..Fate::UNTOUCHED },
         }))
     }
 
     fn lost() -> Failure {
-        Failure::Lost {
-            problem: "reset".to_owned(),
-            timed_out: false,
-        }
+        Failure::Lost { problem: "reset".to_owned(), timed_out: false }
     }
 
     #[test]
     fn lost_attempt_fails_over_immediately_then_backs_off() {
         let mut state = RetryState::default();
-        let at_once = RetryDecision::Retry {
-            pause: Duration::ZERO,
-            avoid_endpoint: true,
-        };
+        let at_once = RetryDecision::Retry { pause: Duration::ZERO, avoid_endpoint: true };
         assert_eq!(state.on_failure(&lost(), true, true), at_once);
         assert!(state.maybe_applied);
         let mut pauses = Vec::new();
@@ -284,9 +263,7 @@ mod tests {
     #[test]
     fn unsent_attempt_has_no_effect() {
         let mut state = RetryState::default();
-        let not_sent = Failure::NotSent {
-            problem: "refused".to_owned(),
-        };
+        let not_sent = Failure::NotSent { problem: "refused".to_owned() };
         state.on_failure(&not_sent, true, true);
         assert!(!state.maybe_applied);
     }
@@ -296,33 +273,18 @@ mod tests {
         let below = refusal(Reason::BelowWindow, Effect::Unknown);
         let mut repeated = RetryState::default();
         for _ in 0..RENAMES_MAX {
-            assert_eq!(
-                repeated.on_failure(&below, true, true),
-                RetryDecision::ReassignId
-            );
+            assert_eq!(repeated.on_failure(&below, true, true), RetryDecision::ReassignId);
             assert!(!repeated.maybe_applied);
         }
-        assert_eq!(
-            repeated.on_failure(&below, true, true),
-            RetryDecision::GiveUp
-        );
+        assert_eq!(repeated.on_failure(&below, true, true), RetryDecision::GiveUp);
 
         let mut caller_id = RetryState::default();
-        assert_eq!(
-            caller_id.on_failure(&below, true, false),
-            RetryDecision::GiveUp
-        );
-        assert!(
-            caller_id.maybe_applied,
-            "the caller may have used its request ID before"
-        );
+        assert_eq!(caller_id.on_failure(&below, true, false), RetryDecision::GiveUp);
+        assert!(caller_id.maybe_applied, "the caller may have used its request ID before");
 
         let mut after_loss = RetryState::default();
         after_loss.on_failure(&lost(), true, true);
-        assert_eq!(
-            after_loss.on_failure(&below, true, true),
-            RetryDecision::GiveUp
-        );
+        assert_eq!(after_loss.on_failure(&below, true, true), RetryDecision::GiveUp);
         assert!(after_loss.maybe_applied);
     }
 
@@ -363,10 +325,7 @@ mod tests {
         };
         let hint = Duration::from_millis(700);
         assert_eq!(pause(&with_hint(Reason::Overloaded, hint)), hint);
-        assert_eq!(
-            pause(&with_hint(Reason::Overloaded, Duration::from_secs(60))),
-            RETRY_AFTER_MAX
-        );
+        assert_eq!(pause(&with_hint(Reason::Overloaded, Duration::from_secs(60))), RETRY_AFTER_MAX);
         assert_eq!(pause(&with_hint(Reason::NoLeader, hint)), BACKOFF_MAX);
     }
 
@@ -381,16 +340,10 @@ mod tests {
     #[test]
     fn unknown_keyspace_is_retried_on_other_nodes() {
         let missing = refusal(Reason::KeyspaceNotFound, Effect::None);
-        let elsewhere = RetryDecision::Retry {
-            pause: Duration::ZERO,
-            avoid_endpoint: false,
-        };
+        let elsewhere = RetryDecision::Retry { pause: Duration::ZERO, avoid_endpoint: false };
         let mut state = RetryState::default();
         assert_eq!(state.on_failure(&missing, true, true), elsewhere);
-        assert_eq!(
-            state.on_failure(&missing, false, true),
-            RetryDecision::GiveUp
-        );
+        assert_eq!(state.on_failure(&missing, false, true), RetryDecision::GiveUp);
         assert!(!state.maybe_applied);
     }
 
@@ -401,10 +354,7 @@ mod tests {
             true,
             true,
         );
-        let expected = RetryDecision::Retry {
-            pause: Duration::ZERO,
-            avoid_endpoint: true,
-        };
+        let expected = RetryDecision::Retry { pause: Duration::ZERO, avoid_endpoint: true };
         assert_eq!(next, expected);
     }
 }

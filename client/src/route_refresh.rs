@@ -54,10 +54,8 @@ pub(crate) async fn refresh_leaders(shared: Weak<Shared>, keyspace: String, inde
         return;
     };
     let mut admin = shared.endpoints.get(index).admin();
-    let call = admin.ranges(v1::RangesRequest {
-        keyspace: keyspace.clone(),
-        ..v1::RangesRequest::default()
-    });
+    let call = admin
+        .ranges(v1::RangesRequest { keyspace: keyspace.clone(), ..v1::RangesRequest::default() });
     let routes = &shared.routes;
     match timeout(ATTEMPT_TIMEOUT, call).await {
         Ok(Ok(response)) => {
@@ -77,9 +75,5 @@ fn location(status: v1::StatusResponse) -> Location {
     let mut nodes = status.nodes.into_iter();
     let own = nodes.find(|node| node.id == status.answered_by);
     let own = own.unwrap_or_default();
-    Location {
-        node: NodeId(status.answered_by),
-        region: own.region,
-        zone: own.zone,
-    }
+    Location { node: NodeId(status.answered_by), region: own.region, zone: own.zone }
 }

@@ -50,10 +50,7 @@ impl Preference {
         };
         let is_local =
             |rung: &v1::Rung| matches!(rung.copies(), v1::Copies::Local | v1::Copies::LocalQuorum);
-        Self {
-            target,
-            is_local: rungs.iter().any(is_local),
-        }
+        Self { target, is_local: rungs.iter().any(is_local) }
     }
 
     pub(crate) fn is_eventual(self) -> bool {
@@ -209,19 +206,11 @@ mod tests {
     }
 
     fn view(locations: &[Option<Location>], target: Target, is_local: bool) -> View<'_> {
-        View {
-            locations,
-            home: 0,
-            preference: Preference { target, is_local },
-        }
+        View { locations, home: 0, preference: Preference { target, is_local } }
     }
 
     fn rung(level: v1::Level, copies: v1::Copies) -> v1::Rung {
-        v1::Rung {
-            level: level.into(),
-            copies: copies.into(),
-            ..v1::Rung::default()
-        }
+        v1::Rung { level: level.into(), copies: copies.into(), ..v1::Rung::default() }
     }
 
     fn receipt(node: u64, role: v1::Role, level: v1::Level) -> v1::Receipt {

@@ -33,9 +33,7 @@ impl Client {
         options: ScanOptions,
         others: Vec<v1::KeyspaceInterval>,
     ) -> Result<ScanPage, ClientError> {
-        self.scan_response(options, others)
-            .await
-            .map(ScanPage::from)
+        self.scan_response(options, others).await.map(ScanPage::from)
     }
 
     pub(crate) async fn scan_response(
@@ -57,10 +55,7 @@ impl Client {
             consistency: options.read.consistency()?,
             snapshot_with: others,
         });
-        match self
-            .run(request, CallOptions::read(options.read.timeout))
-            .await?
-        {
+        match self.run(request, CallOptions::read(options.read.timeout)).await? {
             Response::Scan(response) => Ok(response),
             _ => Err(ClientError::malformed("a scan response")),
         }
@@ -91,16 +86,11 @@ impl Client {
         &self,
         options: ScanOptions,
     ) -> impl Stream<Item = Result<Entry, ClientError>> + Send + 'static {
-        self.scan_pages(options)
-            .map_ok(|page| stream::iter(page.entries).map(Ok))
-            .try_flatten()
+        self.scan_pages(options).map_ok(|page| stream::iter(page.entries).map(Ok)).try_flatten()
     }
 }
 
 /// The options for the next page, or `None` after the last page.
 fn next_page(options: ScanOptions, page_token: &Bytes) -> Option<ScanOptions> {
-    (!page_token.is_empty()).then(|| ScanOptions {
-        page_token: page_token.clone(),
-        ..options
-    })
+    (!page_token.is_empty()).then(|| ScanOptions { page_token: page_token.clone(), ..options })
 }

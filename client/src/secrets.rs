@@ -47,24 +47,19 @@ impl Secrets {
 
     /// Whether a key's value should be masked: it is a secret, or configuration history that may contain one.
     pub fn covers(&self, key: &[u8]) -> bool {
-        self.0
-            .iter()
-            .any(|mark| key.starts_with(mark.as_bytes()) || holds_history_value(key))
+        self.0.iter().any(|mark| key.starts_with(mark.as_bytes()) || holds_history_value(key))
     }
 
     /// Whether any key with this prefix is secret.
     pub fn overlaps(&self, prefix: &str) -> bool {
-        self.0
-            .iter()
-            .any(|mark| mark.starts_with(prefix) || prefix.starts_with(mark))
+        self.0.iter().any(|mark| mark.starts_with(prefix) || prefix.starts_with(mark))
     }
 
     /// The marks relative to a prefix, as they apply to keys from which it was removed.
     #[must_use]
     pub fn under(&self, prefix: &str) -> Secrets {
         let marks = self.0.iter().filter_map(|mark| {
-            mark.strip_prefix(prefix)
-                .or(prefix.starts_with(mark).then_some(""))
+            mark.strip_prefix(prefix).or(prefix.starts_with(mark).then_some(""))
         });
         Secrets(marks.map(str::to_owned).collect())
     }
@@ -111,14 +106,8 @@ pub fn disagreement(keys: &v1::SecretKeysResponse) -> Option<String> {
     };
     keys.nodes.iter().find_map(about_file).or_else(|| {
         let first = first?;
-        let late = keys
-            .nodes
-            .iter()
-            .find(|node| node.encrypting.iter().any(|id| id != first))?;
-        Some(format!(
-            "node {} does not encrypt with key {first} yet",
-            late.node
-        ))
+        let late = keys.nodes.iter().find(|node| node.encrypting.iter().any(|id| id != first))?;
+        Some(format!("node {} does not encrypt with key {first} yet", late.node))
     })
 }
 
@@ -171,19 +160,15 @@ impl Client {
     /// See [`ClientError`].
     pub async fn secrets(&self) -> Result<Secrets, ClientError> {
         let options = self.keyspace_options().await?;
-        let marks = options
-            .schemas
-            .iter()
-            .filter_map(|schema| schema.prefix.strip_prefix(MARK_PREFIX));
+        let marks =
+            options.schemas.iter().filter_map(|schema| schema.prefix.strip_prefix(MARK_PREFIX));
         Ok(Secrets(marks.map(str::to_owned).collect()))
     }
 
     #[boxed_future]
     async fn keyspace_options(&self) -> Result<v1::KeyspaceOptions, ClientError> {
         let keyspace = self.admin().keyspace(self.keyspace_name()).await?;
-        Ok(keyspace
-            .and_then(|keyspace| keyspace.options)
-            .unwrap_or_default())
+        Ok(keyspace.and_then(|keyspace| keyspace.options).unwrap_or_default())
     }
 
     /// Sets whether later writes of the keys that start with `prefix` are encrypted. Needs admin permission on
@@ -209,10 +194,7 @@ impl Client {
             schemas: vec![(format!("{MARK_PREFIX}{prefix}"), schema.to_owned())],
             ..KeyspaceChange::default()
         };
-        self.admin()
-            .alter_keyspace(self.keyspace_name(), change)
-            .await
-            .map(drop)
+        self.admin().alter_keyspace(self.keyspace_name(), change).await.map(drop)
     }
 
     /// Writes the values under these prefixes, and their configuration histories, again, so that the current
@@ -245,19 +227,13 @@ impl Client {
         if admin.status().await?.cluster_version < ACTIVE_KEY_VERSION {
             tokio::time::sleep(RELOAD_TIME).await;
             let marks = self.secrets().await?;
-            return self
-                .rewrite_through_client(prefixes.unwrap_or(marks.prefixes()))
-                .await;
+            return self.rewrite_through_client(prefixes.unwrap_or(marks.prefixes())).await;
         }
         let started = tokio::time::Instant::now();
         loop {
             let mut keys = admin.secret_keys().await?;
             if prefixes.is_some()
-                && keys
-                    .nodes
-                    .iter()
-                    .filter(|node| node.reachable)
-                    .all(|node| node.loaded.len() < 2)
+                && keys.nodes.iter().filter(|node| node.reachable).all(|node| node.loaded.len() < 2)
             {
                 // No rotation is in progress, so a node with a wrong key need not prevent a mark.
                 keys.nodes.retain(|node| node.is_file_changed);
@@ -273,15 +249,11 @@ impl Client {
                 Some(_) => tokio::time::sleep(AGREEMENT_POLL_INTERVAL).await,
             }
         }
-        let scopes = prefixes.map_or(vec![None], |it| {
-            with_histories(it).into_iter().map(Some).collect()
-        });
+        let scopes =
+            prefixes.map_or(vec![None], |it| with_histories(it).into_iter().map(Some).collect());
         let mut report = RewriteReport::default();
         for _ in 0..PASSES_MAX {
-            report = RewriteReport {
-                rewritten: report.rewritten,
-                ..RewriteReport::default()
-            };
+            report = RewriteReport { rewritten: report.rewritten, ..RewriteReport::default() };
             for prefix in scopes.clone() {
                 let request = v1::RewriteSecretsRequest {
                     keyspace: self.keyspace_name().to_owned(),
@@ -358,21 +330,15 @@ impl Client {
             return Ok(false);
         }
         let now = environment::wall_clock();
-        let remaining = entry
-            .expires_at
-            .map(|at| Duration::from_micros(at.0.saturating_sub(now.0)));
+        let remaining =
+            entry.expires_at.map(|at| Duration::from_micros(at.0.saturating_sub(now.0)));
         let options = WriteOptions {
             ttl: remaining.map(|ttl| ttl.max(Duration::from_millis(1))),
             lease,
             ..WriteOptions::default()
         };
         match self
-            .compare_and_set(
-                entry.key,
-                Expect::Revision(listed.revision),
-                entry.value,
-                options,
-            )
+            .compare_and_set(entry.key, Expect::Revision(listed.revision), entry.value, options)
             .await
         {
             Err(error)
@@ -389,16 +355,11 @@ impl Client {
 }
 
 fn linearizable() -> ReadOptions {
-    ReadOptions {
-        ladder: Some(Level::Linearizable.into()),
-        ..ReadOptions::default()
-    }
+    ReadOptions { ladder: Some(Level::Linearizable.into()), ..ReadOptions::default() }
 }
 
 /// The prefixes, and the history directories of all configurations that overlap them.
 fn with_histories(prefixes: &[String]) -> BTreeSet<Bytes> {
     let histories = prefixes.iter().flat_map(|it| overlapping_directories(it));
-    histories
-        .chain(prefixes.iter().cloned().map(Bytes::from))
-        .collect()
+    histories.chain(prefixes.iter().cloned().map(Bytes::from)).collect()
 }

@@ -24,10 +24,7 @@ pub struct Session {
 impl Session {
     /// A session that has seen nothing yet.
     pub(crate) fn new(client: Client) -> Self {
-        Self {
-            client,
-            token: SESSION_BEGIN,
-        }
+        Self { client, token: SESSION_BEGIN }
     }
 
     /// Resumes an earlier session from its token.
@@ -48,10 +45,8 @@ impl Session {
     ///
     /// As [`Client::get`]; reason `NOT_CAUGHT_UP` if no reachable replica has caught up.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Got, ClientError> {
-        let options = ReadOptions {
-            ladder: Some(Ladder::from(Level::Session)),
-            ..ReadOptions::default()
-        };
+        let options =
+            ReadOptions { ladder: Some(Ladder::from(Level::Session)), ..ReadOptions::default() };
         self.get_with(key, options).await
     }
 
@@ -65,10 +60,7 @@ impl Session {
         key: impl Into<Bytes>,
         options: ReadOptions,
     ) -> Result<Got, ClientError> {
-        let options = ReadOptions {
-            token: self.token.clone(),
-            ..options
-        };
+        let options = ReadOptions { token: self.token.clone(), ..options };
         let got = self.client.get_with(key, options).await?;
         self.remember(&got.receipt);
         Ok(got)
@@ -114,10 +106,7 @@ impl Session {
         value: impl Into<Bytes>,
     ) -> Result<CasOutcome, ClientError> {
         let options = self.write_options();
-        let outcome = self
-            .client
-            .compare_and_set(key, expect, value, options)
-            .await?;
+        let outcome = self.client.compare_and_set(key, expect, value, options).await?;
         match &outcome {
             CasOutcome::Done(written) => self.remember(&written.receipt),
             CasOutcome::Refused { receipt, .. } => self.remember(receipt),
@@ -133,9 +122,6 @@ impl Session {
     }
 
     fn write_options(&self) -> WriteOptions {
-        WriteOptions {
-            token: self.token.clone(),
-            ..WriteOptions::default()
-        }
+        WriteOptions { token: self.token.clone(), ..WriteOptions::default() }
     }
 }

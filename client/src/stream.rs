@@ -94,11 +94,7 @@ impl PipelineStream {
         let (outgoing, requests) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX);
         let callers = Arc::new(Callers::default());
         let reader = tokio::spawn(run(kv, requests, Arc::clone(&callers)));
-        Self {
-            outgoing,
-            callers,
-            reader,
-        }
+        Self { outgoing, callers, reader }
     }
 
     /// Whether the stream no longer accepts requests.
@@ -116,9 +112,7 @@ impl PipelineStream {
             slot.send(v1::PipelineRequest {
                 id: registration.id,
                 request: Some(request.clone()),
-                timeout_ms: u32::try_from(timeout.as_millis())
-                    .unwrap_or(u32::MAX)
-                    .max(1),
+                timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
             });
             result.await.unwrap_or_else(|_| Err(ended()))
         };
@@ -147,12 +141,7 @@ async fn run(
     let mut responses = match kv.pipeline(ReceiverStream::new(requests)).await {
         Ok(response) => response.into_inner(),
         // If the caller may not open the stream, none of its requests was executed.
-        Err(status)
-            if matches!(
-                status.code(),
-                Code::Unauthenticated | Code::PermissionDenied
-            ) =>
-        {
+        Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
             return callers.fail_all(&Failure::from_status(&status));
         }
         Err(status) => return callers.fail_all(&stream_failure(&status)),
@@ -170,10 +159,7 @@ fn decode_response(response: Option<Response>) -> CallResult {
     match response {
         Some(Response::Error(error)) => Err(Failure::from_wire(error)),
         Some(response) => Ok(Box::new(response)),
-        None => Err(Failure::Lost {
-            problem: "empty response".to_owned(),
-            timed_out: false,
-        }),
+        None => Err(Failure::Lost { problem: "empty response".to_owned(), timed_out: false }),
     }
 }
 
@@ -181,23 +167,15 @@ fn decode_response(response: Option<Response>) -> CallResult {
 /// connection was never established.
 fn stream_failure(status: &tonic::Status) -> Failure {
     match Failure::from_status(status) {
-        Failure::Refused(error) => Failure::Lost {
-            problem: error.message,
-            timed_out: false,
-        },
+        Failure::Refused(error) => Failure::Lost { problem: error.message, timed_out: false },
         failure @ (Failure::NotSent { .. } | Failure::Lost { .. }) => failure,
     }
 }
 
 fn ended() -> Failure {
-    Failure::Lost {
-        problem: "the stream has ended".to_owned(),
-        timed_out: false,
-    }
+    Failure::Lost { problem: "the stream has ended".to_owned(), timed_out: false }
 }
 
 fn ended_before_sending() -> Failure {
-    Failure::NotSent {
-        problem: "the stream has ended".to_owned(),
-    }
+    Failure::NotSent { problem: "the stream has ended".to_owned() }
 }

@@ -17,11 +17,7 @@ pub(crate) async fn call(
     request: Request,
     timeout: Duration,
 ) -> Result<Response, Failure> {
-    match tokio::time::timeout(
-        timeout + ATTEMPT_GRACE,
-        dispatch(endpoint, request, timeout),
-    )
-    .await
+    match tokio::time::timeout(timeout + ATTEMPT_GRACE, dispatch(endpoint, request, timeout)).await
     {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(status)) => Err(Failure::from_status(&status)),

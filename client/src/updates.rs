@@ -125,8 +125,7 @@ impl Client {
         options: WriteOptions,
     ) -> Result<Updated, ClientError> {
         let fields = fields.into_iter().map(|name| (name.into(), Change::Delete));
-        self.update(key, Change::Fields(fields.collect()), options)
-            .await
+        self.update(key, Change::Fields(fields.collect()), options).await
     }
 
     /// Reads all values of a key and replaces them with the result of `merge`. `merge` receives no
@@ -187,10 +186,7 @@ impl Client {
         }
         let context = got.receipt.context.clone();
         let seen: Vec<Entry> = got.values_by_dot().into_iter().cloned().collect();
-        let options = WriteOptions {
-            context: Some(context),
-            ..options
-        };
+        let options = WriteOptions { context: Some(context), ..options };
         self.put_with(key, merge(&seen), options).await
     }
 }
@@ -199,11 +195,9 @@ impl Client {
 fn read_ladder(write: &Ladder) -> Ladder {
     let rungs = write.rungs().iter().map(|rung| Rung {
         level: match rung.level {
-            Level::Eventual { copies, .. } => Level::Eventual {
-                copies,
-                strict: false,
-                ack: Ack::Disk,
-            },
+            Level::Eventual { copies, .. } => {
+                Level::Eventual { copies, strict: false, ack: Ack::Disk }
+            }
             level @ (Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale) => {
                 level
             }

@@ -13,10 +13,7 @@ use crate::{FieldValue, TypedValue};
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
-        Err(_) => object.insert(
-            format!("{name}_base64"),
-            Value::from(STANDARD.encode(bytes)),
-        ),
+        Err(_) => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
     };
 }
 

@@ -70,27 +70,18 @@ pub struct WatchOptions {
 impl WatchOptions {
     /// One key.
     pub fn key(key: impl Into<Bytes>) -> Self {
-        Self {
-            key: key.into(),
-            ..Self::default()
-        }
+        Self { key: key.into(), ..Self::default() }
     }
 
     /// All keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        Self {
-            prefix: prefix.into(),
-            ..Self::default()
-        }
+        Self { prefix: prefix.into(), ..Self::default() }
     }
 
     /// Starts the watch at this revision.
     #[must_use]
     pub fn from(self, revision: Revision) -> Self {
-        Self {
-            from: Some(revision),
-            ..self
-        }
+        Self { from: Some(revision), ..self }
     }
 
     fn idle_timeout(&self) -> Duration {
@@ -231,8 +222,7 @@ impl Client {
     /// See [`ClientError`]; reason `REVISION_COLLECTED` (its `first_revision` is the oldest
     /// revision that can be watched), `REVISION_FUTURE`, `FIELD_INVALID`, `NOT_IMPLEMENTED`.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
-        self.open_watch(options, Order::Revision, MetadataMap::new())
-            .await
+        self.open_watch(options, Order::Revision, MetadataMap::new()).await
     }
 
     /// Like [`watch`](Self::watch), but orders events only within each range, so that no range waits
@@ -243,8 +233,7 @@ impl Client {
     ///
     /// As [`watch`](Self::watch).
     pub async fn watch_per_range(&self, options: WatchOptions) -> Result<Watch, ClientError> {
-        self.open_watch(options, Order::PerRange, MetadataMap::new())
-            .await
+        self.open_watch(options, Order::PerRange, MetadataMap::new()).await
     }
 
     /// Like [`Client::watch_per_range`], but secrets stay encrypted. For links between clusters.
@@ -282,11 +271,7 @@ impl Client {
             complete: Revision::ZERO,
             reconnect: Reconnect::begin(),
         };
-        if watch
-            .options
-            .progress_interval
-            .is_some_and(|it| it.as_millis() > u128::from(u32::MAX))
-        {
+        if watch.options.progress_interval.is_some_and(|it| it.as_millis() > u128::from(u32::MAX)) {
             let problem = "exceeds the server's maximum";
             return Err(FieldError::new("progress_interval", problem).into());
         }
@@ -446,11 +431,7 @@ impl Watch {
         };
         let next = async { tokio::time::timeout(wait_max, next).await.map_err(silent)? };
         // On an open stream silence is normal; HTTP/2 keep-alives detect a frozen endpoint there.
-        if is_opening {
-            liveness.monitor(next).await
-        } else {
-            next.await
-        }
+        if is_opening { liveness.monitor(next).await } else { next.await }
     }
 
     fn request(&self) -> v1::WatchRequest {
@@ -508,10 +489,7 @@ impl Watch {
             waited,
             problem: failure.problem(),
             endpoints: self.client.shared.endpoints.addresses(),
-            fate: Fate {
-                attempts: self.reconnect.attempts,
-                ..Fate::UNTOUCHED
-            },
+            fate: Fate { attempts: self.reconnect.attempts, ..Fate::UNTOUCHED },
         }))
     }
 }

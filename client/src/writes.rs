@@ -101,10 +101,7 @@ impl Client {
         request: v1::DeleteRequest,
         options: &WriteOptions,
     ) -> Result<Deleted, ClientError> {
-        match self
-            .run(Request::Delete(request), CallOptions::write(options))
-            .await?
-        {
+        match self.run(Request::Delete(request), CallOptions::write(options)).await? {
             Response::Delete(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a delete response")),
         }
@@ -218,10 +215,7 @@ impl Client {
 
 /// The effect of running one branch of a transaction.
 fn effect_of(operations: &[Operation]) -> Effect {
-    if operations
-        .iter()
-        .all(|operation| matches!(operation, Operation::Get { .. }))
-    {
+    if operations.iter().all(|operation| matches!(operation, Operation::Get { .. })) {
         Effect::None
     } else {
         Effect::Applied
@@ -230,19 +224,13 @@ fn effect_of(operations: &[Operation]) -> Effect {
 
 /// Fails if the result of a replayed get is no longer retained, which must not look like a missing key.
 fn txn_outcome(mut wire: v1::TxnResponse, effect: Effect) -> Result<TxnOutcome, ClientError> {
-    let Some(error) = wire
-        .results
-        .iter_mut()
-        .find_map(|result| result.error.take())
-    else {
+    let Some(error) = wire.results.iter_mut().find_map(|result| result.error.take()) else {
         return Ok(wire.into());
     };
     let mut error = error_from_wire(error);
     let branch = if wire.succeeded { "then" } else { "otherwise" };
-    error.message = format!(
-        "the transaction ran `{branch}`, but a result is lost: {}",
-        error.message
-    );
+    error.message =
+        format!("the transaction ran `{branch}`, but a result is lost: {}", error.message);
     error.fate.effect = effect;
     Err(ClientError::Server(Box::new(error)))
 }
@@ -281,9 +269,7 @@ impl PrefixDelete {
         if self.done {
             return Ok(None);
         }
-        let mut request = self
-            .client
-            .delete_request(self.prefix.clone(), &self.options)?;
+        let mut request = self.client.delete_request(self.prefix.clone(), &self.options)?;
         request.prefix = true;
         request.page_token = self.page_token.clone();
         let step = self.client.run_delete(request, &self.options).await?;
@@ -317,14 +303,8 @@ mod tests {
             error: Some(v1::Error::default()),
             ..v1::OperationResult::default()
         };
-        let wire = v1::TxnResponse {
-            results: vec![lost],
-            ..v1::TxnResponse::default()
-        };
+        let wire = v1::TxnResponse { results: vec![lost], ..v1::TxnResponse::default() };
         let effect = effect_of(&[Operation::get("a"), Operation::delete("b")]);
-        assert_eq!(
-            txn_outcome(wire, effect).unwrap_err().effect(),
-            Effect::Applied
-        );
+        assert_eq!(txn_outcome(wire, effect).unwrap_err().effect(), Effect::Applied);
     }
 }

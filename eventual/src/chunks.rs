@@ -61,13 +61,7 @@ impl Buffers {
             bytes -= self.transfers.remove(&idle).map_or(0, |it| it.data.len());
         }
         let last_progress = Instant::now();
-        self.transfers.insert(
-            id,
-            Transfer {
-                data,
-                last_progress,
-            },
-        );
+        self.transfers.insert(id, Transfer { data, last_progress });
     }
 }
 
@@ -88,11 +82,7 @@ impl Transfers {
         peer: NodeId,
         chunk: &Chunk,
     ) -> Result<Option<EventualRequest>, EventualError> {
-        let id = TransferId {
-            peer,
-            number: chunk.transfer,
-            is_response: false,
-        };
+        let id = TransferId { peer, number: chunk.transfer, is_response: false };
         let mut buffers = self.0.lock();
         let existing = buffers.transfers.remove(&id);
         let mut data = existing.map(|it| it.data).unwrap_or_default();
@@ -108,9 +98,7 @@ impl Transfers {
         }
         drop(buffers);
         let request = EventualRequest::decode(Bytes::from(data));
-        request
-            .map(Some)
-            .map_err(|error| EventualError::Peer(error.to_string()))
+        request.map(Some).map_err(|error| EventualError::Peer(error.to_string()))
     }
 }
 
@@ -165,10 +153,7 @@ impl Inner {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
-        let request = EventualRequest {
-            generation: None,
-            request: Some(request),
-        };
+        let request = EventualRequest { generation: None, request: Some(request) };
         into_response(to, self.peers.ask(to, range, request, timeout).await?)
     }
 
@@ -181,18 +166,11 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let request = Some(request);
-        let data = EventualRequest {
-            generation: None,
-            request,
-        }
-        .encode_to_vec();
+        let data = EventualRequest { generation: None, request }.encode_to_vec();
         let (transfer, mut offset, mut last) = (self.next_transfer(), 0, None);
         while let Some(chunk) = self.chunk_of(transfer, &data, offset) {
             offset += chunk.data.len() as u64;
-            last = Some(
-                self.request_once(to, range, Request::Chunk(chunk), timeout)
-                    .await?,
-            );
+            last = Some(self.request_once(to, range, Request::Chunk(chunk), timeout).await?);
         }
         last.ok_or(PeerFailure::NotSent(to))
     }
@@ -236,11 +214,7 @@ impl Inner {
         }
         let (number, data) = (self.next_transfer(), response.encode_to_vec());
         let response = self.chunk_of(number, &data, 0).map(Response::Chunk);
-        let id = TransferId {
-            peer,
-            number,
-            is_response: true,
-        };
+        let id = TransferId { peer, number, is_response: true };
         self.transfers.0.lock().insert(id, data);
         EventualResponse { response }
     }
@@ -251,11 +225,7 @@ impl Inner {
         peer: NodeId,
         request: &Chunk,
     ) -> Result<Response, EventualError> {
-        let id = TransferId {
-            peer,
-            number: request.transfer,
-            is_response: true,
-        };
+        let id = TransferId { peer, number: request.transfer, is_response: true };
         let transfers = &mut self.transfers.0.lock().transfers;
         let transfer = transfers.get_mut(&id).ok_or_else(transfer_dropped)?;
         transfer.last_progress = Instant::now();

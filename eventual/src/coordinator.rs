@@ -124,27 +124,19 @@ impl WriteRequest {
     /// What identifies the write's attempts at other nodes.
     fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
         let (id, _) = self.request_id.filter(|_| placement.supports_one_copy)?;
-        Some(WriteIdentity {
-            client: id.client.0,
-            sequence: id.sequence,
-            digest: self.digest,
-        })
+        Some(WriteIdentity { client: id.client.0, sequence: id.sequence, digest: self.digest })
     }
 
     /// The deadline of the last rung.
     fn last_deadline(&self) -> Instant {
         let eventual = self.rungs.last().map(|rung| rung.deadline);
-        eventual
-            .or(self.strong.last().copied())
-            .unwrap_or_else(Instant::now)
+        eventual.or(self.strong.last().copied()).unwrap_or_else(Instant::now)
     }
 
     /// How long it waits for the coordinator's own sync before it is sent to other holders.
     fn local_sync_timeout(&self) -> Duration {
-        let deadline = self
-            .rungs
-            .first()
-            .map_or_else(|| self.first_deadline(), |rung| rung.deadline);
+        let deadline =
+            self.rungs.first().map_or_else(|| self.first_deadline(), |rung| rung.deadline);
         LOCAL_SYNC_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2)
     }
 
@@ -154,10 +146,7 @@ impl WriteRequest {
         disk: impl Future<Output = T>,
     ) -> Result<T, EventualError> {
         let done = tokio::time::timeout_at(self.last_deadline(), disk).await;
-        done.map_err(|_| EventualError::TooFewAcks {
-            required: 1,
-            stored: 0,
-        })
+        done.map_err(|_| EventualError::TooFewAcks { required: 1, stored: 0 })
     }
 }
 
@@ -271,11 +260,9 @@ impl EventualNode {
             search: search.as_ref(),
             is_primary,
             required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
-            fallback: collected.fallback(required_copies).max(
-                search
-                    .as_ref()
-                    .and_then(|it| it.fallback(inner, &placement)),
-            ),
+            fallback: collected
+                .fallback(required_copies)
+                .max(search.as_ref().and_then(|it| it.fallback(inner, &placement))),
         };
         let mut started = Instant::now();
         let mut strong = StrongOutcome::default();
@@ -309,31 +296,17 @@ impl EventualNode {
         if required_copies > 1 {
             inner.peer_writes.record(request.range, [&stored.store]);
         }
-        let farthest = targets
-            .primaries
-            .iter()
-            .map(|node| inner.peers.distance(*node))
-            .max();
+        let farthest = targets.primaries.iter().map(|node| inner.peers.distance(*node)).max();
         // Replicate even a committed write, so that the replicas' clocks have no gaps.
         let waiter = Replication::begin(inner, stored, targets);
         if strong.is_reused {
             return Err(EventualError::RequestIdReused);
         }
         let met = if let Some((index, _)) = strong.met_rung {
-            MetRung {
-                index,
-                fallback: None,
-                is_committed: true,
-            }
+            MetRung { index, fallback: None, is_committed: true }
         } else {
             writer
-                .await_rungs(
-                    &waiter,
-                    &rungs,
-                    &applied,
-                    &collected,
-                    farthest.unwrap_or_default(),
-                )
+                .await_rungs(&waiter, &rungs, &applied, &collected, farthest.unwrap_or_default())
                 .await?
         };
         let mut tally = waiter.acks();
@@ -366,9 +339,7 @@ impl EventualNode {
         &self,
         request: &WriteRequest,
     ) -> Result<(KeyState, Dots), EventualError> {
-        let SessionDots {
-            replaced, awaited, ..
-        } = &request.session;
+        let SessionDots { replaced, awaited, .. } = &request.session;
         let needs_lookup = request.update == Update::Delete && !replaced.is_empty();
         let (mut state, mut missing) = (KeyState::default(), Dots::new());
         if request.seen.is_some() {
@@ -400,10 +371,8 @@ impl EventualNode {
         if needs_lookup {
             let now = Instant::now();
             let deadline = now + DELETE_LOOKUP_TIMEOUT.min((request.first_deadline() - now) / 4);
-            let wanted = SessionRequirement {
-                dots: replaced.clone(),
-                best_effort_after: Some(deadline),
-            };
+            let wanted =
+                SessionRequirement { dots: replaced.clone(), best_effort_after: Some(deadline) };
             if let Ok(found) = read(wanted, deadline).await {
                 state.join(&found.state);
             }
@@ -432,12 +401,7 @@ impl LocalWriter<'_> {
         collected: &CollectedState,
         farthest: Duration,
     ) -> Result<MetRung, EventualError> {
-        let LocalWriter {
-            inner,
-            request,
-            placement,
-            ..
-        } = *self;
+        let LocalWriter { inner, request, placement, .. } = *self;
         let needs_log = |rung: &FeasibleRung| {
             placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
         };
@@ -449,10 +413,8 @@ impl LocalWriter<'_> {
             };
             // This is the last step, so it leaves time only for the response.
             let now = Instant::now();
-            let deadline = now
-                + inner
-                    .step_timeout_max(placement)
-                    .min((rung.deadline - now) * 3 / 4);
+            let deadline =
+                now + inner.step_timeout_max(placement).min((rung.deadline - now) * 3 / 4);
             Box::pin(inner.commit_stored(request, applied, deadline)).await
         };
         let stand_in_delay = |rung: &FeasibleRung| {
@@ -475,11 +437,7 @@ impl LocalWriter<'_> {
                 .fallback
                 .or((needs_log(met) && !is_committed).then_some(Fallback::Leader))
         };
-        Ok(MetRung {
-            index: request.strong.len() + met.index,
-            fallback,
-            is_committed,
-        })
+        Ok(MetRung { index: request.strong.len() + met.index, fallback, is_committed })
     }
 
     /// Waits for the coordinator's own sync, and returns it if replication should start without it.
@@ -489,11 +447,7 @@ impl LocalWriter<'_> {
         durability: Durability,
         memory: bool,
     ) -> Result<Option<SyncHandle>, EventualError> {
-        let Durability {
-            folds,
-            flush,
-            synced,
-        } = durability;
+        let Durability { folds, flush, synced } = durability;
         // A fold replaces earlier increments, so it must be durable here before any other node sees it.
         let may_fold = folds || applied.replayed && self.placement.policy.is_typed();
         if memory || may_fold {
@@ -649,10 +603,7 @@ fn failure_reasons(
 ) -> Vec<&'static str> {
     let above = 0..rung.saturating_sub(request.strong.len());
     let reason = |index| {
-        if rungs
-            .iter()
-            .any(|feasible_rungs| feasible_rungs.index == index)
-        {
+        if rungs.iter().any(|feasible_rungs| feasible_rungs.index == index) {
             "too few copies in time"
         } else {
             "too few holders in reach"

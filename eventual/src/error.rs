@@ -204,10 +204,7 @@ mod tests {
 
     #[test]
     fn ended_range_is_not_an_engine_failure() {
-        for gone in [
-            EngineError::Ended { range: 7 },
-            EngineError::Dropped { range: 7 },
-        ] {
+        for gone in [EngineError::Ended { range: 7 }, EngineError::Dropped { range: 7 }] {
             assert!(matches!(gone.into(), EventualError::NoRange(RangeId(7))));
         }
     }

@@ -173,9 +173,7 @@ impl WeakEventualNode {
 
 impl std::fmt::Debug for EventualNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EventualNode")
-            .field("actor", &self.inner.actor())
-            .finish_non_exhaustive()
+        f.debug_struct("EventualNode").field("actor", &self.inner.actor()).finish_non_exhaustive()
     }
 }
 
@@ -184,11 +182,7 @@ impl std::fmt::Debug for EventualNode {
 async fn next_incarnation(log: &NodeLog) -> Result<u32, EventualError> {
     let group = log.group(INCARNATION_GROUP);
     let vote = group.vote().unwrap_or_default();
-    let term = if is_planted(Bug::ReuseIncarnation) {
-        vote.term.max(1)
-    } else {
-        vote.term + 1
-    };
+    let term = if is_planted(Bug::ReuseIncarnation) { vote.term.max(1) } else { vote.term + 1 };
     let (done, synced) = SyncHandle::pair();
     group.save_vote(Vote { term, ..vote }, done);
     synced.wait().await?;
@@ -214,13 +208,7 @@ impl EventualNode {
         dependencies: EventualDependencies,
         options: EventualOptions,
     ) -> Result<EventualNode, EventualError> {
-        let EventualDependencies {
-            log,
-            engine,
-            peers,
-            placements,
-            committed_state,
-        } = dependencies;
+        let EventualDependencies { log, engine, peers, placements, committed_state } = dependencies;
         let incarnation = next_incarnation(&log).await?;
         let (unconfirmed_retries, retry_queue) = UnconfirmedRetries::new(node);
         let attempt_log = AttemptLog::open(&log, |attempt| unconfirmed_retries.add(attempt))?;
@@ -372,10 +360,7 @@ impl EventualNode {
             _ => request,
         };
         let served = inner.serve(from, range, request).await;
-        inner.chunk_if_large(
-            from,
-            response_of(served.map(|it| inner.backlog.report_in(it))),
-        )
+        inner.chunk_if_large(from, response_of(served.map(|it| inner.backlog.report_in(it))))
     }
 }
 
@@ -385,9 +370,7 @@ fn response_of(served: Result<Response, EventualError>) -> EventualResponse {
         tracing::debug!(%error, "rejected a peer request");
         Response::Problem(error.to_string())
     });
-    EventualResponse {
-        response: Some(response),
-    }
+    EventualResponse { response: Some(response) }
 }
 
 impl Inner {
@@ -397,9 +380,7 @@ impl Inner {
         let former = self.peers.former_disks().unwrap_or(0);
         Actor {
             disk: self.node.0,
-            start: self
-                .incarnation
-                .saturating_add(former.saturating_mul(INCARNATIONS_PER_DISK)),
+            start: self.incarnation.saturating_add(former.saturating_mul(INCARNATIONS_PER_DISK)),
         }
     }
 
@@ -419,8 +400,7 @@ impl Inner {
             })
         };
         let error = result.as_ref().err().filter(|_| is_stable());
-        self.peers
-            .record_task(task, range, error.map(ToString::to_string));
+        self.peers.record_task(task, range, error.map(ToString::to_string));
     }
 
     /// The total size of this node's hints, in bytes.
@@ -490,13 +470,11 @@ impl Inner {
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
         match request {
             Request::Stores(stores) => self.handle_stores_async(range, stores).await,
-            Request::Fetch(fetch) => Ok(Response::Fetched(
-                self.handle_fetch(&replica, &placement, fetch).await?,
-            )),
+            Request::Fetch(fetch) => {
+                Ok(Response::Fetched(self.handle_fetch(&replica, &placement, fetch).await?))
+            }
             Request::HandOver(hand_over) => {
-                HintedHandoff::new(self)
-                    .take_hand_over(&replica, primary, hand_over)
-                    .await
+                HintedHandoff::new(self).take_hand_over(&replica, primary, hand_over).await
             }
             Request::Join(mut join) => {
                 if !primary && !has_left {
@@ -519,9 +497,9 @@ impl Inner {
                 let report = self.incarnation_report(&replica, primary, request)?;
                 Ok(Response::StartsHeld(report))
             }
-            Request::SplitStatus(_) => Ok(Response::SplitStatus(
-                self.split_status(&replica, &placement)?,
-            )),
+            Request::SplitStatus(_) => {
+                Ok(Response::SplitStatus(self.split_status(&replica, &placement)?))
+            }
             Request::Page(_) => Err(EventualError::NoRange(range)),
             Request::Chunk(_) | Request::NextChunk(_) => {
                 Err(EventualError::Peer("nested chunk request".to_owned()))
@@ -533,8 +511,7 @@ impl Inner {
                 let index = replica.index();
                 let response = repair::serve_root(&replica, &root, has_left)?;
                 let equal = matches!(&response, Response::TreeSums(sums) if sums.equal);
-                self.repair_history
-                    .record_comparison((range, from), equal.then_some(index));
+                self.repair_history.record_comparison((range, from), equal.then_some(index));
                 respond_after_sync(&replica, response).await
             }
             Request::TreeLeaves(leaves) => {
@@ -556,11 +533,7 @@ impl Inner {
                 Repairer::new(self).merge_clock(&replica, peer).await?;
                 self.repair_history.record_completed((range, from));
                 let (_, committed) = self.committed_state.applied_and_durable(range);
-                Ok(Response::Joined(Joined {
-                    primary: true,
-                    committed,
-                    ..Joined::default()
-                }))
+                Ok(Response::Joined(Joined { primary: true, committed, ..Joined::default() }))
             }
         }
     }
@@ -568,9 +541,7 @@ impl Inner {
     /// Applies writes as a primary, or stores hints as a stand-in. Responds once they are in memory or on
     /// disk, as requested.
     fn handle_stores(&self, range: RangeId, stores: Stores, reply: ResponseCallback) {
-        let respond = |response| EventualResponse {
-            response: Some(response),
-        };
+        let respond = |response| EventualResponse { response: Some(response) };
         if self.peers.is_disk_stalled() && !self.log.is_ready() {
             let problem = "the disk is stalled and the WAL queue is full";
             return reply(respond(Response::Problem(problem.to_owned())));
@@ -598,10 +569,7 @@ impl Inner {
                 problem: error.to_string(),
             });
             let refused = refused.collect();
-            let ack = Response::StoresTaken(StoresTaken {
-                primary: counts,
-                refused,
-            });
+            let ack = Response::StoresTaken(StoresTaken { primary: counts, refused });
             if memory {
                 reply(respond(ack));
                 return Box::new(|_| {});
@@ -645,20 +613,12 @@ pub(crate) async fn settle_all(replica: &Replica) -> Result<(), EventualError> {
 
 /// Encodes dots for the wire. The empty set takes no bytes.
 pub(crate) fn dots_to_wire(dots: &Dots) -> Bytes {
-    if dots.is_empty() {
-        Bytes::new()
-    } else {
-        dots.to_bytes()
-    }
+    if dots.is_empty() { Bytes::new() } else { dots.to_bytes() }
 }
 
 /// Decodes the output of [`dots_to_wire`].
 pub(crate) fn dots_from_wire(bytes: &Bytes) -> Result<Dots, EventualError> {
-    if bytes.is_empty() {
-        Ok(Dots::new())
-    } else {
-        Ok(Dots::from_bytes(bytes)?)
-    }
+    if bytes.is_empty() { Ok(Dots::new()) } else { Ok(Dots::from_bytes(bytes)?) }
 }
 
 /// The dots in `wanted` that a stand-in's hints for a key do not cover.
@@ -681,11 +641,7 @@ async fn respond_after_sync(
 }
 
 fn joined_response(states: Vec<WireState>) -> Response {
-    Response::Joined(Joined {
-        primary: true,
-        states,
-        ..Joined::default()
-    })
+    Response::Joined(Joined { primary: true, states, ..Joined::default() })
 }
 
 /// Joins a peer's states of some keys and, if requested, returns the resulting local states.

@@ -54,10 +54,7 @@ impl Holders {
             Copies::Count(count) => usize::from(count),
         };
         if required > primaries {
-            return Err(TooManyCopies {
-                required,
-                primaries,
-            });
+            return Err(TooManyCopies { required, primaries });
         }
         Ok(required)
     }
@@ -82,9 +79,8 @@ impl Holders {
         targets.primaries[..steady].sort_by_cached_key(|node| distance(*node));
         let missing = &targets.missing;
         targets.stand_ins.sort_by_cached_key(|node| {
-            let is_near_missing = missing
-                .iter()
-                .any(|it| self.regions.get(it) == self.regions.get(node));
+            let is_near_missing =
+                missing.iter().any(|it| self.regions.get(it) == self.regions.get(node));
             (!is_near_missing, distance(*node))
         });
         targets
@@ -118,12 +114,7 @@ impl Holders {
         };
         let (primaries, flapping, missing) = others(&self.primaries);
         let (stand_ins, _, _) = others(&self.stand_ins);
-        Targets {
-            primaries,
-            flapping,
-            missing,
-            stand_ins,
-        }
+        Targets { primaries, flapping, missing, stand_ins }
     }
 }
 
@@ -163,11 +154,7 @@ pub struct Acks {
 impl Acks {
     /// Adds a node. Each node counts once.
     pub fn add(&mut self, node: NodeId, primary: bool) {
-        let list = if primary {
-            &mut self.primaries
-        } else {
-            &mut self.stand_ins
-        };
+        let list = if primary { &mut self.primaries } else { &mut self.stand_ins };
         if !list.contains(&node) {
             list.push(node);
         }
@@ -195,13 +182,8 @@ mod tests {
 
     #[test]
     fn local_levels_count_within_the_region_and_the_nearest_are_asked_first() {
-        let regions = (1..)
-            .map(NodeId)
-            .zip(["eu", "asia", "us", "eu", "asia"].map(str::to_owned));
-        let holders = Holders {
-            regions: Arc::new(regions.collect()),
-            ..holders(1)
-        };
+        let regions = (1..).map(NodeId).zip(["eu", "asia", "us", "eu", "asia"].map(str::to_owned));
+        let holders = Holders { regions: Arc::new(regions.collect()), ..holders(1) };
         let counts = |copies, node| holders.counts(copies, NodeId(1), NodeId(node));
         assert!(counts(Copies::LocalQuorum, 4) && counts(Copies::Quorum, 2));
         assert!(!counts(Copies::LocalQuorum, 2) && !counts(Copies::Local, 3));
@@ -209,11 +191,7 @@ mod tests {
             |node: NodeId| Duration::from_millis([0, 150, 20, 0, 150][node.0 as usize - 1]);
         let without = |unreachable: u64| {
             let reachability = |node: NodeId| {
-                if node.0 == unreachable {
-                    Reachability::Unreachable
-                } else {
-                    Reachability::Steady
-                }
+                if node.0 == unreachable { Reachability::Unreachable } else { Reachability::Steady }
             };
             holders.nearest_first(holders.targets(NodeId(1), reachability), distance)
         };
@@ -230,10 +208,7 @@ mod tests {
         assert_eq!(required(Copies::All), Ok(3));
         assert_eq!(required(Copies::LocalQuorum), Ok(1));
         assert_eq!(holders(0).required_copies(Copies::LocalQuorum), Ok(2));
-        let refused = TooManyCopies {
-            required: 4,
-            primaries: 3,
-        };
+        let refused = TooManyCopies { required: 4, primaries: 3 };
         assert_eq!(required(Copies::Count(4)), Err(refused));
         assert!(refused.to_string().contains("3 primaries"));
     }

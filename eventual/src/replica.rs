@@ -114,12 +114,8 @@ pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
 
 fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], required_copies: u8) -> Vec<(Dot, Hint)> {
     let hint = |(dot, delta): &(Dot, Bytes)| {
-        let hint = Hint {
-            key: key.clone(),
-            delta: delta.clone(),
-            required_copies,
-            holders: Vec::new(),
-        };
+        let hint =
+            Hint { key: key.clone(), delta: delta.clone(), required_copies, holders: Vec::new() };
         (*dot, hint)
     };
     deltas.iter().map(hint).collect()
@@ -131,13 +127,9 @@ pub(crate) fn hints_step(
     deltas: &[Bytes],
     required_copies: u8,
 ) -> Result<Step, EventualError> {
-    let with_dots = deltas
-        .iter()
-        .map(|delta| Ok((Delta::decode(delta)?.dot, delta.clone())));
+    let with_dots = deltas.iter().map(|delta| Ok((Delta::decode(delta)?.dot, delta.clone())));
     let with_dots = with_dots.collect::<Result<Vec<_>, EventualError>>()?;
-    Ok(Step::StoreHints {
-        hints: hints_of(key, &with_dots, required_copies),
-    })
+    Ok(Step::StoreHints { hints: hints_of(key, &with_dots, required_copies) })
 }
 
 /// One range's eventual state on this node.
@@ -184,9 +176,7 @@ struct State {
 impl State {
     /// Whether the tree has been built as far as this key.
     fn is_in_tree(&self, key: &[u8]) -> bool {
-        self.tree_build_cursor
-            .as_ref()
-            .is_none_or(|next| key < &next[..])
+        self.tree_build_cursor.as_ref().is_none_or(|next| key < &next[..])
     }
 }
 
@@ -299,14 +289,8 @@ impl Replica {
                 for (dot, hint) in hints {
                     if state.hints.add(*dot, hint) {
                         changes.push(self.put(self.rows.hint(*dot), hint.encode(), index));
-                    } else if state
-                        .hints
-                        .raise_required_copies(*dot, hint.required_copies)
-                    {
-                        let hint = Hint {
-                            holders: state.hints.holders(*dot),
-                            ..hint.clone()
-                        };
+                    } else if state.hints.raise_required_copies(*dot, hint.required_copies) {
+                        let hint = Hint { holders: state.hints.holders(*dot), ..hint.clone() };
                         changes.push(self.put(self.rows.hint(*dot), hint.encode(), index));
                     }
                 }
@@ -337,9 +321,7 @@ impl Replica {
                 }
                 Ok(!changes.is_empty())
             }
-            Step::Close {
-                incarnations: starts,
-            } => {
+            Step::Close { incarnations: starts } => {
                 let mut is_new = false;
                 for (disk, start) in starts {
                     is_new |= state.clock.close(*disk, *start);
@@ -348,11 +330,9 @@ impl Replica {
                 Ok(is_new || !changes.is_empty())
             }
             Step::Left => Ok(std::mem::replace(&mut state.filled, false)),
-            Step::Expire {
-                deadline,
-                keys,
-                whole_counters,
-            } => self.expire(state, *deadline, keys, *whole_counters, index, changes),
+            Step::Expire { deadline, keys, whole_counters } => {
+                self.expire(state, *deadline, keys, *whole_counters, index, changes)
+            }
         }
     }
 
@@ -399,22 +379,13 @@ impl Replica {
     fn put(&self, key: Bytes, value: Bytes, revision: u64) -> Change {
         Change::Put {
             key,
-            version: Version {
-                revision,
-                expiry: None,
-                value,
-                causal: None,
-            },
+            version: Version { revision, expiry: None, value, causal: None },
             author: Author::NONE,
         }
     }
 
     fn remove(&self, key: Bytes, revision: u64) -> Change {
-        Change::Delete {
-            key,
-            revision,
-            author: Author::NONE,
-        }
+        Change::Delete { key, revision, author: Author::NONE }
     }
 
     fn put_record(
@@ -438,13 +409,7 @@ impl Replica {
             changes.push(self.put(self.rows.leaf(key), Bytes::new(), index));
         }
         let known = before.stored_record();
-        self.put_expiry(
-            key,
-            first_expiry(&known),
-            first_expiry(after),
-            index,
-            changes,
-        );
+        self.put_expiry(key, first_expiry(&known), first_expiry(after), index, changes);
         if state.is_in_tree(key) {
             let new = Some(record_hash(key, after));
             state.tree.change(key, before.hash(key), new);
@@ -607,11 +572,7 @@ impl Replica {
         let mut add = |payload| {
             state.index += 1;
             let index = state.index;
-            entries.push(LogEntry {
-                term,
-                index,
-                payload,
-            });
+            entries.push(LogEntry { term, index, payload });
         };
         let max_bytes = self.log.node().options().entry_bytes_max();
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);

@@ -62,9 +62,7 @@ impl Inner {
 
     /// Where a range lives.
     pub(crate) fn placement(&self, range: RangeId) -> Result<Arc<RangePlacement>, EventualError> {
-        self.placements
-            .place(range)
-            .ok_or(EventualError::NoRange(range))
+        self.placements.place(range).ok_or(EventualError::NoRange(range))
     }
 
     /// This node's replica of a range, opened on first use.
@@ -97,21 +95,16 @@ impl Inner {
             return Err(EventualError::Filling(range));
         }
         let served = self.placements.place(range);
-        let has_inherited = served
-            .as_ref()
-            .is_some_and(|placement| placement.ancestors.is_empty());
+        let has_inherited = served.as_ref().is_some_and(|placement| placement.ancestors.is_empty());
         let placement = served.or_else(|| self.placements.former(range));
         let is_initial_member = placement
             .as_ref()
             .is_some_and(|placement| placement.initial_primaries.contains(&self.node));
         // If the catalog has forgotten the range, assume a log, with which replay keeps every row.
-        let has_log = placement.as_ref().map_or_else(
-            || self.placements.was_dropped(range),
-            |placement| placement.has_log,
-        );
-        let ancestor_ids = placement
+        let has_log = placement
             .as_ref()
-            .map_or(&[][..], |placement| &placement.ancestors);
+            .map_or_else(|| self.placements.was_dropped(range), |placement| placement.has_log);
+        let ancestor_ids = placement.as_ref().map_or(&[][..], |placement| &placement.ancestors);
         let opening = OpenParams {
             range,
             actor: self.actor(),
@@ -122,10 +115,7 @@ impl Inner {
         let remember = |write| self.peer_writes.record(range, [&write]);
         let replica = Arc::new(Replica::open(opening, &self.log, &self.engine, &remember)?);
         // An earlier incarnation may have promised to share the counter, so assume that it did.
-        if let Some(merge) = placement
-            .as_ref()
-            .and_then(|placement| placement.merge.as_ref())
-        {
+        if let Some(merge) = placement.as_ref().and_then(|placement| placement.merge.as_ref()) {
             self.share_counter(&replica, merge.neighbour);
         }
         if has_inherited {
@@ -142,14 +132,9 @@ impl Inner {
     /// duplicate.
     fn last_counter(&self, range: RangeId, ancestors: &[RangeId]) -> u64 {
         let counter_of = |range: &RangeId| {
-            let open_replica = self
-                .replicas
-                .read()
-                .get(range)
-                .map(|open_replica| open_replica.counter());
-            open_replica
-                .unwrap_or(0)
-                .max(self.move_state.counter(*range))
+            let open_replica =
+                self.replicas.read().get(range).map(|open_replica| open_replica.counter());
+            open_replica.unwrap_or(0).max(self.move_state.counter(*range))
         };
         let known = ancestors.iter().chain([&range]).map(counter_of).max();
         let known = known.unwrap_or(0);
@@ -158,9 +143,7 @@ impl Inner {
         }
         let mut ranges = self.move_state.counted_ranges();
         ranges.extend(self.replicas.read().keys());
-        let ended = ranges
-            .iter()
-            .filter(|one| self.placements.was_dropped(**one));
+        let ended = ranges.iter().filter(|one| self.placements.was_dropped(**one));
         ended.map(counter_of).max().unwrap_or(0)
     }
 

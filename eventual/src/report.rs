@@ -167,10 +167,7 @@ impl EventualNode {
     /// A description of the first violated invariant.
     #[doc(hidden)]
     pub fn validate(&self, range: RangeId) -> Result<(), String> {
-        let replica: Arc<_> = self
-            .inner
-            .replica(range)
-            .map_err(|error| error.to_string())?;
+        let replica: Arc<_> = self.inner.replica(range).map_err(|error| error.to_string())?;
         replica.validate(|clock, record: &Record| {
             if record.is_empty() {
                 return Some("a record is empty");

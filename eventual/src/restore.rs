@@ -53,27 +53,14 @@ impl EventualNode {
                 return handle_join(&*inner.replica(range)?, join.clone()).await;
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
-            Ok(inner
-                .request(node, range, Request::Join(join.clone()), remaining)
-                .await?)
+            Ok(inner.request(node, range, Request::Join(join.clone()), remaining).await?)
         };
         let mut nodes = placement.holders.primaries.clone();
         nodes.retain(|node| inner.can_reach(*node));
-        let required = placement
-            .holders
-            .required_copies(Copies::Quorum)?
-            .max(nodes.len());
-        let responded = join_all(nodes.into_iter().map(send_to))
-            .await
-            .iter()
-            .flatten()
-            .count();
+        let required = placement.holders.required_copies(Copies::Quorum)?.max(nodes.len());
+        let responded = join_all(nodes.into_iter().map(send_to)).await.iter().flatten().count();
         if responded < required {
-            return Err(EventualError::TooFewResponses {
-                range,
-                required,
-                responded,
-            });
+            return Err(EventualError::TooFewResponses { range, required, responded });
         }
         Ok(())
     }

@@ -54,10 +54,7 @@ pub(crate) struct CacheScanner {
 
 impl CacheScanner {
     pub(crate) fn new(node: RaftNode, eventual_store: EventualNode) -> CacheScanner {
-        CacheScanner {
-            node,
-            eventual_store,
-        }
+        CacheScanner { node, eventual_store }
     }
 
     /// Runs one step of a scan on this node's replica.
@@ -72,24 +69,12 @@ impl CacheScanner {
         mut scan: CacheScan,
     ) -> Result<CacheScanResult, GatewayError> {
         let catalog = self.node.catalog();
-        let (keyspace, range) = catalog
-            .range(id)
-            .ok_or(GatewayError::RangeMoved { range: id })?;
+        let (keyspace, range) = catalog.range(id).ok_or(GatewayError::RangeMoved { range: id })?;
         let prefix_bytes = keyspace.options.partitioning.prefix_bytes();
         // A replica that is still being filled scans another one, whose changes it does not count.
-        let changes = self
-            .eventual_store
-            .changes(id)
-            .filter(|_| self.eventual_store.is_filled(id));
-        let mut result = CacheScanResult {
-            changes,
-            ..CacheScanResult::default()
-        };
-        if scan
-            .known_changes
-            .take()
-            .is_some_and(|known| changes == Some(known))
-        {
+        let changes = self.eventual_store.changes(id).filter(|_| self.eventual_store.is_filled(id));
+        let mut result = CacheScanResult { changes, ..CacheScanResult::default() };
+        if scan.known_changes.take().is_some_and(|known| changes == Some(known)) {
             return Ok(result);
         }
         let (started, mut next) = (Instant::now(), Some(scan.start.clone()));
@@ -104,11 +89,7 @@ impl CacheScanner {
                 let value_bytes: usize = state.live().map(|(_, value)| value.payload.len()).sum();
                 let bytes = (key.len().saturating_sub(prefix_bytes) + value_bytes) as u64;
                 *result.bytes_by_age.entry(age).or_default() += bytes;
-                if scan
-                    .cutoff
-                    .as_mut()
-                    .is_some_and(|cutoff| select(cutoff, age, bytes))
-                {
+                if scan.cutoff.as_mut().is_some_and(|cutoff| select(cutoff, age, bytes)) {
                     metrics::counter!("quorate_keys_evicted_total").increment(1);
                     deletes.push(self.delete_with_context(id, key, state));
                 }

@@ -57,14 +57,7 @@ const OPERATIONS: [&str; 27] = [
     "query",
     "aggregate",
 ];
-const LEVELS: [&str; 6] = [
-    "none",
-    "linearizable",
-    "bounded",
-    "session",
-    "stale",
-    "eventual",
-];
+const LEVELS: [&str; 6] = ["none", "linearizable", "bounded", "session", "stale", "eventual"];
 
 /// Labels for the index of a ladder's rung. The last one covers all further rungs.
 const RUNGS: [&str; 5] = ["0", "1", "2", "3", "more"];
@@ -83,11 +76,7 @@ pub(crate) fn record_conflict_created(keyspace: &KeyspaceView) {
 }
 
 fn keyspace_label(keyspace: &KeyspaceView) -> String {
-    if keyspace.id.0 < KEYSPACE_LABELS_MAX {
-        keyspace.name.clone()
-    } else {
-        "others".to_owned()
-    }
+    if keyspace.id.0 < KEYSPACE_LABELS_MAX { keyspace.name.clone() } else { "others".to_owned() }
 }
 
 /// Builds a Prometheus recorder, with buckets for every metric whose name ends in `_seconds`.
@@ -225,10 +214,7 @@ impl Default for Meters {
 impl Meters {
     /// Handles are looked up on first use, because the recorder may be installed later.
     pub fn new() -> Meters {
-        Meters {
-            by_operation: Default::default(),
-            forwarded: OnceLock::new(),
-        }
+        Meters { by_operation: Default::default(), forwarded: OnceLock::new() }
     }
 
     /// Counts a request that was served.
@@ -268,9 +254,7 @@ impl Meters {
 
     /// Counts a request that another gateway forwarded to this node.
     pub fn forwarded(&self) {
-        let counter = self
-            .forwarded
-            .get_or_init(|| counter!("quorate_gateway_forwarded_total"));
+        let counter = self.forwarded.get_or_init(|| counter!("quorate_gateway_forwarded_total"));
         counter.increment(1);
     }
 
@@ -361,9 +345,7 @@ mod tests {
     /// The anonymous resident memory of this process, in KiB.
     fn memory() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("RssAnon:"));
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         let number = line.and_then(|line| line.split_whitespace().next());
         number.unwrap().parse().unwrap()
     }
@@ -378,11 +360,7 @@ mod tests {
             let mut child = std::process::Command::new(std::env::current_exe().unwrap());
             let output = child.args(["--exact", name]).env(CHILD_ENV, "1").output();
             let output = output.unwrap();
-            assert!(
-                output.status.success(),
-                "{}",
-                String::from_utf8_lossy(&output.stdout)
-            );
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
             return;
         }
         let handle = install_recorder().unwrap();

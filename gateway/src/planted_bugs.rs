@@ -30,10 +30,7 @@ pub(crate) fn compare_before_log(
     };
     match &mut operation {
         command::Operation::Conditional(conditional) if is_planted(Bug::CasBeforeLog) => {
-            let key = conditional
-                .write
-                .as_ref()
-                .map_or(&[][..], |write| &write.key);
+            let key = conditional.write.as_ref().map_or(&[][..], |write| &write.key);
             if holds(key, conditional.expect.as_ref()) {
                 conditional.expect = None;
             }
@@ -82,9 +79,7 @@ pub(crate) fn returned_state(policy: ConflictPolicy, state: &KeyState) -> Cow<'_
     };
     let chosen = match policy {
         ConflictPolicy::Siblings if is_planted(Bug::LatestSibling) => {
-            let latest = state
-                .live()
-                .max_by_key(|(dot, value)| (value.timestamp, *dot));
+            let latest = state.live().max_by_key(|(dot, value)| (value.timestamp, *dot));
             latest.map(|(dot, _)| *dot)
         }
         ConflictPolicy::Counter if is_planted(Bug::CounterByMaximum) => {

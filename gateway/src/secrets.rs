@@ -34,11 +34,7 @@ pub(crate) struct Secrets {
 
 impl Secrets {
     pub(crate) fn new(node: RaftNode, schemas: Arc<Schemas>, keyring: Arc<Keyring>) -> Secrets {
-        Secrets {
-            node,
-            schemas,
-            keyring,
-        }
+        Secrets { node, schemas, keyring }
     }
 
     /// Whether a request from a client must pass through [`Secrets::seal_request`].
@@ -87,9 +83,7 @@ impl Secrets {
             Request::CompareAndSet(cas) => compares_secret(&cas.key, &cas.expect),
             Request::Txn(txn) => {
                 validate::transaction(txn, options)?;
-                txn.compare
-                    .iter()
-                    .any(|compare| compares_secret(&compare.key, &compare.expect))
+                txn.compare.iter().any(|compare| compares_secret(&compare.key, &compare.expect))
             }
             Request::Batch(batch) => validate::batch(&batch.operations, options).map(|()| false)?,
             _ => false,
@@ -100,9 +94,8 @@ impl Secrets {
                 "the value of a secret cannot be compared; compare its revision",
             ));
         }
-        let secrets: Vec<_> = written_values(request)
-            .filter(|(key, _)| is_secret(options, key))
-            .collect();
+        let secrets: Vec<_> =
+            written_values(request).filter(|(key, _)| is_secret(options, key)).collect();
         if secrets.is_empty() {
             return Ok(None);
         }
@@ -130,21 +123,15 @@ impl Secrets {
     pub(crate) fn open_response(&self, response: &mut Response) -> Result<(), GatewayError> {
         let open = |entry: &mut v1::KeyValue| self.open_entry(entry, Code::Unavailable);
         match response {
-            Response::Get(get) => get
-                .entry
-                .iter_mut()
-                .chain(&mut get.siblings)
-                .try_for_each(open),
+            Response::Get(get) => get.entry.iter_mut().chain(&mut get.siblings).try_for_each(open),
             Response::Scan(v1::ScanResponse { entries, .. })
             | Response::Query(v1::QueryResponse { entries, .. }) => {
                 entries.iter_mut().try_for_each(open)
             }
             Response::CompareAndSet(cas) => cas.current.iter_mut().try_for_each(open),
-            Response::History(history) => history
-                .entries
-                .iter_mut()
-                .flat_map(|entry| &mut entry.version)
-                .try_for_each(open),
+            Response::History(history) => {
+                history.entries.iter_mut().flat_map(|entry| &mut entry.version).try_for_each(open)
+            }
             Response::Batch(v1::BatchResponse { results, .. })
             | Response::Txn(v1::TxnResponse { results, .. }) => {
                 for result in results {
@@ -175,11 +162,7 @@ impl Secrets {
             .events
             .iter_mut()
             .flat_map(|event| {
-                event
-                    .entry
-                    .iter_mut()
-                    .chain(&mut event.siblings)
-                    .chain(&mut event.previous)
+                event.entry.iter_mut().chain(&mut event.siblings).chain(&mut event.previous)
             })
             .try_for_each(|entry| self.open_entry(entry, Code::FailedPrecondition))
     }

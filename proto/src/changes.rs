@@ -19,19 +19,14 @@ pub fn to_wire(update: Update) -> v1::Change {
         Update::Add(elements) => Change::Add(Elements { elements }),
         Update::Remove(elements) => Change::Remove(Elements { elements }),
         Update::Fields(fields) => {
-            let fields = fields.into_iter().map(|(name, update)| Field {
-                name,
-                change: Some(to_wire(update)),
-            });
-            Change::Fields(Fields {
-                fields: fields.collect(),
-            })
+            let fields = fields
+                .into_iter()
+                .map(|(name, update)| Field { name, change: Some(to_wire(update)) });
+            Change::Fields(Fields { fields: fields.collect() })
         }
         Update::Linked(_) | Update::Assigned(_) => return v1::Change { change: None },
     };
-    v1::Change {
-        change: Some(change),
-    }
+    v1::Change { change: Some(change) }
 }
 
 /// Converts a wire change to an update for the causal store.

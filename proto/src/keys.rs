@@ -6,10 +6,7 @@ use crate::internal::KeySpan;
 
 impl From<KeyInterval> for KeySpan {
     fn from(keys: KeyInterval) -> KeySpan {
-        KeySpan {
-            start: keys.start,
-            end: keys.end,
-        }
+        KeySpan { start: keys.start, end: keys.end }
     }
 }
 

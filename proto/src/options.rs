@@ -44,19 +44,12 @@ pub fn to_wire(options: &KeyspaceOptions) -> v1::KeyspaceOptions {
 }
 
 fn schema_to_wire((prefix, schema): (&String, &String)) -> v1::PrefixSchema {
-    v1::PrefixSchema {
-        prefix: prefix.clone(),
-        schema: schema.clone(),
-    }
+    v1::PrefixSchema { prefix: prefix.clone(), schema: schema.clone() }
 }
 
 /// Converts a prefix quota to its wire form.
 pub fn quota_to_wire((prefix, quota): (&String, &PrefixQuota)) -> v1::PrefixQuota {
-    v1::PrefixQuota {
-        prefix: prefix.clone(),
-        max_keys: quota.max_keys,
-        max_bytes: quota.max_bytes,
-    }
+    v1::PrefixQuota { prefix: prefix.clone(), max_keys: quota.max_keys, max_bytes: quota.max_bytes }
 }
 
 /// Applies the fields that are set in `wire` on top of `base`, and validates the result.
@@ -100,16 +93,11 @@ pub fn from_wire(
         if schema.schema.is_empty() {
             options.schemas.remove(&schema.prefix);
         } else {
-            options
-                .schemas
-                .insert(schema.prefix.clone(), schema.schema.clone());
+            options.schemas.insert(schema.prefix.clone(), schema.schema.clone());
         }
     }
     for quota in &wire.quotas {
-        let limits = PrefixQuota {
-            max_keys: quota.max_keys,
-            max_bytes: quota.max_bytes,
-        };
+        let limits = PrefixQuota { max_keys: quota.max_keys, max_bytes: quota.max_bytes };
         if limits == PrefixQuota::default() {
             options.quotas.remove(&quota.prefix);
         } else {
@@ -126,10 +114,7 @@ mod tests {
 
     #[test]
     fn options_round_trip() {
-        let quota = PrefixQuota {
-            max_keys: 7,
-            max_bytes: 0,
-        };
+        let quota = PrefixQuota { max_keys: 7, max_bytes: 0 };
         let options = KeyspaceOptions {
             history: Duration::from_secs(7),
             schemas: [("app/".to_owned(), "{}".to_owned())].into(),

@@ -23,20 +23,14 @@ pub fn term_from_wire(wire: Option<v1::Term>) -> Result<Option<Term>, FieldError
         None => Ok(None),
         Some(term::Term::Text(text)) => Ok(Some(Term::Text(text))),
         Some(term::Term::Number(digits)) => Term::number(&digits).map(Some).ok_or_else(|| {
-            FieldError::new(
-                "terms",
-                "expected a number in JSON syntax, such as -12 or 0.5",
-            )
+            FieldError::new("terms", "expected a number in JSON syntax, such as -12 or 0.5")
         }),
     }
 }
 
 /// Converts a span of terms to its wire form.
 pub fn span_to_wire(span: TermSpan) -> v1::TermSpan {
-    v1::TermSpan {
-        from: Some(term_to_wire(span.from)),
-        to: Some(term_to_wire(span.to)),
-    }
+    v1::TermSpan { from: Some(term_to_wire(span.from)), to: Some(term_to_wire(span.to)) }
 }
 
 /// Converts a span of terms from its wire form.
@@ -44,10 +38,7 @@ pub fn span_to_wire(span: TermSpan) -> v1::TermSpan {
 /// # Errors
 /// As [`term_from_wire`].
 pub fn span_from_wire(wire: v1::TermSpan) -> Result<TermSpan, FieldError> {
-    Ok(TermSpan {
-        from: term_from_wire(wire.from)?,
-        to: term_from_wire(wire.to)?,
-    })
+    Ok(TermSpan { from: term_from_wire(wire.from)?, to: term_from_wire(wire.to)? })
 }
 
 /// Converts a summary to its wire form.

@@ -75,8 +75,6 @@ impl Request {
 }
 
 fn has_writes(operations: &[v1::Operation]) -> bool {
-    let mut all = operations
-        .iter()
-        .filter_map(|operation| operation.operation.as_ref());
+    let mut all = operations.iter().filter_map(|operation| operation.operation.as_ref());
     all.any(|operation| matches!(operation, Operation::Put(_) | Operation::Delete(_)))
 }

@@ -9,9 +9,7 @@ use crate::v1::{ContentDigest, SavedValue};
 /// Converts live values, preserving their order, which breaks ties between equal timestamps. Omits values
 /// whose lease is in a linked cluster: nothing would end them in a restored keyspace.
 pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<SavedValue> {
-    let own = live
-        .into_iter()
-        .filter(|(dot, _)| !dot.actor.writes_leased_copies());
+    let own = live.into_iter().filter(|(dot, _)| !dot.actor.writes_leased_copies());
     let saved = own.enumerate().map(|(index, (dot, value))| SavedValue {
         payload: value.payload.clone(),
         written_at: value.timestamp.0,
@@ -40,13 +38,9 @@ pub fn content_hash(key: &[u8], values: &[SavedValue]) -> u64 {
         let bytes: Vec<u8> = numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
         stable_hash(&bytes)
     };
-    let values = values.iter().map(|value| {
-        hash_of(&[
-            stable_hash(&value.payload),
-            value.written_at,
-            value.expires_at,
-        ])
-    });
+    let values = values
+        .iter()
+        .map(|value| hash_of(&[stable_hash(&value.payload), value.written_at, value.expires_at]));
     hash_of(&[stable_hash(key), values.fold(0, u64::wrapping_add)])
 }
 

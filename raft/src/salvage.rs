@@ -50,9 +50,7 @@ impl SalvagedReplica {
         let end = log.last().map_or(0, |last| last.index + 1);
         let mut machine = RangeMachine::open(table, None)?;
         while next < end {
-            let entries = log
-                .read(next..end, REPLAY_BYTES_MAX)
-                .map_err(io::Error::other)?;
+            let entries = log.read(next..end, REPLAY_BYTES_MAX).map_err(io::Error::other)?;
             next = entries.last().map_or(end, |last| last.index + 1);
             let entries = entries
                 .into_iter()
@@ -79,9 +77,7 @@ impl SalvagedReplica {
     pub fn reserved(&self) -> Vec<(Attempt, Bytes)> {
         let machine = self.shared.machine.lock();
         let reserved = machine.transactions().reserved();
-        reserved
-            .map(|(attempt, home, _)| (attempt, home.clone()))
-            .collect()
+        reserved.map(|(attempt, home, _)| (attempt, home.clone())).collect()
     }
 
     /// This range's decision on a transaction attempt.
@@ -94,22 +90,11 @@ impl SalvagedReplica {
     /// # Errors
     /// The table cannot be read.
     pub fn finish(&mut self, attempt: Attempt, verdict: Verdict) -> io::Result<()> {
-        let Verdict::Decided {
-            revision,
-            succeeded,
-        } = verdict
-        else {
+        let Verdict::Decided { revision, succeeded } = verdict else {
             return Ok(());
         };
-        let finish = Finish {
-            attempt: Some(attempt.into()),
-            revision: revision.0,
-            succeeded,
-        };
-        let command = Command {
-            operation: Some(Operation::Finish(finish)),
-            ..Command::default()
-        };
+        let finish = Finish { attempt: Some(attempt.into()), revision: revision.0, succeeded };
+        let command = Command { operation: Some(Operation::Finish(finish)), ..Command::default() };
         let AppliedState { term, index, .. } = self.applied();
         let entry = Entry::new(
             log_id(term, index + 1),

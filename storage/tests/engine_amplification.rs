@@ -50,13 +50,7 @@ impl Load {
             engine.upgrade_format();
         }
         let table = engine.open_range(2, Default::default()).unwrap();
-        Self {
-            engine,
-            table,
-            rng: SeededRng::new(1),
-            scale,
-            puts: 0,
-        }
+        Self { engine, table, rng: SeededRng::new(1), scale, puts: 0 }
     }
 
     fn random_key(&mut self) -> Bytes {
@@ -79,21 +73,10 @@ impl Load {
                     value: Bytes::from_static(&[7; 256]),
                     causal: None,
                 };
-                let put = Change::Put {
-                    key: self.random_key(),
-                    version,
-                    author: Author::NONE,
-                };
-                self.table.apply(
-                    Position {
-                        term: 1,
-                        index: self.puts,
-                    },
-                    vec![put],
-                );
+                let put = Change::Put { key: self.random_key(), version, author: Author::NONE };
+                self.table.apply(Position { term: 1, index: self.puts }, vec![put]);
             }
-            self.table
-                .set_floor(self.puts.saturating_sub(self.puts_per_period()));
+            self.table.set_floor(self.puts.saturating_sub(self.puts_per_period()));
             self.table.flush_all(vec![]).await.unwrap();
         }
         (self.engine.stats().written_bytes - before) / self.puts_per_period()
@@ -127,17 +110,13 @@ fn thread_cpu_time(task: &Path) -> Duration {
 
 fn process_cpu_time() -> Duration {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap();
-    tasks
-        .map(|task| thread_cpu_time(&task.unwrap().path()))
-        .sum()
+    tasks.map(|task| thread_cpu_time(&task.unwrap().path())).sum()
 }
 
 /// The bytes of the page cache that this process has dirtied.
 fn kernel_written_bytes() -> u64 {
     let io = std::fs::read_to_string("/proc/self/io").unwrap();
-    let bytes = io
-        .lines()
-        .find_map(|line| line.strip_prefix("write_bytes: "));
+    let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     bytes.unwrap().parse().unwrap()
 }
 
@@ -159,13 +138,7 @@ async fn print_costs(use_runs: bool) {
     println!("get: {get:?}");
     for rows_max in [10, 1000] {
         let scan = load.time_reads(500, |table, start| {
-            table
-                .scan(&ScanRequest {
-                    start,
-                    rows_max,
-                    ..ScanRequest::default()
-                })
-                .unwrap();
+            table.scan(&ScanRequest { start, rows_max, ..ScanRequest::default() }).unwrap();
         });
         println!("scan of {rows_max} rows: {scan:?}");
     }

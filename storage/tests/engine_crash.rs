@@ -36,23 +36,14 @@ fn compare(table: &RangeTable, model: &Model, allow_errors: bool) -> Result<(), 
         Err(error) => different.push(format!("{label}: {error}")),
     };
     let mut times = vec![None, Some(model.floor()), Some(model.revision)];
-    times.extend(
-        model
-            .revisions()
-            .filter(|at| *at >= model.floor())
-            .step_by(7)
-            .map(Some),
-    );
+    times.extend(model.revisions().filter(|at| *at >= model.floor()).step_by(7).map(Some));
     for key in (0..KEYS).map(|key| model.key(key)) {
         for at in &times {
             let found = match at {
                 None => table.get(&key),
                 Some(at) => table.get_at(&key, *at),
             };
-            check(
-                format!("{key:?} at {at:?}"),
-                found.map(|found| found == model.get(&key, *at)),
-            );
+            check(format!("{key:?} at {at:?}"), found.map(|found| found == model.get(&key, *at)));
         }
         let found = table.history(&key, usize::MAX);
         check(
@@ -61,22 +52,11 @@ fn compare(table: &RangeTable, model: &Model, allow_errors: bool) -> Result<(), 
         );
     }
     for (at, reverse) in times.iter().flat_map(|at| [(*at, false), (*at, true)]) {
-        let request = ScanRequest {
-            at,
-            reverse,
-            ..ScanRequest::default()
-        };
+        let request = ScanRequest { at, reverse, ..ScanRequest::default() };
         let found = table.scan(&request);
-        check(
-            format!("{request:?}"),
-            found.map(|page| page.rows == model.scan(&request)),
-        );
+        check(format!("{request:?}"), found.map(|page| page.rows == model.scan(&request)));
     }
-    if different.is_empty() {
-        Ok(())
-    } else {
-        Err(different.join("\n"))
-    }
+    if different.is_empty() { Ok(()) } else { Err(different.join("\n")) }
 }
 
 /// Reopens the engine after a power failure, and reports any difference from the expected state.
@@ -84,10 +64,7 @@ fn recover(disk: &SimDisk, expected: &Expected) -> Result<(TestEngine, Model), S
     let opened = TestEngine::try_new(disk, options()).map_err(|error| error.to_string())?;
     let durable = opened.table.durable().map_or(0, |position| position.index);
     if durable < expected.reported {
-        return Err(format!(
-            "durable is {durable}, {} was reported",
-            expected.reported
-        ));
+        return Err(format!("durable is {durable}, {} was reported", expected.reported));
     }
     let model = match expected.frozen.get(&durable) {
         Some(model) => model.clone(),
@@ -133,16 +110,8 @@ async fn run_with_power_cuts(seed: u64, lie: bool) -> Result<(), String> {
     let (opened, mut model) = recover(&disk, &expected)?;
     let change = model.write(1, 1, Some(1));
     opened.table.apply(model.position, vec![change]);
-    opened
-        .table
-        .flush_all(vec![])
-        .await
-        .map_err(|error| error.to_string())?;
-    opened
-        .engine
-        .close()
-        .await
-        .map_err(|error| error.to_string())
+    opened.table.flush_all(vec![]).await.map_err(|error| error.to_string())?;
+    opened.engine.close().await.map_err(|error| error.to_string())
 }
 
 async fn work(
@@ -186,11 +155,7 @@ async fn work(
             5 => opened.neighbours[0].freeze(vec![]),
             _ => {
                 let value = rng.percent(80).then(|| rng.below(2000));
-                let by = if rng.percent(50) {
-                    1
-                } else {
-                    1 << rng.below(27)
-                };
+                let by = if rng.percent(50) { 1 } else { 1 << rng.below(27) };
                 let change = model.write(rng.below(KEYS), by, value);
                 table.apply(model.position, vec![change]);
             }
@@ -260,11 +225,7 @@ async fn filled() -> (SimDisk, Model) {
         opened.table.apply(model.position, vec![change]);
         if number % 100 == 99 {
             let note = Some(bytes("note"));
-            opened
-                .table
-                .flush_all(vec![(bytes("m"), note)])
-                .await
-                .unwrap();
+            opened.table.flush_all(vec![(bytes("m"), note)]).await.unwrap();
         }
     }
     assert!(opened.engine.stats().delta_runs > 0);
@@ -287,11 +248,7 @@ async fn flipped_bit_never_returns_wrong_data() {
         let mut rng = SeededRng::new(seed);
         // The first blocks hold the header and the roots.
         let len = files[0].len() as u64;
-        let reach = if rng.percent(30) {
-            len.min(16 << 10)
-        } else {
-            len
-        };
+        let reach = if rng.percent(30) { len.min(16 << 10) } else { len };
         let (offset, bit) = (rng.below(reach), rng.below(8) as u8);
         disk.flip_bit(&names[0], offset, bit).unwrap();
         match TestEngine::try_new(&disk, options()) {
@@ -306,10 +263,7 @@ async fn flipped_bit_never_returns_wrong_data() {
         }
     }
     let tried = rejected + served;
-    assert!(
-        rejected > tried / 20,
-        "refused {rejected} of {tried}: do reads reach the disk?"
-    );
+    assert!(rejected > tried / 20, "refused {rejected} of {tried}: do reads reach the disk?");
 }
 
 /// Zeros simulate a block that the disk lost, or that a copy of the file omitted.
@@ -394,10 +348,7 @@ async fn stale_block_never_returns_wrong_data() {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = result {
-                    assert!(
-                        matches!(error, EngineError::CorruptFile { .. }),
-                        "{error:?}"
-                    );
+                    assert!(matches!(error, EngineError::CorruptFile { .. }), "{error:?}");
                     rejected += 1;
                 }
             }
@@ -425,29 +376,17 @@ async fn truncated_file_is_reported_as_corrupt() {
 async fn locked_or_incomplete_directory_is_rejected() {
     let (disk, _) = filled().await;
     let again = TestEngine::new(&disk, options());
-    assert!(matches!(
-        TestEngine::try_new(&disk, options()),
-        Err(EngineError::InUse)
-    ));
+    assert!(matches!(TestEngine::try_new(&disk, options()), Err(EngineError::InUse)));
     again.engine.close().await.unwrap();
     drop(again);
     // The `files` option is ignored for an existing directory.
-    let other = TestEngine::new(
-        &disk,
-        EngineOptions {
-            files: 5,
-            ..options()
-        },
-    );
+    let other = TestEngine::new(&disk, EngineOptions { files: 5, ..options() });
     assert!(other.table.durable().is_some());
     other.engine.close().await.unwrap();
     drop(other);
     let second = Path::new(DIR).join("engine-1.redb");
     disk.remove(&second).unwrap();
-    assert!(matches!(
-        TestEngine::try_new(&disk, options()),
-        Err(EngineError::Dir { .. })
-    ));
+    assert!(matches!(TestEngine::try_new(&disk, options()), Err(EngineError::Dir { .. })));
     disk.remove(&Path::new(DIR).join("engine-0.redb")).unwrap();
     assert!(TestEngine::try_new(&disk, options()).is_ok());
 }
@@ -458,15 +397,5 @@ async fn unknown_file_version_is_rejected() {
     let path = Path::new(DIR).join("engine-0.redb");
     disk.flip_bit(&path, 8, 0).unwrap();
     let error = TestEngine::try_new(&disk, options()).err().unwrap();
-    assert!(
-        matches!(
-            error,
-            EngineError::Version {
-                found: 3,
-                known: 2,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert!(matches!(error, EngineError::Version { found: 3, known: 2, .. }), "{error}");
 }

@@ -20,10 +20,7 @@ use quorate_types::Author;
 const KEYS: u64 = 1500;
 
 fn large_steps() -> EngineOptions {
-    EngineOptions {
-        flush_step_rows: 100,
-        ..options()
-    }
+    EngineOptions { flush_step_rows: 100, ..options() }
 }
 
 /// Applies random puts and deletes.
@@ -111,11 +108,7 @@ async fn power_failures_during_flushes_and_compactions_lose_nothing() {
 /// An engine that keeps many runs, with all keys written once.
 async fn with_slow_compaction(disk: &SimDisk, cleaned_runs_max: usize) -> (TestEngine, Model) {
     let options = EngineOptions {
-        deltas: DeltaOptions {
-            runs_per_pass: 40,
-            cleaned_runs_max,
-            ..options().deltas
-        },
+        deltas: DeltaOptions { runs_per_pass: 40, cleaned_runs_max, ..options().deltas },
         collect_records_max: 8,
         ..large_steps()
     };
@@ -199,10 +192,7 @@ async fn import_replaces_the_rows_in_runs() -> Result<(), EngineError> {
     let (target, _) = with_runs(&SimDisk::new(), 2).await;
     target.table.import(source.table.export()?)?;
     assert_matches(&target.table, &model);
-    assert_eq!(
-        target.table.split_point().await?,
-        source.table.split_point().await?
-    );
+    assert_eq!(target.table.split_point().await?, source.table.split_point().await?);
     compact_all(&target).await;
     assert_eq!(target.table.hash()?, source.table.hash()?);
     Ok(())
@@ -226,10 +216,7 @@ async fn has_run(
     read: impl Fn(&RangeTable),
 ) -> bool {
     let options = EngineOptions {
-        deltas: DeltaOptions {
-            run_rows_min: 50,
-            ..DeltaOptions::default()
-        },
+        deltas: DeltaOptions { run_rows_min: 50, ..DeltaOptions::default() },
         memory_bytes_max,
         ..large_steps()
     };
@@ -336,10 +323,7 @@ async fn urgent_flushes_that_race_with_the_worker_keep_every_version() {
 async fn the_final_flush_of_a_split_writes_a_run_for_fewer_rows() {
     let written_bytes = async |is_split| {
         let options = EngineOptions {
-            deltas: DeltaOptions {
-                run_rows_min: 1000,
-                ..DeltaOptions::default()
-            },
+            deltas: DeltaOptions { run_rows_min: 1000, ..DeltaOptions::default() },
             ..large_steps()
         };
         let opened = TestEngine::new(&SimDisk::new(), options);
@@ -355,11 +339,7 @@ async fn the_final_flush_of_a_split_writes_a_run_for_fewer_rows() {
         put_every(15);
         let before = opened.engine.stats().written_bytes;
         if is_split {
-            let successor = Successor {
-                range: 10,
-                interval: interval(),
-                meta: Vec::new(),
-            };
+            let successor = Successor { range: 10, interval: interval(), meta: Vec::new() };
             table.freeze_for_split(vec![]);
             table.end(vec![successor]).await.unwrap();
             assert_matches(&opened.engine.open_range(10, interval()).unwrap(), &model);
@@ -401,10 +381,7 @@ async fn an_urgent_flush_does_not_wait_for_compaction() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_ranges_of_a_file_become_due_together() {
-    let options = EngineOptions {
-        files: 1,
-        ..EngineOptions::default()
-    };
+    let options = EngineOptions { files: 1, ..EngineOptions::default() };
     let tick = options.flush_interval / 2;
     let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
     let mut tables = Vec::new();
@@ -448,15 +425,10 @@ async fn several_memtables_cost_no_more_to_flush_than_one() {
 #[test]
 fn a_range_reports_the_flush_of_another_range_in_its_file() {
     let (disk, timeout) = (SimDisk::new(), Duration::from_secs(30));
-    let options = EngineOptions {
-        files: 1,
-        ..EngineOptions::default()
-    };
+    let options = EngineOptions { files: 1, ..EngineOptions::default() };
     let engine = Engine::open(Arc::new(disk.clone()), Path::new("/e"), options).unwrap();
     let table = engine.open_range(RANGE, interval()).unwrap();
-    let other = engine
-        .open_range(RANGE + 1, (interval().1, "".into()))
-        .unwrap();
+    let other = engine.open_range(RANGE + 1, (interval().1, "".into())).unwrap();
     write(&table, &mut Model::default(), &mut SeededRng::new(1), 100);
     let (bytes, syncs) = (table.memory_bytes(), disk.pause_at_syncs());
     table.freeze(vec![]);

@@ -15,16 +15,11 @@ use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions, RangeTable, ScanRequest};
 
 fn golden(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/golden")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
 fn open(disk: &SimDisk) -> (Engine, RangeTable) {
-    let options = EngineOptions {
-        files: 1,
-        ..options()
-    };
+    let options = EngineOptions { files: 1, ..options() };
     let engine = Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap();
     let table = engine.open_range(RANGE, interval()).unwrap();
     (engine, table)
@@ -70,8 +65,7 @@ fn disk_with(name: &str) -> SimDisk {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new(DIR)).unwrap();
     let file = std::fs::read(golden(name)).unwrap();
-    disk.write_atomically(&Path::new(DIR).join("engine-0.redb"), &file)
-        .unwrap();
+    disk.write_atomically(&Path::new(DIR).join("engine-0.redb"), &file).unwrap();
     disk
 }
 
@@ -158,18 +152,9 @@ async fn a_file_of_version_1_opens_and_takes_writes() {
     let (engine, table) = open(&disk_with("engine-v1.redb"));
     assert_is_filled(&table);
     // Nodes of different versions compare this hash, so it must not change.
-    let hash: String = table
-        .hash()
-        .unwrap()
-        .1
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hash: String = table.hash().unwrap().1.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hash, "760ad7521ee28a8ecb04332d90974c20");
-    table
-        .flush_all(vec![(bytes("more"), Some(bytes("meta")))])
-        .await
-        .unwrap();
+    table.flush_all(vec![(bytes("more"), Some(bytes("meta")))]).await.unwrap();
     engine.close().await.unwrap();
 }
 
@@ -190,13 +175,8 @@ async fn write_golden_files() {
     let (engine, table) = open(&disk);
     engine.upgrade_format();
     fill(&table);
-    table
-        .flush_all(vec![(bytes("name"), Some(bytes("golden")))])
-        .await
-        .unwrap();
+    table.flush_all(vec![(bytes("name"), Some(bytes("golden")))]).await.unwrap();
     engine.close().await.unwrap();
-    let file = disk
-        .read_whole(&Path::new(DIR).join("engine-0.redb"))
-        .unwrap();
+    let file = disk.read_whole(&Path::new(DIR).join("engine-0.redb")).unwrap();
     std::fs::write(golden("engine-v2-aligned.redb"), file).unwrap();
 }

@@ -47,10 +47,7 @@ fn open_engine(disk: &SimDisk) -> Engine {
 async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting until {description}"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -109,17 +106,11 @@ impl Ranges {
     /// A successor with an unused ID, which may map to either file.
     fn successor(&mut self, interval: (Bytes, Bytes)) -> Successor {
         self.last_range += 1 + self.rng.below(2);
-        Successor {
-            range: self.last_range,
-            interval,
-            meta: vec![],
-        }
+        Successor { range: self.last_range, interval, meta: vec![] }
     }
 
     fn open(&self, successor: &Successor) -> RangeTable {
-        let opened = self
-            .engine
-            .open_range(successor.range, successor.interval.clone());
+        let opened = self.engine.open_range(successor.range, successor.interval.clone());
         opened.unwrap()
     }
 
@@ -134,17 +125,12 @@ impl Ranges {
         } else {
             let split_key = self.model.key(4 * (1 + self.rng.below(KEYS / 4 - 1)));
             let (start, end) = interval();
-            let halves = vec![
-                self.successor((start, split_key.clone())),
-                self.successor((split_key, end)),
-            ];
+            let halves =
+                vec![self.successor((start, split_key.clone())), self.successor((split_key, end))];
             parents[0].end(halves.clone()).await.unwrap();
             halves
         };
-        self.tables = successors
-            .iter()
-            .map(|successor| self.open(successor))
-            .collect();
+        self.tables = successors.iter().map(|successor| self.open(successor)).collect();
         for parent in parents {
             self.engine.drop_range(parent.id()).unwrap();
         }
@@ -176,10 +162,7 @@ impl Ranges {
 
     /// The index positions of the versions that are live at a revision.
     fn expected(&self, at: Option<u64>) -> BTreeSet<IndexPlace> {
-        let request = ScanRequest {
-            at,
-            ..ScanRequest::default()
-        };
+        let request = ScanRequest { at, ..ScanRequest::default() };
         let rows = self.model.scan(&request).into_iter();
         let position = |(key, version): (Bytes, quorate_storage::engine::Version)| {
             let term = index().term(&key, &version.value)?.stored();
@@ -193,10 +176,7 @@ impl Ranges {
         let (term, end_term) = span.stored();
         for table in &self.tables {
             let key = Bytes::new();
-            let mut next = Some(IndexPlace {
-                term: term.clone(),
-                key,
-            });
+            let mut next = Some(IndexPlace { term: term.clone(), key });
             while let Some(from) = next {
                 let page = table.index_page(&IndexRequest {
                     index: index().id,
@@ -222,10 +202,7 @@ impl Ranges {
         let between = floor + self.rng.below(newest - floor + 1);
         let term = Term::number(&self.rng.below(TERMS).to_string()).unwrap();
         for at in [None, Some(floor), Some(between)] {
-            let request = ScanRequest {
-                at,
-                ..ScanRequest::default()
-            };
+            let request = ScanRequest { at, ..ScanRequest::default() };
             let tables = self.tables.iter();
             let rows = Vec::from_iter(tables.flat_map(|table| table.scan(&request).unwrap().rows));
             assert!(rows == self.model.scan(&request), "the rows at {at:?}");

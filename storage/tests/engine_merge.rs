@@ -19,11 +19,7 @@ fn split_key() -> Bytes {
 }
 
 fn successor(range: u64, interval: (Bytes, Bytes)) -> Successor {
-    Successor {
-        range,
-        interval,
-        meta: vec![(bytes("of"), bytes("it"))],
-    }
+    Successor { range, interval, meta: vec![(bytes("of"), bytes("it"))] }
 }
 
 /// The model's keys in two ranges that were split from one and then written to independently.
@@ -65,10 +61,7 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
         let value = rng.percent(80).then(|| rng.below(2000));
         let change = model.write(key, 9, value);
         indexes[side] += 1;
-        let at = Position {
-            term: 1,
-            index: indexes[side],
-        };
+        let at = Position { term: 1, index: indexes[side] };
         tables[side].apply(at, vec![change]);
         if number % 23 == 0 {
             tables[side].flush_all(vec![]).await.unwrap();
@@ -77,11 +70,7 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
     for table in &tables {
         table.flush_all(vec![]).await.unwrap();
     }
-    Pair {
-        opened,
-        model,
-        tables,
-    }
+    Pair { opened, model, tables }
 }
 
 fn assert_matches_model(table: &RangeTable, model: &Model) {
@@ -91,10 +80,7 @@ fn assert_matches_model(table: &RangeTable, model: &Model) {
         assert_eq!(history, model.history(&key, usize::MAX), "{key:?}");
     }
     for at in model.revisions().step_by(9).map(Some).chain([None]) {
-        let request = ScanRequest {
-            at,
-            ..ScanRequest::default()
-        };
+        let request = ScanRequest { at, ..ScanRequest::default() };
         let rows = table.scan(&request).unwrap().rows;
         assert_eq!(rows, model.scan(&request), "at {at:?}");
         for key in (0..KEYS).map(|key| model.key(key)) {
@@ -108,11 +94,7 @@ fn assert_matches_model(table: &RangeTable, model: &Model) {
 async fn merged_range_has_both_histories_from_any_file() {
     for (seed, right) in (1..).zip(RIGHT) {
         let disk = SimDisk::new();
-        let Pair {
-            opened,
-            mut model,
-            tables: [one, two],
-        } = pair(&disk, right, seed).await;
+        let Pair { opened, mut model, tables: [one, two] } = pair(&disk, right, seed).await;
         let whole = successor(MERGED, interval());
         let early = opened.engine.merge(whole.clone(), &one, &two).await;
         assert!(matches!(early, Err(EngineError::Unflushed { .. })));
@@ -121,11 +103,7 @@ async fn merged_range_has_both_histories_from_any_file() {
         assert!(matches!(read, Err(EngineError::Ended { .. })));
         two.prepare_merge();
         for _ in 0..2 {
-            opened
-                .engine
-                .merge(whole.clone(), &one, &two)
-                .await
-                .unwrap();
+            opened.engine.merge(whole.clone(), &one, &two).await.unwrap();
         }
         let open = |opened: &TestEngine| opened.engine.open_range(MERGED, interval()).unwrap();
         let merged = open(&opened);
@@ -168,11 +146,7 @@ async fn crash_leaves_both_parents_or_the_merged_range() {
     for seed in 0..40 {
         let disk = SimDisk::new();
         let right = RIGHT[seed as usize % 3];
-        let Pair {
-            opened,
-            model,
-            tables,
-        } = pair(&disk, right, seed).await;
+        let Pair { opened, model, tables } = pair(&disk, right, seed).await;
         tables.iter().for_each(RangeTable::prepare_merge);
         finish_background_work(&opened.engine).await;
         disk.fail_power_after(seed / 2);

@@ -64,10 +64,9 @@ async fn run(steps: Vec<Step>) {
                 let change = model.write(key, revision_step, value);
                 table.apply(model.position, vec![change]);
             }
-            Step::Freeze => table.freeze(vec![(
-                bytes("m"),
-                Some(bytes(&model.position.index.to_string())),
-            )]),
+            Step::Freeze => {
+                table.freeze(vec![(bytes("m"), Some(bytes(&model.position.index.to_string())))])
+            }
             Step::Flush => drop(table.flush_all(vec![]).await.unwrap()),
             Step::Hash => drop(table.hash().unwrap()),
             Step::Floor(percent) => {
@@ -110,35 +109,22 @@ fn check(table: &RangeTable, model: &Model, salt: u64) {
     let at = times[salt as usize % times.len()];
     for key in 0..KEYS {
         let name = model.key(key);
-        assert_eq!(
-            table.get(&name).unwrap(),
-            model.get(&name, None),
-            "{name:?}"
-        );
+        assert_eq!(table.get(&name).unwrap(), model.get(&name, None), "{name:?}");
         assert_eq!(
             table.get_at(&name, at).unwrap(),
             model.get(&name, Some(at)),
             "{name:?} at {at}"
         );
         let limit = 1 + salt as usize % 5;
-        let older = model
-            .history(&name, usize::MAX)
-            .into_iter()
-            .filter(|entry| entry.revision <= at);
+        let older =
+            model.history(&name, usize::MAX).into_iter().filter(|entry| entry.revision <= at);
         assert_eq!(
             table.history_within(&name, at, limit, usize::MAX).unwrap(),
             Vec::from_iter(older.take(limit)),
             "{name:?} through {at}"
         );
-        assert_eq!(
-            table.history(&name, limit).unwrap(),
-            model.history(&name, limit),
-            "{name:?}"
-        );
-        assert_eq!(
-            table.history(&name, usize::MAX).unwrap(),
-            model.history(&name, usize::MAX)
-        );
+        assert_eq!(table.history(&name, limit).unwrap(), model.history(&name, limit), "{name:?}");
+        assert_eq!(table.history(&name, usize::MAX).unwrap(), model.history(&name, usize::MAX));
     }
     if let Some(below) = model.floor().checked_sub(1) {
         let error = table.get_at(&model.key(0), below).unwrap_err();
@@ -162,11 +148,7 @@ fn check_scan(table: &RangeTable, model: &Model, at: Option<u64>, reverse: bool,
         reverse,
         at,
         rows_max: 1 + salt as usize % 4,
-        bytes_max: if salt.is_multiple_of(2) {
-            usize::MAX
-        } else {
-            20
-        },
+        bytes_max: if salt.is_multiple_of(2) { usize::MAX } else { 20 },
         keys_only: salt.is_multiple_of(3),
     };
     let expected = model.scan(&request);
@@ -187,20 +169,14 @@ fn check_scan(table: &RangeTable, model: &Model, at: Option<u64>, reverse: bool,
 #[tokio::test]
 async fn hash_depends_only_on_logical_state() {
     let (one, other) = (SimDisk::new(), SimDisk::new());
-    let (one, other) = (
-        TestEngine::new(&one, options()),
-        TestEngine::new(&other, options()),
-    );
+    let (one, other) = (TestEngine::new(&one, options()), TestEngine::new(&other, options()));
     let mut model = Model::default();
     for number in 0..300 {
         let change = model.write(number % 40, 1000, (number % 7 != 0).then_some(number));
         one.table.apply(model.position, vec![change.clone()]);
         other.table.apply(model.position, vec![change]);
         if number % 11 == 0 {
-            one.table
-                .flush_all(vec![(bytes("m"), Some(bytes("only here")))])
-                .await
-                .unwrap();
+            one.table.flush_all(vec![(bytes("m"), Some(bytes("only here")))]).await.unwrap();
         }
         if number % 13 == 0 {
             assert_eq!(one.table.hash().unwrap(), other.table.hash().unwrap());
@@ -229,11 +205,7 @@ async fn a_long_scan_passes_over_deleted_keys_in_bounded_pages() {
         opened.table.apply(model.position, vec![change]);
     }
     for reverse in [false, true] {
-        let mut request = ScanRequest {
-            reverse,
-            rows_max: 10,
-            ..ScanRequest::default()
-        };
+        let mut request = ScanRequest { reverse, rows_max: 10, ..ScanRequest::default() };
         let (mut rows, mut pages) = (Vec::new(), 0);
         loop {
             let page = opened.table.scan(&request).unwrap();

@@ -16,37 +16,21 @@ use quorate_storage::engine::{
 use quorate_types::Author;
 
 fn put(key: Bytes, revision: u64, value: Bytes) -> Change {
-    let version = Version {
-        revision,
-        expiry: None,
-        value,
-        causal: None,
-    };
-    Change::Put {
-        key,
-        version,
-        author: Author::NONE,
-    }
+    let version = Version { revision, expiry: None, value, causal: None };
+    Change::Put { key, version, author: Author::NONE }
 }
 
 #[tokio::test(start_paused = true)]
 async fn old_data_triggers_a_flush_but_idle_ranges_do_not() {
     let disk = SimDisk::new();
-    let options = EngineOptions {
-        flush_interval: Duration::from_secs(8),
-        ..options()
-    };
+    let options = EngineOptions { flush_interval: Duration::from_secs(8), ..options() };
     let opened = TestEngine::new(&disk, options);
     for neighbour in &opened.neighbours {
         neighbour.flush_all(vec![]).await.unwrap();
     }
     let start = tokio::time::Instant::now();
     let hour = Duration::from_secs(3600);
-    assert!(
-        tokio::time::timeout(hour, opened.table.flush_due())
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(hour, opened.table.flush_due()).await.is_err());
     assert_eq!(start.elapsed(), hour, "nothing unflushed, nothing due");
 
     let mut model = Model::default();
@@ -71,10 +55,7 @@ async fn old_data_triggers_a_flush_but_idle_ranges_do_not() {
 #[tokio::test]
 async fn memory_pressure_flushes_the_largest_ranges() {
     let disk = SimDisk::new();
-    let options = EngineOptions {
-        memory_bytes_max: 1 << 20,
-        ..options()
-    };
+    let options = EngineOptions { memory_bytes_max: 1 << 20, ..options() };
     let opened = TestEngine::new(&disk, options);
     let mut model = Model::default();
     let mut index = 0;
@@ -87,16 +68,9 @@ async fn memory_pressure_flushes_the_largest_ranges() {
     assert!(!opened.table.wants_flush());
     let busy = &opened.neighbours[0];
     while !opened.table.wants_flush() {
-        assert!(
-            opened.table.backlog_bytes() < 1 << 20,
-            "no flush was requested"
-        );
+        assert!(opened.table.backlog_bytes() < 1 << 20, "no flush was requested");
         index += 1;
-        let change = put(
-            bytes(&format!("b{}", index % 50)),
-            1 << 40 | index,
-            bytes("x"),
-        );
+        let change = put(bytes(&format!("b{}", index % 50)), 1 << 40 | index, bytes("x"));
         busy.apply(Position { term: 1, index }, vec![change]);
         tokio::task::yield_now().await;
     }
@@ -112,10 +86,7 @@ async fn memory_pressure_flushes_the_largest_ranges() {
 
 #[tokio::test(start_paused = true)]
 async fn a_waiting_writer_resumes_when_another_range_frees_memory() {
-    let options = EngineOptions {
-        memory_bytes_max: 1 << 20,
-        ..options()
-    };
+    let options = EngineOptions { memory_bytes_max: 1 << 20, ..options() };
     let opened = TestEngine::new(&SimDisk::new(), options);
     let (table, other) = (&opened.table, &opened.neighbours[0]);
     let position = Position { term: 1, index: 99 };
@@ -129,10 +100,8 @@ async fn a_waiting_writer_resumes_when_another_range_frees_memory() {
     assert!(tokio::time::timeout(minute, &mut wait).await.is_err());
 
     let started = tokio::time::Instant::now();
-    let (waited, flushed) = tokio::join!(
-        tokio::time::timeout(minute, &mut wait),
-        other.flush_all(vec![])
-    );
+    let (waited, flushed) =
+        tokio::join!(tokio::time::timeout(minute, &mut wait), other.flush_all(vec![]));
     flushed.unwrap();
     waited.unwrap().unwrap();
     assert!(started.elapsed() < minute);
@@ -152,12 +121,7 @@ async fn old_history_is_collected_incrementally() {
             opened.table.flush_all(vec![]).await.unwrap();
         }
     }
-    let full = opened
-        .table
-        .export()
-        .unwrap()
-        .map(|chunk| chunk.unwrap().len())
-        .sum::<usize>();
+    let full = opened.table.export().unwrap().map(|chunk| chunk.unwrap().len()).sum::<usize>();
     model.set_floor(model.revision);
     opened.table.set_floor(model.revision);
     model.position.index += 1;
@@ -178,18 +142,10 @@ async fn old_history_is_collected_incrementally() {
         assert!(Instant::now() < deadline);
     }
     assert_eq!(opened.engine.stats().flushes, flushes);
-    let left = opened
-        .table
-        .export()
-        .unwrap()
-        .map(|chunk| chunk.unwrap().len())
-        .sum::<usize>();
+    let left = opened.table.export().unwrap().map(|chunk| chunk.unwrap().len()).sum::<usize>();
     assert!(left < full / 10, "{left} of {full} bytes");
     for key in (0..4).map(|key| model.key(key)) {
-        assert_eq!(
-            opened.table.history(&key, 9).unwrap(),
-            model.history(&key, 9)
-        );
+        assert_eq!(opened.table.history(&key, 9).unwrap(), model.history(&key, 9));
     }
 }
 
@@ -198,10 +154,7 @@ async fn old_history_is_collected_incrementally() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn reads_during_flushes_see_consistent_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let options = EngineOptions {
-        files: 1,
-        ..options()
-    };
+    let options = EngineOptions { files: 1, ..options() };
     let engine = Engine::open(RealDisk::shared(), dir.path(), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let keys: Vec<_> = (0..20).map(|key| bytes(&format!("k{key:03}"))).collect();
@@ -225,21 +178,10 @@ async fn reads_during_flushes_see_consistent_snapshots() {
     for index in 1..1500_u64 {
         // Every tenth position deletes all keys.
         let change = |key: &Bytes| match index % 10 {
-            0 => Change::Delete {
-                key: key.clone(),
-                revision: index << 20,
-                author: Author::NONE,
-            },
-            _ => put(
-                key.clone(),
-                index << 20,
-                Bytes::copy_from_slice(&index.to_le_bytes()),
-            ),
+            0 => Change::Delete { key: key.clone(), revision: index << 20, author: Author::NONE },
+            _ => put(key.clone(), index << 20, Bytes::copy_from_slice(&index.to_le_bytes())),
         };
-        table.apply(
-            Position { term: 1, index },
-            keys.iter().map(change).collect(),
-        );
+        table.apply(Position { term: 1, index }, keys.iter().map(change).collect());
         applied.store(index, Ordering::Release);
         if index % 7 == 0 {
             table.freeze(vec![]);
@@ -258,26 +200,15 @@ async fn reads_during_flushes_see_consistent_snapshots() {
 
 fn check_consistent_read(table: &RangeTable, applied: u64, reader: u64) {
     let at = (reader != 0 && applied > 0).then_some(applied << 20);
-    let request = ScanRequest {
-        at,
-        reverse: reader == 2,
-        ..ScanRequest::default()
-    };
+    let request = ScanRequest { at, reverse: reader == 2, ..ScanRequest::default() };
     let Ok(page) = table.scan(&request) else {
         // The floor has passed the revision in the meantime.
         return;
     };
-    let revisions: Vec<_> = page
-        .rows
-        .iter()
-        .map(|(_, version)| version.revision)
-        .collect();
+    let revisions: Vec<_> = page.rows.iter().map(|(_, version)| version.revision).collect();
     let expected = if revisions.is_empty() { 0 } else { 20 };
     assert_eq!(revisions.len(), expected, "{at:?}");
-    assert!(
-        revisions.windows(2).all(|pair| pair[0] == pair[1]),
-        "{revisions:?}"
-    );
+    assert!(revisions.windows(2).all(|pair| pair[0] == pair[1]), "{revisions:?}");
     match at {
         Some(at) if applied.is_multiple_of(10) => assert!(page.rows.is_empty(), "{at}"),
         Some(at) => assert!(revisions.iter().all(|revision| *revision == at)),
@@ -316,10 +247,7 @@ async fn handles_and_futures_are_send() {
     let opened = TestEngine::new(&disk, options());
     let (engine, table) = (opened.engine.clone(), opened.table.clone());
     let task = tokio::spawn(async move {
-        table.apply(
-            Position { term: 1, index: 1 },
-            vec![put(bytes("k"), 1, bytes("v"))],
-        );
+        table.apply(Position { term: 1, index: 1 }, vec![put(bytes("k"), 1, bytes("v"))]);
         let durable = table.flush_all(vec![]).await.unwrap();
         let due = tokio::time::timeout(Duration::ZERO, table.flush_due()).await;
         assert!(due.is_err());
@@ -360,23 +288,13 @@ fn cpu_time() -> Duration {
 async fn timings() {
     const COUNT: u64 = 60_000;
     let dir = tempfile::tempdir().unwrap();
-    let options = EngineOptions {
-        files: 1,
-        memory_bytes_max: 1 << 30,
-        ..EngineOptions::default()
-    };
+    let options = EngineOptions { files: 1, memory_bytes_max: 1 << 30, ..EngineOptions::default() };
     let engine = Engine::open(RealDisk::shared(), &dir.path().join(&DIR[1..]), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let value = Bytes::from(vec![7; 256]);
-    let key = |number: u64| {
-        bytes(&format!(
-            "k{:020}",
-            number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        ))
-    };
-    let changes: Vec<_> = (1..=COUNT)
-        .map(|at| (at, put(key(at), at << 10, value.clone())))
-        .collect();
+    let key = |number: u64| bytes(&format!("k{:020}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let changes: Vec<_> =
+        (1..=COUNT).map(|at| (at, put(key(at), at << 10, value.clone()))).collect();
     let report = |label: &str, count: u64, start: (Instant, Duration)| {
         let (time, used) = (start.0.elapsed(), cpu_time() - start.1);
         let each = |time: Duration| time.as_secs_f64() * 1e6 / count as f64;
@@ -394,10 +312,7 @@ async fn timings() {
     }
     report("apply, 256 bytes", COUNT, start);
     let keys: Vec<_> = (1..=COUNT).map(key).collect();
-    let get_all = || {
-        keys.iter()
-            .for_each(|key| assert!(table.get(key).unwrap().is_some()))
-    };
+    let get_all = || keys.iter().for_each(|key| assert!(table.get(key).unwrap().is_some()));
     let start = now();
     get_all();
     report("get, memory", keys.len() as u64, start);
@@ -409,11 +324,7 @@ async fn timings() {
     get_all();
     report("get, file", keys.len() as u64, start);
     let start = now();
-    let request = ScanRequest {
-        rows_max: 50_000,
-        bytes_max: usize::MAX,
-        ..ScanRequest::default()
-    };
+    let request = ScanRequest { rows_max: 50_000, bytes_max: usize::MAX, ..ScanRequest::default() };
     let rows = table.scan(&request).unwrap().rows.len() as u64;
     report("scan, file", rows, start);
     let start = now();
@@ -422,13 +333,7 @@ async fn timings() {
     let start = now();
     for index in 1..=64 {
         let change = put(key(index * 71), (COUNT + index) << 10, value.clone());
-        table.apply(
-            Position {
-                term: 1,
-                index: COUNT + index,
-            },
-            vec![change],
-        );
+        table.apply(Position { term: 1, index: COUNT + index }, vec![change]);
     }
     table.flush_all(vec![]).await.unwrap();
     report("flush of 64 keys", 1, start);
@@ -445,9 +350,7 @@ async fn timings() {
 #[allow(clippy::print_stdout)]
 async fn random_keys() {
     const STEPS: u64 = 10;
-    let keys = std::env::var("KEYS")
-        .ok()
-        .and_then(|keys| keys.parse().ok());
+    let keys = std::env::var("KEYS").ok().and_then(|keys| keys.parse().ok());
     let step = keys.unwrap_or(1_000_000_u64) / STEPS;
     let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions::default();
@@ -455,12 +358,7 @@ async fn random_keys() {
     let engine = Engine::open(RealDisk::shared(), &dir.path().join(&DIR[1..]), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let value = Bytes::from(vec![7; 100]);
-    let key = |number: u64| {
-        bytes(&format!(
-            "k{:016x}",
-            number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        ))
-    };
+    let key = |number: u64| bytes(&format!("k{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     let (mut index, mut memory) = (0, 0);
     for _ in 0..STEPS {
         let (start, before) = (Instant::now(), engine.stats());

@@ -34,11 +34,7 @@ impl Store {
         disk.create_dir_all(dir).unwrap();
         let engine = Engine::open(ReservedDisk::wrap(disk, dir, &[], None), dir, options).unwrap();
         let table = engine.open_range(RANGE, interval()).unwrap();
-        Self {
-            engine,
-            table,
-            model,
-        }
+        Self { engine, table, model }
     }
 
     fn open(disk: &SimDisk, model: Model) -> Self {
@@ -47,9 +43,8 @@ impl Store {
 
     fn put(&mut self, keys: impl Iterator<Item = u64>, value_bytes: usize) {
         for key in keys {
-            let change = self
-                .model
-                .put(key, vec![self.model.revision as u8 | 1; value_bytes].into());
+            let change =
+                self.model.put(key, vec![self.model.revision as u8 | 1; value_bytes].into());
             self.table.apply(self.model.position, vec![change]);
         }
     }
@@ -76,10 +71,7 @@ impl Store {
 
     fn check(&self, keys: u64) {
         for key in (0..keys).map(|key| self.model.key(key)) {
-            assert!(
-                self.table.get(&key).unwrap() == self.model.get(&key, None),
-                "{key:?}"
-            );
+            assert!(self.table.get(&key).unwrap() == self.model.get(&key, None), "{key:?}");
             assert!(
                 self.table.history(&key, 9).unwrap() == self.model.history(&key, 9),
                 "history of {key:?}"
@@ -89,9 +81,7 @@ impl Store {
 
     fn count_changes(&self) -> u64 {
         let (changes, all, mut count) = (self.table.changes(0).unwrap(), Bytes::new(), 0);
-        changes
-            .walk((&all, &all), usize::MAX, &mut |_| count += 1)
-            .unwrap();
+        changes.walk((&all, &all), usize::MAX, &mut |_| count += 1).unwrap();
         count
     }
 }
@@ -122,11 +112,7 @@ async fn deleted_rows_return_their_space_in_both_layouts() {
         }
         assert_eq!(store.engine.stored_history().unwrap().blocks, 0);
         assert_eq!(store.engine.size_bytes(), disk.used_bytes());
-        assert!(
-            disk.used_bytes() < 3 * MIB,
-            "{} with values of {value_bytes}",
-            disk.used_bytes()
-        );
+        assert!(disk.used_bytes() < 3 * MIB, "{} with values of {value_bytes}", disk.used_bytes());
         Store::open(&disk.power_cut(value_bytes), store.model).check(keys);
     }
 }
@@ -160,11 +146,7 @@ async fn a_reader_keeps_its_blocks_and_a_dropped_range_does_not() {
     let expected: Vec<_> = store.table.export().unwrap().map(Result::unwrap).collect();
     let export = store.table.export().unwrap();
     store.engine.drop_range(RANGE).unwrap();
-    store
-        .engine
-        .reclaim_space(Reclaim::Everything)
-        .await
-        .unwrap();
+    store.engine.reclaim_space(Reclaim::Everything).await.unwrap();
     assert!(export.map(Result::unwrap).eq(expected));
     store.engine.reclaim_space(Reclaim::Free).await.unwrap();
     assert!(disk.used_bytes() < MIB / 4, "{}", disk.used_bytes());
@@ -199,18 +181,12 @@ async fn deleting_and_reclaiming_on_a_full_disk_survive_power_failures() {
         let has_failed = disk.is_powered_off();
         assert!(has_failed || result.is_ok(), "{result:?}");
         let mut store = Store::open(&disk.power_cut(operations), Model::default());
-        let state = states
-            .into_iter()
-            .find(|it| Some(it.position) == store.table.durable());
+        let state = states.into_iter().find(|it| Some(it.position) == store.table.durable());
         store.model =
             state.unwrap_or_else(|| panic!("wrong position after {operations} operations"));
         store.check(KEYS + 99);
         if !has_failed {
-            assert!(
-                store.engine.size_bytes() < MIB / 4,
-                "{}",
-                store.engine.size_bytes()
-            );
+            assert!(store.engine.size_bytes() < MIB / 4, "{}", store.engine.size_bytes());
             return;
         }
     }
@@ -230,13 +206,9 @@ fn count_writes(changes: &Changes) -> [u64; 2] {
 #[tokio::test(start_paused = true)]
 async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_its_deletes() {
     const KEYS: u64 = 400;
-    for (is_flushed, operations) in [
-        (false, 9_999),
-        (true, 9_999),
-        (true, 5),
-        (true, 20),
-        (true, 40),
-    ] {
+    for (is_flushed, operations) in
+        [(false, 9_999), (true, 9_999), (true, 5), (true, 20), (true, 40)]
+    {
         let disk = finite_disk();
         let mut store = Store::open(&disk, Model::default());
         store.engine.upgrade_format();
@@ -262,11 +234,7 @@ async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_it
         assert!(disk.is_powered_off() || reclaimed.is_ok(), "{reclaimed:?}");
 
         let store = Store::open(&disk.power_cut(operations), store.model);
-        store
-            .engine
-            .reclaim_space(Reclaim::Everything)
-            .await
-            .unwrap();
+        store.engine.reclaim_space(Reclaim::Everything).await.unwrap();
         let size = store.engine.size_bytes();
         assert!(size < MIB / 4, "{size} after {operations}, {is_flushed}");
         let copy = Store::open(&SimDisk::new(), store.model.clone());
@@ -274,10 +242,7 @@ async fn compaction_on_a_full_disk_frees_the_values_of_its_revision_and_keeps_it
         for store in [store, copy] {
             store.check(KEYS);
             let table = &store.table;
-            assert_eq!(
-                count_writes(&table.changes(revision - 1).unwrap()),
-                [4, KEYS - 2]
-            );
+            assert_eq!(count_writes(&table.changes(revision - 1).unwrap()), [4, KEYS - 2]);
             assert_eq!(count_writes(&table.versions().unwrap()), [5, 0]);
             let before = table.get_at(&store.model.key(9), revision - 1);
             assert!(matches!(before, Err(EngineError::BelowFloor { .. })));
@@ -301,11 +266,7 @@ fn reads_during_a_flush_in_several_transactions_see_each_write_once() {
         store.table.freeze(Vec::new());
         while store.table.durable() != Some(store.model.position) {
             let _paused = syncs.recv_timeout(Duration::from_millis(50));
-            assert!(
-                store.engine.failed().is_none(),
-                "{:?}",
-                store.engine.failed()
-            );
+            assert!(store.engine.failed().is_none(), "{:?}", store.engine.failed());
             store.check(KEYS);
             assert_eq!(store.count_changes(), store.model.revision);
         }
@@ -351,11 +312,7 @@ async fn a_flush_waits_for_space() {
     let mut store = Store::open(&disk, Model::default());
     store.put(0..200, 10_000);
     disk.leave_free(0);
-    assert!(
-        tokio::time::timeout(Duration::from_secs(60), store.flush())
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(Duration::from_secs(60), store.flush()).await.is_err());
     store.check(200);
     disk.leave_free(u64::MAX);
     store.table.flushed(store.model.position).await.unwrap();
@@ -369,20 +326,12 @@ async fn a_conversion_fills_no_holes() {
     store.flush().await.unwrap();
     store.delete((0..360).filter(|key| key % 60 < 40));
     store.forget_history().await.unwrap();
-    store
-        .engine
-        .reclaim_space(Reclaim::Everything)
-        .await
-        .unwrap();
+    store.engine.reclaim_space(Reclaim::Everything).await.unwrap();
     let before = disk.used_bytes();
     assert!(before < 3 * MIB, "{before}");
     store.engine.upgrade_format();
     finish_background_work(&store.engine).await;
-    assert!(
-        disk.used_bytes() < before + MIB / 8,
-        "{before} became {}",
-        disk.used_bytes()
-    );
+    assert!(disk.used_bytes() < before + MIB / 8, "{before} became {}", disk.used_bytes());
     Store::open(&disk.power_cut(0), store.model).check(360);
 }
 

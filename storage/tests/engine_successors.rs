@@ -26,10 +26,7 @@ fn successors() -> Vec<Successor> {
         meta: vec![(bytes("of"), bytes(meta))],
     };
     let (start, end) = interval();
-    vec![
-        successor(LEFT, start, split_key(), "left"),
-        successor(RIGHT, split_key(), end, "right"),
-    ]
+    vec![successor(LEFT, start, split_key(), "left"), successor(RIGHT, split_key(), end, "right")]
 }
 
 async fn fill(opened: &TestEngine, rng: &mut SeededRng, count: u64) -> Model {
@@ -54,11 +51,7 @@ fn assert_split(tables: &[RangeTable; 2], model: &Model) {
         for key in (0..KEYS).map(|key| model.key(key)) {
             let is_own = key >= start && key < end;
             let history = table.history(&key, usize::MAX).unwrap();
-            let expected = if is_own {
-                model.history(&key, usize::MAX)
-            } else {
-                Vec::new()
-            };
+            let expected = if is_own { model.history(&key, usize::MAX) } else { Vec::new() };
             assert_eq!(history, expected, "{key:?}");
         }
         for at in model.revisions().step_by(20).map(Some).chain([None]) {
@@ -76,10 +69,7 @@ fn assert_split(tables: &[RangeTable; 2], model: &Model) {
 
 fn open_successors(opened: &TestEngine) -> [RangeTable; 2] {
     let open = |successor: Successor| {
-        let table = opened
-            .engine
-            .open_range(successor.range, successor.interval)
-            .unwrap();
+        let table = opened.engine.open_range(successor.range, successor.interval).unwrap();
         assert_eq!(table.meta_scan(b"").unwrap(), successor.meta);
         assert_eq!(table.durable(), Some(Position::default()));
         table
@@ -99,15 +89,9 @@ async fn successors_inherit_keys_and_history() {
     // The parent rejects reads and ignores applied changes.
     let read = opened.table.get(&model.key(1));
     assert!(matches!(read, Err(EngineError::Ended { range: RANGE })));
-    let late = Change::Delete {
-        key: model.key(1),
-        revision: model.revision + 1,
-        author: Author::NONE,
-    };
-    let at = Position {
-        term: 99,
-        index: model.position.index + 1,
-    };
+    let late =
+        Change::Delete { key: model.key(1), revision: model.revision + 1, author: Author::NONE };
+    let at = Position { term: 99, index: model.position.index + 1 };
     opened.table.apply(at, vec![late]);
     assert_eq!(opened.table.flush_all(vec![]).await.unwrap(), Some(at));
     assert_split(&tables, &model);
@@ -123,11 +107,8 @@ async fn successors_inherit_keys_and_history() {
     );
     let engine = engine.unwrap();
     let [left, right] = successors().try_into().unwrap();
-    let open = |successor: Successor| {
-        engine
-            .open_range(successor.range, successor.interval)
-            .unwrap()
-    };
+    let open =
+        |successor: Successor| engine.open_range(successor.range, successor.interval).unwrap();
     let tables = [open(left), open(right)];
     let started = std::time::Instant::now();
     while engine.ranges().unwrap().iter().any(|(id, _)| *id == RANGE) {
@@ -148,10 +129,7 @@ async fn history_outlives_ancestors_until_floors_pass_it() {
     let [left, right] = open_successors(&opened);
     opened.engine.drop_range(RANGE).unwrap();
     let (split_key, end) = (bytes("k00007"), interval().1);
-    let halves = [
-        (20, right.interval().0, split_key.clone()),
-        (21, split_key, end),
-    ];
+    let halves = [(20, right.interval().0, split_key.clone()), (21, split_key, end)];
     let halves = halves.map(|(range, start, end)| Successor {
         range,
         interval: (start, end),
@@ -159,9 +137,7 @@ async fn history_outlives_ancestors_until_floors_pass_it() {
     });
     right.end(halves.to_vec()).await.unwrap();
     let open = |successor: &Successor| {
-        opened
-            .engine
-            .open_range(successor.range, successor.interval.clone())
+        opened.engine.open_range(successor.range, successor.interval.clone())
     };
     let last = open(&halves[1]).unwrap();
     // New runs sort after those of the ancestors.
@@ -176,10 +152,7 @@ async fn history_outlives_ancestors_until_floors_pass_it() {
     last.flush_all(vec![]).await.unwrap();
     let other = TestEngine::new(&SimDisk::new(), options());
     other.engine.drop_range(RANGE).unwrap();
-    let copy = other
-        .engine
-        .open_range(33, halves[1].interval.clone())
-        .unwrap();
+    let copy = other.engine.open_range(33, halves[1].interval.clone()).unwrap();
     let chunks: Vec<_> = last.export().unwrap().collect();
     copy.import(chunks.into_iter()).unwrap();
     for key in (28..40).map(|key| model.key(key)) {
@@ -200,10 +173,7 @@ async fn history_outlives_ancestors_until_floors_pass_it() {
     }
     let started = std::time::Instant::now();
     while opened.engine.stored_history().unwrap().blocks > 0 {
-        assert!(
-            started.elapsed().as_secs() < 10,
-            "history of {stored} blocks was not collected"
-        );
+        assert!(started.elapsed().as_secs() < 10, "history of {stored} blocks was not collected");
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         last.freeze(Vec::new());
     }
@@ -248,10 +218,7 @@ async fn split_requires_all_data_frozen() {
     let change = model.write(1, 1, Some(5));
     opened.table.apply(model.position, vec![change]);
     let ended = opened.table.end(successors()).await;
-    assert!(matches!(
-        ended,
-        Err(EngineError::Unflushed { range: RANGE })
-    ));
+    assert!(matches!(ended, Err(EngineError::Unflushed { range: RANGE })));
     opened.table.freeze_for_split(Vec::new());
     opened.table.end(successors()).await.unwrap();
     assert_eq!(opened.table.durable(), Some(model.position));

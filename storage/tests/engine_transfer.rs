@@ -33,11 +33,7 @@ async fn fill(opened: &TestEngine, rng: &mut SeededRng, count: u64) -> Model {
     let meta = [("b", "two"), ("a", "one"), ("gone", "x")];
     let meta = meta.map(|(key, value)| (bytes(key), Some(bytes(value))));
     opened.table.freeze(meta.to_vec());
-    opened
-        .table
-        .flush_all(vec![(bytes("gone"), None)])
-        .await
-        .unwrap();
+    opened.table.flush_all(vec![(bytes("gone"), None)]).await.unwrap();
     model
 }
 
@@ -46,10 +42,7 @@ fn assert_matches_model(table: &RangeTable, model: &Model) {
     assert_eq!(table.last_revision(), model.revision);
     assert_eq!(table.floor(), model.floor());
     for key in (0..KEYS).map(|key| model.key(key)) {
-        assert_eq!(
-            table.history(&key, usize::MAX).unwrap(),
-            model.history(&key, usize::MAX)
-        );
+        assert_eq!(table.history(&key, usize::MAX).unwrap(), model.history(&key, usize::MAX));
     }
     let mut request = ScanRequest::default();
     let mut rows = Vec::new();
@@ -75,10 +68,7 @@ fn feed(chunks: &[Bytes]) -> impl Iterator<Item = Result<Bytes, EngineError>> {
 #[tokio::test]
 async fn an_export_imports_as_the_same_range() {
     let (from, to) = (SimDisk::new(), SimDisk::new());
-    let (from, to) = (
-        TestEngine::new(&from, options()),
-        TestEngine::new(&to, options()),
-    );
+    let (from, to) = (TestEngine::new(&from, options()), TestEngine::new(&to, options()));
     let mut rng = SeededRng::new(1);
     let mut model = fill(&from, &mut rng, 500).await;
     fill(&to, &mut rng, 300).await;
@@ -142,28 +132,18 @@ async fn a_crash_in_an_import_leaves_all_old_or_all_new() {
         old_count += u64::from(!is_new);
         new_count += u64::from(is_new);
     }
-    assert!(
-        old_count > 5 && new_count > 5,
-        "{old_count} old, {new_count} new"
-    );
+    assert!(old_count > 5 && new_count > 5, "{old_count} old, {new_count} new");
 }
 
 #[tokio::test]
 async fn unusable_chunks_change_nothing() {
     let (from, to) = (SimDisk::new(), SimDisk::new());
-    let (from, to) = (
-        TestEngine::new(&from, options()),
-        TestEngine::new(&to, options()),
-    );
+    let (from, to) = (TestEngine::new(&from, options()), TestEngine::new(&to, options()));
     let mut rng = SeededRng::new(5);
     fill(&from, &mut rng, 300).await;
     let old = fill(&to, &mut rng, 100).await;
     let good = chunks(from.table.export().unwrap());
-    let mut bad = vec![
-        Vec::new(),
-        good[1..].to_vec(),
-        good[..good.len() - 1].to_vec(),
-    ];
+    let mut bad = vec![Vec::new(), good[1..].to_vec(), good[..good.len() - 1].to_vec()];
     bad.push([&good[..1], &good[..1], &good[1..]].concat());
     for _ in 0..20 {
         let mut flipped = good.clone();
@@ -203,37 +183,13 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
     opened.engine.drop_range(RANGE).unwrap();
     assert_eq!(opened.engine.ranges().unwrap().len(), 2);
     let dropped = opened.table.get(&model.key(1));
-    assert!(matches!(
-        dropped,
-        Err(EngineError::Dropped { range: RANGE })
-    ));
+    assert!(matches!(dropped, Err(EngineError::Dropped { range: RANGE })));
     // Writes through the old handle are ignored.
-    let version = Version {
-        revision: 1,
-        expiry: None,
-        value: bytes("late"),
-        causal: None,
-    };
-    let change = Change::Put {
-        key: model.key(1),
-        version,
-        author: Author::NONE,
-    };
-    opened.table.apply(
-        Position {
-            term: 9,
-            index: 9999,
-        },
-        vec![change],
-    );
+    let version = Version { revision: 1, expiry: None, value: bytes("late"), causal: None };
+    let change = Change::Put { key: model.key(1), version, author: Author::NONE };
+    opened.table.apply(Position { term: 9, index: 9999 }, vec![change]);
     opened.table.freeze(vec![]);
-    let flushed = opened
-        .table
-        .flushed(Position {
-            term: 9,
-            index: 9999,
-        })
-        .await;
+    let flushed = opened.table.flushed(Position { term: 9, index: 9999 }).await;
     assert!(matches!(flushed, Err(EngineError::Dropped { .. })));
     // The range stays dropped after a crash that precedes the removal of its data.
     drop(opened);
@@ -258,10 +214,7 @@ fn assert_is_empty(table: &RangeTable) {
         assert_eq!(table.get_at(&key, u64::MAX / 2).unwrap(), None);
     }
     for at in [None, Some(1 << 20), Some(1 << 40)] {
-        let request = ScanRequest {
-            at,
-            ..ScanRequest::default()
-        };
+        let request = ScanRequest { at, ..ScanRequest::default() };
         assert_eq!(table.scan(&request).unwrap().rows, []);
     }
 }
@@ -271,20 +224,10 @@ async fn intervals_do_not_overlap_and_do_not_change() {
     let disk = SimDisk::new();
     let opened = TestEngine::new(&disk, options());
     let overlapping = opened.engine.open_range(8, (bytes("kk"), bytes("z")));
-    assert!(matches!(
-        overlapping,
-        Err(EngineError::Overlap { range: 8, .. })
-    ));
+    assert!(matches!(overlapping, Err(EngineError::Overlap { range: 8, .. })));
     let other = opened.engine.open_range(RANGE, (bytes("k"), bytes("kz")));
-    assert!(matches!(
-        other,
-        Err(EngineError::IntervalDiffers { range: RANGE })
-    ));
-    opened
-        .table
-        .flush_all(vec![(bytes("m"), None)])
-        .await
-        .unwrap();
+    assert!(matches!(other, Err(EngineError::IntervalDiffers { range: RANGE })));
+    opened.table.flush_all(vec![(bytes("m"), None)]).await.unwrap();
     while opened.engine.ranges().unwrap().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -297,13 +240,7 @@ async fn intervals_do_not_overlap_and_do_not_change() {
     )
     .unwrap();
     let other = engine.open_range(RANGE, (bytes("k"), bytes("kz")));
-    assert!(matches!(
-        other,
-        Err(EngineError::IntervalDiffers { range: RANGE })
-    ));
+    assert!(matches!(other, Err(EngineError::IntervalDiffers { range: RANGE })));
     let stored = engine.open_range(8, (bytes("a"), Bytes::new()));
-    assert!(matches!(
-        stored,
-        Err(EngineError::Overlap { other: RANGE, .. })
-    ));
+    assert!(matches!(stored, Err(EngineError::Overlap { other: RANGE, .. })));
 }

@@ -42,9 +42,7 @@ impl Fixture {
     }
 
     fn open(&self, name: &str) -> Arc<dyn DiskFile> {
-        self.disk
-            .open(&self.path(name), OpenMode::OpenOrCreate)
-            .unwrap()
+        self.disk.open(&self.path(name), OpenMode::OpenOrCreate).unwrap()
     }
 
     fn on_disk(&self, name: &str) -> Vec<u8> {
@@ -68,16 +66,8 @@ fn unsynced_writes_are_readable_but_not_on_disk() {
     file.write_at(b"further", 2000).unwrap();
     assert_eq!(file.len().unwrap(), 2007);
     assert_eq!(&read_all(&*file)[..6], b"syheld");
-    assert_eq!(
-        read_all(&*fixture.open("file")),
-        read_all(&*file),
-        "another handle"
-    );
-    assert_eq!(
-        fixture.on_disk("file"),
-        b"synced",
-        "a power cut leaves this"
-    );
+    assert_eq!(read_all(&*fixture.open("file")), read_all(&*file), "another handle");
+    assert_eq!(fixture.on_disk("file"), b"synced", "a power cut leaves this");
     assert_eq!(fixture.stat("held"), 2 * 512);
     file.sync_data().unwrap();
     assert_eq!(fixture.on_disk("file"), read_all(&*file));
@@ -93,11 +83,7 @@ fn truncation_is_buffered_until_sync() {
     file.set_len(100).unwrap();
     file.set_len(1500).unwrap();
     let expected = [vec![7; 100], vec![0; 1400]].concat();
-    assert_eq!(
-        read_all(&*file),
-        expected,
-        "truncated data must not reappear"
-    );
+    assert_eq!(read_all(&*file), expected, "truncated data must not reappear");
     assert_eq!(fixture.on_disk("file"), [7; 3000]);
     file.sync_data().unwrap();
     assert_eq!(fixture.on_disk("file"), expected);
@@ -107,19 +93,13 @@ fn truncation_is_buffered_until_sync() {
 fn rename_keeps_buffered_writes() {
     let fixture = Fixture::new();
     fixture.open("new").write_at(b"held", 0).unwrap();
-    fixture
-        .disk
-        .rename(&fixture.path("new"), &fixture.path("name"))
-        .unwrap();
+    fixture.disk.rename(&fixture.path("new"), &fixture.path("name")).unwrap();
     assert_eq!(read_all(&*fixture.open("name")), b"held");
     // Renaming before syncing means that the name survives a power failure but the data does not.
     assert_eq!(fixture.on_disk("name"), b"");
     fixture.disk.remove(&fixture.path("name")).unwrap();
     assert_eq!(fixture.stat("held"), 0);
-    fixture
-        .disk
-        .write_atomically(&fixture.path("name"), b"whole")
-        .unwrap();
+    fixture.disk.write_atomically(&fixture.path("name"), b"whole").unwrap();
     assert_eq!(fixture.on_disk("name"), b"whole");
 }
 
@@ -162,9 +142,7 @@ fn full_disk_rejects_writes_and_keeps_data() {
     let full = |result: io::Result<()>| result.unwrap_err().kind() == io::ErrorKind::StorageFull;
     assert!(full(file.write_at(b"second", 5)));
     assert!(full(file.set_len(9000)));
-    let created = fixture
-        .disk
-        .open(&fixture.path("other"), OpenMode::CreateNew);
+    let created = fixture.disk.open(&fixture.path("other"), OpenMode::CreateNew);
     assert!(full(created.map(drop)));
     assert_eq!(fixture.stat("refused"), 3);
     file.sync_data().unwrap();
@@ -198,10 +176,7 @@ fn some_sectors_reach_the_disk_early() {
     let file = fixture.open("file");
     file.write_at(&[9; 64 * 512], 0).unwrap();
     let held = fixture.stat("held") / 512;
-    assert!(
-        (10..54).contains(&held),
-        "{held} of 64 sectors are buffered"
-    );
+    assert!((10..54).contains(&held), "{held} of 64 sectors are buffered");
     let early = fixture.on_disk("file");
     let early = early.chunks(512).filter(|sector| **sector == [9; 512]);
     assert_eq!(early.count() as u64, 64 - held);

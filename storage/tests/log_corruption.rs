@@ -15,10 +15,7 @@ const GROUPS: u64 = 4;
 
 fn options() -> LogOptions {
     // Disable the cache, so that every read goes to the disk.
-    LogOptions {
-        cache_bytes_max: 0,
-        ..LogOptions::small(32 << 10)
-    }
+    LogOptions { cache_bytes_max: 0, ..LogOptions::small(32 << 10) }
 }
 
 /// Fills several segments with entries, votes, truncations and purges.
@@ -36,21 +33,12 @@ async fn fill(log: &NodeLog, rng: &mut SeededRng) {
         append(&group, entries).await.unwrap();
         match rng.below(10) {
             0 => {
-                let vote = Vote {
-                    term: round,
-                    node: rng.below(3),
-                    committed: true,
-                };
+                let vote = Vote { term: round, node: rng.below(3), committed: true };
                 finish(|done| group.save_vote(vote, done)).await.unwrap();
             }
-            1 => finish(|done| group.truncate_after(Some(next), done))
-                .await
-                .unwrap(),
+            1 => finish(|done| group.truncate_after(Some(next), done)).await.unwrap(),
             2 => {
-                let id = LogId {
-                    term: round,
-                    index: next,
-                };
+                let id = LogId { term: round, index: next };
                 finish(|done| group.purge(id, done)).await.unwrap();
             }
             _ => {}
@@ -61,10 +49,7 @@ async fn fill(log: &NodeLog, rng: &mut SeededRng) {
 /// Picks a random offset in a segment, biased towards the first headers.
 fn random_offset(disk: &SimDisk, rng: &mut SeededRng) -> (std::path::PathBuf, u64) {
     let names = disk.list(dir()).unwrap();
-    let names: Vec<_> = names
-        .iter()
-        .filter(|name| name.starts_with("segment"))
-        .collect();
+    let names: Vec<_> = names.iter().filter(|name| name.starts_with("segment")).collect();
     let path = dir().join(names[rng.below(names.len() as u64) as usize]);
     let file = disk.open(&path, OpenMode::ReadOnly).unwrap();
     let bound = match rng.below(10) {
@@ -108,10 +93,7 @@ async fn flip(seed: u64) -> bool {
         }
         Err(error) => {
             assert!(is_corruption(&error), "seed {seed}: {error}");
-            assert!(
-                report.corruption.is_some(),
-                "seed {seed}: the report misses the corruption"
-            );
+            assert!(report.corruption.is_some(), "seed {seed}: the report misses the corruption");
             true
         }
     }
@@ -122,10 +104,7 @@ fn flipped_bit_is_harmless_or_detected() {
     let seeds = seeds(300);
     let tried = seeds.end - seeds.start;
     let corrupt = seeds.filter(|seed| simulate(flip(*seed))).count() as u64;
-    assert!(
-        tried == 1 || corrupt > tried / 10,
-        "only {corrupt} of {tried} flips hit anything"
-    );
+    assert!(tried == 1 || corrupt > tried / 10, "only {corrupt} of {tried} flips hit anything");
 }
 
 #[test]
@@ -153,9 +132,7 @@ fn corrupt_last_batch_is_distinguished_from_a_torn_tail() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
-        append(&log.group(1), vec![entry(1, 1, vec![5; 3000])])
-            .await
-            .unwrap();
+        append(&log.group(1), vec![entry(1, 1, vec![5; 3000])]).await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
         let report = inspect(&shared(&disk), dir()).unwrap();
         let (segment, end) = report.end;
@@ -174,9 +151,7 @@ fn missing_segment_is_corruption() {
             let disk = SimDisk::new();
             let log = open(&disk, options()).unwrap();
             for index in 1..100 {
-                append(&log.group(1), vec![entry(1, index, vec![1; 1000])])
-                    .await
-                    .unwrap();
+                append(&log.group(1), vec![entry(1, index, vec![1; 1000])]).await.unwrap();
             }
             log.close().await;
             let mut names = disk.list(dir()).unwrap();
@@ -194,9 +169,7 @@ fn truncated_segment_is_corruption() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
-        append(&log.group(1), vec![entry(1, 1, vec![1; 100])])
-            .await
-            .unwrap();
+        append(&log.group(1), vec![entry(1, 1, vec![1; 100])]).await.unwrap();
         log.close().await;
         let path = dir().join("segment-0000000000000001.log");
         let file = disk.open(&path, OpenMode::Existing).unwrap();
@@ -215,9 +188,7 @@ fn corrupt_single_sector_batch_is_detected_without_a_seal() {
         simulate(async {
             let disk = SimDisk::new();
             let log = open(&disk, options()).unwrap();
-            append(&log.group(1), vec![entry(1, 1, vec![5; 300])])
-                .await
-                .unwrap();
+            append(&log.group(1), vec![entry(1, 1, vec![5; 300])]).await.unwrap();
             let report = inspect(&shared(&disk), dir()).unwrap();
             let (segment, end) = report.end;
             let disk = disk.power_cut(seed);
@@ -227,16 +198,12 @@ fn corrupt_single_sector_batch_is_detected_without_a_seal() {
             file.read_at(&mut next, end).unwrap();
             unsealed += u64::from(next == [0; 512]);
             let mut rng = SeededRng::new(seed);
-            disk.flip_bit(&path, end - 512 + rng.below(400), rng.below(8) as u8)
-                .unwrap();
+            disk.flip_bit(&path, end - 512 + rng.below(400), rng.below(8) as u8).unwrap();
             let error = open(&disk, options()).unwrap_err();
             assert!(is_corruption(&error), "{error}");
         });
     }
-    assert!(
-        unsealed > 10,
-        "only {unsealed} power failures lost the seal"
-    );
+    assert!(unsealed > 10, "only {unsealed} power failures lost the seal");
 }
 
 /// A record with a valid checksum is written over another record.
@@ -247,19 +214,12 @@ fn misplaced_record_is_rejected() {
         let log = open(&disk, options()).unwrap();
         let payloads = [vec![0xA1; 200], vec![0xB2; 200]];
         for (index, payload) in (1..).zip(&payloads) {
-            append(&log.group(1), vec![entry(1, index, payload.clone())])
-                .await
-                .unwrap();
+            append(&log.group(1), vec![entry(1, index, payload.clone())]).await.unwrap();
         }
         let path = dir().join("segment-0000000000000001.log");
         let bytes = disk.read_whole(&path).unwrap();
-        let [to, from] = payloads.map(|payload| {
-            bytes
-                .windows(200)
-                .position(|window| window == payload)
-                .unwrap()
-                - 36
-        });
+        let [to, from] = payloads
+            .map(|payload| bytes.windows(200).position(|window| window == payload).unwrap() - 36);
         let file = disk.open(&path, OpenMode::Existing).unwrap();
         file.write_at(&bytes[from..from + 236], to as u64).unwrap();
         let error = log.group(1).read(1..3, 1000).unwrap_err();
@@ -273,21 +233,12 @@ fn a_lost_batch_is_detected_even_if_a_seal_remains_in_its_place() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
-        append(&log.group(1), vec![entry(1, 1, "sealed")])
-            .await
-            .unwrap();
+        append(&log.group(1), vec![entry(1, 1, "sealed")]).await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
         disk.lose_sync_after("", 0);
-        append(&log.group(1), vec![entry(1, 2, "lost")])
-            .await
-            .unwrap();
-        append(&log.group(1), vec![entry(1, 3, "stored")])
-            .await
-            .unwrap();
+        append(&log.group(1), vec![entry(1, 2, "lost")]).await.unwrap();
+        append(&log.group(1), vec![entry(1, 3, "stored")]).await.unwrap();
         let reopened = open(&disk.power_cut(0), options());
-        assert!(
-            matches!(reopened, Err(LogError::Corrupt { .. })),
-            "{reopened:?}"
-        );
+        assert!(matches!(reopened, Err(LogError::Corrupt { .. })), "{reopened:?}");
     });
 }

@@ -25,10 +25,7 @@ fn check_disk_semantics(disk: &dyn Disk, root: &Path) {
     file.write_at(b"hello", 0).unwrap();
     assert_eq!(disk.read_whole(&one).unwrap(), b"hello\0world");
     let mut buffer = [0; 4];
-    assert_eq!(
-        file.read_at(&mut buffer, 8).unwrap_err().kind(),
-        ErrorKind::UnexpectedEof
-    );
+    assert_eq!(file.read_at(&mut buffer, 8).unwrap_err().kind(), ErrorKind::UnexpectedEof);
     file.set_len(2).unwrap();
     file.set_len(4).unwrap();
     file.read_at(&mut buffer, 0).unwrap();
@@ -50,10 +47,7 @@ fn check_disk_semantics(disk: &dyn Disk, root: &Path) {
     disk.sync_dir(&dir).unwrap();
 
     let lock = disk.lock_dir(&dir).unwrap();
-    assert_eq!(
-        disk.lock_dir(&dir).unwrap_err().kind(),
-        ErrorKind::WouldBlock
-    );
+    assert_eq!(disk.lock_dir(&dir).unwrap_err().kind(), ErrorKind::WouldBlock);
     drop(lock);
     drop(disk.lock_dir(&dir).unwrap());
 }
@@ -85,10 +79,7 @@ fn sectors_after_power_cut(seed: u64, synced: bool) -> String {
     assert!(file.len().is_err(), "old handles are invalid");
     let bytes = disk.read_whole(&path).unwrap();
     let sectors = bytes.chunks(512).map(|sector| {
-        assert!(
-            sector.iter().all(|byte| *byte == sector[0]),
-            "sectors are written atomically"
-        );
+        assert!(sector.iter().all(|byte| *byte == sector[0]), "sectors are written atomically");
         sector[0].to_string()
     });
     sectors.collect()
@@ -96,17 +87,10 @@ fn sectors_after_power_cut(seed: u64, synced: bool) -> String {
 
 #[test]
 fn a_power_cut_keeps_what_is_synced_and_any_part_of_the_rest() {
-    let kinds: std::collections::BTreeSet<String> = (0..300)
-        .map(|seed| sectors_after_power_cut(seed, false))
-        .collect();
-    assert!(
-        kinds.contains("11111111") && kinds.contains("22222222"),
-        "{kinds:?}"
-    );
-    assert!(
-        kinds.iter().any(|sectors| sectors.contains("2122")),
-        "reordered: {kinds:?}"
-    );
+    let kinds: std::collections::BTreeSet<String> =
+        (0..300).map(|seed| sectors_after_power_cut(seed, false)).collect();
+    assert!(kinds.contains("11111111") && kinds.contains("22222222"), "{kinds:?}");
+    assert!(kinds.iter().any(|sectors| sectors.contains("2122")), "reordered: {kinds:?}");
     assert!((0..50).all(|seed| sectors_after_power_cut(seed, true) == "22222222"));
     assert!(
         (0..50).all(
@@ -151,10 +135,7 @@ fn scheduled_faults_hit_the_right_operation() {
     });
     other.write_at(b"x", 0).unwrap();
     file.write_at(b"x", 0).unwrap();
-    assert_eq!(
-        file.write_at(b"x", 0).unwrap_err().kind(),
-        ErrorKind::StorageFull
-    );
+    assert_eq!(file.write_at(b"x", 0).unwrap_err().kind(), ErrorKind::StorageFull);
     file.write_at(b"x", 0).unwrap();
 
     disk.fail_power_after(1);

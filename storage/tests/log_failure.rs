@@ -11,13 +11,7 @@ use quorate_storage::disk::sim::{Fault, FaultError, Operation};
 use quorate_storage::log::{LogError, LogId, LogOptions, Vote};
 
 fn fault(operation: Operation, error: FaultError, times: u64) -> Fault {
-    Fault {
-        operation,
-        path_contains: "/log".to_owned(),
-        after: 0,
-        times,
-        error,
-    }
+    Fault { operation, path_contains: "/log".to_owned(), after: 0, times, error }
 }
 
 #[test]
@@ -33,41 +27,18 @@ fn failed_sync_stops_the_log() {
         // The sync fails once. A retry would succeed, and must not be attempted.
         disk.inject(fault(Operation::Sync, FaultError::Io, 1));
         let error = append(&group, vec![entry(1, 2, "lost")]).await.unwrap_err();
-        assert!(
-            matches!(
-                *error,
-                LogError::Disk {
-                    action: "sync the log",
-                    ..
-                }
-            ),
-            "{error}"
-        );
+        assert!(matches!(*error, LogError::Disk { action: "sync the log", .. }), "{error}");
         failure.changed().await.unwrap();
         assert!(failure.borrow().is_some());
         assert!(log.failed().is_some());
 
         let bytes = disk.counts().bytes_written;
-        append(&group, vec![entry(1, 3, "refused")])
-            .await
-            .unwrap_err();
-        let vote = Vote {
-            term: 9,
-            node: 1,
-            committed: false,
-        };
-        finish(|done| group.save_vote(vote, done))
-            .await
-            .unwrap_err();
-        finish(|done| group.purge(LogId { term: 1, index: 1 }, done))
-            .await
-            .unwrap_err();
+        append(&group, vec![entry(1, 3, "refused")]).await.unwrap_err();
+        let vote = Vote { term: 9, node: 1, committed: false };
+        finish(|done| group.save_vote(vote, done)).await.unwrap_err();
+        finish(|done| group.purge(LogId { term: 1, index: 1 }, done)).await.unwrap_err();
         log.close().await;
-        assert_eq!(
-            disk.counts().bytes_written,
-            bytes,
-            "nothing is written after a failure"
-        );
+        assert_eq!(disk.counts().bytes_written, bytes, "nothing is written after a failure");
 
         for seed in 0..20 {
             let log = open(&disk.power_cut(seed), LogOptions::small(64 << 10));
@@ -83,23 +54,13 @@ fn failed_sync_stops_the_log() {
 fn reads_still_work_after_a_failure() {
     simulate(async {
         let disk = SimDisk::new();
-        let options = LogOptions {
-            cache_bytes_max: 0,
-            ..LogOptions::small(64 << 10)
-        };
+        let options = LogOptions { cache_bytes_max: 0, ..LogOptions::small(64 << 10) };
         let log = open(&disk, options).unwrap();
         let group = log.group(1);
-        append(&group, vec![entry(1, 1, "one"), entry(1, 2, "two")])
-            .await
-            .unwrap();
+        append(&group, vec![entry(1, 1, "one"), entry(1, 2, "two")]).await.unwrap();
         disk.inject(fault(Operation::Write, FaultError::Full, 1));
-        append(&group, vec![entry(1, 3, "three")])
-            .await
-            .unwrap_err();
-        assert_eq!(
-            group.read(1..3, 100).unwrap(),
-            [entry(1, 1, "one"), entry(1, 2, "two")]
-        );
+        append(&group, vec![entry(1, 3, "three")]).await.unwrap_err();
+        assert_eq!(group.read(1..3, 100).unwrap(), [entry(1, 1, "one"), entry(1, 2, "two")]);
     });
 }
 
@@ -108,28 +69,21 @@ fn every_waiter_learns_of_a_failure_in_order() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, LogOptions::small(64 << 10)).unwrap();
-        disk.inject(Fault {
-            after: 2,
-            ..fault(Operation::Sync, FaultError::Io, u64::MAX)
-        });
+        disk.inject(Fault { after: 2, ..fault(Operation::Sync, FaultError::Io, u64::MAX) });
         let results = Arc::new(Mutex::new(Vec::new()));
         for index in 1..=50 {
             let results = Arc::clone(&results);
             let done = Box::new(move |result: Result<(), Arc<LogError>>| {
                 results.lock().unwrap().push((index, result.is_ok()));
             });
-            log.group(index % 3)
-                .append(vec![entry(1, (index - 1) / 3 + 1, "x")], done);
+            log.group(index % 3).append(vec![entry(1, (index - 1) / 3 + 1, "x")], done);
             tokio::task::yield_now().await;
         }
         log.close().await;
         let results = results.lock().unwrap().clone();
         assert_eq!(results.len(), 50);
         assert!(results.is_sorted_by_key(|(index, _)| *index));
-        assert!(
-            results.is_sorted_by_key(|(_, ok)| !ok),
-            "no success after a failure"
-        );
+        assert!(results.is_sorted_by_key(|(_, ok)| !ok), "no success after a failure");
         assert!(results[0].1 && !results[49].1);
     });
 }
@@ -153,22 +107,11 @@ fn a_full_disk_loses_nothing_that_was_acknowledged() {
                 Err(error) => break error,
             }
         };
-        assert!(
-            matches!(
-                *error,
-                LogError::Disk {
-                    action: "fill a segment",
-                    ..
-                }
-            ),
-            "{error}"
-        );
+        assert!(matches!(*error, LogError::Disk { action: "fill a segment", .. }), "{error}");
         assert!(acknowledged > 10, "the first segment is used to its end");
         let log = open(&disk.power_cut(3), options).unwrap();
         assert!(log.group(1).last().unwrap().index >= acknowledged);
-        append(&log.group(2), vec![entry(1, 1, vec![3; 7000])])
-            .await
-            .unwrap();
+        append(&log.group(2), vec![entry(1, 1, vec![3; 7000])]).await.unwrap();
     });
 }
 
@@ -203,10 +146,7 @@ fn requests_after_closing_are_refused_and_those_before_are_written() {
         let log = open(&disk, LogOptions::small(32 << 10)).unwrap();
         let group = log.group(1);
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        group.append(
-            vec![entry(1, 1, "x")],
-            Box::new(move |result| drop(sender.send(result))),
-        );
+        group.append(vec![entry(1, 1, "x")], Box::new(move |result| drop(sender.send(result))));
         group.save_committed(Some(LogId { term: 1, index: 1 }));
         log.close().await;
         receiver.await.unwrap().unwrap();
@@ -223,9 +163,7 @@ fn invalid_requests_are_rejected_and_change_nothing() {
         let disk = SimDisk::new();
         let log = open(&disk, LogOptions::small(32 << 10)).unwrap();
         let group = log.group(4);
-        append(&group, vec![entry(1, 7, "any index starts a group")])
-            .await
-            .unwrap();
+        append(&group, vec![entry(1, 7, "any index starts a group")]).await.unwrap();
         let check = async |entries, expected: &str| {
             let error = append(&group, entries).await.unwrap_err();
             assert_eq!(error.to_string(), expected);
@@ -247,9 +185,7 @@ fn invalid_requests_are_rejected_and_change_nothing() {
         .await;
         append(&group, Vec::new()).await.unwrap();
         assert_eq!(group.last(), Some(LogId { term: 1, index: 7 }));
-        finish(|done| group.purge(LogId { term: 1, index: 7 }, done))
-            .await
-            .unwrap();
+        finish(|done| group.purge(LogId { term: 1, index: 7 }, done)).await.unwrap();
         let error = group.read(5..9, 100).unwrap_err();
         assert_eq!(error.to_string(), "entry 5 of group 4 is purged");
         assert!(log.failed().is_none());

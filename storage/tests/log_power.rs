@@ -117,10 +117,7 @@ impl Simulation {
                 let Some(entry) = entries.get(self.rng.below(entries.len() as u64) as usize) else {
                     return;
                 };
-                let purge = LogId {
-                    term: entry.term,
-                    index: entry.index,
-                };
+                let purge = LogId { term: entry.term, index: entry.index };
                 let done = self.record_changes(id, vec![Change::Purge(purge)]);
                 group.purge(purge, done);
             }
@@ -143,11 +140,7 @@ impl Simulation {
                 };
                 let len = self.rng.below(len);
                 let payload: Vec<u8> = (0..len).map(|_| self.rng.next_u64() as u8).collect();
-                LogEntry {
-                    term: self.term,
-                    index: last + number,
-                    payload: payload.into(),
-                }
+                LogEntry { term: self.term, index: last + number, payload: payload.into() }
             })
             .collect()
     }
@@ -262,10 +255,7 @@ fn acknowledged_changes_survive_power_cuts() {
 #[test]
 fn the_check_notices_a_disk_that_lies_about_syncs() {
     let caught = (0..20).filter(|seed| run(*seed, true).is_err()).count();
-    assert!(
-        caught >= 15,
-        "only {caught} of 20 seeds noticed that nothing was synced"
-    );
+    assert!(caught >= 15, "only {caught} of 20 seeds noticed that nothing was synced");
 }
 
 /// A killed process can leave a batch that is readable but not durable. The next run appends after
@@ -281,11 +271,7 @@ fn recovered_unsynced_batch_is_synced_before_appending() {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 let before = disk.counts().bytes_written;
                 let payload = vec![seed as u8; 5000];
-                let entries = vec![LogEntry {
-                    term: 1,
-                    index: 1,
-                    payload: payload.into(),
-                }];
+                let entries = vec![LogEntry { term: 1, index: 1, payload: payload.into() }];
                 log.group(1).append(entries, Box::new(|_| {}));
                 while disk.counts().bytes_written == before {
                     tokio::task::yield_now().await;
@@ -294,10 +280,7 @@ fn recovered_unsynced_batch_is_synced_before_appending() {
                 disk.fail_power_after(operations);
                 let was_opened = open(&disk, options.clone()).is_ok();
                 let log = open(&disk.power_cut(seed), options).unwrap();
-                assert!(
-                    !was_opened || log.group(1).last().is_some(),
-                    "a recovered entry was lost"
-                );
+                assert!(!was_opened || log.group(1).last().is_some(), "a recovered entry was lost");
             });
         }
     }

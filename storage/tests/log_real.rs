@@ -9,10 +9,7 @@ use quorate_storage::disk::RealDisk;
 use quorate_storage::log::{LogError, LogId, LogOptions, NodeLog};
 
 fn open_at(dir: &Path) -> Result<NodeLog, LogError> {
-    let options = LogOptions {
-        cache_bytes_max: 10_000,
-        ..LogOptions::small(256 << 10)
-    };
+    let options = LogOptions { cache_bytes_max: 10_000, ..LogOptions::small(256 << 10) };
     NodeLog::open(RealDisk::shared(), dir, IDENTITY, options)
 }
 
@@ -28,9 +25,7 @@ async fn concurrent_writes_survive_reopening() {
             let group = log.group(id);
             tokio::spawn(async move {
                 for index in 1..=ENTRIES {
-                    append(&group, vec![entry(1, index, vec![id as u8; 500])])
-                        .await
-                        .unwrap();
+                    append(&group, vec![entry(1, index, vec![id as u8; 500])]).await.unwrap();
                     let found = group.read(index.max(49) - 48..index + 1, u64::MAX).unwrap();
                     assert_eq!(found.last().unwrap().index, index);
                     if index == 100 {
@@ -50,11 +45,7 @@ async fn concurrent_writes_survive_reopening() {
     for id in 0..WRITERS {
         let found = log.group(id).read(51..ENTRIES + 1, u64::MAX).unwrap();
         assert_eq!(found.len() as u64, ENTRIES - 50);
-        assert!(
-            found
-                .iter()
-                .all(|entry| entry.payload.iter().all(|byte| *byte == id as u8))
-        );
+        assert!(found.iter().all(|entry| entry.payload.iter().all(|byte| *byte == id as u8)));
     }
     log.close().await;
 }
@@ -64,10 +55,8 @@ fn a_log_that_is_dropped_closes_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let log = open_at(dir.path()).unwrap();
     let (sender, receiver) = std::sync::mpsc::channel();
-    log.group(1).append(
-        vec![entry(1, 1, "x")],
-        Box::new(move |result| sender.send(result).unwrap()),
-    );
+    log.group(1)
+        .append(vec![entry(1, 1, "x")], Box::new(move |result| sender.send(result).unwrap()));
     drop(log);
     receiver.recv().unwrap().unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);

@@ -27,8 +27,7 @@ async fn invalid_options_are_rejected_before_anything_starts() {
         ("--hosts=proxy", "--target quorate"),
         ("--hosts=proxy --target=quorate --cells=net/loss", "netns"),
     ] {
-        lab.expect_rejection(&format!("{ATLAS} {arguments}"), expected)
-            .await;
+        lab.expect_rejection(&format!("{ATLAS} {arguments}"), expected).await;
     }
 }
 
@@ -41,14 +40,7 @@ async fn both_stores_get_the_same_faults() {
     assert_eq!(output.code, 0, "{}", output.stderr);
     let results = output.json();
     let measurements = results["measurements"].as_array().unwrap();
-    let [
-        isolated,
-        stalled,
-        frozen,
-        etcd_isolated,
-        etcd_stalled,
-        etcd_frozen,
-    ] = &measurements[..]
+    let [isolated, stalled, frozen, etcd_isolated, etcd_stalled, etcd_frozen] = &measurements[..]
     else {
         panic!("{results}");
     };
@@ -59,9 +51,6 @@ async fn both_stores_get_the_same_faults() {
     assert_eq!(writers(stalled, "eventual:all,strict"), [0; 0]);
     assert_eq!(writers(etcd_stalled, "linearizable"), [0, 2]);
     for name in ["report.html", "served.svg", "lost.svg", "atlas.csv"] {
-        assert!(
-            lab.dir.join(name).metadata().unwrap().len() > 1000,
-            "{name}"
-        );
+        assert!(lab.dir.join(name).metadata().unwrap().len() > 1000, "{name}");
     }
 }

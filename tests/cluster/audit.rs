@@ -22,10 +22,7 @@ fn lines(dir: &Path) -> Vec<Value> {
 async fn verify(dir: &Path, code: i32, expected: &str) {
     let arguments = ["audit", "verify", dir.to_str().unwrap()];
     let output = Cli::default().expect(code, &arguments).await;
-    assert!(
-        (output.text() + &output.stderr).contains(expected),
-        "{output:?}"
-    );
+    assert!((output.text() + &output.stderr).contains(expected), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,14 +47,9 @@ async fn audit_log_records_requests_and_detects_tampering() {
             let needs = line["needs"].as_array();
             needs.is_some_and(|needs| !format!("{needs:?}").contains("ready"))
         });
-        entries
-            .map(|line| json!([line["needs"][0], line["result"]]))
-            .collect::<Vec<Value>>()
+        entries.map(|line| json!([line["needs"][0], line["result"]])).collect::<Vec<Value>>()
     };
-    wait_until("all lines", Duration::from_secs(10), async || {
-        entries().len() >= 4
-    })
-    .await;
+    wait_until("all lines", Duration::from_secs(10), async || entries().len() >= 4).await;
     let expected = [
         json!(["write default: key `a`", "OK"]),
         json!(["read default: key `pay/1`", "OK"]),

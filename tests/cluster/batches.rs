@@ -26,9 +26,8 @@ async fn read_only_batch_sees_concurrent_batch_atomically() {
         let gets = ["a", "b"].into_iter().cycle().take(GETS);
         let got = reader.batch(gets.map(Operation::get).collect()).await;
         let results = got.unwrap().results.into_iter();
-        let mut values: Vec<_> = results
-            .map(|result| result.unwrap().entry.map(|entry| entry.value))
-            .collect();
+        let mut values: Vec<_> =
+            results.map(|result| result.unwrap().entry.map(|entry| entry.value)).collect();
         values.dedup();
         assert_eq!(values.len(), 1, "{values:?}");
         seen.extend(values);

@@ -21,11 +21,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Browser events that count as errors.
-const ERROR_EVENTS: [&str; 3] = [
-    "Runtime.exceptionThrown",
-    "Runtime.consoleAPICalled",
-    "Log.entryAdded",
-];
+const ERROR_EVENTS: [&str; 3] =
+    ["Runtime.exceptionThrown", "Runtime.consoleAPICalled", "Log.entryAdded"];
 
 pub struct Browser {
     process: Process,
@@ -47,11 +44,7 @@ impl Browser {
         // Chromium reads from descriptor 3, and writes to 4.
         let mut shell = Command::new("sh");
         shell
-            .args([
-                "-c",
-                r#"in=$1 out=$2; shift 2; exec "$@" 3<"$in" 4>"$out""#,
-                "sh",
-            ])
+            .args(["-c", r#"in=$1 out=$2; shift 2; exec "$@" 3<"$in" 4>"$out""#, "sh"])
             .args(&pipes)
             .arg(chromium)
             .args(["--headless=new", "--no-sandbox", "--disable-gpu"])
@@ -98,9 +91,7 @@ impl Browser {
         if let Some(session) = &self.session {
             request["sessionId"] = json!(session);
         }
-        self.requests
-            .write_all(format!("{request}\0").as_bytes())
-            .unwrap();
+        self.requests.write_all(format!("{request}\0").as_bytes()).unwrap();
         loop {
             let mut message = self.responses.recv_timeout(RESPONSE_TIMEOUT).unwrap();
             if message["id"] == self.last_request_id {
@@ -134,10 +125,7 @@ impl Browser {
                 return;
             }
             let errors = &self.errors;
-            assert!(
-                Instant::now() < deadline,
-                "no `{expected}` in: {text}\n{errors:?}"
-            );
+            assert!(Instant::now() < deadline, "no `{expected}` in: {text}\n{errors:?}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -180,9 +168,7 @@ impl Browser {
         let screenshot = self.call("Page.captureScreenshot", json!({}));
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
         std::fs::create_dir_all(&dir).unwrap();
-        let bytes = STANDARD
-            .decode(screenshot["data"].as_str().unwrap())
-            .unwrap();
+        let bytes = STANDARD.decode(screenshot["data"].as_str().unwrap()).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), bytes).unwrap();
     }
 
@@ -195,9 +181,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // Unless it hangs, the browser then exits with all its child processes.
-        let _ = self
-            .requests
-            .write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
+        let _ = self.requests.write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
         self.process.reap(EXIT_TIMEOUT);
     }
 }

@@ -12,35 +12,23 @@ use crate::http::expect;
 use crate::tools::require;
 
 fn render(values: &str) -> String {
-    require(
-        "helm",
-        &["template", "kv", "packaging/chart", "--set", values],
-        "helm in PATH",
-    )
+    require("helm", &["template", "kv", "packaging/chart", "--set", values], "helm in PATH")
 }
 
 #[test]
 #[ignore = "needs helm"]
 fn manifests_match_the_chart_and_expose_all_client_ports() {
     let manifests = require("packaging/kubernetes/make", &[], "helm in PATH");
-    assert_eq!(
-        manifests,
-        include_str!("../../packaging/kubernetes/quorate.yaml")
-    );
-    let service = manifests
-        .split("\n---\n")
-        .find(|it| it.contains("name: quorate-client"))
-        .unwrap();
+    assert_eq!(manifests, include_str!("../../packaging/kubernetes/quorate.yaml"));
+    let service =
+        manifests.split("\n---\n").find(|it| it.contains("name: quorate-client")).unwrap();
     for port in [7450, 7451, 2379] {
         assert!(service.contains(&format!("port: {port}")), "{service}");
     }
     assert_eq!(manifests.matches("nodeTaintsPolicy: Honor").count(), 2);
     // Before the chart had an etcd port, this was the way to open one.
     let manifests = render("options={--etcd-listen=0.0.0.0:2400}");
-    assert!(
-        manifests.contains("port: 2400") && !manifests.contains("2379"),
-        "{manifests}"
-    );
+    assert!(manifests.contains("port: 2400") && !manifests.contains("2379"), "{manifests}");
 }
 
 #[tokio::test]
@@ -68,9 +56,7 @@ async fn pods_spread_replicas_over_their_zones() {
         for (peer, address) in grpc.iter().enumerate() {
             text = text.replace(&format!("kv-{peer}.kv.prod.svc:7450"), &address.to_string());
         }
-        let items = text
-            .lines()
-            .filter_map(|line| line.trim().strip_prefix("- "));
+        let items = text.lines().filter_map(|line| line.trim().strip_prefix("- "));
         let mut pod = Cli::default().command(&format!("server --http-listen {}", http[number]));
         pod.args(items.filter(|item| item.starts_with("--")))
             .envs([("QUORATE_ZONE", *zone), ("QUORATE_LOG", "off")]);
@@ -82,22 +68,12 @@ async fn pods_spread_replicas_over_their_zones() {
     };
     let client = quorate_client::Client::connect(options).unwrap();
     wait_until("a replica in each zone", READY_TIMEOUT * 2, async || {
-        let ranges = client
-            .admin()
-            .ranges("default", false)
-            .await
-            .unwrap_or_default();
+        let ranges = client.admin().ranges("default", false).await.unwrap_or_default();
         let replicas = ranges.iter().flat_map(|range| &range.replicas);
         BTreeSet::from_iter(replicas.map(|replica| ZONES[replica.node as usize - 1])).len() == 3
     })
     .await;
-    expect(
-        200,
-        http[0],
-        "GET /v1/openapi.yaml",
-        &["Host: kv-client.prod.svc:7451"],
-    )
-    .await;
+    expect(200, http[0], "GET /v1/openapi.yaml", &["Host: kv-client.prod.svc:7451"]).await;
     for mut pod in pods {
         pod.reap(Duration::ZERO);
     }

@@ -67,18 +67,12 @@ impl Cli {
 
     /// Returns a copy with another working directory.
     pub fn in_dir(&self, dir: &Path) -> Cli {
-        Cli {
-            dir: Some(dir.to_owned()),
-            ..self.clone()
-        }
+        Cli { dir: Some(dir.to_owned()), ..self.clone() }
     }
 
     /// Returns a copy that ends each `quorate` command with `--keyspace NAME`.
     pub fn keyspace(&self, name: &str) -> Cli {
-        Cli {
-            keyspace: Some(name.to_owned()),
-            ..self.clone()
-        }
+        Cli { keyspace: Some(name.to_owned()), ..self.clone() }
     }
 
     /// Returns a copy that authenticates with an access token.
@@ -195,19 +189,13 @@ impl CommandOutput {
 
     /// Parses standard output as one JSON value per line.
     pub fn lines(&self) -> Vec<Value> {
-        self.text()
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect()
+        self.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
 
 /// Runs a command to completion.
 pub async fn run_to_completion(mut command: Command, stdin: &[u8]) -> CommandOutput {
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut pipe = child.stdin.take().unwrap();
     // A command that fails early does not read its input.

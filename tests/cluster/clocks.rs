@@ -32,39 +32,21 @@ async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
         let node = nodes.iter().find(|node| node["id"] == leader).unwrap();
         node["trouble"].as_str().unwrap().to_owned()
     };
-    wait_until("the clock alarm", READY_TIMEOUT, async || {
-        alarm().await.contains(&expected)
-    })
-    .await;
+    wait_until("the clock alarm", READY_TIMEOUT, async || alarm().await.contains(&expected)).await;
     tokio::time::sleep(EXPIRY_PASSES).await;
     let kept = cluster.expect(0, "get lives").await;
     assert_eq!(kept.text(), "value");
     std::fs::write(&offset, "0").unwrap();
-    wait_until("the clock alarm to clear", READY_TIMEOUT, async || {
-        alarm().await.is_empty()
-    })
-    .await;
+    wait_until("the clock alarm to clear", READY_TIMEOUT, async || alarm().await.is_empty()).await;
 }
 
 /// The alerting rules need a clock offset that is still within bounds, and counters that start at 0.
 async fn check_alert_metrics(cluster: &Cluster, node: u64, offset_file: &std::path::Path) {
-    assert_eq!(
-        cluster
-            .sample::<f64>(node, "quorate_audit_lost_total")
-            .await,
-        Some(0.0)
-    );
+    assert_eq!(cluster.sample::<f64>(node, "quorate_audit_lost_total").await, Some(0.0));
     std::fs::write(offset_file, "450").unwrap();
-    wait_until(
-        "the offset to pass the alert's threshold",
-        READY_TIMEOUT,
-        async || {
-            cluster
-                .sample::<f64>(node, "quorate_clock_offset_seconds")
-                .await
-                > Some(0.25)
-        },
-    )
+    wait_until("the offset to pass the alert's threshold", READY_TIMEOUT, async || {
+        cluster.sample::<f64>(node, "quorate_clock_offset_seconds").await > Some(0.25)
+    })
     .await;
 }
 
@@ -85,9 +67,7 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
         ["clock", "backups", "salvaged"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&offset, AHEAD_MS).unwrap();
     let mut source = Cluster::start_with(1, &[format!("--clock-offset-file={offset}")]).await;
-    source
-        .expect(0, &["put", "long", "value", "--ttl", TTL])
-        .await;
+    source.expect(0, &["put", "long", "value", "--ttl", TTL]).await;
     source.node(1).terminate().await;
     std::fs::write(&offset, "0").unwrap();
     source.node(1).start();
@@ -102,21 +82,15 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
 
     let target = source.start_another(1).await;
     target.expect(0, "keyspace create own").await;
-    target
-        .expect(0, "put kept value --ttl 10m --keyspace own")
-        .await;
+    target.expect(0, "put kept value --ttl 10m --keyspace own").await;
     target.expect(0, "delete ready").await;
-    target
-        .expect(0, &["backup", "restore", &backups, "--at", &between])
-        .await;
+    target.expect(0, &["backup", "restore", &backups, "--at", &between]).await;
     check_values_and_expiry(&target, "first").await;
     target.expect(0, "get kept --keyspace own").await;
 
     source.node(1).kill();
     let lost = source.node(1).dir.display().to_string();
-    source
-        .expect(0, &["salvage", &lost, "--to", &salvaged])
-        .await;
+    source.expect(0, &["salvage", &lost, "--to", &salvaged]).await;
     std::fs::remove_dir_all(&lost).unwrap();
     std::fs::rename(format!("{salvaged}/node-1"), &lost).unwrap();
     source.node(1).start();
@@ -130,26 +104,15 @@ async fn eventual_keyspace_works_after_its_only_node_started_with_a_wrong_clock(
     let offset = dir.path().join("clock");
     let mut cluster =
         Cluster::start_with(1, &[format!("--clock-offset-file={}", offset.display())]).await;
-    cluster
-        .expect(
-            0,
-            "keyspace create hits --mode eventual --conflict counter --ttl 1s",
-        )
-        .await;
+    cluster.expect(0, "keyspace create hits --mode eventual --conflict counter --ttl 1s").await;
     cluster.node(1).terminate().await;
     std::fs::write(&offset, AHEAD_MS).unwrap();
     cluster.node(1).start();
     // Only the eventual store is written, so no revision shows the wrong time.
-    cluster
-        .wait_for_success("incr during --keyspace hits")
-        .await;
+    cluster.wait_for_success("incr during --keyspace hits").await;
     std::fs::write(&offset, "0").unwrap();
     wait_until("the counter to expire", READY_TIMEOUT, async || {
-        cluster
-            .expect(0, "scan --keyspace hits")
-            .await
-            .text()
-            .is_empty()
+        cluster.expect(0, "scan --keyspace hits").await.text().is_empty()
     })
     .await;
     cluster.expect(0, "incr after --keyspace hits").await;

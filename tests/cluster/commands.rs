@@ -27,17 +27,11 @@ async fn keys(cluster: &Cluster) {
     assert_eq!(raw.stdout, b"hello");
     let got = cluster.expect(0, "get greeting -o json").await;
     let object = got.json();
-    assert_eq!(
-        (&object["key"], &object["value"]),
-        (&json!("greeting"), &json!("hello"))
-    );
+    assert_eq!((&object["key"], &object["value"]), (&json!("greeting"), &json!("hello")));
     assert_eq!(object["revision"].to_string(), revision.text());
     assert_eq!(object["siblings"], json!([]));
     let missing = cluster.expect(3, "get nothing").await;
-    assert!(
-        missing.stdout.is_empty() && missing.stderr.contains("nothing"),
-        "{missing:?}"
-    );
+    assert!(missing.stdout.is_empty() && missing.stderr.contains("nothing"), "{missing:?}");
     cluster.expect(0, "delete greeting").await;
     cluster.expect(3, "get greeting").await;
     cluster.expect(3, "get k --keyspace absent").await;
@@ -60,15 +54,9 @@ async fn bytes(cluster: &Cluster) {
 async fn conditions(cluster: &Cluster) {
     let revision = cluster.expect(0, "cas lock a --absent").await.text();
     cluster.expect(4, "cas lock b --absent").await;
-    cluster
-        .expect(0, &["cas", "lock", "b", "--revision", &revision])
-        .await;
-    cluster
-        .expect(4, &["cas", "lock", "c", "--revision", &revision])
-        .await;
-    cluster
-        .expect(4, &["delete", "lock", "--revision", &revision])
-        .await;
+    cluster.expect(0, &["cas", "lock", "b", "--revision", &revision]).await;
+    cluster.expect(4, &["cas", "lock", "c", "--revision", &revision]).await;
+    cluster.expect(4, &["delete", "lock", "--revision", &revision]).await;
     assert_eq!(cluster.expect(0, "get lock").await.text(), "b");
 }
 
@@ -96,20 +84,8 @@ async fn versions(cluster: &Cluster) {
     let first = cluster.expect(0, "put old one").await.text();
     let second = cluster.expect(0, "put old two").await.text();
     cluster.expect(0, "delete old").await;
-    assert_eq!(
-        cluster
-            .expect(0, &["get", "old", "--at", &first])
-            .await
-            .text(),
-        "one"
-    );
-    assert_eq!(
-        cluster
-            .expect(0, &["get", "old", "--at", &second])
-            .await
-            .text(),
-        "two"
-    );
+    assert_eq!(cluster.expect(0, &["get", "old", "--at", &first]).await.text(), "one");
+    assert_eq!(cluster.expect(0, &["get", "old", "--at", &second]).await.text(), "two");
     let versions = cluster.expect(0, "history old -o json").await.lines();
     let values: Vec<_> = versions.iter().map(|v| v["value"].as_str()).collect();
     assert_eq!(values, [None, Some("two"), Some("one")], "{versions:?}");
@@ -123,24 +99,11 @@ async fn scans(cluster: &Cluster) {
     }
     let keys = async |arguments: &[&str]| {
         let scanned = cluster.expect(0, arguments).await;
-        scanned
-            .text()
-            .lines()
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
+        scanned.text().lines().map(str::to_owned).collect::<Vec<_>>()
     };
-    assert_eq!(
-        keys(&["scan", "s/", "--keys-only"]).await,
-        ["s/a", "s/b", "s/c"]
-    );
-    assert_eq!(
-        keys(&["scan", "s/", "--keys-only", "--reverse"]).await,
-        ["s/c", "s/b", "s/a"]
-    );
-    assert_eq!(
-        keys(&["scan", "s/", "--keys-only", "--limit", "2"]).await,
-        ["s/a", "s/b"]
-    );
+    assert_eq!(keys(&["scan", "s/", "--keys-only"]).await, ["s/a", "s/b", "s/c"]);
+    assert_eq!(keys(&["scan", "s/", "--keys-only", "--reverse"]).await, ["s/c", "s/b", "s/a"]);
+    assert_eq!(keys(&["scan", "s/", "--keys-only", "--limit", "2"]).await, ["s/a", "s/b"]);
     assert_eq!(keys(&["scan", "s/", "--limit", "1"]).await, ["s/a\tv"]);
     let lines = cluster.expect(0, "scan s/ -o json").await.lines();
     assert_eq!(lines.len(), 3);
@@ -153,21 +116,9 @@ async fn scans(cluster: &Cluster) {
 async fn receipts(cluster: &Cluster) {
     let put = cluster.expect(0, "put r v --receipt -o json").await.json();
     let receipt = &put["receipt"];
-    assert_eq!(
-        (&receipt["level"], &receipt["role"]),
-        (&json!("linearizable"), &json!("leader"))
-    );
-    assert!(
-        receipt["replicas"]
-            .as_array()
-            .unwrap()
-            .contains(&receipt["node"]),
-        "{receipt}"
-    );
-    assert!(
-        receipt["micros"]["total"].as_u64().unwrap() > 0,
-        "{receipt}"
-    );
+    assert_eq!((&receipt["level"], &receipt["role"]), (&json!("linearizable"), &json!("leader")));
+    assert!(receipt["replicas"].as_array().unwrap().contains(&receipt["node"]), "{receipt}");
+    assert!(receipt["micros"]["total"].as_u64().unwrap() > 0, "{receipt}");
     for level in ["linearizable", "stale", "bounded:10s"] {
         let arguments = ["get", "r", "--level", level, "--receipt", "-o", "json"];
         let got = cluster.expect(0, &arguments).await.json();
@@ -190,13 +141,7 @@ async fn operators(cluster: &Cluster) {
     }
     cluster.expect(0, "status").await;
     cluster.expect(0, "ring -o json").await;
-    assert!(
-        cluster
-            .expect(0, "metrics")
-            .await
-            .text()
-            .contains("quorate_")
-    );
+    assert!(cluster.expect(0, "metrics").await.text().contains("quorate_"));
     let ranges = cluster.expect(0, "ranges -o json").await.json();
     for range in ranges["ranges"].as_array().unwrap() {
         let replicas = range["replicas"].as_array().unwrap();
@@ -213,10 +158,7 @@ async fn operators(cluster: &Cluster) {
 /// Checks `advise` as text and as JSON, and the metrics for autoscalers.
 async fn advice(cluster: &Cluster) {
     let report = cluster.expect(0, "advise -o json").await.json();
-    assert_eq!(
-        (&report["nodes"], &report["nodes_wanted"]),
-        (&json!(3), &json!(3))
-    );
+    assert_eq!((&report["nodes"], &report["nodes_wanted"]), (&json!(3), &json!(3)));
     assert!(report["reasons"][0].is_string(), "{report}");
     assert!(report["notices"].is_array(), "{report}");
     let text = cluster.expect(0, "advise").await.text();
@@ -236,11 +178,7 @@ async fn invalid_input_is_rejected_with_specific_error() {
     // On a busy machine the first attempt may time out, which makes the effect unknown (exit code 6).
     let large = retry("a definite outcome", READY_TIMEOUT, async || {
         let output = cluster.run_with_stdin("put large -", &large).await;
-        if output.code == 6 {
-            Err(output)
-        } else {
-            Ok(output)
-        }
+        if output.code == 6 { Err(output) } else { Ok(output) }
     })
     .await;
     assert_eq!(large.code, 2, "{large:?}");
@@ -256,19 +194,13 @@ async fn invalid_input_is_rejected_with_specific_error() {
         (&["get", "k", "--timeout", "1000h"], "timeout"),
         (&["get", "k", "--keyspace", "No Such"], "keyspace"),
         (&["get", "k", "--endpoints", "nowhere"], "HOST:PORT"),
-        (
-            &["keyspace", "create", "x", "--replication", "0"],
-            "replication",
-        ),
+        (&["keyspace", "create", "x", "--replication", "0"], "replication"),
         (&["outcome", "nonsense"], "request handle"),
         (&["import", "--prefix", "p"], "PATH"),
         (&["nonsense"], "nonsense"),
     ] {
         let refused = cluster.expect(2, arguments).await;
-        assert!(
-            refused.stderr.contains(expected),
-            "{arguments:?}: {refused:?}"
-        );
+        assert!(refused.stderr.contains(expected), "{arguments:?}: {refused:?}");
         assert!(refused.stdout.is_empty(), "{arguments:?}: {refused:?}");
     }
     cluster.expect(3, "put k -f /no/such/file").await;

@@ -27,30 +27,18 @@ async fn comparison_reports_availability_on_each_side_of_partition() {
     let results = lab.expect(0, &line, &[]).await;
     assert_eq!(results["outcome"], "held", "{results}");
     assert_eq!(results["ledger"]["lost"], 0, "{results}");
-    assert!(
-        results["ledger"]["acknowledged"].as_u64() > Some(100),
-        "{results}"
-    );
+    assert!(results["ledger"]["acknowledged"].as_u64() > Some(100), "{results}");
     assert!(results["cut"]["proof"].is_string(), "{results}");
     for operation in ["read", "write"] {
         let strong = minority_success_rate(&results, operation, "linearizable");
         let eventual = minority_success_rate(&results, operation, "eventual:one");
-        assert!(
-            strong < 0.5 && eventual > 0.5,
-            "{operation}: {strong}, {eventual}: {results}"
-        );
+        assert!(strong < 0.5 && eventual > 0.5, "{operation}: {strong}, {eventual}: {results}");
     }
     let report = lab.read("report.html");
-    assert!(
-        report.contains("<svg") && report.contains("held"),
-        "{report}"
-    );
+    assert!(report.contains("<svg") && report.contains("held"), "{report}");
     let samples = lab.read("samples.jsonl");
     assert!(samples.lines().count() > 500, "{samples}");
-    assert!(
-        !lab.dir.join("data").exists(),
-        "a successful run must remove its data"
-    );
+    assert!(!lab.dir.join("data").exists(), "a successful run must remove its data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,8 +51,7 @@ async fn invalid_comparison_is_rejected_before_start() {
         ("--target=etcd", "proxies cannot be placed between members"),
         ("--rate=0", "--rate 0"),
     ] {
-        lab.expect_rejection(&format!("{COMPARE} {arguments}"), expected)
-            .await;
+        lab.expect_rejection(&format!("{COMPARE} {arguments}"), expected).await;
     }
 }
 

@@ -18,26 +18,17 @@ async fn files_and_prefixes_give_the_intended_values() {
         ("a.yaml", "db: {host: h}\n---\nempty:\n---\n"),
         (".env", "DB_HOST=h\nEMPTY=\n"),
         ("a.properties", "db.host = h\nempty\n"),
-        (
-            "a.json",
-            "{\"db/host\": \"h\", // comment\n\"empty\": \"\",}",
-        ),
+        ("a.json", "{\"db/host\": \"h\", // comment\n\"empty\": \"\",}"),
     ] {
         let path = write(cluster.dir(), name, text);
-        cluster
-            .expect(0, &["config", "apply", "app", &path, "--prune"])
-            .await;
+        cluster.expect(0, &["config", "apply", "app", &path, "--prune"]).await;
         let preview = cluster.expect(0, &["config", "diff", "new", &path]).await;
         assert!(preview.text().contains("(empty)"), "{preview:?}");
-        let variables = cluster
-            .expect(0, "exec --prefix app --pristine -- /usr/bin/env")
-            .await;
+        let variables = cluster.expect(0, "exec --prefix app --pristine -- /usr/bin/env").await;
         assert_eq!(variables.text(), "DB_HOST=h\nEMPTY=", "{name}");
     }
     let path = write(cluster.dir(), "twice.yaml", "a/b: 1\na:\n  b: 2\n");
-    cluster
-        .expect_stderr(2, &["config", "apply", "app", &path], "twice.yaml: line 3")
-        .await;
+    cluster.expect_stderr(2, &["config", "apply", "app", &path], "twice.yaml: line 3").await;
     for template in ["{{ get('apple/token', 'none') }}", "{{ keys('apple/') }}"] {
         let path = write(cluster.dir(), "t.j2", template);
         cluster
@@ -71,10 +62,7 @@ async fn flags_keep_their_type_and_have_a_history() {
     for missing in ["flag delete pay", "flag get pay", "flag history other"] {
         cluster.expect(3, missing).await;
     }
-    let history = cluster
-        .expect(0, "flag history pay --output json")
-        .await
-        .lines();
+    let history = cluster.expect(0, "flag history pay --output json").await.lines();
     assert_eq!(history.len(), 7);
     assert_eq!(history[0]["deleted"], true);
     assert_eq!(history[5]["definition"]["default"], "off");
@@ -108,19 +96,12 @@ async fn failed_deliveries_are_retried() {
     let dirs = ["etc", "loaded", "cache"].map(|name| dir.join(name));
     dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
     let mut render = cluster.command("render t.j2 etc/out --prefix app/ --cache cache --on-change");
-    render
-        .arg("cp etc/out loaded/out")
-        .current_dir(dir)
-        .stdout(Stdio::null());
-    let _render = render
-        .stderr(fs::File::create(dir.join("errors")).unwrap())
-        .spawn()
-        .unwrap();
+    render.arg("cp etc/out loaded/out").current_dir(dir).stdout(Stdio::null());
+    let _render = render.stderr(fs::File::create(dir.join("errors")).unwrap()).spawn().unwrap();
     wait_for("loaded/out", "first").await;
 
     // Saving the copy, writing the file and running the command all fail now.
-    dirs.iter()
-        .for_each(|dir| fs::rename(dir, dir.with_extension("old")).unwrap());
+    dirs.iter().for_each(|dir| fs::rename(dir, dir.with_extension("old")).unwrap());
     client.put("app/host", "second").await.unwrap();
     wait_for("errors", "etc/out is unchanged").await;
     fs::create_dir(&dirs[0]).unwrap();

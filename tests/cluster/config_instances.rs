@@ -16,17 +16,10 @@ const PROGRAM: &str = "echo $V >> starts; [ \"$V\" != bad ] && exec sleep 900";
 
 /// Runs the words of `line`, and then `script` as one argument. Standard error is appended to `errors`.
 fn spawn(cluster: &Cluster, line: &str, script: &str) -> Child {
-    let errors = fs::File::options()
-        .create(true)
-        .append(true)
-        .open(cluster.dir().join("errors"));
+    let errors = fs::File::options().create(true).append(true).open(cluster.dir().join("errors"));
     let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
     command.arg(script).current_dir(cluster.dir());
-    command
-        .stdout(Stdio::null())
-        .stderr(errors.unwrap())
-        .spawn()
-        .unwrap()
+    command.stdout(Stdio::null()).stderr(errors.unwrap()).spawn().unwrap()
 }
 
 async fn stop(mut child: Child) {
@@ -61,11 +54,7 @@ async fn wait_for_reports(
     wait_until("the reports", TIMEOUT, async || {
         let status = config.status().await;
         status.is_ok_and(|it| {
-            it.instances
-                .values()
-                .filter(|report| is_expected(report))
-                .count()
-                == count
+            it.instances.values().filter(|report| is_expected(report)).count() == count
         })
     })
     .await;
@@ -76,22 +65,12 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
     let mut cluster = Cluster::start(1).await;
     let dir = cluster.dir().display().to_string();
     cluster.expect(0, "put app/v saved").await;
-    cluster
-        .expect(0, &format!("backup create {dir}/backup"))
-        .await;
+    cluster.expect(0, &format!("backup create {dir}/backup")).await;
     cluster.expect(0, "put app/v lost").await;
     cluster.expect(0, "put app/added 1").await;
     write(&cluster, "t.j2", "{{ get('app/v', 'none') }}");
-    let exec = spawn(
-        &cluster,
-        "exec --prefix app --cache cache --restart -- sh -c",
-        PROGRAM,
-    );
-    let render = spawn(
-        &cluster,
-        "render t.j2 out --prefix app/ --on-change",
-        "true",
-    );
+    let exec = spawn(&cluster, "exec --prefix app --cache cache --restart -- sh -c", PROGRAM);
+    let render = spawn(&cluster, "render t.j2 out --prefix app/ --on-change", "true");
     wait_for_reports(&cluster, 2, |report| report.healthy).await;
 
     let node = cluster.node(1);
@@ -103,15 +82,11 @@ async fn values_outlast_the_cluster_until_it_is_restored() {
     assert_eq!(read(&cluster, "out"), "lost");
     let from_copy = format!("exec --prefix app --cache {dir}/cache -- printenv V");
     assert_eq!(cluster.expect(0, &from_copy).await.text(), "lost");
-    cluster
-        .expect_stderr(0, "exec --prefix other -- true", "is empty")
-        .await;
+    cluster.expect_stderr(0, "exec --prefix other -- true", "is empty").await;
     let _without_copy = spawn(&cluster, "exec --prefix app -- sh -c", "echo $V > late");
     wait_for(&cluster, "errors", "until its keyspace is restored").await;
 
-    cluster
-        .expect(0, &format!("backup restore {dir}/backup"))
-        .await;
+    cluster.expect(0, &format!("backup restore {dir}/backup")).await;
     wait_for(&cluster, "starts", "lost saved").await;
     wait_for(&cluster, "out", "saved").await;
     wait_for(&cluster, "late", "saved").await;
@@ -168,11 +143,7 @@ async fn failed_reloads_are_remembered_and_reverted() {
     let render = spawn(&cluster, line, "false");
     wait_for(&cluster, "errors", "exit code 1").await;
     stop(render).await;
-    let render = spawn(
-        &cluster,
-        line,
-        "cat out >> loads; grep -q good out || sleep 900",
-    );
+    let render = spawn(&cluster, line, "cat out >> loads; grep -q good out || sleep 900");
     wait_for_reports(&cluster, 1, |report| report.healthy && report.uses == ["v"]).await;
     cluster.expect(0, "put app/v hung").await;
     wait_for(&cluster, "loads", "good hung good").await;
@@ -237,23 +208,11 @@ async fn an_import_writes_each_configuration_at_once() {
         cluster.expect(0, &line).await;
     }
     let client = cluster.client().keyspace("new").unwrap();
-    let revision = async |key: &str| {
-        client
-            .get(key.to_owned())
-            .await
-            .unwrap()
-            .entry
-            .map(|it| it.revision)
-    };
+    let revision =
+        async |key: &str| client.get(key.to_owned()).await.unwrap().entry.map(|it| it.revision);
     let first = revision("app/k100").await.unwrap();
     assert_eq!(revision("app/k699").await, Some(first));
     assert!(revision(&format!("{metadata}/app/head")).await > Some(first));
-    assert_eq!(
-        revision(&format!("{metadata}/app/instance/restart/0")).await,
-        None
-    );
-    assert_eq!(
-        revision("web/k100").await.unwrap(),
-        revision("web/k699").await.unwrap()
-    );
+    assert_eq!(revision(&format!("{metadata}/app/instance/restart/0")).await, None);
+    assert_eq!(revision("web/k100").await.unwrap(), revision("web/k699").await.unwrap());
 }

@@ -46,22 +46,14 @@ async fn large_bundle_applies_atomically_and_round_trips() {
     let dir = tree.path().to_str().unwrap();
     let before = read_tree(tree.path());
     let first = cluster
-        .expect(
-            0,
-            &[
-                "config", "apply", "app", dir, "--output", "json", "-m", "first",
-            ],
-        )
+        .expect(0, &["config", "apply", "app", dir, "--output", "json", "-m", "first"])
         .await;
     assert_eq!(counts(&first), (FILES as u64, 0, 0));
     let revision = first.json()["revision"].as_u64().unwrap();
     let mut all = Box::pin(cluster.client().scan_all(ScanOptions::prefix("app/")));
     let mut found = 0;
     while let Some(entry) = all.try_next().await.unwrap() {
-        assert_eq!(
-            entry.revision.0, revision,
-            "all keys of a step must share a revision"
-        );
+        assert_eq!(entry.revision.0, revision, "all keys of a step must share a revision");
         found += 1;
     }
     assert_eq!(found, FILES);
@@ -70,18 +62,7 @@ async fn large_bundle_applies_atomically_and_round_trips() {
         write(tree.path(), name(number * 7), "replicas: 0\n");
     }
     let diff = cluster
-        .expect(
-            4,
-            &[
-                "config",
-                "diff",
-                "app/",
-                dir,
-                "--exit-code",
-                "--output",
-                "json",
-            ],
-        )
+        .expect(4, &["config", "diff", "app/", dir, "--exit-code", "--output", "json"])
         .await;
     assert_eq!(diff.lines().len(), 10);
     let second = ["config", "apply", "app/", dir, "--output", "json"];
@@ -99,10 +80,7 @@ async fn large_bundle_applies_atomically_and_round_trips() {
     assert_eq!(read_tree(&out), before);
     let history = "config history app --output json";
     let history = cluster.expect(0, history).await.lines();
-    let kinds: Vec<_> = history
-        .iter()
-        .map(|step| step["kind"].as_str().unwrap())
-        .collect();
+    let kinds: Vec<_> = history.iter().map(|step| step["kind"].as_str().unwrap()).collect();
     assert_eq!(kinds, ["rollback", "apply", "apply"]);
     assert_eq!(history[2]["message"], "first");
 }
@@ -172,15 +150,9 @@ async fn apply_rejects_stale_plan() {
 async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().unwrap();
-    write(
-        dir.path(),
-        "app.yaml",
-        "db:\n  host: h\n  port: 5432\ntags: [a, b]\n",
-    );
+    write(dir.path(), "app.yaml", "db:\n  host: h\n  port: 5432\ntags: [a, b]\n");
     let yaml = dir.path().join("app.yaml");
-    cluster
-        .expect(0, &["config", "apply", "app", yaml.to_str().unwrap()])
-        .await;
+    cluster.expect(0, &["config", "apply", "app", yaml.to_str().unwrap()]).await;
     assert_eq!(cluster.expect(0, "get app/db/port").await.text(), "5432");
     let json = dir.path().join("out.json");
     let export = ["config", "export", "app", json.to_str().unwrap()];
@@ -198,50 +170,31 @@ async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     ] {
         write(dir.path(), name, text);
         let path = dir.path().join(name);
-        let output = cluster
-            .expect(code, &["config", "apply", "", path.to_str().unwrap()])
-            .await;
+        let output = cluster.expect(code, &["config", "apply", "", path.to_str().unwrap()]).await;
         assert!(output.stderr.contains(expected), "{name}: {output:?}");
     }
     let one = tempfile::tempdir().unwrap();
     write(one.path(), "fits", "x");
     write(one.path(), "large", "x".repeat((1 << 20) + 1));
     let one = one.path().to_str().unwrap();
-    cluster
-        .expect_stderr(2, &["config", "apply", "app", one], "app/large: ")
-        .await;
+    cluster.expect_stderr(2, &["config", "apply", "app", one], "app/large: ").await;
     let spread = "keyspace create spread --partitioning hash(4) --replication 1";
     cluster.expect(0, spread).await;
     cluster
         .expect_stderr(
             2,
-            &[
-                "config",
-                "apply",
-                "app",
-                yaml.to_str().unwrap(),
-                "--keyspace",
-                "spread",
-            ],
+            &["config", "apply", "app", yaml.to_str().unwrap(), "--keyspace", "spread"],
             "hash(4)",
         )
         .await;
     let scan = "scan --keyspace spread --keys-only";
-    assert_eq!(
-        cluster.expect(0, scan).await.text(),
-        "",
-        "something was stored"
-    );
+    assert_eq!(cluster.expect(0, scan).await.text(), "", "something was stored");
     let large = tempfile::tempdir().unwrap();
     for number in 0..24 {
         write(large.path(), number.to_string(), "x".repeat(1 << 20));
     }
     cluster
-        .expect_stderr(
-            2,
-            &["config", "apply", "app", large.path().to_str().unwrap()],
-            "limit",
-        )
+        .expect_stderr(2, &["config", "apply", "app", large.path().to_str().unwrap()], "limit")
         .await;
     let steps = "config history app --output json";
     assert_eq!(cluster.expect(0, steps).await.lines().len(), 1);
@@ -352,23 +305,13 @@ async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize)
             child.kill().await.unwrap();
         }
         let found = generations(&cluster).await;
-        assert_eq!(
-            found.len(),
-            1,
-            "round {round}: partially applied step: {found:?}"
-        );
+        assert_eq!(found.len(), 1, "round {round}: partially applied step: {found:?}");
         assert_eq!(found.values().sum::<usize>(), KILL_TEST_FILES);
-        if found.contains_key(&round.to_string()) {
-            applied += 1
-        } else {
-            not_applied += 1
-        }
+        if found.contains_key(&round.to_string()) { applied += 1 } else { not_applied += 1 }
     }
     // The next apply succeeds whatever state the kills left behind.
     fill(usize::MAX);
-    tokio::time::timeout(Duration::from_secs(60), cluster.expect(0, &apply))
-        .await
-        .unwrap();
+    tokio::time::timeout(Duration::from_secs(60), cluster.expect(0, &apply)).await.unwrap();
     let last = BTreeMap::from([(usize::MAX.to_string(), KILL_TEST_FILES)]);
     assert_eq!(generations(&cluster).await, last);
     (applied, not_applied)
@@ -385,13 +328,7 @@ async fn layers_merge_and_explain_value_origin() {
     ] {
         cluster.expect(0, &["put", key, value]).await;
     }
-    let show = [
-        "config",
-        "show",
-        "app",
-        "--layers",
-        "base,env/prod,host/web-1",
-    ];
+    let show = ["config", "show", "app", "--layers", "base,env/prod,host/web-1"];
     let plain = cluster.expect(0, &show).await;
     assert_eq!(plain.text(), "db = prod\nlog = debug");
     let explain = [&show[..], &["--explain", "--output", "json"]].concat();
@@ -410,30 +347,21 @@ async fn siblings_are_three_way_merged_in_the_format_of_their_key() {
         r#"{"host":"h","port":2,"tags":["a"]}"#,
         r#"{"host":"new","port":2,"tags":["a"]}"#,
     ];
-    assert_eq!(
-        merge_concurrent_writes(&cluster, "app.json", json).await,
-        json[3]
-    );
+    assert_eq!(merge_concurrent_writes(&cluster, "app.json", json).await, json[3]);
     let yaml = [
         "host: h\nport: 1\n",
         "host: new\nport: 1\n",
         "host: h # ours\nport: 2\n",
         "host: new\nport: 2",
     ];
-    assert_eq!(
-        merge_concurrent_writes(&cluster, "app.yaml", yaml).await,
-        yaml[3]
-    );
+    assert_eq!(merge_concurrent_writes(&cluster, "app.yaml", yaml).await, yaml[3]);
     let toml = [
         "port = 1\nhost = 'h'\n",
         "port = 1\nhost = 'new'\n",
         "port = 2\nhost = 'h'\n",
         "host = \"new\"\nport = 2",
     ];
-    assert_eq!(
-        merge_concurrent_writes(&cluster, "app.toml", toml).await,
-        toml[3]
-    );
+    assert_eq!(merge_concurrent_writes(&cluster, "app.toml", toml).await, toml[3]);
 }
 
 /// Returns the merge of two concurrent writes that are both based on the first value.
@@ -472,9 +400,7 @@ async fn stored_content_steps(client: &Client, prefix: &str) -> Vec<u64> {
 async fn values(config: &Config) -> BTreeMap<Bytes, Bytes> {
     let state = config.read().await.unwrap();
     let values = state.values();
-    values
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect()
+    values.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -503,10 +429,7 @@ async fn history_limit_prunes_steps_and_their_values() {
     let at_step_3 = config.at_step(3).await.unwrap();
     assert_eq!(at_step_3, bundle("3", "y"));
     let error = config.at_step(2).await.unwrap_err();
-    assert!(
-        error.to_string().contains("it is no longer retained"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("it is no longer retained"), "{error}");
     // Step 1 stored `same`. Step 2 stored `changing` and `back`, which step 3 replaced. Steps 3 to 5 each
     // stored their new values, key list and change list.
     let mut kept = stored_content_steps(&client, "app").await;

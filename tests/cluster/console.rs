@@ -23,21 +23,11 @@ fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str
     for (page, expected) in pages {
         browser.open(&format!("{console}{page}"));
         browser.wait_for_text(expected);
-        browser.screenshot(&format!(
-            "{state}-{}",
-            page.split('/').nth(1).unwrap_or("cluster")
-        ));
+        browser.screenshot(&format!("{state}-{}", page.split('/').nth(1).unwrap_or("cluster")));
         let width = browser.evaluate("document.documentElement.scrollWidth");
-        assert!(
-            width.as_u64() <= Some(PHONE_WIDTH),
-            "{page} is {width} wide"
-        );
+        assert!(width.as_u64() <= Some(PHONE_WIDTH), "{page} is {width} wide");
         let injected_count = "document.querySelectorAll('main img').length + (window.wasRun ?? 0)";
-        assert_eq!(
-            browser.evaluate(injected_count),
-            0,
-            "{page} rendered a value as HTML"
-        );
+        assert_eq!(browser.evaluate(injected_count), 0, "{page} rendered a value as HTML");
     }
     assert_fast_first_paint(browser, console);
 }
@@ -73,22 +63,14 @@ fn assert_fast_first_paint(browser: &mut Browser, console: &str) {
 async fn populate(cluster: &Cluster) {
     let config = cluster.client().config("app").unwrap();
     for value in ["first", MARKUP] {
-        let plan = config
-            .plan([("k".into(), value.into())].into(), false)
-            .await
-            .unwrap();
+        let plan = config.plan([("k".into(), value.into())].into(), false).await.unwrap();
         config.apply(&plan, MARKUP, MARKUP).await.unwrap();
     }
     cluster.expect(0, "flag set dark true").await;
-    cluster
-        .expect(0, "keyspace create docs --conflict siblings")
-        .await;
+    cluster.expect(0, "keyspace create docs --conflict siblings").await;
     let docs = cluster.client().keyspace("docs").unwrap();
     for value in ["one", "two"] {
-        let blind = WriteOptions {
-            context: Some("".into()),
-            ..write_at("eventual:all")
-        };
+        let blind = WriteOptions { context: Some("".into()), ..write_at("eventual:all") };
         docs.put_with("title", value, blind).await.unwrap();
     }
 }
@@ -100,16 +82,8 @@ async fn check_keyboard_actions(browser: &mut Browser, console: &str, cluster: &
             &["Preview rollback", "Roll back", "Roll back"][..],
             "Changes in step 3",
         ),
-        (
-            "flags",
-            &["Disable", "Cancel", "Disable", "Disable"],
-            "Enable",
-        ),
-        (
-            "key/docs/title",
-            &["Keep this one", "Keep this one"],
-            "The other values were discarded",
-        ),
+        ("flags", &["Disable", "Cancel", "Disable", "Disable"], "Enable"),
+        ("key/docs/title", &["Keep this one", "Keep this one"], "The other values were discarded"),
     ] {
         browser.open(&format!("{console}#/{page}"));
         presses.iter().for_each(|expected| browser.press(expected));
@@ -118,16 +92,9 @@ async fn check_keyboard_actions(browser: &mut Browser, console: &str, cluster: &
     assert_eq!(cluster.expect(0, "get app/k").await.stdout, b"first\n");
     let docs = cluster.client().keyspace("docs").unwrap();
     let has_one_value = async || {
-        docs.get("title")
-            .await
-            .is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
+        docs.get("title").await.is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
     };
-    wait_until(
-        "the siblings to be resolved",
-        Duration::from_secs(30),
-        has_one_value,
-    )
-    .await;
+    wait_until("the siblings to be resolved", Duration::from_secs(30), has_one_value).await;
     docs.put("title", "while it is watched").await.unwrap();
     browser.wait_for_text("while it is watched");
 }
@@ -141,12 +108,7 @@ async fn assert_same_origin_only(node: SocketAddr) {
     };
     let data = "GET /console/data/cluster";
     let head = check(200, data, &[]).await;
-    for guard in [
-        "default-src 'none'",
-        "frame-ancestors 'none'",
-        "nosniff",
-        "no-store",
-    ] {
+    for guard in ["default-src 'none'", "frame-ancestors 'none'", "nosniff", "no-store"] {
         assert!(head.contains(guard), "{guard}: {head}");
     }
     check(421, data, &["host: rebound.example"]).await;
@@ -170,9 +132,7 @@ async fn console_renders_healthy_and_minority_cluster() {
     let node = cluster.node(1).http;
     let chromium = chromium();
     cluster.expect(0, &["put", MARKUP, MARKUP]).await;
-    cluster
-        .expect(0, &["put", "note", "{\"is\":\"json\"}"])
-        .await;
+    cluster.expect(0, &["put", "note", "{\"is\":\"json\"}"]).await;
     populate(&cluster).await;
     let console = format!("http://{node}/");
     let mut browser = Browser::start(&chromium);
@@ -215,15 +175,9 @@ async fn a_browser_shows_thousands_of_ranges() {
     let chromium = chromium();
     let mut cluster = Cluster::start(1).await;
     for name in ["a", "b", "c", "d"] {
-        let options = [
-            "--mode=strong",
-            "--replication=1",
-            "--partitioning=hash(500)",
-            "--timeout=50s",
-        ];
-        cluster
-            .expect(0, &[&["keyspace", "create", name][..], &options].concat())
-            .await;
+        let options =
+            ["--mode=strong", "--replication=1", "--partitioning=hash(500)", "--timeout=50s"];
+        cluster.expect(0, &[&["keyspace", "create", name][..], &options].concat()).await;
     }
     let console = format!("http://{}/", cluster.node(1).http);
     let mut browser = Browser::start(&chromium);

@@ -52,9 +52,7 @@ async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
                 return false;
             };
             stream.set_read_timeout(Some(READY_TIMEOUT)).unwrap();
-            stream
-                .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
-                .unwrap();
+            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
             stream.read_exact(&mut [0]).is_ok()
         })
         .await;
@@ -153,9 +151,7 @@ async fn assert_replicas_agree(cluster: &Cluster) {
         };
         let replicas = ranges.remove(0).replicas;
         let first = &replicas[0];
-        let same_position = replicas
-            .iter()
-            .all(|r| r.hash_applied == first.hash_applied);
+        let same_position = replicas.iter().all(|r| r.hash_applied == first.hash_applied);
         let is_equal = replicas.iter().all(|r| r.hash == first.hash);
         assert!(!same_position || is_equal, "replicas differ: {replicas:#?}");
         same_position && !first.hash.is_empty()

@@ -58,14 +58,7 @@ impl Dev {
             }
         }
         let etcd = etcd.iter().map(|it| format!("http://{it}")).collect();
-        Dev {
-            process,
-            ready,
-            endpoints,
-            etcd,
-            dir,
-            cli,
-        }
+        Dev { process, ready, endpoints, etcd, dir, cli }
     }
 
     /// The shell of a client of one node.
@@ -82,10 +75,7 @@ impl Dev {
     /// Sends a signal to `dev` itself, and waits for it to exit.
     pub async fn end(&mut self, signal: Signal) -> ExitStatus {
         assert!(self.process.signal(signal).unwrap());
-        self.process
-            .wait(READY_TIMEOUT)
-            .await
-            .expect("dev did not exit")
+        self.process.wait(READY_TIMEOUT).await.expect("dev did not exit")
     }
 
     /// Stops the cluster, and asserts a clean exit.

@@ -14,12 +14,7 @@ use crate::http::{expect, fetch};
 async fn commands_partition_delay_and_heal() {
     let mut dev = Dev::start("--secure").await;
     let [one, two] = [1, 2].map(|node| dev.at(node));
-    for invalid in [
-        "partition 4",
-        "partition 1 1,2",
-        "partition 1,2,3",
-        "delay 6s",
-    ] {
+    for invalid in ["partition 4", "partition 1 1,2", "partition 1,2,3", "delay 6s"] {
         one.expect(2, &format!("dev {invalid}")).await;
     }
     assert_eq!(
@@ -28,28 +23,18 @@ async fn commands_partition_delay_and_heal() {
     );
     assert_ne!(one.run("put other x --timeout=1s").await.code, 0);
     one.expect(0, "put door open --level=eventual:one").await;
-    wait_until("the majority", READY_TIMEOUT, async || {
-        two.run("put other y").await.code == 0
-    })
-    .await;
+    wait_until("the majority", READY_TIMEOUT, async || two.run("put other y").await.code == 0)
+        .await;
     assert_eq!(two.run("get door").await.text(), "");
 
-    assert_eq!(
-        one.expect(0, "dev heal").await.text(),
-        "all links are healthy"
-    );
-    wait_until("the repair", READY_TIMEOUT, async || {
-        two.run("get door").await.text() == "open"
-    })
-    .await;
+    assert_eq!(one.expect(0, "dev heal").await.text(), "all links are healthy");
+    wait_until("the repair", READY_TIMEOUT, async || two.run("get door").await.text() == "open")
+        .await;
 
     one.expect(0, "dev delay 400ms 1").await;
     let begin = Instant::now();
     let write = "put slow x --level=eventual:all,strict";
-    wait_until("a delayed write", READY_TIMEOUT, async || {
-        one.run(write).await.code == 0
-    })
-    .await;
+    wait_until("a delayed write", READY_TIMEOUT, async || one.run(write).await.code == 0).await;
     assert!(begin.elapsed() >= Duration::from_millis(800));
     one.expect(0, "dev heal").await;
     dev.stop().await;
@@ -74,10 +59,7 @@ async fn other_nodes_have_no_partition_page() {
 async fn page_leads_from_a_partition_to_resolved_siblings() {
     let mut dev = Dev::start("").await;
     let http = dev.ready["nodes"][0]["http"].as_str().unwrap().to_owned();
-    for headers in [
-        &["host: localhost"][..],
-        &["host: other.example", "quorate-console: 1"],
-    ] {
+    for headers in [&["host: localhost"][..], &["host: other.example", "quorate-console: 1"]] {
         expect(421, &http, "POST /console/data/dev/links", headers).await;
     }
     dev.expect(0, "put door closed").await;
@@ -86,12 +68,7 @@ async fn page_leads_from_a_partition_to_resolved_siblings() {
     browser.open(&format!("http://{http}/"));
     browser.press("Partitions");
     browser.wait_for_text(&row("stale", ["closed"; 3]));
-    assert!(
-        browser
-            .evaluate("document.documentElement.scrollWidth")
-            .as_u64()
-            <= Some(PHONE_WIDTH)
-    );
+    assert!(browser.evaluate("document.documentElement.scrollWidth").as_u64() <= Some(PHONE_WIDTH));
     browser.widen();
 
     browser.click("Block the link between nodes 1 and 2");
@@ -101,14 +78,8 @@ async fn page_leads_from_a_partition_to_resolved_siblings() {
         browser.click(&format!("Write at eventual:one on node {node}"));
         browser.wait_for_text(&format!("Node {node} acknowledged"));
     }
-    browser.wait_for_text(&row(
-        "eventual:one",
-        ["from node 1", "from node 2", "from node 2"],
-    ));
-    browser.wait_for_text(&row(
-        "linearizable",
-        ["no majority", "from node 2", "from node 2"],
-    ));
+    browser.wait_for_text(&row("eventual:one", ["from node 1", "from node 2", "from node 2"]));
+    browser.wait_for_text(&row("linearizable", ["no majority", "from node 2", "from node 2"]));
     browser.screenshot("partitioned");
 
     browser.press("Heal all");

@@ -59,34 +59,21 @@ async fn wiped_node_does_not_vote_until_rebuilt() {
     // Nodes 2 and 3 are a majority, but neither has the value.
     for _ in 0..4 {
         for id in [2, 3] {
-            assert_eq!(
-                get_from_node(&mut cluster, id, "acked").await,
-                None,
-                "node {id}"
-            );
+            assert_eq!(get_from_node(&mut cluster, id, "acked").await, None, "node {id}");
         }
     }
-    assert!(
-        cluster
-            .node(3)
-            .log_tail()
-            .contains("neither votes nor serves")
-    );
+    assert!(cluster.node(3).log_tail().contains("neither votes nor serves"));
 
     cluster.node(1).start();
-    wait_until(
-        "all nodes to have the value",
-        RECOVERY_TIMEOUT,
-        async || {
-            let mut all = true;
-            for id in 1..=3 {
-                let got = get_from_node(&mut cluster, id, "acked").await;
-                assert!(got.as_deref().is_none_or(|got| got == "NEW"), "{got:?}");
-                all &= got.is_some();
-            }
-            all && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
-        },
-    )
+    wait_until("all nodes to have the value", RECOVERY_TIMEOUT, async || {
+        let mut all = true;
+        for id in 1..=3 {
+            let got = get_from_node(&mut cluster, id, "acked").await;
+            assert!(got.as_deref().is_none_or(|got| got == "NEW"), "{got:?}");
+            all &= got.is_some();
+        }
+        all && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
+    })
     .await;
     // The new disk votes: there is still a majority with another node down.
     cluster.node(1).kill();
@@ -123,23 +110,15 @@ async fn stale_data_dir_is_set_aside_and_rebuilt() {
     std::fs::rename(&old_copy, &dir).unwrap();
     cluster.node(3).start();
     cluster.node(2).start();
-    wait_until(
-        "the old copy to be set aside",
-        RECOVERY_TIMEOUT,
-        async || {
-            dir.join("old-copy-1").exists() && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
-        },
-    )
+    wait_until("the old copy to be set aside", RECOVERY_TIMEOUT, async || {
+        dir.join("old-copy-1").exists() && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
+    })
     .await;
     cluster.node(1).kill();
-    wait_until(
-        "the last value without node 1",
-        RECOVERY_TIMEOUT,
-        async || {
-            let got = get_from_node(&mut cluster, 3, "acked/19").await;
-            got.as_deref() == Some("NEW")
-        },
-    )
+    wait_until("the last value without node 1", RECOVERY_TIMEOUT, async || {
+        let got = get_from_node(&mut cluster, 3, "acked/19").await;
+        got.as_deref() == Some("NEW")
+    })
     .await;
 }
 
@@ -149,9 +128,7 @@ async fn bootstrap_waits_for_all_initial_members() {
     let addresses: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
     let peers_of = |id: u64| {
         let others = addresses.iter().filter(|(peer, _)| *peer != id);
-        others
-            .map(|(peer, address)| format!("--peer={peer}={address}"))
-            .collect()
+        others.map(|(peer, address)| format!("--peer={peer}={address}")).collect()
     };
     for (id, listen) in &addresses[..2] {
         cluster.add(*id, *listen, peers_of(*id));

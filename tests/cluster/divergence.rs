@@ -13,12 +13,8 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Makes a stopped node's engine apply a delete of `ready` in place of its next log entry.
 async fn inject_divergence(dir: &std::path::Path) {
-    let engine = Engine::open(
-        RealDisk::shared(),
-        &dir.join("engine"),
-        EngineOptions::default(),
-    )
-    .unwrap();
+    let engine =
+        Engine::open(RealDisk::shared(), &dir.join("engine"), EngineOptions::default()).unwrap();
     let key = key_at(KeyspaceId(1), b"ready");
     let (id, meta) = engine
         .ranges()
@@ -26,22 +22,9 @@ async fn inject_divergence(dir: &std::path::Path) {
         .into_iter()
         .find(|(_, meta)| key.starts_with(&meta.interval.0))
         .unwrap();
-    let (table, last) = (
-        engine.open_range(id, meta.interval).unwrap(),
-        meta.position.unwrap(),
-    );
-    let delete = Change::Delete {
-        key,
-        revision: meta.last_revision,
-        author: Author::NONE,
-    };
-    table.apply(
-        Position {
-            index: last.index + 1,
-            ..last
-        },
-        vec![delete],
-    );
+    let (table, last) = (engine.open_range(id, meta.interval).unwrap(), meta.position.unwrap());
+    let delete = Change::Delete { key, revision: meta.last_revision, author: Author::NONE };
+    table.apply(Position { index: last.index + 1, ..last }, vec![delete]);
     table.flush_all(Vec::new()).await.unwrap();
     engine.close().await.unwrap();
 }
@@ -57,33 +40,18 @@ async fn diverged_replica_is_reported_and_replaced() {
     cluster.node(diverged).start();
     let alarm = async |cluster: &Cluster| {
         let status = cluster.run("status").await.text();
-        status
-            .lines()
-            .find(|line| line.contains("differ"))
-            .map(str::to_owned)
+        status.lines().find(|line| line.contains("differ")).map(str::to_owned)
     };
-    wait_until("the alarm", DETECTION_TIMEOUT, async || {
-        alarm(&cluster).await.is_some()
-    })
-    .await;
+    wait_until("the alarm", DETECTION_TIMEOUT, async || alarm(&cluster).await.is_some()).await;
     let message = alarm(&cluster).await.unwrap();
     eprintln!("{message}");
     assert!(message.contains(&format!("node {diverged}")), "{message}");
 
     cluster.node(diverged).kill();
     cluster.join_and_wait(4).await;
-    cluster
-        .expect(0, &["node", "replace", &diverged.to_string()])
+    cluster.expect(0, &["node", "replace", &diverged.to_string()]).await;
+    wait_until("the alarm to clear", DETECTION_TIMEOUT, async || alarm(&cluster).await.is_none())
         .await;
-    wait_until("the alarm to clear", DETECTION_TIMEOUT, async || {
-        alarm(&cluster).await.is_none()
-    })
-    .await;
     let new = cluster.node(4).listen.to_string();
-    cluster
-        .expect(
-            0,
-            &["get", "ready", "--level", "stale", "--endpoints", &new],
-        )
-        .await;
+    cluster.expect(0, &["get", "ready", "--level", "stale", "--endpoints", &new]).await;
 }

@@ -27,10 +27,7 @@ const OUTAGE_REMARK: &str = "no node answers from here on";
 const RECOVERY_REMARK: &str = "they answer again";
 /// Stubs for the programs other than `quorate` that the page assumes the reader has.
 const PROGRAMS: [(&str, &str); 3] = [
-    (
-        "server",
-        "echo \"listening, database $DB_HOST\"; exec sleep 600",
-    ),
+    ("server", "echo \"listening, database $DB_HOST\"; exec sleep 600"),
     ("backup.sh", "echo saved"),
     ("bin/nginx", "echo \"nginx $*\""),
 ];
@@ -59,13 +56,7 @@ impl<'a> DocRunner<'a> {
         for (name, script) in PROGRAMS {
             write_script(&dir.join(name), script);
         }
-        DocRunner {
-            cluster,
-            dir,
-            timeout,
-            running: Vec::new(),
-            commands_run: 0,
-        }
+        DocRunner { cluster, dir, timeout, running: Vec::new(), commands_run: 0 }
     }
 
     /// Runs all commands of a page. Fails at the first mismatch.
@@ -147,11 +138,7 @@ impl<'a> DocRunner<'a> {
         let output = self.dir.join(format!("command-{}.out", self.commands_run));
         // In a group, so that its child processes are killed too.
         let process = Process::start_group(&mut self.shell(&example.text), &output).unwrap();
-        self.running.push(BackgroundCommand {
-            example,
-            process,
-            output,
-        });
+        self.running.push(BackgroundCommand { example, process, output });
     }
 
     /// Waits until each background command has printed its expected output. None may have failed.
@@ -221,11 +208,7 @@ async fn configuration_doc_examples_match_output() {
         let read = runner.run_page(&page(name)).await;
         read.unwrap_or_else(|failure| panic!("{name}: {failure}"));
     }
-    assert!(
-        runner.commands_run > 40,
-        "{} commands were found",
-        runner.commands_run
-    );
+    assert!(runner.commands_run > 40, "{} commands were found", runner.commands_run);
     drop(runner);
 
     // Control: errors in a page are detected.
@@ -293,12 +276,10 @@ async fn find_help(words: &[&str]) -> Result<(String, usize), String> {
 
 /// Returns whether a help text lists a subcommand.
 fn lists_command(help: &str, command: &str) -> bool {
-    let listed = help.split_once("\nCommands:\n").map_or("", |(_, rest)| {
-        rest.split_once("\n\n").map_or(rest, |parts| parts.0)
-    });
-    listed
-        .lines()
-        .any(|line| line.split_whitespace().next() == Some(command))
+    let listed = help
+        .split_once("\nCommands:\n")
+        .map_or("", |(_, rest)| rest.split_once("\n\n").map_or(rest, |parts| parts.0));
+    listed.lines().any(|line| line.split_whitespace().next() == Some(command))
 }
 
 async fn check_command_exists(span: &str) -> Result<(), String> {
@@ -325,11 +306,7 @@ async fn commands_mentioned_in_doc_exist() {
     for (_, span) in named {
         check_command_exists(&span).await.unwrap();
     }
-    for failure in [
-        "quorate flog",
-        "quorate config shew P",
-        "quorate put K V --leese",
-    ] {
+    for failure in ["quorate flog", "quorate config shew P", "quorate put K V --leese"] {
         check_command_exists(failure).await.expect_err(failure);
     }
 }

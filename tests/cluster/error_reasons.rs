@@ -25,26 +25,17 @@ async fn client_retries_past_node_without_catalog() {
     let isolated_address = free_address();
     cluster.add(9, isolated_address, peers.into());
     let isolated_endpoint = isolated_address.to_string();
-    cluster
-        .wait_for_success(&["status", "--endpoints", &isolated_endpoint])
-        .await;
+    cluster.wait_for_success(&["status", "--endpoints", &isolated_endpoint]).await;
     let keyspaces = ["keyspace", "list"];
     for request in REQUESTS.iter().chain([&&keyspaces[..]]) {
-        let arguments = [
-            request,
-            &["--timeout", "1500ms", "--endpoints", &isolated_endpoint][..],
-        ]
-        .concat();
+        let arguments =
+            [request, &["--timeout", "1500ms", "--endpoints", &isolated_endpoint][..]].concat();
         let refused = cluster.expect(5, &arguments).await;
         let expected = "has not loaded the cluster's keyspaces";
         assert!(refused.stderr.contains(expected), "{refused:?}");
     }
     let both = format!("{isolated_endpoint},{}", endpoints[0]);
-    for request in [
-        &["get", "k"][..],
-        &keyspaces,
-        &["ranges", "--keyspace", "default"],
-    ] {
+    for request in [&["get", "k"][..], &keyspaces, &["ranges", "--keyspace", "default"]] {
         let arguments = [request, &["--endpoints", &both][..]].concat();
         cluster.expect(0, &arguments).await;
     }
@@ -67,15 +58,11 @@ async fn check_new_keyspaces_are_visible(cluster: &Cluster, endpoints: &[String]
         let name = format!("made-{number}");
         let endpoint_args = |node: usize| ["--endpoints", &endpoints[node % endpoints.len()]];
         let create = ["keyspace", "create", &name];
-        cluster
-            .expect(0, &[&create[..], &endpoint_args(number)].concat())
-            .await;
+        cluster.expect(0, &[&create[..], &endpoint_args(number)].concat()).await;
         let put = ["put", "k", "v", "--keyspace", &name];
         let put = [&put[..], &endpoint_args(number + 1)].concat();
         cluster.expect(0, &put).await;
         let show = ["keyspace", "show", &name];
-        cluster
-            .expect(0, &[&show[..], &endpoint_args(number + 2)].concat())
-            .await;
+        cluster.expect(0, &[&show[..], &endpoint_args(number + 2)].concat()).await;
     }
 }

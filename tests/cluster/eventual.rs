@@ -27,18 +27,13 @@ const FAST_PER_MILLE: u64 = 999;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn create_eventual_keyspace(cluster: &Cluster) {
-    let options = KeyspaceOptions {
-        mode: Mode::Eventual,
-        ..KeyspaceOptions::default()
-    };
+    let options = KeyspaceOptions { mode: Mode::Eventual, ..KeyspaceOptions::default() };
     let client = cluster.client();
     let created = client.admin().create_keyspace(KEYSPACE, &options).await;
     created.unwrap();
     let carts = client.keyspace(KEYSPACE).unwrap();
-    wait_until("the new keyspace", READY_TIMEOUT, async || {
-        carts.put("ready", "").await.is_ok()
-    })
-    .await;
+    wait_until("the new keyspace", READY_TIMEOUT, async || carts.put("ready", "").await.is_ok())
+        .await;
 }
 
 async fn first_range(client: &Client, hash: bool) -> Option<RangeStatus> {
@@ -82,9 +77,7 @@ async fn put_and_get(
         }
         let (key, value) = (format!("{number}/{count}"), format!("value {count}"));
         let started = Instant::now();
-        let put = client
-            .put_with(key.clone(), value.clone(), write_at("eventual:one"))
-            .await;
+        let put = client.put_with(key.clone(), value.clone(), write_at("eventual:one")).await;
         count_request(&stats, put.is_ok(), started);
         if put.is_err() {
             continue;
@@ -116,14 +109,10 @@ async fn eventual_puts_succeed_with_two_of_three_primaries_down() {
     let primaries: Vec<u64> = range.replicas.iter().map(|replica| replica.node).collect();
     assert_eq!(primaries.len(), 3);
     let survivors: Vec<u64> = cluster.ids();
-    let survivors: Vec<u64> = survivors
-        .into_iter()
-        .filter(|id| !primaries[..2].contains(id))
-        .collect();
-    let endpoints: Vec<String> = survivors
-        .iter()
-        .map(|id| cluster.node(*id).listen.to_string())
-        .collect();
+    let survivors: Vec<u64> =
+        survivors.into_iter().filter(|id| !primaries[..2].contains(id)).collect();
+    let endpoints: Vec<String> =
+        survivors.iter().map(|id| cluster.node(*id).listen.to_string()).collect();
     let stats = Arc::new(LoadStats::default());
     let clients = (0..CLIENTS).map(|number| {
         let options = ClientOptions {
@@ -152,10 +141,7 @@ async fn eventual_puts_succeed_with_two_of_three_primaries_down() {
         "{fast} of {requests} requests served within {LATENCY_LIMIT:?}, {} writes acknowledged",
         acknowledged.len()
     );
-    assert!(
-        fast * 1000 >= requests * FAST_PER_MILLE,
-        "{fast} of {requests}"
-    );
+    assert!(fast * 1000 >= requests * FAST_PER_MILLE, "{fast} of {requests}");
     for id in &primaries[..2] {
         cluster.node(*id).start();
     }
@@ -170,11 +156,7 @@ async fn eventual_puts_succeed_with_two_of_three_primaries_down() {
     let client = cluster.client().keyspace(KEYSPACE).unwrap();
     for (key, value) in &acknowledged {
         let got = client.get(key.clone()).await.unwrap();
-        assert_eq!(
-            got.entry.map(|entry| entry.value),
-            Some(value.clone().into()),
-            "{key}"
-        );
+        assert_eq!(got.entry.map(|entry| entry.value), Some(value.clone().into()), "{key}");
     }
 }
 

@@ -33,9 +33,7 @@ async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2
     std::fs::write(&empty, b"").unwrap();
     let first = docs.expect(0, &["put", key, values[0]]).await.text();
     let empty = empty.to_str().unwrap();
-    let second = docs
-        .expect(0, &["put", key, values[1], "--context", empty])
-        .await;
+    let second = docs.expect(0, &["put", key, values[1], "--context", empty]).await;
     let seen = std::fs::read(cluster.dir().join("empty")).unwrap();
     assert!(!seen.is_empty(), "the new context is written back");
     [first, second.text()]
@@ -53,20 +51,17 @@ async fn contexts(cluster: &Cluster) {
     docs.expect(0, &["get", "title", "--context", seen]).await;
     docs.expect(0, "put title B").await;
     // This context covers A, which is already replaced, but not B.
-    docs.expect(0, &["put", "title", "C", "--context", seen])
-        .await;
+    docs.expect(0, &["put", "title", "C", "--context", seen]).await;
     let got = docs.expect(0, "get title -o json").await.json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
     // The context saved by that put covers only C. The context from a get covers both.
     docs.expect(0, &["get", "title", "--context", seen]).await;
-    docs.expect(0, &["put", "title", "D", "--context", seen])
-        .await;
+    docs.expect(0, &["put", "title", "D", "--context", seen]).await;
     assert_eq!(docs.expect(0, "get title").await.stdout, b"D\n");
 
-    docs.expect_stderr(2, &["put", "other", "v", "--context", seen], "context")
-        .await;
+    docs.expect_stderr(2, &["put", "other", "v", "--context", seen], "context").await;
     docs.expect(3, "get other").await;
 }
 
@@ -74,9 +69,7 @@ async fn contexts(cluster: &Cluster) {
 fn values(got: &Value) -> Vec<String> {
     let siblings = got["siblings"].as_array().unwrap();
     let all = std::iter::once(got).chain(siblings);
-    let mut values: Vec<_> = all
-        .map(|one| one["value"].as_str().unwrap().to_owned())
-        .collect();
+    let mut values: Vec<_> = all.map(|one| one["value"].as_str().unwrap().to_owned()).collect();
     values.sort();
     values
 }
@@ -124,10 +117,7 @@ async fn editors(cluster: &Cluster) {
     for editor in ["true", "false"] {
         let refused = edit(editor).await;
         assert_eq!(refused.code, 1, "{editor}: {refused:?}");
-        assert!(
-            refused.stderr.contains("nothing was written"),
-            "{refused:?}"
-        );
+        assert!(refused.stderr.contains("nothing was written"), "{refused:?}");
     }
     let merged = edit("sed -i '/^[<=>]/d'").await;
     assert_eq!(merged.code, 0, "{merged:?}");
@@ -150,18 +140,11 @@ async fn transfers(cluster: &Cluster) {
     let path = tree.to_str().unwrap();
     let import = ["import", path, "--prefix", "t/", "-o", "json"];
     let first = docs.expect(0, &import).await.json();
-    assert_eq!(
-        (&first["written"], &first["failed"]),
-        (&json!(50), &json!(0))
-    );
+    assert_eq!((&first["written"], &first["failed"]), (&json!(50), &json!(0)));
     let second = docs.expect(0, &import).await.json();
-    assert_eq!(
-        (&second["written"], &second["unchanged"]),
-        (&json!(0), &json!(50))
-    );
+    assert_eq!((&second["written"], &second["unchanged"]), (&json!(0), &json!(50)));
     let out = cluster.dir().join("out");
-    docs.expect(0, &["export", "t/", "--to", out.to_str().unwrap()])
-        .await;
+    docs.expect(0, &["export", "t/", "--to", out.to_str().unwrap()]).await;
     assert_eq!(std::fs::read_dir(&out).unwrap().count(), 50);
     assert_eq!(std::fs::read(out.join("f7")).unwrap(), b"7");
 }
@@ -169,25 +152,14 @@ async fn transfers(cluster: &Cluster) {
 /// Runs the load generator at eventual levels, with unary calls and with streams.
 async fn loads(cluster: &Cluster) {
     let docs = cluster.keyspace("docs");
-    let sizes = [
-        "bench",
-        "--keys",
-        "20",
-        "--duration",
-        "200ms",
-        "--warmup",
-        "0s",
-    ];
+    let sizes = ["bench", "--keys", "20", "--duration", "200ms", "--warmup", "0s"];
     for workload in ["put", "get", "mixed:0.5"] {
         for (level, depth) in [("eventual:one", "1"), ("eventual:quorum", "8")] {
             let load = ["--workload", workload, "--level", level, "--depth", depth];
             let arguments = [&sizes[..], &load, &["-o", "json"]].concat();
             let report = docs.expect(0, &arguments).await.json();
             assert!(report["ops"].as_u64().unwrap() > 0, "{report}");
-            assert_eq!(
-                (&report["errors"], &report["level"]),
-                (&json!(0), &json!(level))
-            );
+            assert_eq!((&report["errors"], &report["level"]), (&json!(0), &json!(level)));
         }
     }
 }
@@ -215,19 +187,14 @@ async fn counters_sets_and_maps_have_their_commands() {
         }
         check_export_round_trip(&cluster, policy).await;
     }
-    cluster
-        .expect_stderr(2, "incr k --level eventual:one", "siblings")
-        .await;
+    cluster.expect_stderr(2, "incr k --level eventual:one", "siblings").await;
 }
 
 /// Exports a keyspace as JSON lines, imports it into another with the same policy, and compares them.
 async fn check_export_round_trip(cluster: &Cluster, policy: &str) {
     let lines = cluster.dir().join(format!("{policy}.jsonl"));
     let lines = lines.to_str().unwrap();
-    cluster
-        .keyspace(policy)
-        .expect(0, &["export", "--to", lines])
-        .await;
+    cluster.keyspace(policy).expect(0, &["export", "--to", lines]).await;
     let copy = format!("{policy}-copy");
     create_keyspace(cluster, &copy, policy).await;
     let target = cluster.keyspace(&copy);
@@ -271,9 +238,7 @@ async fn sets(cluster: &Cluster) {
     let empty = cluster.dir().join("nothing-seen");
     std::fs::write(&empty, b"").unwrap();
     let context = empty.to_str().unwrap();
-    typed
-        .expect(0, &["set-remove", "s", "blue", "--context", context])
-        .await;
+    typed.expect(0, &["set-remove", "s", "blue", "--context", context]).await;
     let got = typed.expect(0, "get s -o json").await.json();
     assert_eq!(got["set"], json!(["blue", "green"]), "{got}");
 }
@@ -299,40 +264,28 @@ async fn one_node_of_three_serves_eventual_levels() {
     cluster.node(3).signal("STOP");
     let level = ["--level", "eventual:one"];
     wait_until("an eventual put", PROPAGATION_TIMEOUT, async || {
-        let put = cluster
-            .run(&[&["put", "k", "v"][..], &level].concat())
-            .await;
+        let put = cluster.run(&[&["put", "k", "v"][..], &level].concat()).await;
         put.code == 0
     })
     .await;
     for number in 0..20 {
         let key = format!("n/{number}");
-        cluster
-            .expect(0, &[&["put", &key, &key][..], &level].concat())
-            .await;
-        let got = cluster
-            .expect(0, &[&["get", &key][..], &level].concat())
-            .await;
+        cluster.expect(0, &[&["put", &key, &key][..], &level].concat()).await;
+        let got = cluster.expect(0, &[&["get", &key][..], &level].concat()).await;
         assert_eq!(got.text(), key);
     }
     let refused = cluster.run("get k --timeout 1500ms").await;
     assert_eq!(refused.code, 5, "{refused:?}");
     let first = cluster.node(1).listen.to_string();
     let get_all = ["get", "k", "--level", "eventual:all", "--endpoints", &first];
-    cluster
-        .expect_stderr(5, &get_all, "--level eventual:1")
-        .await;
+    cluster.expect_stderr(5, &get_all, "--level eventual:1").await;
     cluster.node(3).signal("CONT");
     cluster.node(2).start();
     cluster.ready().await;
-    wait_until(
-        "the puts at the other nodes",
-        PROPAGATION_TIMEOUT,
-        async || {
-            let all = "get n/7 --level eventual:all";
-            cluster.run(all).await.text() == "n/7"
-        },
-    )
+    wait_until("the puts at the other nodes", PROPAGATION_TIMEOUT, async || {
+        let all = "get n/7 --level eventual:all";
+        cluster.run(all).await.text() == "n/7"
+    })
     .await;
 }
 
@@ -342,18 +295,9 @@ async fn scan_with_eventual_rung_returns_all_pages() {
     // More data than fits in one page.
     let value = "v".repeat(1 << 20);
     for number in 0..6 {
-        cluster
-            .client()
-            .put(format!("large/{number}"), value.clone())
-            .await
-            .unwrap();
+        cluster.client().put(format!("large/{number}"), value.clone()).await.unwrap();
     }
     let ladder = "linearizable@4s > eventual:one";
     let scanned = cluster.run(&["scan", "large/", "--level", ladder]).await;
-    assert_eq!(
-        (scanned.code, scanned.text().lines().count()),
-        (0, 6),
-        "{}",
-        scanned.stderr
-    );
+    assert_eq!((scanned.code, scanned.text().lines().count()), (0, 6), "{}", scanned.stderr);
 }

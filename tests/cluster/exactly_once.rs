@@ -58,10 +58,9 @@ async fn outcome(client: &Client, handle: RequestHandle) -> OutcomeState {
     loop {
         match client.outcome(handle).await {
             Ok(response) => return response.state,
-            Err(error) => assert!(
-                Instant::now() < deadline,
-                "failed to query the outcome: {error}"
-            ),
+            Err(error) => {
+                assert!(Instant::now() < deadline, "failed to query the outcome: {error}")
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -75,10 +74,7 @@ async fn increment(client: &Client, expected: u64) -> (WriteOutcome, Option<u64>
     };
     let value = (expected + 1).to_string();
     let options = WriteOptions::default();
-    match client
-        .compare_and_set("counter", expect, value, options)
-        .await
-    {
+    match client.compare_and_set("counter", expect, value, options).await {
         Ok(CasOutcome::Done(_)) => (WriteOutcome::Applied, Some(expected + 1)),
         Ok(CasOutcome::Refused { current, .. }) => {
             let current = current.map(|entry| parse_number(&entry.value));
@@ -97,10 +93,7 @@ async fn read_counter(client: &Client) -> u64 {
     loop {
         match client.get("counter").await {
             Ok(got) => return got.entry.map_or(0, |entry| parse_number(&entry.value)),
-            Err(error) => assert!(
-                Instant::now() < deadline,
-                "failed to read the counter: {error}"
-            ),
+            Err(error) => assert!(Instant::now() < deadline, "failed to read the counter: {error}"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -141,10 +134,7 @@ async fn put_all(client: Client, total: usize, done: Arc<AtomicU64>) -> Vec<Writ
             }
         }
     });
-    futures::stream::iter(puts)
-        .buffered(PUTS_IN_FLIGHT)
-        .collect()
-        .await
+    futures::stream::iter(puts).buffered(PUTS_IN_FLIGHT).collect().await
 }
 
 /// Checks that each key's version count matches the outcome reported to the client.
@@ -156,20 +146,15 @@ async fn check_puts(client: &Client, outcomes: &[WriteOutcome]) {
             history.entries.len()
         }
     });
-    let versions: Vec<usize> = futures::stream::iter(versions)
-        .buffered(PUTS_IN_FLIGHT)
-        .collect()
-        .await;
+    let versions: Vec<usize> =
+        futures::stream::iter(versions).buffered(PUTS_IN_FLIGHT).collect().await;
     for (index, (result, versions)) in outcomes.iter().zip(versions).enumerate() {
         let is_consistent = match result {
             WriteOutcome::Applied => versions == 1,
             WriteOutcome::NotApplied => versions == 0,
             WriteOutcome::TooOld => versions <= 1,
         };
-        assert!(
-            is_consistent,
-            "put-{index}: {result:?}, and {versions} versions"
-        );
+        assert!(is_consistent, "put-{index}: {result:?}, and {versions} versions");
     }
 }
 

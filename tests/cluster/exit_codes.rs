@@ -5,11 +5,8 @@ use crate::harness::Cluster;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_failure_after_a_write_exits_with_6() {
     let cluster = Cluster::start(1).await;
-    std::fs::write(
-        cluster.dir().join("half.jsonl"),
-        "{\"key\":\"k\",\"value\":\"v\"}\ninvalid\n",
-    )
-    .unwrap();
+    std::fs::write(cluster.dir().join("half.jsonl"), "{\"key\":\"k\",\"value\":\"v\"}\ninvalid\n")
+        .unwrap();
     // Every command fails, at the latest when it prints its result.
     for (code, arguments) in [
         (6, &["put", "a", "1"][..]),
@@ -24,20 +21,10 @@ async fn only_a_failure_after_a_write_exits_with_6() {
         (6, &["keyspace", "alter", "new", "--history", "1h"]),
         (1, &["keyspace", "list"]),
     ] {
-        let full = std::fs::File::options()
-            .write(true)
-            .open("/dev/full")
-            .unwrap();
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let mut command = cluster.command(arguments);
-        command
-            .current_dir(cluster.dir())
-            .stdout(full)
-            .stderr(std::process::Stdio::piped());
+        command.current_dir(cluster.dir()).stdout(full).stderr(std::process::Stdio::piped());
         let output = command.spawn().unwrap().wait_with_output().await.unwrap();
-        assert_eq!(
-            output.status.code(),
-            Some(code),
-            "{arguments:?}: {output:?}"
-        );
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
     }
 }

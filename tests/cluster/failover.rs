@@ -43,11 +43,7 @@ impl PutLoop {
             }
             failures
         });
-        PutLoop {
-            stop,
-            acknowledged,
-            task,
-        }
+        PutLoop { stop, acknowledged, task }
     }
 
     async fn wait_for_progress(&self) {
@@ -132,11 +128,7 @@ async fn stop_leaders(options: ClientOptions, label: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "timing"]
 async fn graceful_leader_stop_causes_short_gap() {
-    stop_leaders(
-        ClientOptions::default(),
-        "SIGTERM of the leader, longest gap",
-    )
-    .await;
+    stop_leaders(ClientOptions::default(), "SIGTERM of the leader, longest gap").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,9 +139,5 @@ async fn graceful_leader_stop_causes_short_gap_with_long_timeouts() {
         attempt_timeout: Duration::from_secs(5),
         ..ClientOptions::default()
     };
-    stop_leaders(
-        long_timeouts,
-        "SIGTERM of the leader, attempts of 5 s, longest gap",
-    )
-    .await;
+    stop_leaders(long_timeouts, "SIGTERM of the leader, attempts of 5 s, longest gap").await;
 }

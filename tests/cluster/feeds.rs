@@ -51,9 +51,7 @@ async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
         for number in 0..60 {
             if number == 40 {
                 feed.kill().await.unwrap();
-                cluster
-                    .expect(0, &["range", change, "k/3", "--keyspace", "s"])
-                    .await;
+                cluster.expect(0, &["range", change, "k/3", "--keyspace", "s"]).await;
             }
             let key = format!("k/{}", number % 6);
             written.push((key.clone(), client.put(key, "v").await.unwrap().revision.0));
@@ -65,13 +63,9 @@ async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
     }
     let mut feed = start(&cluster, &arguments);
     resolved(written.last().unwrap().1).await;
-    cluster
-        .expect_stderr(1, &[&["feed"], &arguments[..]].concat(), "another feed")
-        .await;
+    cluster.expect_stderr(1, &[&["feed"], &arguments[..]].concat(), "another feed").await;
     feed.kill().await.unwrap();
-    let other = cluster
-        .expect(2, &[&["feed"], &arguments[1..]].concat())
-        .await;
+    let other = cluster.expect(2, &[&["feed"], &arguments[1..]].concat()).await;
     assert!(other.stderr.contains("other keys: `k/`"), "{other:?}");
 
     let (mut emitted, mut resolved_revision) = (Vec::new(), 0);
@@ -92,9 +86,7 @@ async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
     assert_eq!(emitted, written);
 
     std::fs::write(&file, "notes\n").unwrap();
-    cluster
-        .expect(1, &[&["feed"], &arguments[..]].concat())
-        .await;
+    cluster.expect(1, &[&["feed"], &arguments[..]].concat()).await;
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "notes\n");
 }
 
@@ -105,9 +97,7 @@ async fn respond_until(listener: &TcpListener, text: &str, status: u16) -> Strin
             let mut socket = BufReader::new(listener.accept().await.unwrap().0);
             let mut head = String::new();
             while socket.read_line(&mut head).await.unwrap() > 2 {}
-            let length = head
-                .lines()
-                .find_map(|line| line.strip_prefix("content-length: "));
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
             let mut body = vec![0; length.unwrap().parse().unwrap()];
             socket.read_exact(&mut body).await.unwrap();
             let body = String::from_utf8(body).unwrap();
@@ -127,10 +117,8 @@ async fn respond_until(listener: &TcpListener, text: &str, status: u16) -> Strin
 async fn http_feed_resends_unacknowledged_changes() {
     let cluster = Cluster::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (to, cursor) = (
-        format!("http://{}/in", listener.local_addr().unwrap()),
-        cluster.dir().join("cursor"),
-    );
+    let (to, cursor) =
+        (format!("http://{}/in", listener.local_addr().unwrap()), cluster.dir().join("cursor"));
     let arguments = ["k/", "--to", &to, "--cursor", cursor.to_str().unwrap()];
     let mut feed = start(&cluster, &arguments);
     respond_until(&listener, "resolved", 200).await;
@@ -198,10 +186,7 @@ async fn https_feed_sends_credentials_and_never_prints_them() {
     let error_of = async |feed: Child| {
         let output = feed.wait_with_output().await.unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
-        assert!(
-            !output.status.success() && !error.contains("secret"),
-            "{error}"
-        );
+        assert!(!output.status.success() && !error.contains("secret"), "{error}");
         error
     };
     let test = async {

@@ -9,21 +9,13 @@ use walkdir::{DirEntry, WalkDir};
 use crate::harness::Cluster;
 
 fn is_shared(entry: &DirEntry) -> bool {
-    entry
-        .metadata()
-        .is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
+    entry.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
 }
 
 /// Returns the files under `dir` that the group or other users can reach and read.
 fn exposed_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = WalkDir::new(dir)
-        .into_iter()
-        .filter_entry(is_shared)
-        .flatten();
-    entries
-        .map(DirEntry::into_path)
-        .filter(|path| path.is_file())
-        .collect()
+    let entries = WalkDir::new(dir).into_iter().filter_entry(is_shared).flatten();
+    entries.map(DirEntry::into_path).filter(|path| path.is_file()).collect()
 }
 
 /// Gives everything under `dir` the modes that result from the umask 022.

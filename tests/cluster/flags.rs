@@ -26,17 +26,9 @@ async fn cli_sets_and_evaluates_flags() {
         on += u32::from(first["value"] == true);
     }
     assert!((3..20).contains(&on), "{on} of 40");
-    cluster
-        .expect_stderr(1, "flag get new", "TARGETING_KEY_MISSING")
-        .await;
+    cluster.expect_stderr(1, "flag get new", "TARGETING_KEY_MISSING").await;
     let wrong = "flag get new --for me --type string";
-    assert!(
-        cluster
-            .expect(1, wrong)
-            .await
-            .stderr
-            .contains("TYPE_MISMATCH")
-    );
+    assert!(cluster.expect(1, wrong).await.stderr.contains("TYPE_MISMATCH"));
     cluster.expect(0, "flag set new --disable").await;
     let get = "flag get new --for me --output json";
     assert_eq!(cluster.expect(0, get).await.json()["reason"], "DISABLED");
@@ -49,22 +41,15 @@ async fn cli_sets_and_evaluates_flags() {
     let get = "flag get theme --with team=core";
     assert_eq!(cluster.expect(0, get).await.text(), "D");
     let explained = cluster.expect(0, "flag explain theme --with team=x").await;
-    assert!(
-        explained.text().contains("rule 0 (staff): team is \"x\""),
-        "{explained:?}"
-    );
+    assert!(explained.text().contains("rule 0 (staff): team is \"x\""), "{explained:?}");
     assert!(explained.text().contains("reason DEFAULT"), "{explained:?}");
-    let broken = cluster
-        .run_with_stdin(set, br#"{"type":"string","variants":{},"default":"x"}"#)
-        .await;
+    let broken =
+        cluster.run_with_stdin(set, br#"{"type":"string","variants":{},"default":"x"}"#).await;
     assert_eq!(broken.code, 2, "{broken:?}");
     assert!(broken.stderr.contains("default: no variant"), "{broken:?}");
     let list = "flag list --output json";
     let names: Vec<_> = cluster.expect(0, list).await.lines();
-    let names: Vec<_> = names
-        .iter()
-        .map(|line| line["flag"].as_str().unwrap())
-        .collect();
+    let names: Vec<_> = names.iter().map(|line| line["flag"].as_str().unwrap()).collect();
     assert_eq!(names, ["new", "theme"]);
 }
 
@@ -74,18 +59,13 @@ async fn client_evaluates_flags_locally() {
     cluster.expect(0, "flag set new true").await;
     cluster.expect(0, "put flags/broken {").await;
     let client = cluster.client();
-    let options = FlagsOptions {
-        folder: Some(cluster.dir().join("flags")),
-        ..FlagsOptions::default()
-    };
+    let options =
+        FlagsOptions { folder: Some(cluster.dir().join("flags")), ..FlagsOptions::default() };
     let flags = client.flags(options.clone()).await.unwrap();
     let empty_context = EvaluationContext::default();
     assert!(flags.boolean("new", false, &empty_context));
     let code = |flags: &quorate_client::flags::Flags, name: &str| {
-        flags
-            .evaluate(name, &empty_context, None)
-            .error
-            .map(|(code, _)| code)
+        flags.evaluate(name, &empty_context, None).error.map(|(code, _)| code)
     };
     assert_eq!(code(&flags, "broken"), Some(FlagErrorCode::ParseError));
     assert_eq!(code(&flags, "none"), Some(FlagErrorCode::FlagNotFound));
@@ -109,12 +89,6 @@ async fn client_evaluates_flags_locally() {
     let flags = short_timeout_client().flags(options).await.unwrap();
     assert!(!flags.boolean("new", true, &empty_context));
     assert!(flags.age().unwrap() < Duration::from_secs(120));
-    let uncached = short_timeout_client()
-        .flags(FlagsOptions::default())
-        .await
-        .unwrap();
-    assert_eq!(
-        code(&uncached, "new"),
-        Some(FlagErrorCode::ProviderNotReady)
-    );
+    let uncached = short_timeout_client().flags(FlagsOptions::default()).await.unwrap();
+    assert_eq!(code(&uncached, "new"), Some(FlagErrorCode::ProviderNotReady));
 }

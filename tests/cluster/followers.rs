@@ -105,16 +105,6 @@ async fn wait_for_catch_up(cluster: &Cluster, node: u64) {
 }
 
 async fn applied_index(cluster: &Cluster, node: u64) -> u64 {
-    let ranges = cluster
-        .client()
-        .admin()
-        .ranges("default", false)
-        .await
-        .unwrap();
-    ranges[0]
-        .replicas
-        .iter()
-        .find(|replica| replica.node == node)
-        .unwrap()
-        .applied
+    let ranges = cluster.client().admin().ranges("default", false).await.unwrap();
+    ranges[0].replicas.iter().find(|replica| replica.node == node).unwrap().applied
 }

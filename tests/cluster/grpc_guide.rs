@@ -15,11 +15,7 @@ fn read(path: &str) -> String {
 /// The guide's code blocks in one language, joined.
 fn blocks(language: &str) -> String {
     let (guide, fence) = (read("docs/guide/grpc.md"), format!("```{language}\n"));
-    guide
-        .split(&fence)
-        .skip(1)
-        .map(|rest| rest.split_once("```").unwrap().0)
-        .collect()
+    guide.split(&fence).skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()
 }
 
 /// Runs a script against a new cluster. It must print its comments that start with `# => `.
@@ -36,12 +32,7 @@ async fn check_script(script: &str) {
         .env("ROOT", ROOT)
         .current_dir(cluster.dir());
     let output = run_to_completion(bash, b"").await;
-    assert_eq!(
-        (output.code, output.text()),
-        (0, expected.join("\n")),
-        "{}",
-        output.stderr
-    );
+    assert_eq!((output.code, output.text()), (0, expected.join("\n")), "{}", output.stderr);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,8 +54,5 @@ async fn java_example_matches_output() {
 
 #[test]
 fn the_service_config_is_that_of_the_java_example() {
-    assert_eq!(
-        blocks("json"),
-        read("docs/examples/java/service-config.json")
-    );
+    assert_eq!(blocks("json"), read("docs/examples/java/service-config.json"));
 }

@@ -76,12 +76,7 @@ impl Cluster {
 
     /// Creates a cluster without nodes.
     pub fn empty() -> Cluster {
-        Cluster {
-            nodes: Vec::new(),
-            dir: tempfile::tempdir().unwrap(),
-            fault: None,
-            certs: None,
-        }
+        Cluster { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), fault: None, certs: None }
     }
 
     /// Starts a second cluster for the same test, and waits until it serves.
@@ -103,9 +98,7 @@ impl Cluster {
 
     /// Like `start`, with extra arguments for each node.
     pub async fn start_with(nodes: u64, extra_args: &[String]) -> Cluster {
-        Cluster::empty()
-            .bootstrap(nodes, |_| extra_args.to_vec())
-            .await
+        Cluster::empty().bootstrap(nodes, |_| extra_args.to_vec()).await
     }
 
     /// Starts the initial members, each with its own extra arguments, and waits until they serve.
@@ -134,16 +127,8 @@ impl Cluster {
         ];
         arguments.extend(extra_args);
         let log = self.dir.path().join(format!("node-{id}.log"));
-        let mut node = Node {
-            id,
-            listen,
-            http,
-            dir,
-            log,
-            arguments,
-            fault: self.fault,
-            process: None,
-        };
+        let mut node =
+            Node { id, listen, http, dir, log, arguments, fault: self.fault, process: None };
         node.start();
         self.nodes.push(node);
     }
@@ -151,9 +136,8 @@ impl Cluster {
     /// Starts a node that joins through the running nodes.
     pub fn join(&mut self, id: u64) {
         let peers = self.nodes.iter().filter(|node| node.is_running());
-        let mut extra_args: Vec<String> = peers
-            .map(|node| format!("--peer={}={}", node.id, node.listen))
-            .collect();
+        let mut extra_args: Vec<String> =
+            peers.map(|node| format!("--peer={}={}", node.id, node.listen)).collect();
         extra_args.push("--join".to_owned());
         self.add(id, free_address(), extra_args);
     }
@@ -210,28 +194,19 @@ impl Cluster {
 
     /// Returns a client for all nodes, with the given options.
     pub fn client_with(&self, options: ClientOptions) -> Client {
-        self.connect(ClientOptions {
-            endpoints: self.endpoints(),
-            ..options
-        })
+        self.connect(ClientOptions { endpoints: self.endpoints(), ..options })
     }
 
     /// Returns a client for all nodes that prefers the one at this index.
     pub fn client_preferring(&self, index: usize) -> Client {
         let mut endpoints = self.endpoints();
         endpoints.rotate_left(index % self.nodes.len());
-        self.connect(ClientOptions {
-            endpoints,
-            ..ClientOptions::default()
-        })
+        self.connect(ClientOptions { endpoints, ..ClientOptions::default() })
     }
 
     /// Returns a client for all nodes that retries for as long as a cluster may take to recover.
     pub fn persistent_client(&self) -> Client {
-        self.client_with(ClientOptions {
-            timeout: READY_TIMEOUT,
-            ..ClientOptions::default()
-        })
+        self.client_with(ClientOptions { timeout: READY_TIMEOUT, ..ClientOptions::default() })
     }
 
     fn connect(&self, options: ClientOptions) -> Client {
@@ -434,13 +409,10 @@ impl Node {
         if let Ok(Some(status)) = process.try_wait() {
             return status.to_string();
         }
-        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid()))
-            .into_iter()
-            .flatten()
-            .flatten();
-        let waits: Vec<_> = threads
-            .flat_map(|it| std::fs::read_to_string(it.path().join("wchan")))
-            .collect();
+        let threads =
+            std::fs::read_dir(format!("/proc/{}/task", self.pid())).into_iter().flatten().flatten();
+        let waits: Vec<_> =
+            threads.flat_map(|it| std::fs::read_to_string(it.path().join("wchan"))).collect();
         format!("running, threads in {waits:?}")
     }
 
@@ -449,10 +421,7 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.process
-            .as_ref()
-            .and_then(Process::id)
-            .expect("the node is not running")
+        self.process.as_ref().and_then(Process::id).expect("the node is not running")
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -527,10 +496,7 @@ pub async fn wait_until(
 ) {
     let deadline = Instant::now() + timeout;
     while !condition().await {
-        assert!(
-            Instant::now() < deadline,
-            "waited {timeout:?} for {description}"
-        );
+        assert!(Instant::now() < deadline, "waited {timeout:?} for {description}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -562,24 +528,17 @@ pub async fn wait_for_port(address: SocketAddr) {
 
 /// The options of a read at a level or ladder.
 pub fn read_at(level: &str) -> ReadOptions {
-    ReadOptions {
-        ladder: Some(level.parse().unwrap()),
-        ..ReadOptions::default()
-    }
+    ReadOptions { ladder: Some(level.parse().unwrap()), ..ReadOptions::default() }
 }
 
 /// The options of a write at a level or ladder.
 pub fn write_at(level: &str) -> WriteOptions {
-    WriteOptions {
-        ladder: Some(level.parse().unwrap()),
-        ..WriteOptions::default()
-    }
+    WriteOptions { ladder: Some(level.parse().unwrap()), ..WriteOptions::default() }
 }
 
 /// Reads a count from an environment variable, for longer runs than the default.
 pub fn count_from_env(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| {
-        text.parse()
-            .unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
+        text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
     })
 }

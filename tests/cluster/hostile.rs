@@ -37,12 +37,7 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
     let partial_frame = [&preface[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 40, 1]].concat();
     let headers = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
     let frame_too_large = [&preface[..], &[255; 64]].concat();
-    for garbage in [
-        vec![0; 1 << 16],
-        headers,
-        partial_frame.clone(),
-        frame_too_large,
-    ] {
+    for garbage in [vec![0; 1 << 16], headers, partial_frame.clone(), frame_too_large] {
         let mut stream = TcpStream::connect(listen).await.unwrap();
         // The node may close the connection during the write.
         let _ = stream.write_all(&garbage).await;
@@ -50,10 +45,7 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
         let mut response = Vec::new();
         let closed = stream.read_to_end(&mut response);
         let closed = tokio::time::timeout(Duration::from_secs(30), closed).await;
-        assert!(
-            closed.is_ok(),
-            "the node keeps a connection whose client has hung up"
-        );
+        assert!(closed.is_ok(), "the node keeps a connection whose client has hung up");
     }
     let mut connections = Vec::new();
     for number in 0..IDLE_CONNECTIONS {
@@ -67,11 +59,7 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
         }
         connections.push(stream);
     }
-    assert!(
-        connections.len() > CONNECTIONS_MAX,
-        "{} connections",
-        connections.len()
-    );
+    assert!(connections.len() > CONNECTIONS_MAX, "{} connections", connections.len());
     // Idle connections are evicted in favour of active ones.
     let client = cluster.client();
     retry("a put", TIMEOUT, || client.put("k", "v")).await;
@@ -84,10 +72,7 @@ async fn node_survives_garbage_partial_requests_and_idle_connections() {
         connections.len()
     );
     assert!(files < CONNECTIONS_MAX + OTHER_FILES, "{files} files");
-    assert!(
-        after < before + MEMORY_GROWTH_MAX_KIB,
-        "{before} to {after} KiB"
-    );
+    assert!(after < before + MEMORY_GROWTH_MAX_KIB, "{before} to {after} KiB");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,9 +84,7 @@ async fn unread_responses_use_bounded_memory() {
     let endpoint = format!("http://{}", cluster.node(1).listen);
     let mut kv = KvClient::connect(endpoint).await.unwrap();
     let requests = futures::stream::iter(1..=UNREAD_REQUESTS).map(large_get);
-    let responses = kv
-        .pipeline(requests.chain(futures::stream::pending()))
-        .await;
+    let responses = kv.pipeline(requests.chain(futures::stream::pending())).await;
     let unread = responses.unwrap().into_inner();
     let end = Instant::now() + UNREAD_FOR;
     let mut peak = 0;
@@ -110,10 +93,7 @@ async fn unread_responses_use_bounded_memory() {
         peak = peak.max(cluster.node(1).resident_kib());
     }
     eprintln!("a client that reads nothing: {before} KiB before, at most {peak} KiB");
-    assert!(
-        peak < before + MEMORY_GROWTH_MAX_KIB,
-        "{before} to {peak} KiB"
-    );
+    assert!(peak < before + MEMORY_GROWTH_MAX_KIB, "{before} to {peak} KiB");
     drop(unread);
 }
 
@@ -133,9 +113,7 @@ async fn a_message_over_the_limit_is_refused_with_both_sizes() {
     assert!(refused.message().contains(&limit), "{refused:?}");
     assert_eq!(refused.code(), Code::InvalidArgument);
     let details = refused.get_error_details();
-    let info = details
-        .error_info()
-        .expect("every error must have a reason");
+    let info = details.error_info().expect("every error must have a reason");
     assert_eq!(info.reason, "FIELD_INVALID");
     assert_eq!(info.metadata["effect"], "none");
     // The connection is still usable.

@@ -61,10 +61,7 @@ async fn request(address: &str, line: &str, headers: &[&str], body: Body) -> Res
         request = request.header(name, value);
     }
     let mut request = request.body(body).unwrap();
-    request
-        .headers_mut()
-        .entry("host")
-        .or_insert(address.parse().unwrap());
+    request.headers_mut().entry("host").or_insert(address.parse().unwrap());
 
     let stream = TcpStream::connect(address).await.expect(line);
     stream.set_nodelay(true).unwrap();
@@ -77,11 +74,7 @@ async fn request(address: &str, line: &str, headers: &[&str], body: Body) -> Res
     for (name, value) in &parts.headers {
         head += &format!("{name}: {}\n", value.to_str().unwrap());
     }
-    Response {
-        status: parts.status.as_u16(),
-        head,
-        body,
-    }
+    Response { status: parts.status.as_u16(), head, body }
 }
 
 /// Returns the whole response to a request without a body.
@@ -146,11 +139,7 @@ impl Response {
 
     /// Reads the rest of the body.
     pub async fn whole(mut self) -> Reply {
-        Reply {
-            status: self.status,
-            body: self.read(|_| false).await,
-            head: self.head,
-        }
+        Reply { status: self.status, body: self.read(|_| false).await, head: self.head }
     }
 }
 
@@ -175,9 +164,7 @@ impl Reply {
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.head
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 
     /// The request header `to`, with the value of this response's header `from`.

@@ -41,10 +41,7 @@ fn build_tree(dir: &Path) {
 fn assert_equal(one: &Path, other: &Path) {
     let (one, other) = (read_tree(one), read_tree(other));
     for (name, bytes) in &one {
-        assert!(
-            other.get(name) == Some(bytes),
-            "{name:?} differs or is missing"
-        );
+        assert!(other.get(name) == Some(bytes), "{name:?} differs or is missing");
     }
     assert_eq!(one.len(), other.len(), "the export contains extra files");
 }
@@ -78,14 +75,9 @@ async fn tree_round_trips_through_import_and_export() {
     let out = cluster.dir().join("out");
     // The key that the harness wrote is not part of the tree.
     cluster.expect(0, "delete ready").await;
-    cluster
-        .expect(0, &["export", "--to", out.to_str().unwrap()])
-        .await;
+    cluster.expect(0, &["export", "--to", out.to_str().unwrap()]).await;
     assert_equal(&tree, &out);
-    eprintln!(
-        "{written} files imported in {imported:.1?}, exported in {:.1?}",
-        started.elapsed()
-    );
+    eprintln!("{written} files imported in {imported:.1?}, exported in {:.1?}", started.elapsed());
     lines(&cluster, &tree).await;
 }
 
@@ -95,12 +87,8 @@ async fn lines(cluster: &Cluster, tree: &Path) {
     let out = cluster.dir().join("out-of-lines");
     let lines = lines.to_str().unwrap();
     cluster.expect(0, &["export", "--to", lines]).await;
-    cluster
-        .expect(0, &["import", lines, "--prefix", "copy/"])
-        .await;
-    cluster
-        .expect(0, &["export", "copy/", "--to", out.to_str().unwrap()])
-        .await;
+    cluster.expect(0, &["import", lines, "--prefix", "copy/"]).await;
+    cluster.expect(0, &["export", "copy/", "--to", out.to_str().unwrap()]).await;
     assert_equal(tree, &out);
     let existing = ["export", "copy/", "--to", out.to_str().unwrap()];
     cluster.expect_stderr(2, &existing, "out-of-lines").await;
@@ -148,57 +136,31 @@ async fn json_lines_preserve_siblings_and_ttls() {
             let _ = std::fs::remove_file(lines);
             keyspace.expect(0, &["export", "--to", lines]).await;
             let text = std::fs::read_to_string(lines).unwrap();
-            ["one", "two", "three"]
-                .iter()
-                .all(|value| text.contains(value))
+            ["one", "two", "three"].iter().all(|value| text.contains(value))
         })
         .await;
         keyspace.expect(0, "delete s long plain").await;
-        wait_until(
-            "the short TTL to expire",
-            Duration::from_secs(20),
-            async || {
-                keyspace
-                    .expect(0, &["import", lines, "-o", "json"])
-                    .await
-                    .json()["skipped"]
-                    == 1
-            },
-        )
+        wait_until("the short TTL to expire", Duration::from_secs(20), async || {
+            keyspace.expect(0, &["import", lines, "-o", "json"]).await.json()["skipped"] == 1
+        })
         .await;
         assert_eq!(read_values().await, values);
-        let again = keyspace
-            .expect(0, &["import", lines, "-o", "json"])
-            .await
-            .json();
-        assert_eq!(
-            (&again["written"], &again["unchanged"]),
-            (&0.into(), &3.into())
-        );
+        let again = keyspace.expect(0, &["import", lines, "-o", "json"]).await.json();
+        assert_eq!((&again["written"], &again["unchanged"]), (&0.into(), &3.into()));
         let long = keyspace.expect(0, "get long -o json").await.json();
         assert!(long["expires_at"].is_u64(), "{long}");
         let plain = keyspace.expect(0, "get plain -o json").await.json();
         assert!(plain.get("expires_at").is_none(), "{plain}");
         let dir = cluster.dir().join(mode);
-        let exported = keyspace
-            .expect(0, &["export", "--to", dir.to_str().unwrap()])
-            .await;
-        assert!(
-            exported.stderr.contains("s: 2 concurrent value(s)"),
-            "{exported:?}"
-        );
-        assert!(
-            exported.stderr.contains("long: its time to live"),
-            "{exported:?}"
-        );
+        let exported = keyspace.expect(0, &["export", "--to", dir.to_str().unwrap()]).await;
+        assert!(exported.stderr.contains("s: 2 concurrent value(s)"), "{exported:?}");
+        assert!(exported.stderr.contains("long: its time to live"), "{exported:?}");
     }
     let strong = "keyspace create strong --mode strong";
     cluster.expect(0, strong).await;
     let lines = cluster.dir().join("mixed.jsonl");
     let import = ["import", lines.to_str().unwrap(), "--keyspace", "strong"];
-    cluster
-        .expect_stderr(6, &import, "siblings: keyspace strong")
-        .await;
+    cluster.expect_stderr(6, &import, "siblings: keyspace strong").await;
     cluster.expect(0, "get plain --keyspace strong").await;
 }
 
@@ -229,18 +191,14 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
     assert!(count(&second, "unchanged") >= first["written"].as_u64().unwrap());
     cluster.expect(0, "delete ready").await;
     let out = cluster.dir().join("out");
-    cluster
-        .expect(0, &["export", "--to", out.to_str().unwrap()])
-        .await;
+    cluster.expect(0, &["export", "--to", out.to_str().unwrap()]).await;
     assert_equal(&tree, &out);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_tree_is_reported() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .expect_stderr(3, "import /no/such/tree", "/no/such/tree")
-        .await;
+    cluster.expect_stderr(3, "import /no/such/tree", "/no/such/tree").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -249,16 +207,8 @@ async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
     cluster.expect(0, "upgrade finish").await;
     for (conflict, mode, writes) in [
         ("counter", "mixed", ["incr k 1", "incr k 2", "incr other 3"]),
-        (
-            "set",
-            "eventual",
-            ["set-add k c", "set-add k a", "set-add k b"],
-        ),
-        (
-            "map",
-            "mixed",
-            ["map-put k c 1", "map-put k a 2", "map-put k b 3"],
-        ),
+        ("set", "eventual", ["set-add k c", "set-add k a", "set-add k b"]),
+        ("map", "mixed", ["map-put k c 1", "map-put k a 2", "map-put k b 3"]),
     ] {
         let run = async |keyspace: &str, line: &str| {
             let line = format!("{line} --keyspace {keyspace}-{conflict}");
@@ -293,9 +243,7 @@ async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
         let now = source.parts_expire_at.iter().flatten().min().unwrap().0 - 3_600_000_000;
         let minutes_left = |got: &quorate_client::Got| -> Vec<Option<u64>> {
             let expiries = got.parts_expire_at.iter();
-            expiries
-                .map(|at| at.map(|at| (at.0 + 1_000_000 - now) / 60_000_000))
-                .collect()
+            expiries.map(|at| at.map(|at| (at.0 + 1_000_000 - now) / 60_000_000)).collect()
         };
         let expected: &[_] = match conflict {
             "counter" => &[Some(60)],

@@ -61,11 +61,9 @@ async fn start(cluster: &Cluster, arguments: &[&str], script: &str, count: usize
 }
 
 async fn wait_for_pids(cluster: &Cluster, count: usize) {
-    wait_until(
-        "the processes to start",
-        Duration::from_secs(20),
-        async || pids(cluster).len() >= count,
-    )
+    wait_until("the processes to start", Duration::from_secs(20), async || {
+        pids(cluster).len() >= count
+    })
     .await;
 }
 
@@ -79,16 +77,7 @@ async fn wait_for_output(child: Child) -> (i32, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child_processes_exit_with_command_and_lock() {
     let cluster = start_cluster().await;
-    let lock = [
-        "lock",
-        "job",
-        "--ttl",
-        "3s",
-        "--wait",
-        "30s",
-        "--keyspace",
-        "jobs",
-    ];
+    let lock = ["lock", "job", "--ttl", "3s", "--wait", "30s", "--keyspace", "jobs"];
     unresponsive_child_is_killed(&cluster, &lock).await;
     let lock = [&lock[..], &NEVER_KILL].concat();
     signals_are_forwarded(&cluster, &lock).await;
@@ -131,11 +120,7 @@ async fn signals_are_forwarded(cluster: &Cluster, lock: &[&str]) {
         let before = pids(cluster).len();
         let child = start(cluster, lock, &trap, before + 2).await;
         signal(child.id().unwrap(), name);
-        assert_eq!(
-            wait_for_output(child).await,
-            (9, "told\n".to_owned()),
-            "{name}"
-        );
+        assert_eq!(wait_for_output(child).await, (9, "told\n".to_owned()), "{name}");
         wait_for_all_to_exit(&pids(cluster)).await;
         let free = cluster.run("get job --keyspace jobs").await;
         assert_eq!(free.code, 3, "the lock must be released: {free:?}");
@@ -153,11 +138,7 @@ async fn an_ignored_sighup_stays_ignored(cluster: &Cluster, lock: &[&str]) {
     let script = "kill -HUP $$; echo survived";
     command.args(lock).args(["--", "sh", "-c", script]);
     let output = run_to_completion(command, b"").await;
-    assert_eq!(
-        (output.code, output.text().as_str()),
-        (0, "survived"),
-        "{output:?}"
-    );
+    assert_eq!((output.code, output.text().as_str()), (0, "survived"), "{output:?}");
 }
 
 async fn unresponsive_child_is_killed(cluster: &Cluster, lock: &[&str]) {
@@ -203,10 +184,7 @@ async fn orphans_are_stopped(cluster: &Cluster, lock: &[&str]) {
     assert!(!pids(cluster).into_iter().any(is_running));
     let daemon = std::fs::read_to_string(cluster.dir().join("daemon")).unwrap();
     let daemon: u32 = daemon.trim().parse().unwrap();
-    assert!(
-        is_running(daemon),
-        "a process in its own session must survive"
-    );
+    assert!(is_running(daemon), "a process in its own session must survive");
     signal(daemon, "KILL");
 }
 
@@ -218,16 +196,9 @@ async fn restart_stops_previous_child(cluster: &Cluster) {
     let old = pids(cluster);
     cluster.expect(0, "put app/level 2").await;
     wait_for_pids(cluster, before + 4).await;
-    assert!(
-        !old.into_iter().any(is_running),
-        "the old processes are still running"
-    );
+    assert!(!old.into_iter().any(is_running), "the old processes are still running");
     signal(child.id().unwrap(), "TERM");
-    assert_eq!(
-        wait_for_output(child).await.0,
-        0,
-        "expected a clean exit on SIGTERM"
-    );
+    assert_eq!(wait_for_output(child).await.0, 0, "expected a clean exit on SIGTERM");
     wait_for_all_to_exit(&pids(cluster)).await;
 }
 
@@ -262,22 +233,9 @@ async fn child_shares_terminal() {
     let script = "trap 'echo interrupted' INT; echo ready; read line; \
                   sh -c \"echo got $line; exec sleep 600\"; sleep 1; echo end; exit 3";
     let mut command = wrapped(&cluster, &python, &["-c", TERMINAL]);
-    command.args([
-        "lock",
-        "tty",
-        "--keyspace",
-        "jobs",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ]);
+    command.args(["lock", "tty", "--keyspace", "jobs", "--", "sh", "-c", script]);
     let output = run_to_completion(command, b"").await;
-    assert_eq!(
-        (output.code, output.text().as_str()),
-        (0, "1 3"),
-        "{output:?}"
-    );
+    assert_eq!((output.code, output.text().as_str()), (0, "1 3"), "{output:?}");
 }
 
 /// A process that enters a container (`docker exec`) has a session with no ID in that PID namespace.

@@ -14,30 +14,18 @@ async fn keyspaces_are_created_altered_and_dropped() {
     cluster.expect(4, "keyspace create s").await;
     cluster.expect(0, "keyspace create e --mode eventual").await;
     cluster.expect(0, "put k v --keyspace s").await;
-    for level in [
-        "eventual:one",
-        "eventual:quorum",
-        "linearizable > eventual:one",
-    ] {
-        cluster
-            .expect(2, &["put", "k", "v", "--keyspace", "s", "--level", level])
-            .await;
-        cluster
-            .expect(2, &["get", "k", "--keyspace", "s", "--level", level])
-            .await;
+    for level in ["eventual:one", "eventual:quorum", "linearizable > eventual:one"] {
+        cluster.expect(2, &["put", "k", "v", "--keyspace", "s", "--level", level]).await;
+        cluster.expect(2, &["get", "k", "--keyspace", "s", "--level", level]).await;
     }
-    cluster
-        .expect(2, "get k --keyspace e --level linearizable")
-        .await;
+    cluster.expect(2, "get k --keyspace e --level linearizable").await;
     cluster.expect(2, "cas k v --absent --keyspace e").await;
 
     let altered = "keyspace alter s --history 1h --value-max-bytes 10";
     cluster.expect(0, altered).await;
     let shown = cluster.expect(0, "keyspace show s -o json").await.json();
     assert_eq!(shown["history_ms"], 3_600_000, "{shown}");
-    cluster
-        .expect_stderr(2, "put k 12345678901 --keyspace s", "10")
-        .await;
+    cluster.expect_stderr(2, "put k 12345678901 --keyspace s", "10").await;
     cluster.expect(2, "keyspace alter s --mode mixed").await;
     cluster.expect(2, "keyspace alter s").await;
     cluster.expect(3, "keyspace alter absent --ttl 1s").await;
@@ -72,11 +60,7 @@ async fn scan_is_ordered_across_sixteen_ranges() {
     assert!(first.at >= last, "{:?} is before {last:?}", first.at);
     let mut page = first;
     loop {
-        found.extend(
-            page.entries
-                .iter()
-                .map(|e| String::from_utf8(e.key.to_vec()).unwrap()),
-        );
+        found.extend(page.entries.iter().map(|e| String::from_utf8(e.key.to_vec()).unwrap()));
         if page.next_page_token.is_empty() {
             break;
         }
@@ -93,11 +77,7 @@ async fn scan_is_ordered_across_sixteen_ranges() {
     // A page token that does not belong to this scan is rejected.
     options.page_token = bytes::Bytes::from_static(b"nonsense");
     let error = many.scan(options).await.unwrap_err();
-    assert_eq!(
-        error.reason(),
-        Some(quorate_types::Reason::PageTokenMismatch),
-        "{error}"
-    );
+    assert_eq!(error.reason(), Some(quorate_types::Reason::PageTokenMismatch), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,10 +88,7 @@ async fn expired_keys_are_deleted() {
     let got = cluster.expect(0, "get goes -o json").await.json();
     let created = put.json()["revision"].as_u64().unwrap();
     let expires = got["expires_at"].as_u64().unwrap();
-    assert!(
-        (1_000_000..2_000_000).contains(&(expires - created)),
-        "{got}"
-    );
+    assert!((1_000_000..2_000_000).contains(&(expires - created)), "{got}");
     let client = cluster.client();
     wait_until("the expiry", EXPIRY_TIMEOUT, async || {
         client.get("goes").await.unwrap().entry.is_none()

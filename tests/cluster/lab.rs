@@ -18,27 +18,15 @@ async fn run_records_history_verifies_faults_and_checks() {
     assert_eq!(output.code, 0, "{output:?}");
     let results = lab.results();
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
-    assert!(
-        results["receipts"]["staleness_checked"].as_u64() > Some(0),
-        "{results}"
-    );
+    assert!(results["receipts"]["staleness_checked"].as_u64() > Some(0), "{results}");
     let proofs = results["faults"].as_array().unwrap().iter();
-    assert!(
-        proofs.filter(|fault| fault["proof"].is_string()).count() >= 2,
-        "{results}"
-    );
+    assert!(proofs.filter(|fault| fault["proof"].is_string()).count() >= 2, "{results}");
     let report = lab.read("report.html");
-    assert!(
-        report.contains("<svg") && report.contains("held"),
-        "{report}"
-    );
+    assert!(report.contains("<svg") && report.contains("held"), "{report}");
     // The recorded history can be checked again on its own.
     let recheck = "jepsen check --model cas-register --independent history.jsonl";
     Cli::default().in_dir(&lab.dir).expect(0, recheck).await;
-    assert!(
-        !lab.dir.join("data").exists(),
-        "a successful run must remove its data"
-    );
+    assert!(!lab.dir.join("data").exists(), "a successful run must remove its data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,20 +54,11 @@ async fn watchers_that_lose_their_position_are_detected() {
 async fn unsupported_options_are_rejected_before_startup() {
     let lab = LabRun::new();
     for (arguments, expected) in [
-        (
-            "--workload=register --level=eventual:one",
-            "register does not support level eventual",
-        ),
+        ("--workload=register --level=eventual:one", "register does not support level eventual"),
         ("--nemesis=gremlin", "unknown nemesis `gremlin`"),
         ("--workload=set,gremlin", "invalid value 'gremlin'"),
-        (
-            "--nemesis=majority-ring --nodes=3",
-            "needs at least 4 nodes",
-        ),
-        (
-            "--workload=mixed --mode=strong",
-            "does not support mode strong",
-        ),
+        ("--nemesis=majority-ring --nodes=3", "needs at least 4 nodes"),
+        ("--workload=mixed --mode=strong", "does not support mode strong"),
         ("--nodes=0", "--nodes 0"),
         ("--nemesis=loss", "loss is not supported on proxy"),
         (
@@ -95,8 +74,7 @@ async fn unsupported_options_are_rejected_before_startup() {
             "watch is not supported with a store that is not Quorate",
         ),
     ] {
-        lab.expect_rejection(&format!("{RUN} {arguments}"), expected)
-            .await;
+        lab.expect_rejection(&format!("{RUN} {arguments}"), expected).await;
     }
 }
 
@@ -131,10 +109,7 @@ async fn acknowledged_writes_survive_power_loss_on_all_nodes() {
 async fn store_that_replicates_late_fails_the_check() {
     let python = crate::tools::python("sys");
     let lab = LabRun::new();
-    let script = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/jepsen/lab/examples/late_register.py"
-    );
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/jepsen/lab/examples/late_register.py");
     let node = format!("--node={python} {script} node");
     let client = format!("--client={python} {script} client");
     let line = format!("{RUN} --nodes=3 --nemesis=halves --time=6s");
@@ -145,10 +120,7 @@ async fn store_that_replicates_late_fails_the_check() {
 
 /// Returns the output of `ip`, or `None` if it cannot be run or fails.
 fn ip(arguments: &[&str]) -> Option<String> {
-    let output = std::process::Command::new("ip")
-        .args(arguments)
-        .output()
-        .ok()?;
+    let output = std::process::Command::new("ip").args(arguments).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     output.status.success().then_some(text)
 }
@@ -181,9 +153,6 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     ip(&["netns", "del", &unrelated_namespace]);
     assert!(!after.contains(&format!("quorate-lab-{id}")), "{after}");
     assert!(!after.contains(&format!("qlab{id}")), "{after}");
-    assert!(
-        after.contains(&unrelated_namespace),
-        "unrelated netns removed: {after}"
-    );
+    assert!(after.contains(&unrelated_namespace), "unrelated netns removed: {after}");
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
 }

@@ -30,23 +30,16 @@ const RUN: &str = "run --hosts=proxy --nodes=3 --clients=3 --rate=60 --time=2s -
 /// Writes an adapter with [`CLIENT`] into `dir`, and returns the flag that selects it.
 fn adapter(dir: &Path, name: &str, hook: &str, levels: &str) -> String {
     std::fs::write(dir.join("client"), CLIENT).unwrap();
-    let (file, client) = (
-        dir.join("adapter.toml"),
-        format!("sh {{dir}}/client '{hook}'"),
-    );
-    std::fs::write(
-        &file,
-        format!("name = {name:?}\nnode = 'cat'\nclient = {client:?}\n{levels}"),
-    )
-    .unwrap();
+    let (file, client) = (dir.join("adapter.toml"), format!("sh {{dir}}/client '{hook}'"));
+    std::fs::write(&file, format!("name = {name:?}\nnode = 'cat'\nclient = {client:?}\n{levels}"))
+        .unwrap();
     format!("--adapter={}", file.display())
 }
 
 async fn run(arguments: &str, hook: &str, exit_code: i32) -> Value {
     let lab = LabRun::new();
     let store = adapter(lab.root.path(), "files", hook, "");
-    lab.expect(exit_code, &format!("{RUN} {arguments}"), &[&store])
-        .await
+    lab.expect(exit_code, &format!("{RUN} {arguments}"), &[&store]).await
 }
 
 fn assert_prints(output: &CommandOutput, expected: &str) {
@@ -62,21 +55,15 @@ async fn leader_fault_lasts_until_the_failover() {
         *write*) tried=$((tried + 1)); [ $tried -gt 10 ] || { echo "{\"type\":\"fail\"}"; continue; };; esac"#;
     let results = run("--nemesis=kill-leader", hook, 0).await;
     assert_eq!(results["faults"][0]["successor"], 2, "{results}");
-    assert!(
-        results["faults"][0]["failover_ms"].as_u64() > Some(4_000),
-        "{results}"
-    );
+    assert!(results["faults"][0]["failover_ms"].as_u64() > Some(4_000), "{results}");
 }
 
 #[tokio::test]
 async fn run_without_a_failover_is_inconclusive() {
     for limit in ["--failover-timeout", "--fault-time"] {
-        let results = run(
-            &format!("--nemesis=kill-leader --fault-interval=100ms {limit}=500ms"),
-            "",
-            2,
-        )
-        .await;
+        let results =
+            run(&format!("--nemesis=kill-leader --fault-interval=100ms {limit}=500ms"), "", 2)
+                .await;
         assert!(results["doubts"].to_string().contains(limit), "{results}");
     }
 }
@@ -126,17 +113,9 @@ async fn check_names_the_failed_step_and_shows_standard_error() {
     for (hook, levels, expected) in [
         ("", "", "FAILED  register: cas"),
         ("leader=0", "", "from 1 to 3, got 0"),
-        (
-            "case $call in *write*) echo no such table >&2; exit;; esac",
-            "",
-            "| no such table",
-        ),
+        ("case $call in *write*) echo no such table >&2; exit;; esac", "", "| no such table"),
         ("", "reads = []", "1 to 8 distinct levels"),
-        (
-            "",
-            "reads = [{level = 'a', promise = 'fresh'}]",
-            "bounded:AGE",
-        ),
+        ("", "reads = [{level = 'a', promise = 'fresh'}]", "bounded:AGE"),
     ] {
         let lab = LabRun::new();
         let store = adapter(lab.root.path(), "files", hook, levels);
@@ -168,11 +147,7 @@ async fn atlas_holds_each_adapter_to_its_own_promises() {
     let results = lab.results();
     for (index, violations, grace_ms) in [(0, 1, 500), (1, 0, 1_000)] {
         let measurement = &results["measurements"][index];
-        assert_eq!(
-            measurement["violations"].as_array().unwrap().len(),
-            violations,
-            "{output:?}"
-        );
+        assert_eq!(measurement["violations"].as_array().unwrap().len(), violations, "{output:?}");
         assert_eq!(measurement["grace_ms"], grace_ms);
     }
 }
@@ -183,10 +158,7 @@ async fn signal_during_the_start_leaves_no_process() {
         ("run", "HUP"),
         ("check-adapter", "INT"),
         ("compare --target=adapter", "INT"),
-        (
-            "compare --target=adapter --all-partitions --cells=links/none",
-            "HUP",
-        ),
+        ("compare --target=adapter --all-partitions --cells=links/none", "HUP"),
     ] {
         let dir = TempDir::new().unwrap();
         let roles = ["node", "client"];
@@ -208,10 +180,7 @@ async fn signal_during_the_start_leaves_no_process() {
         let status = lab.wait(READY_TIMEOUT / 4).await.expect(arguments);
         assert_eq!(status.code(), Some(2), "{arguments}");
         let is_gone = |pid: &str| !Path::new(&format!("/proc/{pid}/exe")).exists();
-        wait_until(arguments, READY_TIMEOUT, async || {
-            pids().concat().lines().all(is_gone)
-        })
-        .await;
+        wait_until(arguments, READY_TIMEOUT, async || pids().concat().lines().all(is_gone)).await;
     }
 }
 
@@ -219,25 +188,16 @@ async fn signal_during_the_start_leaves_no_process() {
 #[ignore = "slow; needs root, python and mongodb"]
 async fn mongodb_loses_writes_only_at_its_unsafe_level() {
     require("mongod", &["--version"], "mongod in PATH");
-    let store = concat!(
-        "--adapter=",
-        env!("CARGO_MANIFEST_DIR"),
-        "/jepsen/lab/examples/mongodb.toml"
-    );
+    let store =
+        concat!("--adapter=", env!("CARGO_MANIFEST_DIR"), "/jepsen/lab/examples/mongodb.toml");
     let lab = LabRun::new();
-    let check = LabRun::new()
-        .run("check-adapter --workload=set,counter", &[store])
-        .await;
+    let check = LabRun::new().run("check-adapter --workload=set,counter", &[store]).await;
     assert_eq!(check.code, 0, "{check:?}");
     for (level, exit_code) in [("w:1", 1), ("majority", 0)] {
         let arguments = format!(
             "run --nodes=3 --time=25s --rate=40 --workload=set --nemesis=isolate-leader --write-level={level}"
         );
         let results = lab.expect(exit_code, &arguments, &[store]).await;
-        assert_eq!(
-            results["check"]["anomalies"]["lost"].is_u64(),
-            level == "w:1",
-            "{results}"
-        );
+        assert_eq!(results["check"]["anomalies"]["lost"].is_u64(), level == "w:1", "{results}");
     }
 }

@@ -28,10 +28,7 @@ pub struct LabRun {
 impl LabRun {
     pub fn new() -> LabRun {
         let root = TempDir::new().unwrap();
-        LabRun {
-            dir: root.path().join("run"),
-            root,
-        }
+        LabRun { dir: root.path().join("run"), root }
     }
 
     /// Prepares `quorate jepsen LINE FLAGS`. The flags may contain spaces.
@@ -68,12 +65,7 @@ impl LabRun {
     pub async fn start(&self, line: &str, file: &str, bytes: u64) -> Process {
         let log = self.root.path().join("output");
         let process = Process::start(&mut self.command(line, &[]), &log).unwrap();
-        let is_recorded = async || {
-            self.dir
-                .join(file)
-                .metadata()
-                .is_ok_and(|it| it.len() > bytes)
-        };
+        let is_recorded = async || self.dir.join(file).metadata().is_ok_and(|it| it.len() > bytes);
         wait_until(file, STEP_TIMEOUT, is_recorded).await;
         process
     }

@@ -50,11 +50,9 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let template = cluster.dir().join("t.j2");
     std::fs::write(&template, "host={{ get('app/db/host') }}").unwrap();
     let out = cluster.dir().join("out");
-    let render = [
-        &["render", template.to_str().unwrap(), out.to_str().unwrap()][..],
-        &command[1..7],
-    ]
-    .concat();
+    let render =
+        [&["render", template.to_str().unwrap(), out.to_str().unwrap()][..], &command[1..7]]
+            .concat();
 
     // The servers hang: connections are accepted but get no response.
     cluster.signal_all("STOP");
@@ -66,10 +64,7 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let from_cache = cluster.expect(0, &command).await;
     assert_eq!(from_cache.text(), "h1");
     let receipt: Value = serde_json::from_str(&from_cache.stderr).unwrap();
-    assert_eq!(
-        (&receipt["level"], &receipt["rung"]),
-        (&"cached".into(), &1.into())
-    );
+    assert_eq!((&receipt["level"], &receipt["rung"]), (&"cached".into(), &1.into()));
     let age = receipt["cached_age_ms"].as_u64().unwrap();
     assert!(age > 0, "{receipt}");
     assert!(!receipt["failed"][0].as_str().unwrap().is_empty());
@@ -81,12 +76,8 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let mut other = command;
     other[2] = "app/db/";
     cluster.expect(5, &other).await;
-    let file = std::fs::read_dir(&cache)
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let file = file
-        .max_by_key(|path| path.metadata().unwrap().len())
-        .unwrap();
+    let file = std::fs::read_dir(&cache).unwrap().map(|entry| entry.unwrap().path());
+    let file = file.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     // A file with the name that release 2 gave it is still used.
     let old_name = format!("default-{:016x}.copy", quorate_types::stable_hash(b"app/"));
     std::fs::rename(&file, file.with_file_name(old_name)).unwrap();
@@ -102,10 +93,7 @@ async fn local_copy_stays_fresh_and_reports_its_age_when_offline() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.put("app/a", "1").await.unwrap();
-    let options = CachedOptions {
-        prefix: "app/".into(),
-        folder: None,
-    };
+    let options = CachedOptions { prefix: "app/".into(), folder: None };
     let mut copy = client.cached(options).await.unwrap();
     let cache_only: CachedLadder = "cached:1h".parse().unwrap();
     let error = copy.read(&cache_only).await.unwrap_err();
@@ -123,26 +111,18 @@ async fn local_copy_stays_fresh_and_reports_its_age_when_offline() {
         .await;
     }
     client.delete("app/a").await.unwrap();
-    wait_until(
-        "the delete to reach the copy",
-        PROPAGATION_TIMEOUT,
-        async || {
-            copy.get(b"app/a", &cache_only)
-                .await
-                .is_ok_and(|(entry, _)| entry.is_none())
-        },
-    )
+    wait_until("the delete to reach the copy", PROPAGATION_TIMEOUT, async || {
+        copy.get(b"app/a", &cache_only).await.is_ok_and(|(entry, _)| entry.is_none())
+    })
     .await;
     // Without further writes, the copy's age grows until the next comparison with the server.
     wait_until("the copy to be old", PROPAGATION_TIMEOUT, async || {
         copy.age().unwrap() > Duration::from_secs(1)
     })
     .await;
-    wait_until(
-        "the copy to be refreshed",
-        PROPAGATION_TIMEOUT,
-        async || copy.age().unwrap() < Duration::from_secs(1),
-    )
+    wait_until("the copy to be refreshed", PROPAGATION_TIMEOUT, async || {
+        copy.age().unwrap() < Duration::from_secs(1)
+    })
     .await;
     cluster.kill_all();
     let ladder: CachedLadder = "linearizable@100ms > cached:1h".parse().unwrap();
@@ -163,9 +143,7 @@ async fn render_updates_file_and_keeps_it_on_failure() {
     let (template, out, log) = (dir.join("t.j2"), dir.join("out"), dir.join("log"));
     std::fs::write(&template, "a={{ get('app/a') }}\n").unwrap();
     let paths = [template.to_str().unwrap(), out.to_str().unwrap()];
-    let once = [
-        "render", paths[0], paths[1], "--prefix", "app/", "--output", "json",
-    ];
+    let once = ["render", paths[0], paths[1], "--prefix", "app/", "--output", "json"];
     assert_eq!(cluster.expect(0, &once).await.json()["replaced"], true);
     assert_eq!(cluster.expect(0, &once).await.json()["replaced"], false);
     assert_eq!(read_text(&out), "a=1\n");
@@ -180,9 +158,7 @@ async fn render_updates_file_and_keeps_it_on_failure() {
         "--on-change",
         &on_change,
     ]);
-    command
-        .stdout(std::process::Stdio::null())
-        .stderr(std::process::Stdio::piped());
+    command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::piped());
     let mut child = command.spawn().unwrap();
     for value in ["2", "3"] {
         cluster.expect(0, &["put", "app/a", value]).await;
@@ -201,11 +177,9 @@ async fn render_updates_file_and_keeps_it_on_failure() {
     cluster.expect_stderr(1, &once, "t.j2, line 2").await;
     cluster.expect(0, "put app/a 4").await;
     cluster.expect(0, "put app/none now").await;
-    wait_until(
-        "the file after the failure",
-        PROPAGATION_TIMEOUT,
-        async || read_text(&out) == "a=4\nnow\n",
-    )
+    wait_until("the file after the failure", PROPAGATION_TIMEOUT, async || {
+        read_text(&out) == "a=4\nnow\n"
+    })
     .await;
     child.kill().await.unwrap();
 }
@@ -218,39 +192,18 @@ async fn exec_restarts_command_when_variables_change() {
     let script = format!("echo $LEVEL >> {}; exec sleep 600", out.display());
     let mut command = cluster.command("exec --prefix app/ --restart -- sh -c");
     let mut child = command.arg(script).spawn().unwrap();
-    wait_until("the first start", PROPAGATION_TIMEOUT, async || {
-        read_text(&out) == "1\n"
-    })
-    .await;
+    wait_until("the first start", PROPAGATION_TIMEOUT, async || read_text(&out) == "1\n").await;
     cluster.expect(0, "put app/level 2").await;
-    wait_until("the second start", PROPAGATION_TIMEOUT, async || {
-        read_text(&out) == "1\n2\n"
-    })
-    .await;
+    wait_until("the second start", PROPAGATION_TIMEOUT, async || read_text(&out) == "1\n2\n").await;
     signal(child.id().unwrap(), "TERM");
     assert!(child.wait().await.unwrap().success());
 
-    let exits = [
-        "exec",
-        "--prefix",
-        "app/",
-        "--restart",
-        "--",
-        "sh",
-        "-c",
-        "exit 9",
-    ];
+    let exits = ["exec", "--prefix", "app/", "--restart", "--", "sh", "-c", "exit 9"];
     cluster.expect(9, &exits).await;
     let pristine = "exec --prefix app/ --pristine --no-upcase -- /usr/bin/env";
     assert_eq!(cluster.expect(0, pristine).await.text(), "level=2");
     cluster.expect(0, "put app/LEVEL 3").await;
-    cluster
-        .expect_stderr(
-            1,
-            "exec --prefix app/ -- true",
-            "both map to the variable LEVEL",
-        )
-        .await;
+    cluster.expect_stderr(1, "exec --prefix app/ -- true", "both map to the variable LEVEL").await;
     let unreachable = "exec --prefix app/ --endpoints 127.0.0.1:1 --timeout 1s -- true";
     Cli::default().expect(5, unreachable).await;
 }

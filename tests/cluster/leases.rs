@@ -37,19 +37,13 @@ async fn check_grant_and_revoke(cluster: &Cluster) {
         jobs.expect(0, &["put", key, "v", "--lease", &id]).await;
     }
     jobs.expect(0, "put free v").await;
-    jobs.expect(4, &["cas", "a", "v", "--absent", "--lease", &id])
-        .await;
-    jobs.expect(0, &["cas", "c", "v", "--absent", "--lease", &id])
-        .await;
+    jobs.expect(4, &["cas", "a", "v", "--absent", "--lease", &id]).await;
+    jobs.expect(0, &["cas", "c", "v", "--absent", "--lease", &id]).await;
     check_leases_in_transactions(cluster, &id).await;
     check_keep_alive_stream(cluster, &id).await;
-    let renewed = jobs
-        .expect(0, &["lease", "keep-alive", "--once", &id])
-        .await;
+    let renewed = jobs.expect(0, &["lease", "keep-alive", "--once", &id]).await;
     assert_eq!(renewed.text(), "1m");
-    let shown = jobs
-        .expect(0, &["lease", "show", &id, "--keys", "-o", "json"])
-        .await;
+    let shown = jobs.expect(0, &["lease", "show", &id, "--keys", "-o", "json"]).await;
     let shown = shown.json();
     assert_eq!(shown["ttl_ms"], 60_000);
     assert_eq!(shown["keys"].as_array().unwrap().len(), 3, "{shown}");
@@ -61,16 +55,13 @@ async fn check_grant_and_revoke(cluster: &Cluster) {
     for command in ["revoke", "show", "keep-alive"] {
         jobs.expect_stderr(3, &["lease", command, &id], &id).await;
     }
-    jobs.expect_stderr(3, &["put", "k", "v", "--lease", &id], "quorate lease grant")
-        .await;
+    jobs.expect_stderr(3, &["put", "k", "v", "--lease", &id], "quorate lease grant").await;
 }
 
 /// A transaction attaches either all of its puts to their leases, or none.
 async fn check_leases_in_transactions(cluster: &Cluster, id: &str) {
-    let client = cluster.client_with(ClientOptions {
-        keyspace: "jobs".to_owned(),
-        ..ClientOptions::default()
-    });
+    let client = cluster
+        .client_with(ClientOptions { keyspace: "jobs".to_owned(), ..ClientOptions::default() });
     let lease: LeaseId = id.parse().unwrap();
     let put = |key: &'static str, lease| Operation::Put {
         key: key.into(),
@@ -78,9 +69,7 @@ async fn check_leases_in_transactions(cluster: &Cluster, id: &str) {
         ttl: None,
         lease: Some(lease),
     };
-    let txn = Txn::default()
-        .then(put("t", lease))
-        .then(put("u", LeaseId(7)));
+    let txn = Txn::default().then(put("t", lease)).then(put("u", LeaseId(7)));
     let refused = client.txn(txn, WriteOptions::default()).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::LeaseNotFound), "{refused}");
     assert!(client.get("t").await.unwrap().entry.is_none());
@@ -97,10 +86,8 @@ async fn check_keep_alive_stream(cluster: &Cluster, id: &str) {
     let id: LeaseId = id.parse().unwrap();
     let address = format!("http://{}", cluster.endpoints()[0]);
     let mut client = LeaseClient::connect(address).await.unwrap();
-    let request = |ids: &[u64]| LeaseKeepAliveRequest {
-        keyspace: "jobs".to_owned(),
-        ids: ids.to_vec(),
-    };
+    let request =
+        |ids: &[u64]| LeaseKeepAliveRequest { keyspace: "jobs".to_owned(), ids: ids.to_vec() };
     let (sender, requests) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     let mut responses = client.keep_alive(requests).await.unwrap().into_inner();
@@ -108,11 +95,7 @@ async fn check_keep_alive_stream(cluster: &Cluster, id: &str) {
         sender.send(request(&[id.0, 0xdead])).await.unwrap();
         let response = tokio::time::timeout(WAIT_TIMEOUT, responses.message()).await;
         let response = response.unwrap().unwrap().unwrap();
-        let ttls: Vec<_> = response
-            .kept
-            .iter()
-            .map(|lease| (lease.id, lease.ttl_ms))
-            .collect();
+        let ttls: Vec<_> = response.kept.iter().map(|lease| (lease.id, lease.ttl_ms)).collect();
         assert_eq!(ttls, [(id.0, 60_000), (0xdead, 0)]);
     }
     sender.send(request(&[])).await.unwrap();
@@ -130,8 +113,7 @@ async fn refused(cluster: &Cluster) {
         // A million years.
         ("365000000d", "at most 36500d"),
     ] {
-        jobs.expect_stderr(2, &["lease", "grant", "--ttl", ttl], expected)
-            .await;
+        jobs.expect_stderr(2, &["lease", "grant", "--ttl", ttl], expected).await;
     }
     jobs.expect(2, "lease grant --ttl 5s --id 0").await;
     jobs.expect(0, "lease grant --ttl 30s --id c7").await;
@@ -139,8 +121,7 @@ async fn refused(cluster: &Cluster) {
     jobs.expect_stderr(4, again, "another ID").await;
     // A million years in seconds, the unit that etcdctl uses.
     for seconds in ["0", "31557600000000"] {
-        jobs.expect_stderr(2, &["lease", "grant", seconds], "between 1s and 30d")
-            .await;
+        jobs.expect_stderr(2, &["lease", "grant", seconds], "between 1s and 30d").await;
     }
     jobs.expect(2, "lease grant").await;
     jobs.expect(2, "lease grant 5 --ttl 5s").await;
@@ -153,9 +134,7 @@ async fn refused(cluster: &Cluster) {
     let id = id.text();
     let put = ["put", "held", "v", "--lease", &id];
     let eventual = [&put[..], &["--level", "eventual:one"]].concat();
-    cluster
-        .expect_stderr(2, &eventual, "--level linearizable")
-        .await;
+    cluster.expect_stderr(2, &eventual, "--level linearizable").await;
     cluster.expect(0, &put).await;
     cluster.expect(0, &["lease", "revoke", &id]).await;
     cluster.expect(3, "get held").await;
@@ -165,8 +144,7 @@ async fn check_expiry(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
     let started = Instant::now();
     let id = jobs.expect(0, "lease grant --ttl 2s").await;
-    jobs.expect(0, &["put", "short", "v", "--lease", &id.text()])
-        .await;
+    jobs.expect(0, &["put", "short", "v", "--lease", &id.text()]).await;
     loop {
         let elapsed = started.elapsed();
         let get = "get short --keyspace jobs";
@@ -188,26 +166,16 @@ async fn run_with_lock(cluster: &Cluster, code: i32, script: &str) -> CommandOut
 async fn check_locks(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
     let put = format!("{BINARY} --keyspace jobs put state new --lock \"$QUORATE_LOCK\"");
-    let token = run_with_lock(cluster, 0, &format!("{put} >&2; echo $QUORATE_LOCK"))
-        .await
-        .text();
+    let token = run_with_lock(cluster, 0, &format!("{put} >&2; echo $QUORATE_LOCK")).await.text();
     assert!(token.starts_with("job="), "{token}");
     assert_eq!(jobs.expect(0, "get state").await.text(), "new");
-    jobs.expect_stderr(
-        4,
-        &["put", "state", "old", "--lock", &token],
-        "no longer has token",
-    )
-    .await;
+    jobs.expect_stderr(4, &["put", "state", "old", "--lock", &token], "no longer has token").await;
     jobs.expect(4, &["delete", "state", "--lock", &token]).await;
     assert_eq!(jobs.expect(0, "get state").await.text(), "new");
     run_with_lock(cluster, 7, "exit 7").await;
     jobs.expect(3, "get job").await;
     let next = run_with_lock(cluster, 0, "echo $QUORATE_LOCK").await.text();
-    assert!(
-        token_revision(&next) > token_revision(&token),
-        "{token}, then {next}"
-    );
+    assert!(token_revision(&next) > token_revision(&token), "{token}, then {next}");
     check_locks_across_ranges(cluster).await;
 }
 
@@ -227,16 +195,7 @@ async fn check_locks_across_ranges(cluster: &Cluster) {
             "for key in a b c d e f g h; do \
              {BINARY} --keyspace {keyspace} put $key new --lock $QUORATE_LOCK || exit 1; done"
         );
-        let lock = [
-            "lock",
-            "job",
-            "--keyspace",
-            keyspace,
-            "--",
-            "sh",
-            "-c",
-            &puts,
-        ];
+        let lock = ["lock", "job", "--keyspace", keyspace, "--", "sh", "-c", &puts];
         cluster.expect(0, &lock).await;
         for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
             let old = [&put[..], &[keyspace, key, "old"]].concat();
@@ -265,16 +224,14 @@ async fn check_elections(cluster: &Cluster) {
     let jobs = cluster.keyspace("jobs");
     let (mut first, token) = elected(cluster, "first").await;
     assert_eq!(jobs.expect(0, "get chief").await.text(), "first");
-    jobs.expect(0, &["put", "plan", "1", "--lock", &token])
-        .await;
+    jobs.expect(0, &["put", "plan", "1", "--lock", &token]).await;
     let other = "elect chief other --wait 0s";
     jobs.expect_stderr(4, other, "held by another").await;
     // The killed process cannot revoke its lease, so the lease has to expire.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;
     assert!(token_revision(&next) > token_revision(&token));
-    jobs.expect(4, &["put", "plan", "stale", "--lock", &token])
-        .await;
+    jobs.expect(4, &["put", "plan", "stale", "--lock", &token]).await;
     jobs.expect(0, &["put", "plan", "2", "--lock", &next]).await;
     assert_eq!(jobs.expect(0, "get plan").await.text(), "2");
     // Writes of a deposed leader are also rejected if its key was deleted manually.

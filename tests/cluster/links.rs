@@ -12,24 +12,14 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(40);
 async fn wait_for_contents(cluster: &Cluster, keyspace: &str, expected: &[&str]) {
     wait_until(&format!("{expected:?}"), REPLICATION_TIMEOUT, async || {
         let ran = cluster.run(&["scan", "", "--keyspace", keyspace]).await;
-        ran.code == 0
-            && ran
-                .text()
-                .replace('\t', "=")
-                .lines()
-                .eq(expected.iter().copied())
+        ran.code == 0 && ran.text().replace('\t', "=").lines().eq(expected.iter().copied())
     })
     .await;
 }
 
 async fn link(local: &Cluster, remote: &Cluster, keyspace: &str) {
     let endpoints = remote.endpoints().join(",");
-    local
-        .expect(
-            0,
-            &format!("link create east {endpoints} --keyspace {keyspace}"),
-        )
-        .await;
+    local.expect(0, &format!("link create east {endpoints} --keyspace {keyspace}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,24 +46,15 @@ async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
     west.ready().await;
     for cluster in [&east, &west] {
         let client = cluster.client().keyspace("carts").unwrap();
-        wait_until(
-            "both values, and the deletion",
-            REPLICATION_TIMEOUT,
-            async || {
-                let (both, gone) = (
-                    client.get("both").await.unwrap(),
-                    client.get("gone").await.unwrap(),
-                );
-                let mut values = Vec::from_iter(
-                    both.entry
-                        .iter()
-                        .chain(&both.siblings)
-                        .map(|entry| entry.value.clone()),
-                );
-                values.sort();
-                values == ["east", "west"] && gone.entry.is_none()
-            },
-        )
+        wait_until("both values, and the deletion", REPLICATION_TIMEOUT, async || {
+            let (both, gone) =
+                (client.get("both").await.unwrap(), client.get("gone").await.unwrap());
+            let mut values = Vec::from_iter(
+                both.entry.iter().chain(&both.siblings).map(|entry| entry.value.clone()),
+            );
+            values.sort();
+            values == ["east", "west"] && gone.entry.is_none()
+        })
         .await;
     }
     west.expect(0, "link drop east --yes").await;
@@ -93,10 +74,7 @@ async fn copy_rejects_writes_until_promoted() {
     east.expect(0, "delete a --keyspace orders").await;
     wait_for_contents(&west, "orders", &["b=2"]).await;
     let refused = west.run("put c 3 --keyspace orders").await;
-    assert!(
-        refused.stderr.contains("quorate link promote east"),
-        "{refused:?}"
-    );
+    assert!(refused.stderr.contains("quorate link promote east"), "{refused:?}");
     wait_until("a lag", REPLICATION_TIMEOUT, async || {
         let list = west.expect(0, "link list --output json").await.json();
         list["links"][0]["state"] == "following" && list["links"][0]["lag_ms"].is_u64()
@@ -124,15 +102,10 @@ async fn copy_follows_despite_idle_ranges_and_its_own_rules() {
     let create = "keyspace create k --mode strong --partitioning hash(4) --history 24h";
     let index = "index create by-value --on value --unique";
     let lower = "keyspace alter k --key-max-bytes 1";
-    east.keyspace("k")
-        .run_all(&[create, "put above-limit same", lower])
-        .await;
+    east.keyspace("k").run_all(&[create, "put above-limit same", lower]).await;
     let alter = "keyspace alter k --ttl 1h --key-max-bytes 2 --value-max-bytes 3 --quota 4";
     west.keyspace("k").run_all(&[create, index, alter]).await;
-    let overwrite = format!(
-        "link create east {} --overwrite",
-        east.endpoints().join(",")
-    );
+    let overwrite = format!("link create east {} --overwrite", east.endpoints().join(","));
     west.keyspace("k").run_all(&[&overwrite]).await;
     wait_until_following(&west).await;
     west.expect(2, "keyspace alter k --history 0").await;
@@ -144,16 +117,9 @@ async fn copy_follows_despite_idle_ranges_and_its_own_rules() {
     west.expect(0, "link promote east --yes").await;
     let refused = west.run("put c long --keyspace k").await;
     assert!(refused.stderr.contains("limit of 3"), "{refused:?}");
-    wait_until(
-        "the duplicate to be found",
-        REPLICATION_TIMEOUT,
-        async || {
-            west.run("index list --keyspace k")
-                .await
-                .text()
-                .contains("failed")
-        },
-    )
+    wait_until("the duplicate to be found", REPLICATION_TIMEOUT, async || {
+        west.run("index list --keyspace k").await.text().contains("failed")
+    })
     .await;
 }
 
@@ -164,30 +130,13 @@ async fn copy_ends_keys_as_its_source_does() {
     let west = east.start_another(1).await;
     let create = "keyspace create k --mode strong";
     // The values are equal in both clusters. Only their TTLs and leases differ.
-    let source = [
-        "put kept v",
-        "put timed v --ttl 1h",
-        "put unlocked v",
-        "put locked v --lease a",
-    ];
-    east.keyspace("k")
-        .run_all(&[create, "lease grant 3600 --id a"])
-        .await;
+    let source = ["put kept v", "put timed v --ttl 1h", "put unlocked v", "put locked v --lease a"];
+    east.keyspace("k").run_all(&[create, "lease grant 3600 --id a"]).await;
     east.keyspace("k").run_all(&source).await;
-    let copy = [
-        "put kept v --ttl 1h",
-        "put timed v",
-        "put unlocked v --lease b",
-        "put locked v",
-    ];
-    west.keyspace("k")
-        .run_all(&[create, "lease grant 3600 --id b"])
-        .await;
+    let copy = ["put kept v --ttl 1h", "put timed v", "put unlocked v --lease b", "put locked v"];
+    west.keyspace("k").run_all(&[create, "lease grant 3600 --id b"]).await;
     west.keyspace("k").run_all(&copy).await;
-    let overwrite = format!(
-        "link create east {} --overwrite",
-        east.endpoints().join(",")
-    );
+    let overwrite = format!("link create east {} --overwrite", east.endpoints().join(","));
     west.keyspace("k").run_all(&[&overwrite]).await;
     wait_until_following(&west).await;
     let client = west.client().keyspace("k").unwrap();
@@ -208,9 +157,7 @@ async fn copy_ends_keys_as_its_source_does() {
     wait_for_contents(&west, "k", &expected).await;
 
     east.node(1).kill();
-    west.keyspace("k")
-        .run_all(&["link promote east --yes", "get lock", "lease revoke a"])
-        .await;
+    west.keyspace("k").run_all(&["link promote east --yes", "get lock", "lease revoke a"]).await;
     west.run("lease revoke b --keyspace k").await;
     expected.retain(|entry| !entry.starts_with("lock"));
     wait_for_contents(&west, "k", &expected).await;
@@ -221,15 +168,10 @@ async fn copy_ends_keys_as_its_source_does() {
 async fn copy_revokes_leases_that_ended_in_its_source() {
     let east = Cluster::start(1).await;
     let west = east.start_another(1).await;
-    east.keyspace("k")
-        .run_all(&["keyspace create k --mode strong --partitioning hash(4)"])
-        .await;
+    east.keyspace("k").run_all(&["keyspace create k --mode strong --partitioning hash(4)"]).await;
     for id in ["a", "b"] {
         east.keyspace("k")
-            .run_all(&[
-                &format!("lease grant 3600 --id {id}"),
-                &format!("put {id} v --lease {id}"),
-            ])
+            .run_all(&[&format!("lease grant 3600 --id {id}"), &format!("put {id} v --lease {id}")])
             .await;
     }
     link(&west, &east, "k").await;
@@ -256,10 +198,7 @@ async fn restored_counters_are_not_counted_twice() {
         }
     };
     east.keyspace("k")
-        .run_all(&[
-            "keyspace create k --mode eventual --conflict counter",
-            "incr n 100",
-        ])
+        .run_all(&["keyspace create k --mode eventual --conflict counter", "incr n 100"])
         .await;
     link(&west, &east, "k").await;
     west.keyspace("k").run_all(&["incr n 5"]).await;
@@ -267,23 +206,16 @@ async fn restored_counters_are_not_counted_twice() {
     let saved = east.dir().join("saved");
     let [save, restore] =
         ["create", "restore"].map(|verb| format!("backup {verb} {}", saved.display()));
-    east.keyspace("k")
-        .run_all(&[&save, "keyspace drop k --yes", &restore])
-        .await;
+    east.keyspace("k").run_all(&[&save, "keyspace drop k --yes", &restore]).await;
     west.expect(0, "link drop east --yes").await;
-    let create = format!(
-        "link create east {} --keyspace k",
-        east.endpoints().join(",")
-    );
+    let create = format!("link create east {} --keyspace k", east.endpoints().join(","));
     west.expect_stderr(2, &create, "--force").await;
 
     // As the error advises. Afterwards these two keyspaces can be linked again at any time.
     west.keyspace("k").run_all(&["keyspace drop k --yes"]).await;
     link(&west, &east, "k").await;
     wait_for_total("105").await;
-    west.keyspace("k")
-        .run_all(&["link drop east --yes", "incr n 1"])
-        .await;
+    west.keyspace("k").run_all(&["link drop east --yes", "incr n 1"]).await;
     link(&west, &east, "k").await;
     wait_for_total("106").await;
 }
@@ -295,8 +227,7 @@ async fn outage_longer_than_history_transfers_only_differences() {
     for mode in ["strong", "mixed"] {
         let east = Cluster::start(1).await;
         let mut west = east.start_another(1).await;
-        east.expect(0, &format!("keyspace create k --mode {mode} --history 1s"))
-            .await;
+        east.expect(0, &format!("keyspace create k --mode {mode} --history 1s")).await;
         let client = east.client().keyspace("k").unwrap();
         for key in 0..KEYS {
             client.put(key.to_string(), "old").await.unwrap();
@@ -356,10 +287,8 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
     let endpoint = &east.endpoints[0];
 
     let links = west.node(1).dir.join("links");
-    let create = async |name: &str| {
-        west.run(&["link", "create", name, endpoint, "--keyspace", name])
-            .await
-    };
+    let create =
+        async |name: &str| west.run(&["link", "create", name, endpoint, "--keyspace", name]).await;
     let refused = create("orders").await;
     assert!(refused.stderr.contains("links/orders"), "{refused:?}");
     for name in ["orders", "carts"] {
@@ -375,8 +304,7 @@ async fn link_to_secure_cluster_has_its_token_permissions() {
 
     let refused = create("carts").await;
     assert!(refused.stderr.contains("admin"), "{refused:?}");
-    east.expect(0, "role grant linked --keyspace carts read,admin")
-        .await;
+    east.expect(0, "role grant linked --keyspace carts read,admin").await;
     let created = create("carts").await;
     assert_eq!(created.code, 0, "{created:?}");
     wait_for_contents(&west, "carts", &["b=2"]).await;

@@ -50,18 +50,9 @@ impl Load {
         let acknowledged = Arc::new(AtomicU64::new(0));
         let writers = clients.into_iter().enumerate().map(|(number, client)| {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
-            tokio::spawn(write(
-                client,
-                format!("{prefix}{number}/"),
-                stop,
-                acknowledged,
-            ))
+            tokio::spawn(write(client, format!("{prefix}{number}/"), stop, acknowledged))
         });
-        Load {
-            writers: writers.collect(),
-            stop,
-            acknowledged,
-        }
+        Load { writers: writers.collect(), stop, acknowledged }
     }
 
     /// Writes acknowledged so far.
@@ -115,10 +106,7 @@ async fn write(
                 }
             }
         };
-        ledger
-            .entry(key)
-            .or_default()
-            .push(Attempt { value, outcome });
+        ledger.entry(key).or_default().push(Attempt { value, outcome });
     }
     ledger
 }
@@ -127,16 +115,9 @@ async fn write(
 /// acknowledged writes.
 pub async fn check(client: &Client, prefix: &str, ledger: &Ledger) -> usize {
     let mismatches = differences(client, prefix, ledger).await;
-    assert!(
-        mismatches.is_empty(),
-        "{} wrong: {:#?}",
-        mismatches.len(),
-        mismatches
-    );
+    assert!(mismatches.is_empty(), "{} wrong: {:#?}", mismatches.len(), mismatches);
     let acknowledged = ledger.values().flatten();
-    acknowledged
-        .filter(|attempt| attempt.outcome == WriteOutcome::Acknowledged)
-        .count()
+    acknowledged.filter(|attempt| attempt.outcome == WriteOutcome::Acknowledged).count()
 }
 
 /// Describes each key whose linearizably read value is inconsistent with the ledger.
@@ -150,29 +131,19 @@ pub async fn differences(client: &Client, prefix: &str, ledger: &Ledger) -> Vec<
             mismatches.push(format!("{key}: found {found:?} after {tail:?}"));
         }
     }
-    mismatches.extend(
-        stored
-            .iter()
-            .map(|(k, v)| format!("{k}={v:?} never written")),
-    );
+    mismatches.extend(stored.iter().map(|(k, v)| format!("{k}={v:?} never written")));
     mismatches
 }
 
 /// Whether the value is from the last acknowledged write, or from a write with an unknown outcome, which may
 /// have been applied later.
 fn is_valid_value(found: Option<&str>, attempts: &[Attempt]) -> bool {
-    let last = attempts
-        .iter()
-        .rfind(|attempt| attempt.outcome == WriteOutcome::Acknowledged);
+    let last = attempts.iter().rfind(|attempt| attempt.outcome == WriteOutcome::Acknowledged);
     let Some(found) = found else {
         return last.is_none();
     };
-    let unknown = attempts
-        .iter()
-        .filter(|attempt| attempt.outcome == WriteOutcome::Unknown);
-    last.into_iter()
-        .chain(unknown)
-        .any(|attempt| attempt.value == found)
+    let unknown = attempts.iter().filter(|attempt| attempt.outcome == WriteOutcome::Unknown);
+    last.into_iter().chain(unknown).any(|attempt| attempt.value == found)
 }
 
 async fn scan(client: &Client, prefix: &str) -> HashMap<String, String> {

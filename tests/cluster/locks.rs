@@ -46,10 +46,7 @@ async fn wait_for_holder_watch(cluster: &Cluster) -> Vec<(u64, u64)> {
 async fn wait_for_new_watch(cluster: &Cluster, before: &[(u64, u64)]) -> u64 {
     retry("the waiter's watch", READY_TIMEOUT, async || {
         let open = cluster.watches().await;
-        let increased = open
-            .iter()
-            .zip(before)
-            .find(|(now, before)| now.1 > before.1);
+        let increased = open.iter().zip(before).find(|(now, before)| now.1 > before.1);
         increased.map(|((node, _), _)| *node).ok_or(open)
     })
     .await
@@ -80,19 +77,14 @@ async fn waiter_is_notified_when_lock_is_released() {
     }
     delays.sort_unstable();
     let median = delays[delays.len() / 2];
-    eprintln!(
-        "{} handovers: median {median:.1?}, all {delays:.1?}",
-        delays.len()
-    );
+    eprintln!("{} handovers: median {median:.1?}, all {delays:.1?}", delays.len());
     assert!(median < POLL_INTERVAL_MIN / 2, "{delays:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiter_acquires_lock_after_its_watch_node_is_killed() {
     let mut cluster = Cluster::start(3).await;
-    cluster
-        .expect(0, "keyspace create jobs --mode strong")
-        .await;
+    cluster.expect(0, "keyspace create jobs --mode strong").await;
     let (one, other) = (client(&cluster, 0), client(&cluster, 1));
     let held = acquire(&one).await;
     let before = wait_for_holder_watch(&cluster).await;
@@ -100,9 +92,6 @@ async fn waiter_acquires_lock_after_its_watch_node_is_killed() {
     let node = wait_for_new_watch(&cluster, &before).await;
     cluster.node(node).kill();
     held.unlock().await.unwrap();
-    let (held, _) = tokio::time::timeout(TIMEOUT, waiter)
-        .await
-        .unwrap()
-        .unwrap();
+    let (held, _) = tokio::time::timeout(TIMEOUT, waiter).await.unwrap().unwrap();
     held.unlock().await.unwrap();
 }

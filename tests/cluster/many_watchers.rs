@@ -30,10 +30,7 @@ async fn many_watch_one_prefix() -> Result<(), BoxError> {
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(connection % 3);
         endpoints.truncate(1);
-        Client::connect(ClientOptions {
-            endpoints,
-            ..ClientOptions::default()
-        })
+        Client::connect(ClientOptions { endpoints, ..ClientOptions::default() })
     };
     for stalled in [0, 1] {
         let stalled = start_watches(connect, stalled).await?;

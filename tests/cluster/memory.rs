@@ -34,10 +34,7 @@ async fn put_until_stopped(
             break;
         }
         let key = format!("{prefix}/{count}");
-        let options = WriteOptions {
-            timeout: Some(Duration::from_millis(300)),
-            ..write_at(level)
-        };
+        let options = WriteOptions { timeout: Some(Duration::from_millis(300)), ..write_at(level) };
         let put = client.put_with(key.clone(), "value", options).await;
         if put.is_ok() {
             acknowledged.push((key, Instant::now()));
@@ -95,10 +92,7 @@ async fn write_then_kill_all(
     cluster.ready().await;
     let count = acknowledged.len();
     let client = cluster.client().keyspace(KEYSPACE).unwrap();
-    (
-        lost_write_ages(&client, acknowledged, killed_at).await,
-        count,
-    )
+    (lost_write_ages(&client, acknowledged, killed_at).await, count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,9 +22,7 @@ async fn node_is_drained_under_load_and_removed() {
     load.wait_for_writes("writes", WRITES, WAIT_TIMEOUT).await;
     let drained_node = cluster.leader().await;
     let id = drained_node.to_string();
-    cluster
-        .expect_stderr(4, &["node", "remove", &id], "node drain")
-        .await;
+    cluster.expect_stderr(4, &["node", "remove", &id], "node drain").await;
 
     let drained = cluster.expect(0, &["node", "drain", &id]).await;
     assert!(drained.text().contains("is drained"), "{drained:?}");
@@ -37,10 +35,7 @@ async fn node_is_drained_under_load_and_removed() {
     let ranges = cluster.client().admin().ranges("", false).await.unwrap();
     for range in &ranges {
         let nodes: Vec<u64> = range.replicas.iter().map(|r| r.node).collect();
-        assert!(
-            nodes.contains(&4) && !nodes.contains(&drained_node),
-            "{nodes:?}"
-        );
+        assert!(nodes.contains(&4) && !nodes.contains(&drained_node), "{nodes:?}");
     }
 }
 

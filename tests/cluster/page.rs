@@ -39,9 +39,7 @@ impl ShownCommand {
 
     /// Returns the file name if the command is a plain `cat FILE`.
     pub fn file(&self) -> Option<&str> {
-        self.text
-            .strip_prefix("cat ")
-            .filter(|name| !name.contains(' '))
+        self.text.strip_prefix("cat ").filter(|name| !name.contains(' '))
     }
 }
 
@@ -81,12 +79,7 @@ fn parse_command(line: usize, text: &str) -> ShownCommand {
         Some(text) => (text, true),
         None => (text, false),
     };
-    ShownCommand {
-        line,
-        text: text.to_owned(),
-        is_background,
-        output: Vec::new(),
-    }
+    ShownCommand { line, text: text.to_owned(), is_background, output: Vec::new() }
 }
 
 /// Returns the `quorate` commands in inline code outside fenced blocks, with their line numbers.
@@ -184,20 +177,14 @@ fn page_is_parsed_as_terminal_session() {
     ];
     assert_eq!(steps(page).unwrap(), expected);
     let named = inline_commands(page);
-    assert_eq!(
-        named.into_iter().collect::<Vec<_>>(),
-        [(8, "quorate get | x".to_owned())]
-    );
+    assert_eq!(named.into_iter().collect::<Vec<_>>(), [(8, "quorate get | x".to_owned())]);
     assert!(steps("```\nno command\n```\n").is_err());
 }
 
 #[test]
 fn only_run_dependent_output_is_masked() {
     for (text, expected) in [
-        (
-            "step 2 at revision 1762000000000000",
-            "step 2 at revision <revision>",
-        ),
+        ("step 2 at revision 1762000000000000", "step 2 at revision <revision>"),
         ("put  app/a = 70000", "put app/a = 70000"),
         ("00000000000000c7", "<lease>"),
         ("backup=1762000000000000", "backup=<revision>"),

@@ -44,21 +44,13 @@ async fn check_login_is_saved(dev: &Dev) {
     let status = cli.run("auth status -o json").await.json();
     assert_eq!(status, json!({"enabled": true, "user": "bob"}));
     // Explicit flags take precedence, and the saved session is not sent to endpoints given that way.
-    let elsewhere = format!(
-        "auth status -o json --endpoints {endpoint} --certs-dir {}",
-        certs.display()
-    );
+    let elsewhere =
+        format!("auth status -o json --endpoints {endpoint} --certs-dir {}", certs.display());
     let anonymous = cli.run(&elsewhere).await;
-    assert!(
-        anonymous.stderr.contains("authentication required"),
-        "{anonymous:?}"
-    );
+    assert!(anonymous.stderr.contains("authentication required"), "{anonymous:?}");
     let unknown = cli.run("get app/k --context-name there").await;
     assert_eq!(unknown.code, 3, "{unknown:?}");
-    assert!(
-        unknown.stderr.contains("available contexts: here"),
-        "{unknown:?}"
-    );
+    assert!(unknown.stderr.contains("available contexts: here"), "{unknown:?}");
     // The context name is enough to log in again, whatever the state of the previous session.
     let again = "login bob --context-name here --password-file -";
     assert_eq!(cli.run_with_stdin(again, b"secret\n").await.code, 0);
@@ -75,9 +67,7 @@ async fn saved_context_survives_loss_of_login_node() {
     let cli = Cli::default().env("HOME", home.path());
     let login_endpoint = cluster.node(1).listen;
     wait_until("all nodes to be saved", READY_TIMEOUT, async || {
-        let saved = cli
-            .run(&format!("login --endpoints {login_endpoint} -o json"))
-            .await;
+        let saved = cli.run(&format!("login --endpoints {login_endpoint} -o json")).await;
         assert_eq!(saved.code, 0, "{saved:?}");
         saved.json()["endpoints"].as_array().map(Vec::len) == Some(3)
     })
@@ -109,51 +99,29 @@ async fn users_do_what_their_roles_allow() {
     let bob = dev.with_token(&token);
     assert_eq!(bob.expect(0, "get app/k").await.text(), "v");
     bob.expect(0, "scan app/").await;
-    bob.expect_failure(
-        "get other",
-        "user `bob` has no read permission for key `other`",
-    )
-    .await;
+    bob.expect_failure("get other", "user `bob` has no read permission for key `other`").await;
     bob.expect_failure("scan", "all keys").await;
     bob.expect_failure("user add eve", "admin").await;
     bob.expect_failure("token create", "admin").await;
-    dev.expect_failure("user remove admin", "no user would be left")
-        .await;
+    dev.expect_failure("user remove admin", "no user would be left").await;
 
-    let set = dev
-        .run_with_stdin("user passwd bob --password-file -", b"secret\n")
-        .await;
+    let set = dev.run_with_stdin("user passwd bob --password-file -", b"secret\n").await;
     assert_eq!(set.code, 0, "{set:?}");
     let session = without_certificate(&dev)
         .run_with_stdin("login bob --print --password-file -", b"secret\n")
         .await;
     assert_eq!(session.code, 0, "{session:?}");
-    dev.with_token(&session.text())
-        .expect(0, "put app/k w")
-        .await;
-    let wrong = dev
-        .run_with_stdin("login bob --password-file -", b"other\n")
-        .await;
-    assert!(
-        wrong.stderr.contains("invalid user name or password"),
-        "{wrong:?}"
-    );
+    dev.with_token(&session.text()).expect(0, "put app/k w").await;
+    let wrong = dev.run_with_stdin("login bob --password-file -", b"other\n").await;
+    assert!(wrong.stderr.contains("invalid user name or password"), "{wrong:?}");
 
     let history = dev.expect(0, "history app/k --authors").await.text();
-    let authors: Vec<_> = history
-        .lines()
-        .map(|line| line.split('\t').nth(2))
-        .collect();
+    let authors: Vec<_> = history.lines().map(|line| line.split('\t').nth(2)).collect();
     assert_eq!(authors, [Some("bob"), Some("admin")]);
-    dev.expect(0, "user limit bob --requests-per-second 5000")
-        .await;
-    dev.expect(0, "user limit bob --requests-in-flight 50")
-        .await;
+    dev.expect(0, "user limit bob --requests-per-second 5000").await;
+    dev.expect(0, "user limit bob --requests-in-flight 50").await;
     let shown = dev.expect(0, "user get bob -o json --receipt").await.json();
-    assert_eq!(
-        shown["limits"],
-        json!({"requests_per_second": 5000, "requests_in_flight": 50})
-    );
+    assert_eq!(shown["limits"], json!({"requests_per_second": 5000, "requests_in_flight": 50}));
     assert_eq!(shown["receipt"]["catalog_age_ms"], 0);
 
     check_login_is_saved(&dev).await;
@@ -167,47 +135,35 @@ async fn users_do_what_their_roles_allow() {
     let (bob, bare) = (dev.with_token(&token), without_certificate(&dev));
     assert_eq!(bob.expect(0, "get app/k").await.text(), "w");
     dev.expect(0, &format!("token revoke {id}")).await;
-    bob.expect_failure("get app/k", "the access token is not valid")
-        .await;
+    bob.expect_failure("get app/k", "the access token is not valid").await;
     let got = bare.with_token(&session.text()).run("get app/k").await;
     assert_eq!(got.text(), "w", "{got:?}");
     let anonymous = bare.run("get app/k").await;
-    assert!(
-        anonymous.stderr.contains("authentication required"),
-        "{anonymous:?}"
-    );
+    assert!(anonymous.stderr.contains("authentication required"), "{anonymous:?}");
     dev.expect(0, "auth disable").await;
     // With authentication disabled, clients need a certificate to connect.
     let anonymous = bare.run("get app/k --timeout 1s").await;
     assert!(anonymous.stderr.contains("certificate"), "{anonymous:?}");
     dev.expect(0, "user remove admin").await;
-    dev.expect_failure("auth enable", "quorate user add NAME --role root")
-        .await;
+    dev.expect_failure("auth enable", "quorate user add NAME --role root").await;
     dev.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jwt_is_accepted_while_its_key_is_in_the_file() {
     let keys = include_str!("../../gateway/tests/jwt/keys.json");
-    let tokens: Vec<&str> = include_str!("../../gateway/tests/jwt/tokens.txt")
-        .lines()
-        .collect();
+    let tokens: Vec<&str> = include_str!("../../gateway/tests/jwt/tokens.txt").lines().collect();
     let (rsa_token, curve_token) = (tokens[0], tokens[8]);
     let dir: TempDir = tempfile::tempdir().unwrap();
     let file = dir.path().join("jwks.json");
     std::fs::write(&file, keys).unwrap();
     let mut cluster = Cluster::start_with(
         1,
-        &[
-            format!("--jwt-keys={}", file.display()),
-            "--jwt-issuer=issuer".to_owned(),
-        ],
+        &[format!("--jwt-keys={}", file.display()), "--jwt-issuer=issuer".to_owned()],
     )
     .await;
     let [rsa, curve] = [rsa_token, curve_token].map(|it| cluster.cli().with_token(it));
-    cluster
-        .wait_for_success("user create app --role root")
-        .await;
+    cluster.wait_for_success("user create app --role root").await;
     assert_eq!(rsa.run("auth enable").await.code, 0);
 
     std::fs::write(&file, "{").unwrap();
@@ -216,10 +172,7 @@ async fn jwt_is_accepted_while_its_key_is_in_the_file() {
 
     std::fs::write(&file, keys.replace("RSA", "other")).unwrap();
     wait_until("the key to be gone", READY_TIMEOUT, async || {
-        rsa.run("get k")
-            .await
-            .stderr
-            .contains("no key in --jwt-keys")
+        rsa.run("get k").await.stderr.contains("no key in --jwt-keys")
     })
     .await;
     assert_eq!(curve.run("get k").await.text(), "v");
@@ -229,12 +182,8 @@ async fn jwt_is_accepted_while_its_key_is_in_the_file() {
 async fn restore_preserves_authors_and_permissions() {
     let mut dev = start_secure().await;
     let backups = dev.dir.path().join("backups").display().to_string();
-    for line in [
-        "role add app",
-        "role grant app read,write",
-        "user add ada --role app",
-        "put k 1",
-    ] {
+    for line in ["role add app", "role grant app read,write", "user add ada --role app", "put k 1"]
+    {
         dev.expect(0, line).await;
     }
     let token = dev.expect(0, "token create ada").await.text();
@@ -252,22 +201,12 @@ async fn restore_preserves_authors_and_permissions() {
     }
     let bob = dev.expect(0, "token create bob").await.text();
     let eve = dev.expect(0, "token create eve").await.text();
-    dev.with_token(&bob)
-        .expect(0, "lease grant 3600 --id 7")
-        .await;
+    dev.with_token(&bob).expect(0, "lease grant 3600 --id 7").await;
     ada.expect(0, "put k 2 --level eventual:one").await;
-    ada.expect_failure(
-        &format!("backup create {backups}"),
-        "grant ROLE --all-keyspaces read",
-    )
-    .await;
+    ada.expect_failure(&format!("backup create {backups}"), "grant ROLE --all-keyspaces read")
+        .await;
     dev.expect(0, "role grant app --all-keyspaces read").await;
-    ada.expect_stderr(
-        0,
-        &format!("backup create {backups}-ada"),
-        "not included: users",
-    )
-    .await;
+    ada.expect_stderr(0, &format!("backup create {backups}-ada"), "not included: users").await;
     dev.expect(0, &format!("backup create {backups}")).await;
     let history = ada.expect(0, "history k --authors").await.text();
     assert_eq!(history.matches("ada").count(), 2, "{history}");
@@ -280,11 +219,7 @@ async fn restore_preserves_authors_and_permissions() {
     dev.expect(0, &format!("backup restore {backups}")).await;
     assert_eq!(ada.expect(0, "history k --authors").await.text(), history);
     // The lease still has its owner.
-    dev.with_token(&eve)
-        .expect_failure("put guest/1 v --lease 7", "lease")
-        .await;
-    dev.with_token(&bob)
-        .expect(0, "put jobs/1 v --lease 7")
-        .await;
+    dev.with_token(&eve).expect_failure("put guest/1 v --lease 7", "lease").await;
+    dev.with_token(&bob).expect(0, "put jobs/1 v --lease 7").await;
     dev.stop().await;
 }

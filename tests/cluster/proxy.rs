@@ -27,11 +27,7 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let disconnects = Arc::<AtomicU64>::default();
         let task = tokio::spawn(accept(listener, node, seed, disconnects.clone()));
-        Proxy {
-            address,
-            disconnects,
-            task,
-        }
+        Proxy { address, disconnects, task }
     }
 
     /// Returns the number of connections dropped so far.

@@ -37,9 +37,7 @@ async fn prefix_quota_is_enforced() {
 async fn a_quota_counts_the_keys_of_all_ranges() {
     let cluster = Cluster::start(3).await;
     cluster.expect(0, "upgrade finish").await;
-    cluster
-        .expect(0, "keyspace create strong --mode strong")
-        .await;
+    cluster.expect(0, "keyspace create strong --mode strong").await;
     for (keyspace, quota) in [
         ("default", "config quota set app --max-keys 3"),
         ("strong", "keyspace alter strong --quota 3500"),
@@ -71,14 +69,9 @@ async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
         cluster.expect(0, line).await;
     }
     cluster.node(3).kill();
-    let quota = PrefixQuota {
-        max_keys: 1,
-        max_bytes: 0,
-    };
-    let change = KeyspaceChange {
-        quotas: vec![("app/".to_owned(), quota)],
-        ..KeyspaceChange::default()
-    };
+    let quota = PrefixQuota { max_keys: 1, max_bytes: 0 };
+    let change =
+        KeyspaceChange { quotas: vec![("app/".to_owned(), quota)], ..KeyspaceChange::default() };
     let admin = cluster.client().admin();
     let alter = || admin.alter_keyspace("default", change.clone());
     retry("the quota to be saved", READY_TIMEOUT, alter).await;
@@ -94,25 +87,17 @@ async fn a_split_keyspace_gets_a_quota_while_a_node_is_down() {
 async fn prefix_quota_limits_configuration_history() {
     let cluster = Cluster::start(1).await;
     cluster.expect(0, "upgrade finish").await;
-    cluster
-        .expect(0, "config quota set app --max-keys 3 --max-bytes 1000")
-        .await;
+    cluster.expect(0, "config quota set app --max-keys 3 --max-bytes 1000").await;
     let shown = cluster.expect(0, "config quota show -o json").await;
     assert_eq!(shown.lines().len(), 1, "{shown:?}");
     let client = cluster.client();
     let apply = async |number: u8, keep_steps: u64| {
         let config = client.config("app").unwrap().keep_history(keep_steps);
-        let plan = config
-            .plan([("k".into(), number.to_string().into())].into(), false)
-            .await
-            .unwrap();
+        let plan =
+            config.plan([("k".into(), number.to_string().into())].into(), false).await.unwrap();
         // Each step stores its own document, in one chunk.
         let plan = plan.with_document(vec![b'a' + number; 500_000].into());
-        config
-            .apply(&plan, "me", "")
-            .await
-            .map(drop)
-            .map_err(|error| quorate_types::chain(&error))
+        config.apply(&plan, "me", "").await.map(drop).map_err(|error| quorate_types::chain(&error))
     };
     for number in 0..8 {
         apply(number, 100).await.unwrap();
@@ -129,14 +114,8 @@ async fn prefix_quota_limits_configuration_history() {
     }
     apply(8, 3).await.unwrap();
     let steps = client.config("app").unwrap().steps(0).await.unwrap();
-    assert_eq!(
-        steps.iter().map(|step| step.number).collect::<Vec<_>>(),
-        [9, 8, 7]
-    );
-    assert_eq!(
-        client.config("app").unwrap().at_step(7).await.unwrap()[&b"k"[..]],
-        "6"
-    );
+    assert_eq!(steps.iter().map(|step| step.number).collect::<Vec<_>>(), [9, 8, 7]);
+    assert_eq!(client.config("app").unwrap().at_step(7).await.unwrap()[&b"k"[..]], "6");
 }
 
 async fn check_invalid_quotas(cluster: &Cluster) {
@@ -144,9 +123,7 @@ async fn check_invalid_quotas(cluster: &Cluster) {
     let set = |rest: &[&'static str]| [&quota[..], &["set"], rest].concat();
     cluster.expect(2, &set(&["app"])).await;
     cluster.expect(2, &set(&["app", "--max-keys", "0"])).await;
-    cluster
-        .expect_stderr(2, &set(&["", "--max-keys", "1"]), "quota_bytes")
-        .await;
+    cluster.expect_stderr(2, &set(&["", "--max-keys", "1"]), "quota_bytes").await;
     for (name, flags, expected) in [
         ("wide", ["--partitioning", "hash(4)"], "hash(4)"),
         ("loose", ["--mode", "eventual"], "no log"),
@@ -176,19 +153,12 @@ async fn check_all_write_paths(cluster: &Cluster) {
     let client = cluster.client();
     let options = WriteOptions::default;
     let rejection = expect_quota_exceeded(&client.put("app/d", "").await.unwrap_err());
-    assert!(
-        rejection.contains("3 of 3 keys, 4 with this write"),
-        "{rejection}"
-    );
+    assert!(rejection.contains("3 of 3 keys, 4 with this write"), "{rejection}");
     let cas = client.compare_and_set("app/d", Expect::Absent, "", options());
     expect_quota_exceeded(&cas.await.unwrap_err());
-    let txn = Txn::default()
-        .then(Operation::put("other", "new"))
-        .then(Operation::put("app/d", ""));
+    let txn = Txn::default().then(Operation::put("other", "new")).then(Operation::put("app/d", ""));
     expect_quota_exceeded(&client.txn(txn, options()).await.unwrap_err());
-    let moves = Txn::default()
-        .then(Operation::delete("app/c"))
-        .then(Operation::put("app/d", "1"));
+    let moves = Txn::default().then(Operation::delete("app/c")).then(Operation::put("app/d", "1"));
     assert!(client.txn(moves, options()).await.unwrap().succeeded);
     expect_quota_exceeded(&client.pipeline().put("app/e", "").await.unwrap_err());
     let config = client.config("app").unwrap();
@@ -198,20 +168,14 @@ async fn check_all_write_paths(cluster: &Cluster) {
     let refused = quorate_types::chain(&refused);
     assert!(refused.contains("quota of `app/`"), "{refused}");
     assert!(client.get("app/x").await.unwrap().entry.is_none());
-    assert_eq!(
-        client.get("other").await.unwrap().entry.unwrap().value,
-        "12345"
-    );
+    assert_eq!(client.get("other").await.unwrap().entry.unwrap().value, "12345");
     // Writes that free space or do not increase usage are accepted.
     client.put("app/a", "54321").await.unwrap();
     client.delete("app/a").await.unwrap();
     client.put("app/e", "").await.unwrap();
     let drop = "config quota drop app";
     cluster.expect(0, drop).await;
-    client
-        .put("app/f", "as long as it likes to be")
-        .await
-        .unwrap();
+    client.put("app/f", "as long as it likes to be").await.unwrap();
 }
 
 /// Concurrent writers never exceed the limit. After the leader is killed, its successor enforces the same
@@ -246,14 +210,12 @@ async fn check_concurrent_writers(cluster: &mut Cluster) {
 
     let leader = cluster.kill_leader().await;
     let client = cluster.client();
-    wait_until(
-        "the quota after failover",
-        READY_TIMEOUT,
-        async || match client.put("race/more", "v").await {
+    wait_until("the quota after failover", READY_TIMEOUT, async || {
+        match client.put("race/more", "v").await {
             Ok(_) => panic!("the new leader did not enforce the quota"),
             Err(error) => error.reason() == Some(Reason::QuotaExceeded),
-        },
-    )
+        }
+    })
     .await;
     client.delete("race/0-0").await.unwrap();
     cluster.node(leader).start();

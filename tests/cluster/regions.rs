@@ -10,11 +10,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Starts one node in each of the given regions, with extra arguments.
 async fn start_in_regions(regions: [&str; 3], extra_args: &[&str]) -> Cluster {
     let mut cluster = Cluster::empty();
-    let nodes = Vec::from_iter(
-        (1..)
-            .zip(regions)
-            .map(|(id, region)| (id, region, free_address())),
-    );
+    let nodes = Vec::from_iter((1..).zip(regions).map(|(id, region)| (id, region, free_address())));
     for (id, region, listen) in &nodes {
         let peers = nodes.iter().filter(|(peer, ..)| peer != id);
         let peers = peers
@@ -35,12 +31,7 @@ async fn start_in_regions(regions: [&str; 3], extra_args: &[&str]) -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
     let mut cluster = start_in_regions(REGIONS, &[]).await;
-    cluster
-        .expect(
-            0,
-            "keyspace create k --survive region --leaders us --lease-reads 200ms",
-        )
-        .await;
+    cluster.expect(0, "keyspace create k --survive region --leaders us --lease-reads 200ms").await;
     cluster.expect(0, "put a 1 --keyspace k").await;
     let receipt = async |cluster: &Cluster, node: usize, level: &str| {
         let endpoint = &cluster.endpoints()[node - 1];
@@ -50,9 +41,7 @@ async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
         cluster.run(&line).await.json()["receipt"].clone()
     };
     for (node, region) in [(2, "us"), (3, "asia")] {
-        cluster
-            .expect(0, &format!("keyspace alter k --leaders {region}"))
-            .await;
+        cluster.expect(0, &format!("keyspace alter k --leaders {region}")).await;
         wait_until("a local read lease", SETTLE_TIMEOUT, async || {
             let read_receipt = receipt(&cluster, node, "linearizable").await;
             read_receipt["region"] == region
@@ -84,13 +73,8 @@ async fn leaders_move_to_preferred_region_and_serve_lease_reads() {
 async fn unsatisfiable_placement_is_rejected_with_a_hint() {
     let cluster = Cluster::start(3).await;
     for flags in [["--survive", "region"], ["--leaders", "eu"]] {
-        let refused = cluster
-            .run(&[&["keyspace", "create", "k"], &flags[..]].concat())
-            .await;
-        assert!(
-            refused.code != 0 && refused.stderr.contains("--locality region="),
-            "{refused:?}"
-        );
+        let refused = cluster.run(&[&["keyspace", "create", "k"], &flags[..]].concat()).await;
+        assert!(refused.code != 0 && refused.stderr.contains("--locality region="), "{refused:?}");
         assert!(refused.stderr.contains("geography: "), "{refused:?}");
     }
 }
@@ -125,15 +109,10 @@ async fn snapshot_comes_from_same_region_or_is_rate_limited() {
         }
         let last = client.put("last", "").await.unwrap().revision.0;
         cluster.node(lagging_node).start();
-        let (started, endpoint) = (
-            Instant::now(),
-            cluster.node(lagging_node).listen.to_string(),
-        );
+        let (started, endpoint) = (Instant::now(), cluster.node(lagging_node).listen.to_string());
         wait_until("the snapshot", SETTLE_TIMEOUT, async || {
             let get = ["get", "last", "--level", "stale", "--receipt", "-o", "json"];
-            let got = cluster
-                .run(&[&get[..], &["--endpoints", &endpoint]].concat())
-                .await;
+            let got = cluster.run(&[&get[..], &["--endpoints", &endpoint]].concat()).await;
             got.code == 0
                 && got.json()["receipt"]["node"] == lagging_node
                 && got.json()["revision"] == last
@@ -143,10 +122,7 @@ async fn snapshot_comes_from_same_region_or_is_rate_limited() {
     };
     wait_until("a same-region snapshot", SETTLE_TIMEOUT, async || {
         fall_behind(&mut cluster, 3, "eu").await;
-        cluster
-            .metric(1, "quorate_snapshots_from_nearby_total")
-            .await
-            > 0
+        cluster.metric(1, "quorate_snapshots_from_nearby_total").await > 0
     })
     .await;
     assert!(cluster.metric(1, CROSS_REGION_BYTES_METRIC).await < BYTES / 10);

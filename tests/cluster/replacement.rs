@@ -18,10 +18,7 @@ async fn new_node_replaces_lost_node() {
 
     let lost = cluster.leader().await;
     let alive = cluster.run(&["node", "replace", &lost.to_string()]).await;
-    assert!(
-        alive.stderr.contains("is alive: stop it first"),
-        "{alive:?}"
-    );
+    assert!(alive.stderr.contains("is alive: stop it first"), "{alive:?}");
     let dir = cluster.node(lost).dir.clone();
     let saved_dir = cluster.dir().join("kept");
     cluster.node(lost).kill();

@@ -25,16 +25,8 @@ async fn schema_is_enforced_on_all_write_paths() {
         .await;
     }
     cluster.expect(0, &["put", "app/a", good]).await;
-    cluster
-        .expect_stderr(
-            2,
-            &["put", "app/a", bad],
-            "/port: \"eighty\" is not of type",
-        )
-        .await;
-    cluster
-        .expect(2, &["put", "app/a", bad, "--level", "eventual:one"])
-        .await;
+    cluster.expect_stderr(2, &["put", "app/a", bad], "/port: \"eighty\" is not of type").await;
+    cluster.expect(2, &["put", "app/a", bad, "--level", "eventual:one"]).await;
     cluster.expect(0, &["put", "other", bad]).await;
     assert_eq!(cluster.expect(0, "get app/old").await.text(), "whatever");
 
@@ -46,9 +38,7 @@ async fn schema_is_enforced_on_all_write_paths() {
     };
     let cas = client.compare_and_set("app/b", Expect::Absent, bad, options());
     expect_violation(cas.await.unwrap_err());
-    let txn = Txn::default()
-        .then(Operation::put("app/b", good))
-        .then(Operation::put("app/c", bad));
+    let txn = Txn::default().then(Operation::put("app/b", good)).then(Operation::put("app/c", bad));
     let message = expect_violation(client.txn(txn, options()).await.unwrap_err());
     assert!(message.contains("then[1].put.value"), "{message}");
     let batch = vec![Operation::put("x", "1"), Operation::put("app/b", bad)];
@@ -69,10 +59,7 @@ async fn schema_is_enforced_on_all_write_paths() {
 
     let invalid_schema = cluster.run_with_stdin(set, br#"{"type":"colour"}"#).await;
     assert_eq!(invalid_schema.code, 2, "{invalid_schema:?}");
-    assert!(
-        invalid_schema.stderr.contains("/type"),
-        "{invalid_schema:?}"
-    );
+    assert!(invalid_schema.stderr.contains("/type"), "{invalid_schema:?}");
     let shown = cluster.expect(0, "config schema show --output json").await;
     assert_eq!(shown.json()["schema"]["required"][0], "port");
     cluster.expect(0, "config schema drop app/").await;

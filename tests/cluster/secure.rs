@@ -82,8 +82,7 @@ async fn wait_for_reload(cluster: &Cluster, load: &Load, reloads: usize) {
         })
         .await;
     }
-    load.wait_for_writes("writes", WRITES_PER_STEP, READY_TIMEOUT)
-        .await;
+    load.wait_for_writes("writes", WRITES_PER_STEP, READY_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,10 +127,7 @@ async fn certificates_and_then_the_ca_are_replaced_while_clients_write() {
     let line = ["get", "ready", "--certs-dir", old, "--timeout", "500ms"];
     let refused = cluster.run(&line).await;
     assert_eq!(refused.code, 5, "{refused:?}");
-    assert!(
-        refused.stderr.contains("does not trust the CA"),
-        "{refused:?}"
-    );
+    assert!(refused.stderr.contains("does not trust the CA"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -143,9 +139,7 @@ async fn invalid_files_keep_previous_certificates_in_use() {
     fs::write(&path, &original[..original.len() / 2]).unwrap();
     cluster.node(1).signal("HUP");
 
-    cluster
-        .wait_for_log(1, "node.crt is truncated: it ends in the middle")
-        .await;
+    cluster.wait_for_log(1, "node.crt is truncated: it ends in the middle").await;
     cluster.expect(0, "put k v").await;
     fs::write(&path, &original).unwrap();
     cluster.node(1).signal("HUP");
@@ -187,10 +181,7 @@ async fn only_nodes_may_use_peer_protocol() {
     let (client, node) = (certs(&cluster, 0), certs(&cluster, 1));
     let refused = connect_as_peer(&mut cluster, &client).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(
-        refused.message().contains("only nodes may call"),
-        "{refused}"
-    );
+    assert!(refused.message().contains("only nodes may call"), "{refused}");
     connect_as_peer(&mut cluster, &node).await.unwrap();
 }
 
@@ -209,43 +200,25 @@ async fn client_tls_errors_explain_the_fix() {
     };
     let check = |ran: CommandOutput, code: i32, expected: &[&str]| {
         let all = expected.iter().all(|word| ran.stderr.contains(word));
-        assert!(
-            ran.code == code && all,
-            "{ran:?} is not {code}, {expected:?}"
-        );
+        assert!(ran.code == code && all, "{ran:?} is not {code}, {expected:?}");
     };
     let trusted_dir = authority.0.path();
     check(run_put(&endpoint, Some(trusted_dir)).await, 0, &[]);
-    check(
-        run_put(&format!("https://localhost:{port}"), Some(trusted_dir)).await,
-        0,
-        &[],
-    );
+    check(run_put(&format!("https://localhost:{port}"), Some(trusted_dir)).await, 0, &[]);
     let expected = ["this port speaks TLS", "--certs-dir"];
     check(run_put(&endpoint, None).await, 1, &expected);
-    let expected = [
-        "not signed by any CA in ca.crt",
-        "copy ca.crt from the cluster",
-    ];
+    let expected = ["not signed by any CA in ca.crt", "copy ca.crt from the cluster"];
     check(run_put(&endpoint, Some(other.0.path())).await, 5, &expected);
     let expected = ["is valid for 127.0.0.1, localhost, not for ::ffff:127.0.0.1"];
     let mapped = format!("[::ffff:127.0.0.1]:{port}");
     check(run_put(&mapped, Some(trusted_dir)).await, 5, &expected);
     let missing = authority.path("none");
-    check(
-        run_put(&endpoint, Some(&missing)).await,
-        3,
-        &["does not exist", "create-ca"],
-    );
+    check(run_put(&endpoint, Some(&missing)).await, 3, &["does not exist", "create-ca"]);
     drop(secure);
 
     let plain = Cluster::start(1).await;
     let expected = ["does not speak TLS", "without certificates"];
-    check(
-        run_put(&plain.endpoints()[0], Some(trusted_dir)).await,
-        5,
-        &expected,
-    );
+    check(run_put(&plain.endpoints()[0], Some(trusted_dir)).await, 5, &expected);
     let plaintext_url = format!("http://{}", plain.endpoints()[0]);
     check(run_put(&plaintext_url, Some(trusted_dir)).await, 0, &[]);
 }
@@ -280,22 +253,12 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     let refused = start().await;
     assert_eq!(refused.code, 1, "{refused:?}");
-    let expected = [
-        "node.key is readable by other users",
-        "mode 0644",
-        "hint: chmod 6",
-    ];
-    assert!(
-        expected.iter().all(|word| refused.stderr.contains(word)),
-        "{refused:?}"
-    );
+    let expected = ["node.key is readable by other users", "mode 0644", "hint: chmod 6"];
+    assert!(expected.iter().all(|word| refused.stderr.contains(word)), "{refused:?}");
     fs::remove_file(&key).unwrap();
     let refused = start().await;
     assert_eq!(refused.code, 3, "{refused:?}");
-    assert!(
-        refused.stderr.contains("node.key does not exist"),
-        "{refused:?}"
-    );
+    assert!(refused.stderr.contains("node.key does not exist"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,15 +17,7 @@ async fn split_under_load_survives_restarts() {
     let load = Load::start(vec![client(), client()], "load/");
     load.wait_for_writes("writes", WRITES, WRITES_TIMEOUT).await;
     let split = async |split_key: &str| {
-        let arguments = [
-            "range",
-            "split",
-            split_key,
-            "--keyspace",
-            "orders",
-            "--output",
-            "json",
-        ];
+        let arguments = ["range", "split", split_key, "--keyspace", "orders", "--output", "json"];
         let response = cluster.expect(0, &arguments).await.json();
         assert_eq!(response["done"], true, "{response}");
         response["ranges"].clone()
@@ -58,14 +50,10 @@ async fn unsupported_splits_report_the_reason() {
     cluster.expect(0, eventual).await;
     let split = "range split m --keyspace e";
     cluster.expect(0, split).await;
-    cluster
-        .expect_stderr(2, "range merge m --keyspace e", "mode eventual")
-        .await;
+    cluster.expect_stderr(2, "range merge m --keyspace e", "mode eventual").await;
     cluster.expect(0, "range split m").await;
     cluster.expect(0, "range merge m").await;
     let hashed = "keyspace create h --mode strong --partitioning hash(4)";
     cluster.expect(0, hashed).await;
-    cluster
-        .expect_stderr(2, "range split m --keyspace h", "hash-partitioned")
-        .await;
+    cluster.expect_stderr(2, "range split m --keyspace h", "hash-partitioned").await;
 }

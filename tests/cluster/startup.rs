@@ -35,11 +35,7 @@ fn listing(dir: &Path) -> Vec<(String, u64)> {
         .map(|entry| {
             let entry = entry.unwrap();
             let metadata = entry.metadata().unwrap();
-            let length = if metadata.is_file() {
-                metadata.len()
-            } else {
-                0
-            };
+            let length = if metadata.is_file() { metadata.len() } else { 0 };
             (entry.path().display().to_string(), length)
         })
         .collect()
@@ -58,10 +54,7 @@ async fn foreign_dir_or_busy_port_is_rejected() {
     let port = expect_startup_failure(&port).await;
     let listen = cluster.node(1).listen.to_string();
     assert!(port.stderr.contains(&listen), "{port:?}");
-    assert!(
-        !cluster.dir().join("other").exists(),
-        "a directory was created"
-    );
+    assert!(!cluster.dir().join("other").exists(), "a directory was created");
 
     assert!(cluster.node(1).terminate().await.success());
     let before = listing(&dir);
@@ -132,10 +125,7 @@ async fn a_local_cluster_starts_stops_and_keeps_its_data() {
         dev.stop().await;
         for node in dev.ready["nodes"].as_array().unwrap() {
             let pid = node["pid"].as_u64().unwrap();
-            assert!(
-                !Path::new(&format!("/proc/{pid}")).exists(),
-                "{pid} is still running"
-            );
+            assert!(!Path::new(&format!("/proc/{pid}")).exists(), "{pid} is still running");
         }
         let ready = dir.path().join("ready.json");
         assert!(!ready.exists(), "the ready file was not removed");

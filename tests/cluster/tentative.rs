@@ -27,11 +27,7 @@ impl WatchProcess {
         command.stdout(Stdio::piped()).stdin(Stdio::null());
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        WatchProcess {
-            _child: child,
-            lines,
-            printed: Vec::new(),
-        }
+        WatchProcess { _child: child, lines, printed: Vec::new() }
     }
 
     /// Repeats the put and reads the output until the callback finds a match in it.
@@ -43,11 +39,7 @@ impl WatchProcess {
     ) -> T {
         let started = Instant::now();
         loop {
-            assert!(
-                started.elapsed() < TIMEOUT,
-                "no match in {:?}",
-                self.printed
-            );
+            assert!(started.elapsed() < TIMEOUT, "no match in {:?}", self.printed);
             cluster.expect(0, put).await;
             while let Ok(line) = tokio::time::timeout(PUT_INTERVAL, self.lines.next_line()).await {
                 self.printed.push(line.unwrap().expect("the watch exited"));
@@ -81,10 +73,7 @@ fn find_tentative_then_committed(lines: &[String]) -> Option<String> {
 
 /// The same for JSON output. Returns both lines.
 fn find_tentative_then_committed_json(lines: &[String]) -> Option<(Value, Value)> {
-    let lines: Vec<Value> = lines
-        .iter()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    let lines: Vec<Value> = lines.iter().map(|line| serde_json::from_str(line).unwrap()).collect();
     let last = lines.last()?;
     let is_first = |line: &&Value| line["state"] == "tentative" && line["dots"] == last["dots"];
     let first = lines.iter().find(is_first)?;
@@ -96,17 +85,12 @@ async fn write_is_printed_as_tentative_then_committed() {
     let cluster = Cluster::start(3).await;
     let put = ["put", "t/k", "value", "--level", "eventual:one"];
     let mut text = WatchProcess::start(&cluster, &["watch", "t/", "--tentative"]);
-    let mut json = WatchProcess::start(
-        &cluster,
-        &["watch", "t/", "--tentative", "--output", "json"],
-    );
-    let dot = text
-        .put_until(&cluster, &put, find_tentative_then_committed)
-        .await;
+    let mut json =
+        WatchProcess::start(&cluster, &["watch", "t/", "--tentative", "--output", "json"]);
+    let dot = text.put_until(&cluster, &put, find_tentative_then_committed).await;
     assert!(dot.contains(':'), "{dot}");
-    let (tentative, committed) = json
-        .put_until(&cluster, &put, find_tentative_then_committed_json)
-        .await;
+    let (tentative, committed) =
+        json.put_until(&cluster, &put, find_tentative_then_committed_json).await;
     for line in [&tentative, &committed] {
         assert_eq!(line["type"], "put");
         assert_eq!(line["key"], "t/k");
@@ -114,23 +98,11 @@ async fn write_is_printed_as_tentative_then_committed() {
     }
     assert!(tentative["revision"].is_null() && committed["revision"].is_u64());
     for (name, mode) in [("fixed", "strong"), ("loose", "eventual")] {
-        cluster
-            .expect(0, &["keyspace", "create", name, "--mode", mode])
-            .await;
+        cluster.expect(0, &["keyspace", "create", name, "--mode", mode]).await;
     }
     let mut loose = WatchProcess::start(&cluster, &["watch", "--keyspace", "loose", "--tentative"]);
-    let put = [
-        "put",
-        "k",
-        "v",
-        "--keyspace",
-        "loose",
-        "--level",
-        "eventual:one",
-    ];
-    let line = loose
-        .put_until(&cluster, &put, |lines| lines.first().cloned())
-        .await;
+    let put = ["put", "k", "v", "--keyspace", "loose", "--level", "eventual:one"];
+    let line = loose.put_until(&cluster, &put, |lines| lines.first().cloned()).await;
     assert!(line.starts_with("tentative\tput\tk\tv\t"), "{line}");
     for refused in [
         &["watch", "--tentative", "--keyspace", "fixed"][..],

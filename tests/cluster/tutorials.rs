@@ -12,11 +12,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REVISION_DIGITS: usize = 16;
 /// The commands that may appear outside a terminal session: they start the cluster, or this test.
-const SETUP: [&str; 3] = [
-    "cargo run --release -- dev",
-    "quorate dev",
-    "cargo test --workspace",
-];
+const SETUP: [&str; 3] = ["cargo run --release -- dev", "quorate dev", "cargo test --workspace"];
 
 /// A reader's second terminal, in the directory of a running `quorate dev`.
 struct Terminal {
@@ -46,9 +42,7 @@ impl Terminal {
             script = script.replace(shown, actual);
         }
         let mut shell = self.dev.at(1).program("timeout");
-        shell
-            .arg(STEP_TIMEOUT.as_secs().to_string())
-            .args(["sh", "-c", &script]);
+        shell.arg(STEP_TIMEOUT.as_secs().to_string()).args(["sh", "-c", &script]);
         run_to_completion(shell, b"").await
     }
 
@@ -74,12 +68,8 @@ impl Terminal {
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        self.revisions
-            .extend(revisions(&shown).zip(revisions(&actual)));
-        if matches!(
-            command.text.split(' ').next(),
-            Some("alias" | "export" | "unset")
-        ) {
+        self.revisions.extend(revisions(&shown).zip(revisions(&actual)));
+        if matches!(command.text.split(' ').next(), Some("alias" | "export" | "unset")) {
             self.prelude += &format!("{}\n", command.text);
         }
     }
@@ -87,9 +77,7 @@ impl Terminal {
 
 fn revisions(text: &str) -> impl Iterator<Item = String> {
     let numbers = text.split(|c: char| !c.is_ascii_digit());
-    numbers
-        .filter(|it| it.len() == REVISION_DIGITS)
-        .map(str::to_owned)
+    numbers.filter(|it| it.len() == REVISION_DIGITS).map(str::to_owned)
 }
 
 /// Masks an output, and removes its hints, which depend on timing.
@@ -100,13 +88,10 @@ fn comparable(output: &str) -> Vec<String> {
 }
 
 fn session_commands(page: &str) -> Vec<ShownCommand> {
-    let commands = steps(page)
-        .unwrap()
-        .into_iter()
-        .filter_map(|step| match step {
-            Step::Command(command) => Some(command),
-            Step::Comment(_) => None,
-        });
+    let commands = steps(page).unwrap().into_iter().filter_map(|step| match step {
+        Step::Command(command) => Some(command),
+        Step::Comment(_) => None,
+    });
     commands.collect()
 }
 

@@ -44,13 +44,7 @@ impl Writer {
                 let key = format!("w/{:02}", number % KEYS);
                 let value = (number % 7 != 3).then(|| number.to_string());
                 let revision = match &value {
-                    Some(value) => {
-                        client
-                            .put(key.clone(), value.clone())
-                            .await
-                            .unwrap()
-                            .revision
-                    }
+                    Some(value) => client.put(key.clone(), value.clone()).await.unwrap().revision,
                     None => {
                         let deleted = client.delete(key.clone()).await.unwrap();
                         if deleted.deleted == 0 {
@@ -70,10 +64,8 @@ impl Writer {
 
     async fn wait_for_progress(&self) {
         let goal = self.count.load(Ordering::Relaxed) + WRITES_PER_STEP;
-        wait_until("writes", READY_TIMEOUT, async || {
-            self.count.load(Ordering::Relaxed) >= goal
-        })
-        .await;
+        wait_until("writes", READY_TIMEOUT, async || self.count.load(Ordering::Relaxed) >= goal)
+            .await;
     }
 
     async fn finish(self) -> BTreeMap<u64, (String, Option<String>)> {
@@ -145,9 +137,7 @@ async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
         cluster.ready().await;
     }
     assert!(
-        interrupted_watches
-            .iter()
-            .all(|interrupted_watches| *interrupted_watches > 0),
+        interrupted_watches.iter().all(|interrupted_watches| *interrupted_watches > 0),
         "{interrupted_watches:?}: the killed nodes served no watches"
     );
     let acknowledged = writer.finish().await;
@@ -157,10 +147,7 @@ async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
     all.insert(last.0, ("w/last".to_owned(), Some(String::new())));
     let all: Vec<_> = all.into_iter().collect();
     for watchers in watchers {
-        let received = tokio::time::timeout(TIMEOUT, watchers)
-            .await
-            .unwrap()
-            .unwrap();
+        let received = tokio::time::timeout(TIMEOUT, watchers).await.unwrap().unwrap();
         let received = events_to_writes(&received);
         // All watches started before the first kill. Those without a start revision lack earlier events.
         assert!(
@@ -169,12 +156,7 @@ async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
             received.len(),
             all.len()
         );
-        assert!(
-            received.len() * 2 > all.len(),
-            "{} of {}",
-            received.len(),
-            all.len()
-        );
+        assert!(received.len() * 2 > all.len(), "{} of {}", received.len(), all.len());
     }
     eprintln!(
         "{} events, each once at 6 watchers; {kills} leaders killed with {} watches, and {kills} \
@@ -220,22 +202,12 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
     let mut stalled = client.watch(WatchOptions::prefix("big/")).await.unwrap();
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     for number in 0..PUTS {
-        client
-            .put(format!("big/{}", number % 10), value.clone())
-            .await
-            .unwrap();
+        client.put(format!("big/{}", number % 10), value.clone()).await.unwrap();
     }
     client.put("big/last", "").await.unwrap();
-    let received = tokio::time::timeout(TIMEOUT, reader)
-        .await
-        .unwrap()
-        .unwrap();
+    let received = tokio::time::timeout(TIMEOUT, reader).await.unwrap().unwrap();
     assert!(received.len() > PUTS / 2);
-    assert!(
-        received
-            .windows(2)
-            .all(|pair| pair[0].entry.revision < pair[1].entry.revision)
-    );
+    assert!(received.windows(2).all(|pair| pair[0].entry.revision < pair[1].entry.revision));
     // A watch that was stalled during the writes still receives all events.
     let mut late = Vec::new();
     while late.len() <= PUTS {
@@ -278,9 +250,7 @@ async fn the_command_prints_events_as_they_come() {
     let second = put(&cluster, "two").await;
     assert!(second > last);
     let line = loop {
-        let line = tokio::time::timeout(TIMEOUT, lines.next_line())
-            .await
-            .unwrap();
+        let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.unwrap();
         let line: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
         if line["value"] == "two" {
             break line;
@@ -289,20 +259,12 @@ async fn the_command_prints_events_as_they_come() {
     assert_eq!(line["revision"].as_u64(), Some(second));
     assert_eq!(line["previous"]["value"], "one");
     signal(child.id().unwrap(), "INT");
-    let status = tokio::time::timeout(TIMEOUT, child.wait())
-        .await
-        .unwrap()
-        .unwrap();
+    let status = tokio::time::timeout(TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert_eq!(status.code(), Some(0));
     // With a start revision and a limit, in text format.
     let from = last.to_string();
-    let ran = cluster
-        .expect(0, &["watch", "c/", "--from", &from, "--limit", "2"])
-        .await;
-    assert_eq!(
-        ran.text(),
-        format!("{last}\tput\tc/k\tone\n{second}\tput\tc/k\ttwo")
-    );
+    let ran = cluster.expect(0, &["watch", "c/", "--from", &from, "--limit", "2"]).await;
+    assert_eq!(ran.text(), format!("{last}\tput\tc/k\tone\n{second}\tput\tc/k\ttwo"));
     for (code, arguments) in [
         (2, &["watch", "p", "--key", "k"][..]),
         (2, &["watch", "--from", "0"]),
@@ -314,8 +276,6 @@ async fn the_command_prints_events_as_they_come() {
 }
 
 async fn put(cluster: &Cluster, value: &str) -> u64 {
-    let ran = cluster
-        .expect(0, &["put", "c/k", value, "--output", "json"])
-        .await;
+    let ran = cluster.expect(0, &["put", "c/k", value, "--output", "json"]).await;
     ran.json()["revision"].as_u64().unwrap()
 }

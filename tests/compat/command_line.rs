@@ -71,9 +71,7 @@ async fn help(command: &str, flag: Option<&str>) -> CommandOutput {
 /// Returns whether a help text lists `flag` as an option.
 fn lists(help: &str, flag: &str) -> bool {
     help.lines().any(|line| {
-        let mut words = line
-            .split_whitespace()
-            .skip_while(|word| word.ends_with(','));
+        let mut words = line.split_whitespace().skip_while(|word| word.ends_with(','));
         words.next() == Some(flag)
     })
 }
@@ -82,10 +80,7 @@ fn lists(help: &str, flag: &str) -> bool {
 #[tokio::test]
 async fn all_commands_and_flags_of_releases_2_and_3_are_accepted() {
     let mut missing = Vec::new();
-    let surfaces = [
-        include_str!("release-2/surface.txt"),
-        include_str!("release-3/surface.txt"),
-    ];
+    let surfaces = [include_str!("release-2/surface.txt"), include_str!("release-3/surface.txt")];
     for line in BTreeSet::from_iter(surfaces.into_iter().flat_map(str::lines)) {
         let (command, flags) = line.split_once(':').unwrap();
         let shown = help(command, None).await;

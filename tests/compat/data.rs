@@ -32,11 +32,8 @@ fn unpack(release: &str, archive: &str) -> TempDir {
     // A minimal system has gzip, but no xz.
     let mut decompressed = NamedTempFile::new().unwrap();
     if let Ok(compressed) = std::fs::read(path.with_extension("xz")) {
-        std::io::copy(
-            &mut lzma_rust2::XzReader::new(&compressed[..], false),
-            &mut decompressed,
-        )
-        .unwrap();
+        std::io::copy(&mut lzma_rust2::XzReader::new(&compressed[..], false), &mut decompressed)
+            .unwrap();
         path = decompressed.path().to_owned();
     }
     let output = Command::new("tar")
@@ -66,17 +63,10 @@ async fn check_answers(release: &str, cluster: &Dev) {
 async fn check_data(release: &str, archive: &str) {
     let cluster = start_in(unpack(release, archive), 3).await;
     // The catalog has the ports of the original cluster until each node registers its new one.
-    wait_until(
-        "the new addresses in the catalog",
-        READY_TIMEOUT,
-        async || {
-            let status = client_of(&cluster).run("status -o json").await.text();
-            cluster
-                .endpoints
-                .iter()
-                .all(|address| status.contains(address))
-        },
-    )
+    wait_until("the new addresses in the catalog", READY_TIMEOUT, async || {
+        let status = client_of(&cluster).run("status -o json").await.text();
+        cluster.endpoints.iter().all(|address| status.contains(address))
+    })
     .await;
     check_answers(release, &cluster).await;
 }
@@ -129,10 +119,7 @@ async fn a_backup_of_release_3_is_restored() {
 
 #[tokio::test]
 async fn a_backup_of_release_2_with_conflicting_options_and_incarnations_is_restored() {
-    let (backup, cluster) = (
-        unpack("release-2", "backup-conflicts"),
-        start_quorate(3).await,
-    );
+    let (backup, cluster) = (unpack("release-2", "backup-conflicts"), start_quorate(3).await);
     let cli = client_of(&cluster).in_dir(backup.path());
     for (code, line) in [(7, "backup verify backup"), (0, "backup restore backup")] {
         let said = cli.expect(code, line).await.stderr;

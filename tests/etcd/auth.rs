@@ -29,41 +29,23 @@ async fn etcd_auth_applies_to_all_nodes_and_native_clients() {
         ("enable", "{}", "does not have root role"),
         ("user/grant", r#"{"user":"root","role":"root"}"#, "header"),
         ("enable", "{}", "locked out"),
-        (
-            "user/changepw",
-            r#"{"name":"root","password":"p"}"#,
-            "header",
-        ),
+        ("user/changepw", r#"{"name":"root","password":"p"}"#, "header"),
         ("user/add", app, "header"),
         ("user/add", app, "user name already exists"),
         ("role/add", r#"{"name":"a"}"#, "header"),
-        (
-            "role/grant",
-            r#"{"name":"a","perm":{"permType":"READWRITE","key":"YQ=="}}"#,
-            "header",
-        ),
+        ("role/grant", r#"{"name":"a","perm":{"permType":"READWRITE","key":"YQ=="}}"#, "header"),
         ("user/grant", r#"{"user":"app","role":"a"}"#, "header"),
         ("user/get", r#"{"name":"app"}"#, r#"["a"]"#),
         ("enable", "{}", "header"),
         ("user/list", "{}", "user name is empty"),
-        (
-            "authenticate",
-            r#"{"name":"app","password":"x"}"#,
-            "authentication failed",
-        ),
+        ("authenticate", r#"{"name":"app","password":"x"}"#, "authentication failed"),
     ] {
         call("", &format!("auth/{path}"), body, expected).await;
     }
     let session = call("", "auth/authenticate", app, "token").await;
     let token = session["token"].as_str().unwrap();
     // The keys `a` and `ab`.
-    call(
-        token,
-        "kv/put",
-        r#"{"key":"YQ==","value":"YQ=="}"#,
-        "header",
-    )
-    .await;
+    call(token, "kv/put", r#"{"key":"YQ==","value":"YQ=="}"#, "header").await;
     call(token, "kv/put", r#"{"key":"YWI="}"#, "permission denied").await;
     let app = cluster.at(1).with_token(token);
     let history = app.run("history a --keyspace etcd --authors").await;

@@ -26,12 +26,8 @@ async fn kill_leader(server: &Dev) {
 /// Runs a client and echoes its output. Kills the leader when the client prints `kill`.
 async fn run(mut client: Command) {
     let server = start_quorate(3).await;
-    let mut child = client
-        .args(&server.etcd)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child =
+        client.args(&server.etcd).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = child.stdin.take().unwrap();
     let mut output_lines = Vec::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
@@ -45,10 +41,7 @@ async fn run(mut client: Command) {
     }
     let status = child.wait().unwrap();
     assert!(status.success(), "{status}: {output_lines:#?}");
-    assert!(
-        output_lines.iter().any(|line| line == "kill"),
-        "{output_lines:#?}"
-    );
+    assert!(output_lines.iter().any(|line| line == "kill"), "{output_lines:#?}");
 }
 
 fn build(command: &mut Command) {

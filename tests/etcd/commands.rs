@@ -56,14 +56,8 @@ const CALLS: &[(&str, Comparison)] = &[
     ("get a z --max-create-rev=4", Whole),
     ("watch a --rev=1", Lines(9)),
     ("watch c/ --prefix --rev=1 --prev-kv", Lines(6)),
-    (
-        "txn",
-        Input("mod(\"a\") > \"1\"\n\nput t 1\nget t\n\nput t 2\n\n"),
-    ),
-    (
-        "txn",
-        Input("value(\"a\") = \"no\"\n\nput t 1\n\nget t\ndel t\n\n"),
-    ),
+    ("txn", Input("mod(\"a\") > \"1\"\n\nput t 1\nget t\n\nput t 2\n\n")),
+    ("txn", Input("value(\"a\") = \"no\"\n\nput t 1\n\nget t\ndel t\n\n")),
     ("txn", Input("\nput d 1\nput d 2\n\n\n")),
     ("del b --prev-kv", Whole),
     ("del c/ --prefix", Whole),
@@ -209,11 +203,8 @@ impl Etcdctl<'_> {
             .replace("ROOT", "--user root:pw")
             .replace("APP", "--user app:pw")
             .replace("DIR", &self.dir.path().display().to_string());
-        let endpoints = if call.starts_with("move-leader") {
-            &self.all_endpoints
-        } else {
-            &self.endpoint
-        };
+        let endpoints =
+            if call.starts_with("move-leader") { &self.all_endpoints } else { &self.endpoint };
         let mut command = Command::new(self.program);
         command
             .args(["--endpoints", endpoints])
@@ -273,11 +264,7 @@ fn mask_line(line: &str) -> String {
         };
         let is_id = word.len() >= 10 && word.chars().all(|c| c.is_ascii_hexdigit());
         let is_remaining_ttl = masked.ends_with("remaining(");
-        masked.push_str(if is_id || is_remaining_ttl {
-            "MASKED"
-        } else {
-            word
-        });
+        masked.push_str(if is_id || is_remaining_ttl { "MASKED" } else { word });
         rest = remainder;
     }
     masked
@@ -305,10 +292,7 @@ async fn compare(calls: &[(&str, Comparison)]) {
         dir: tempfile::tempdir().unwrap(),
         lease: String::new(),
     };
-    let mut sides = [
-        etcdctl_for(std::slice::from_ref(&etcd.endpoint)),
-        etcdctl_for(&quorate.etcd),
-    ];
+    let mut sides = [etcdctl_for(std::slice::from_ref(&etcd.endpoint)), etcdctl_for(&quorate.etcd)];
     let mut differences = 0;
     for (call, kind) in calls {
         let [first, second] = &mut sides;

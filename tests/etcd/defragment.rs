@@ -22,20 +22,12 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     // Keys and values are in base64.
     let value = "dmFs".repeat(80_000);
     for number in 0..40 {
-        call(
-            "kv/put",
-            json!({"key": format!("a{number:03}"), "value": value}),
-        )
-        .await;
+        call("kv/put", json!({"key": format!("a{number:03}"), "value": value})).await;
     }
     let [size, in_use] = defragment().await;
     assert!(9 * MIB < in_use && in_use <= size, "{in_use} of {size}");
 
-    let deleted = call(
-        "kv/deleterange",
-        json!({"key": "a000", "range_end": "a039"}),
-    )
-    .await;
+    let deleted = call("kv/deleterange", json!({"key": "a000", "range_end": "a039"})).await;
     let revision = &deleted["header"]["revision"];
     // The deleted values reach the history on disk before the compaction.
     assert!(defragment().await[1] > 9 * MIB);
@@ -59,16 +51,11 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
 
     cluster.node(1).kill();
     let [dir, to] = ["node-1", "new"].map(|name| cluster.dir().join(name).display().to_string());
-    let report = cluster
-        .expect(0, &["storage", "inspect", &dir, "--output=json"])
-        .await
-        .json();
+    let report = cluster.expect(0, &["storage", "inspect", &dir, "--output=json"]).await.json();
     for file in report["engine"]["files"].as_array().unwrap() {
         assert!(file["bytes"].as_u64().unwrap() < 2 * MIB, "{file}");
     }
-    cluster
-        .expect(0, &["salvage", &dir, "--to", &to, "--nodes=1"])
-        .await;
+    cluster.expect(0, &["salvage", &dir, "--to", &to, "--nodes=1"]).await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(format!("{to}/node-1"), &dir).unwrap();
     cluster.node(1).start();

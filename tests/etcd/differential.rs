@@ -55,10 +55,7 @@ struct Difference {
 
 impl StorePair {
     async fn send_to_both(&self, operation: &Operation) -> (Outcome, Outcome) {
-        tokio::join!(
-            self.etcd.send(operation.clone()),
-            self.quorate.send(operation.clone())
-        )
+        tokio::join!(self.etcd.send(operation.clone()), self.quorate.send(operation.clone()))
     }
 
     /// Compacts both stores once, because only etcd accepts compacting revision 0 of an uncompacted
@@ -95,12 +92,7 @@ impl StorePair {
             }
             scope.revision = scope.revision.max(etcd.revision);
             if etcd != quorate {
-                found = Some(Difference {
-                    index,
-                    sent,
-                    etcd,
-                    quorate,
-                });
+                found = Some(Difference { index, sent, etcd, quorate });
             }
             if found.is_some() {
                 break;
@@ -125,22 +117,14 @@ impl StorePair {
         index: usize,
     ) -> Option<Difference> {
         let key = Bytes::from(format!("{}~", scope.prefix));
-        let sent = Operation::Put(PutRequest {
-            key: key.clone(),
-            ..PutRequest::default()
-        });
+        let sent = Operation::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
         let (etcd, quorate) = self.send_to_both(&sent).await;
         scope.revision = scope.revision.max(etcd.revision);
         let (etcd, quorate) = tokio::join!(
             live.etcd.events_until(&key, etcd.revision),
             live.quorate.events_until(&key, quorate.revision)
         );
-        (etcd != quorate).then_some(Difference {
-            index,
-            sent,
-            etcd,
-            quorate,
-        })
+        (etcd != quorate).then_some(Difference { index, sent, etcd, quorate })
     }
 
     /// Brings both stores to the same revision, even after a difference, and returns it.
@@ -191,10 +175,7 @@ fn generate_sequence(seed: u64) -> Vec<Operation> {
 }
 
 fn format_difference(seed: u64, sequence: &[Operation], difference: &Difference) -> String {
-    let lines: Vec<String> = sequence
-        .iter()
-        .map(|operation| format!("  {operation:?}"))
-        .collect();
+    let lines: Vec<String> = sequence.iter().map(|operation| format!("  {operation:?}")).collect();
     format!(
         "seed {seed}, {} operations:\n{}\nas sent: {:?}\netcd:    {}\nQuorate: {}\n",
         sequence.len(),
@@ -226,17 +207,13 @@ async fn differential() {
         let Some(found) = pair.run(&sequence).await else {
             continue;
         };
-        eprintln!(
-            "DIFFERENT, before shrinking: {}",
-            format_difference(seed, &[], &found)
-        );
+        eprintln!("DIFFERENT, before shrinking: {}", format_difference(seed, &[], &found));
         sequence.truncate(found.index + 1);
         let (shrunk, last_difference) = pair.shrink(sequence).await;
         match last_difference {
-            Some(last_difference) => eprintln!(
-                "DIFFERENT: {}",
-                format_difference(seed, &shrunk, &last_difference)
-            ),
+            Some(last_difference) => {
+                eprintln!("DIFFERENT: {}", format_difference(seed, &shrunk, &last_difference))
+            }
             None => eprintln!("DIFFERENT, but only the first time: seed {seed}\n"),
         }
         differences += 1;

@@ -110,22 +110,14 @@ impl Generator {
     }
 
     fn lease(&mut self) -> i64 {
-        if self.one_in(3) {
-            1 + self.number(LEASES as u64)
-        } else {
-            0
-        }
+        if self.one_in(3) { 1 + self.number(LEASES as u64) } else { 0 }
     }
 
     fn range(&mut self) -> RangeRequest {
         let mut range = RangeRequest {
             key: self.key(),
             range_end: self.end(),
-            limit: if self.one_in(3) {
-                self.number(5) - 1
-            } else {
-                0
-            },
+            limit: if self.one_in(3) { self.number(5) - 1 } else { 0 },
             revision: self.maybe_revision(4),
             sort_order: if self.one_in(30) { 7 } else { self.small(3) },
             sort_target: if self.one_in(30) { 9 } else { self.small(5) },
@@ -154,11 +146,7 @@ impl Generator {
             } else {
                 Bytes::from(format!("v{}", self.below(9)))
             },
-            lease: if ignore_lease && !self.one_in(5) {
-                0
-            } else {
-                self.lease()
-            },
+            lease: if ignore_lease && !self.one_in(5) { 0 } else { self.lease() },
             prev_kv: self.one_in(2),
             ignore_value,
             ignore_lease,
@@ -166,20 +154,12 @@ impl Generator {
     }
 
     fn delete(&mut self) -> DeleteRangeRequest {
-        DeleteRangeRequest {
-            key: self.key(),
-            range_end: self.end(),
-            prev_kv: self.one_in(2),
-        }
+        DeleteRangeRequest { key: self.key(), range_end: self.end(), prev_kv: self.one_in(2) }
     }
 
     fn compare(&mut self) -> Compare {
         let target = self.small(5);
-        let kind = if self.one_in(20) {
-            self.small(5)
-        } else {
-            target
-        };
+        let kind = if self.one_in(20) { self.small(5) } else { target };
         Compare {
             result: self.small(4),
             target,
@@ -220,9 +200,7 @@ impl Generator {
                         Request::RequestTxn(self.txn(depth - 1))
                     }
                 };
-                RequestOp {
-                    request: Some(request),
-                }
+                RequestOp { request: Some(request) }
             })
             .collect()
     }
@@ -243,11 +221,7 @@ impl Generator {
             progress_notify: self.one_in(4),
             filters: (0..2).filter(|_| self.one_in(5)).collect(),
             prev_kv: self.one_in(2),
-            watch_id: if self.one_in(4) {
-                1 + self.number(9)
-            } else {
-                0
-            },
+            watch_id: if self.one_in(4) { 1 + self.number(9) } else { 0 },
             fragment: self.one_in(3),
         }
     }
@@ -276,16 +250,12 @@ impl Generator {
                     _ => 600 + self.number(100),
                 },
             },
-            88..=89 => Operation::Revoke {
-                lease: 1 + self.number(LEASES as u64),
-            },
+            88..=89 => Operation::Revoke { lease: 1 + self.number(LEASES as u64) },
             90..=93 => Operation::TimeToLive {
                 lease: 1 + self.number(LEASES as u64),
                 keys: self.one_in(2),
             },
-            94..=95 => Operation::KeepAlive {
-                lease: 1 + self.number(LEASES as u64),
-            },
+            94..=95 => Operation::KeepAlive { lease: 1 + self.number(LEASES as u64) },
             96 => Operation::Leases,
             _ => Operation::Watch(self.watch()),
         }
@@ -313,11 +283,7 @@ impl Scope {
     }
 
     pub fn lease(&self, lease: i64) -> i64 {
-        if lease > 0 {
-            self.lease_offset + lease
-        } else {
-            0
-        }
+        if lease > 0 { self.lease_offset + lease } else { 0 }
     }
 
     fn range(&self, range: &mut RangeRequest) {

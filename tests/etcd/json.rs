@@ -26,30 +26,14 @@ use crate::http::{Response, post, send, send_open, wait_for_response};
 /// `a` is `YQ==`, `b` is `Yg==`, `k` is `aw==`, `1` is `MQ==`.
 const CALLS: &[(&str, &str, Comparison)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Whole),
-    (
-        "kv/put",
-        r#"{"key":"YQ","value":"MQ","prevKv":true}"#,
-        Whole,
-    ),
-    (
-        "kv/put",
-        r#"{"key":"Yg==","prev_kv":true,"unknown":{"x":[1]}}"#,
-        Whole,
-    ),
+    ("kv/put", r#"{"key":"YQ","value":"MQ","prevKv":true}"#, Whole),
+    ("kv/put", r#"{"key":"Yg==","prev_kv":true,"unknown":{"x":[1]}}"#, Whole),
     ("kv/put", r#"{"key":"_-8=","value":"/+8="}"#, Whole),
-    (
-        "kv/put",
-        r#"{"key":"YQ==","ignore_value":true,"value":"MQ=="}"#,
-        Whole,
-    ),
+    ("kv/put", r#"{"key":"YQ==","ignore_value":true,"value":"MQ=="}"#, Whole),
     ("kv/put", r#"{"value":"MQ=="}"#, Whole),
     ("kv/put", r#"{"key":"YQ==","lease":"77"}"#, Whole),
     ("kv/range", r#"{"key":"YQ=="}"#, Whole),
-    (
-        "kv/range",
-        r#"{"key":"YQ=="} {"key":"Yg=="} and more"#,
-        Whole,
-    ),
+    ("kv/range", r#"{"key":"YQ=="} {"key":"Yg=="} and more"#, Whole),
     ("kv/range", r#"{"key":"AA==","range_end":"AA=="}"#, Whole),
     (
         "kv/range",
@@ -61,16 +45,8 @@ const CALLS: &[(&str, &str, Comparison)] = &[
         r#"{"key":"AA==","range_end":"AA==","limit":"1","keys_only":true,"serializable":true}"#,
         Whole,
     ),
-    (
-        "kv/range",
-        r#"{"key":"AA==","range_end":"AA==","count_only":true}"#,
-        Whole,
-    ),
-    (
-        "kv/range",
-        r#"{"key":"YQ==","revision":"2","sort_order":"NO","key_only":null}"#,
-        Whole,
-    ),
+    ("kv/range", r#"{"key":"AA==","range_end":"AA==","count_only":true}"#, Whole),
+    ("kv/range", r#"{"key":"YQ==","revision":"2","sort_order":"NO","key_only":null}"#, Whole),
     ("kv/range", r#"{"key":"YQ==","revision":2e0}"#, Whole),
     ("kv/range", r#"{"key":"YQ==","revision":900}"#, Whole),
     ("kv/range", r#"{"key":"bm9uZQ=="}"#, Whole),
@@ -115,21 +91,9 @@ const CALLS: &[(&str, &str, Comparison)] = &[
     ),
     ("kv/deleterange", r#"{"key":"dA==","prev_kv":true}"#, Whole),
     ("kv/deleterange", r#"{"key":"dA=="}"#, Whole),
-    (
-        "watch",
-        r#"{"create_request":{"key":"YQ==","start_revision":"-5"}}"#,
-        Lines,
-    ),
-    (
-        "watch",
-        r#"{"create_request":{"key":"YQ==","start_revision":"2","prev_kv":true}}"#,
-        Lines,
-    ),
-    (
-        "kv/compaction",
-        r#"{"revision":"3","physical":true}"#,
-        Whole,
-    ),
+    ("watch", r#"{"create_request":{"key":"YQ==","start_revision":"-5"}}"#, Lines),
+    ("watch", r#"{"create_request":{"key":"YQ==","start_revision":"2","prev_kv":true}}"#, Lines),
+    ("kv/compaction", r#"{"revision":"3","physical":true}"#, Whole),
     ("kv/compaction", r#"{"revision":"3"}"#, Whole),
     ("kv/compaction", r#"{"revision":"900"}"#, Whole),
     ("kv/range", r#"{"key":"YQ==","revision":"2"}"#, Whole),
@@ -144,11 +108,7 @@ const CALLS: &[(&str, &str, Comparison)] = &[
     ("lease/leases", "", Whole),
     ("kv/lease/leases", "{}", Whole),
     ("election/leader", r#"{"name":"ZQ=="}"#, Whole),
-    (
-        "election/campaign",
-        r#"{"name":"ZQ==","value":"MQ==","lease":"99"}"#,
-        Whole,
-    ),
+    ("election/campaign", r#"{"name":"ZQ==","value":"MQ==","lease":"99"}"#, Whole),
     ("election/leader", r#"{"name":"ZQ=="}"#, Whole),
     ("election/observe", r#"{"name":"ZQ=="}"#, Lines),
     ("election/observe", r#"{"name":5}"#, Error),
@@ -161,59 +121,23 @@ const CALLS: &[(&str, &str, Comparison)] = &[
     ("lease/revoke", r#"{"ID":"99"}"#, Whole),
     ("maintenance/alarm", "{}", Whole),
     ("maintenance/alarm", r#"{"action":"ACTIVATE"}"#, Whole),
-    (
-        "maintenance/alarm",
-        r#"{"action":"ACTIVATE","memberID":"7","alarm":"NOSPACE"}"#,
-        Whole,
-    ),
-    (
-        "maintenance/alarm",
-        r#"{"action":"ACTIVATE","memberID":"7","alarm":"NOSPACE"}"#,
-        Whole,
-    ),
+    ("maintenance/alarm", r#"{"action":"ACTIVATE","memberID":"7","alarm":"NOSPACE"}"#, Whole),
+    ("maintenance/alarm", r#"{"action":"ACTIVATE","memberID":"7","alarm":"NOSPACE"}"#, Whole),
     ("maintenance/alarm", r#"{"alarm":"CORRUPT"}"#, Whole),
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Whole),
     ("kv/put", "{}", Whole),
     ("lease/grant", r#"{"ID":"77","TTL":"600"}"#, Whole),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_put":{"key":"YQ=="}}]}"#,
-        Whole,
-    ),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_delete_range":{"key":"YQ=="}}]}"#,
-        Whole,
-    ),
+    ("kv/txn", r#"{"success":[{"request_put":{"key":"YQ=="}}]}"#, Whole),
+    ("kv/txn", r#"{"success":[{"request_delete_range":{"key":"YQ=="}}]}"#, Whole),
     ("kv/deleterange", r#"{"key":"Yg=="}"#, Whole),
-    (
-        "maintenance/alarm",
-        r#"{"action":"ACTIVATE","memberID":"8","alarm":"CORRUPT"}"#,
-        Whole,
-    ),
+    ("maintenance/alarm", r#"{"action":"ACTIVATE","memberID":"8","alarm":"CORRUPT"}"#, Whole),
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Whole),
     ("kv/deleterange", r#"{"key":"Yg=="}"#, Whole),
     ("kv/range", r#"{"key":"YQ=="}"#, Whole),
-    (
-        "kv/txn",
-        r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#,
-        Whole,
-    ),
-    (
-        "maintenance/alarm",
-        r#"{"action":"DEACTIVATE","memberID":"8","alarm":"CORRUPT"}"#,
-        Whole,
-    ),
-    (
-        "maintenance/alarm",
-        r#"{"action":"DEACTIVATE","memberID":"9","alarm":"NOSPACE"}"#,
-        Whole,
-    ),
-    (
-        "maintenance/alarm",
-        r#"{"action":"DEACTIVATE","memberID":"7","alarm":"NOSPACE"}"#,
-        Whole,
-    ),
+    ("kv/txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#, Whole),
+    ("maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"8","alarm":"CORRUPT"}"#, Whole),
+    ("maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"9","alarm":"NOSPACE"}"#, Whole),
+    ("maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"7","alarm":"NOSPACE"}"#, Whole),
     ("maintenance/alarm", "{}", Whole),
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Whole),
     ("auth/authenticate", r#"{"name":"u","password":"p"}"#, Whole),
@@ -279,12 +203,7 @@ async fn comparable_parts(mut response: Response, kind: Comparison) -> Value {
     let status = response.status;
     // Only finite responses are read to the end.
     let body = match kind {
-        Lines => response
-            .lines(1)
-            .await
-            .iter()
-            .map(|line| parse_masked(line))
-            .collect(),
+        Lines => response.lines(1).await.iter().map(|line| parse_masked(line)).collect(),
         Status => return Value::from(status),
         Error => parse_masked(&response.whole().await.text())["code"].clone(),
         Whole => {
@@ -299,16 +218,9 @@ async fn comparable_parts(mut response: Response, kind: Comparison) -> Value {
 #[ignore = "slow; needs etcd 3.5"]
 async fn json_gateway_matches_etcd() {
     let (etcd, quorate) = (start_etcd(ETCD_3_5).await, start_quorate(3).await);
-    let sides = [
-        wait_ready(&etcd.endpoint).await,
-        wait_ready(&quorate.etcd[0]).await,
-    ];
-    let calls = CALLS
-        .iter()
-        .map(|(path, body, kind)| (format!("POST /v3/{path}"), *body, *kind));
-    let pages = PAGES
-        .iter()
-        .map(|(head, kind)| (head.to_string(), "", *kind));
+    let sides = [wait_ready(&etcd.endpoint).await, wait_ready(&quorate.etcd[0]).await];
+    let calls = CALLS.iter().map(|(path, body, kind)| (format!("POST /v3/{path}"), *body, *kind));
+    let pages = PAGES.iter().map(|(head, kind)| (head.to_string(), "", *kind));
     let mut differences = 0;
     for (head, body, kind) in calls.chain(pages) {
         let ask = async |side| comparable_parts(send(side, &head, &[], body).await, kind).await;
@@ -348,9 +260,7 @@ async fn watch_with_closed_body(endpoint: &str) -> Vec<Value> {
     let mut response = send(endpoint, "POST /v3/watch", &[], only).await;
     let mut responses = response.lines(1).await;
     for _ in 0..2 {
-        post(endpoint, "/v3/kv/put", r#"{"key":"bw=="}"#)
-            .await
-            .expect(200);
+        post(endpoint, "/v3/kv/put", r#"{"key":"bw=="}"#).await.expect(200);
         responses.extend(response.lines(1).await);
     }
     responses.iter().map(|line| parse_masked(line)).collect()
@@ -374,23 +284,14 @@ async fn json_watches_stream_lines_and_calls_time_out() {
     let quorate = start_quorate(3).await;
     let actual = watch_with_open_body(wait_ready(&quorate.etcd[0]).await).await;
     assert_eq!(actual.len(), 6, "{actual:#?}");
-    assert_eq!(
-        actual[3]["result"]["events"][0]["type"], "DELETE",
-        "{actual:#?}"
-    );
+    assert_eq!(actual[3]["result"]["events"][0]["type"], "DELETE", "{actual:#?}");
     let responses = watch_with_closed_body(&quorate.etcd[0]).await;
     assert_eq!(responses.len(), 3, "{responses:#?}");
     let bad = post(&quorate.etcd[0], "/v3/watch", "{\"create").await;
     let text = bad.expect(400).text();
-    assert_eq!(
-        text,
-        "{\"error\":{\"code\":3,\"message\":\"unexpected EOF\"}}\n"
-    );
+    assert_eq!(text, "{\"error\":{\"code\":3,\"message\":\"unexpected EOF\"}}\n");
     let timed_out = call_past_deadline(&quorate.etcd[0]).await;
-    assert_eq!(
-        (&timed_out[0], &timed_out[1][1]["code"]),
-        (&504.into(), &4.into())
-    );
+    assert_eq!((&timed_out[0], &timed_out[1][1]["code"]), (&504.into(), &4.into()));
 }
 
 #[tokio::test]

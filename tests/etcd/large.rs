@@ -48,10 +48,7 @@ fn all_rows_request() -> RangeRequest {
 /// Reads a range stream, pausing after the first part.
 async fn read_stream(mut client: KvClient<Channel>) -> Vec<KeyValue> {
     // A sort target without a sort order has no effect: rows arrive in key order.
-    let request = RangeRequest {
-        sort_target: SortTarget::Mod.into(),
-        ..all_rows_request()
-    };
+    let request = RangeRequest { sort_target: SortTarget::Mod.into(), ..all_rows_request() };
     let mut stream = client.range_stream(request).await.unwrap().into_inner();
     let mut rows = Vec::new();
     while let Some(part) = stream.message().await.unwrap() {
@@ -85,37 +82,22 @@ async fn snapshot(endpoint: String) -> usize {
 async fn range(client: &mut KvClient<Channel>, request: RangeRequest) -> RangeResponse {
     // A node that has just been started may not know the keyspace.
     let attempt = async || client.range(request.clone()).await;
-    let response = retry("a response", READY_TIMEOUT, attempt)
-        .await
-        .into_inner();
-    RangeResponse {
-        header: None,
-        ..response
-    }
+    let response = retry("a response", READY_TIMEOUT, attempt).await.into_inner();
+    RangeResponse { header: None, ..response }
 }
 
 /// Sends a transaction with a put and with ranges that exceed the response size limit.
 async fn check_oversized_txn_changes_nothing(client: &mut KvClient<Channel>) {
     let key = Bytes::from_static(b"written");
-    let put = request_op::Request::RequestPut(PutRequest {
-        key: key.clone(),
-        ..PutRequest::default()
-    });
+    let put =
+        request_op::Request::RequestPut(PutRequest { key: key.clone(), ..PutRequest::default() });
     let range = request_op::Request::RequestRange(all_rows_request());
-    let success = [put, range.clone(), range].map(|request| RequestOp {
-        request: Some(request),
-    });
-    let txn = TxnRequest {
-        success: success.into(),
-        ..TxnRequest::default()
-    };
+    let success = [put, range.clone(), range].map(|request| RequestOp { request: Some(request) });
+    let txn = TxnRequest { success: success.into(), ..TxnRequest::default() };
     let status = client.txn(txn).await.map(drop).unwrap_err();
     assert_eq!(status.code(), Code::OutOfRange, "{status}");
     assert!(status.message().contains("nothing was changed"), "{status}");
-    let written = RangeRequest {
-        key,
-        ..RangeRequest::default()
-    };
+    let written = RangeRequest { key, ..RangeRequest::default() };
     assert_eq!(self::range(client, written).await.count, 0);
 }
 
@@ -137,18 +119,12 @@ async fn large_reads_stream_in_small_parts_without_timing_out() {
         keys_only: true,
         ..all_rows_request()
     };
-    let first = RangeRequest {
-        limit: 3,
-        ..all_rows_request()
-    };
+    let first = RangeRequest { limit: 3, ..all_rows_request() };
     for request in [all_rows_request(), first, last_by_value] {
         let expected = range(&mut clients[0], request.clone()).await;
         assert_eq!(expected.count, ROWS as i64);
         for client in &mut clients[1..] {
-            assert!(
-                range(client, request.clone()).await == expected,
-                "{request:?}"
-            );
+            assert!(range(client, request.clone()).await == expected, "{request:?}");
         }
     }
 

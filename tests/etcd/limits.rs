@@ -18,17 +18,11 @@ use crate::harness::retry;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn put_request(key: &'static str, value: &'static str) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        value: value.into(),
-        ..PutRequest::default()
-    }
+    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
 fn operation(put: PutRequest) -> RequestOp {
-    RequestOp {
-        request: Some(request_op::Request::RequestPut(put)),
-    }
+    RequestOp { request: Some(request_op::Request::RequestPut(put)) }
 }
 
 async fn put(
@@ -46,10 +40,7 @@ async fn refused(client: &mut KvClient<Channel>, key: &'static str, value: &'sta
 }
 
 async fn set_schema_and_quota(native: &Client) {
-    let quota = PrefixQuota {
-        max_keys: 2,
-        max_bytes: 0,
-    };
+    let quota = PrefixQuota { max_keys: 2, max_bytes: 0 };
     let change = KeyspaceChange {
         schemas: vec![("ports/".to_owned(), r#"{"type":"integer"}"#.to_owned())],
         quotas: vec![("app/".to_owned(), quota)],
@@ -109,10 +100,7 @@ async fn etcd_puts_obey_schemas_and_quotas() {
         failure: vec![operation(put_request("app/a", "2"))],
     };
     assert!(!client.txn(txn).await.unwrap().into_inner().succeeded);
-    let delete = DeleteRangeRequest {
-        key: "app/before".into(),
-        ..DeleteRangeRequest::default()
-    };
+    let delete = DeleteRangeRequest { key: "app/before".into(), ..DeleteRangeRequest::default() };
     client.delete_range(delete).await.unwrap();
     put(&mut client, "app/b", "1").await.unwrap();
 }

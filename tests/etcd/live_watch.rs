@@ -41,11 +41,7 @@ impl LiveWatch {
         let mut responses = client.watch(request_stream).await?.into_inner();
         let created = responses.message().await?;
         assert!(created.is_some_and(|created| created.created));
-        Ok(LiveWatch {
-            _requests: requests,
-            responses,
-            events: Vec::new(),
-        })
+        Ok(LiveWatch { _requests: requests, responses, events: Vec::new() })
     }
 
     /// Returns all events up to the put of `key` at `revision`.

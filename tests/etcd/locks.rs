@@ -50,17 +50,8 @@ fn lock(channel: &Channel, lease: i64) -> tokio::task::JoinHandle<(Bytes, i64)> 
         let name = Bytes::from_static(b"door");
         let response = client.lock(LockRequest { name, lease }).await.unwrap();
         let key = response.into_inner().key;
-        let request = RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        };
-        let row = reader
-            .range(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .kvs
-            .remove(0);
+        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let row = reader.range(request).await.unwrap().into_inner().kvs.remove(0);
         (key, row.create_revision)
     })
 }
@@ -94,14 +85,8 @@ async fn locks_and_elections_are_held_by_one_at_a_time() {
     let fourth = lock(&channel, leases[3]);
     wait_for_queue_length(&channel, "door", 2).await;
     let revoke = LeaseRevokeRequest { id: leases[2] };
-    LeaseClient::new(channel.clone())
-        .lease_revoke(revoke)
-        .await
-        .unwrap();
-    tokio::time::timeout(TIMEOUT, fourth)
-        .await
-        .unwrap()
-        .unwrap();
+    LeaseClient::new(channel.clone()).lease_revoke(revoke).await.unwrap();
+    tokio::time::timeout(TIMEOUT, fourth).await.unwrap().unwrap();
 
     elections(&channel, (leases[0], leases[1])).await;
 }
@@ -118,11 +103,7 @@ async fn elections(channel: &Channel, (one, other): (i64, i64)) {
         value: Bytes::from_static(value.as_bytes()),
     };
     let mut observed = client.observe(leader_request()).await.unwrap().into_inner();
-    let won = client
-        .campaign(campaign(one, "a"))
-        .await
-        .unwrap()
-        .into_inner();
+    let won = client.campaign(campaign(one, "a")).await.unwrap().into_inner();
     let mut rival = client.clone();
     let waiting = tokio::spawn(async move { rival.campaign(campaign(other, "b")).await });
     wait_for_queue_length(channel, "chair", 2).await;
@@ -131,33 +112,18 @@ async fn elections(channel: &Channel, (one, other): (i64, i64)) {
         value: Bytes::from_static(value.as_bytes()),
     };
     client.proclaim(proclaim_request("a2")).await.unwrap();
-    let leader_kv = client
-        .leader(leader_request())
-        .await
-        .unwrap()
-        .into_inner()
-        .kv
-        .unwrap();
+    let leader_kv = client.leader(leader_request()).await.unwrap().into_inner().kv.unwrap();
     assert_eq!(&leader_kv.value[..], b"a2");
     assert!(!waiting.is_finished(), "the election has two leaders");
-    let resign = ResignRequest {
-        leader: won.leader.clone(),
-    };
+    let resign = ResignRequest { leader: won.leader.clone() };
     client.resign(resign).await.unwrap();
-    tokio::time::timeout(TIMEOUT, waiting)
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap().unwrap();
     let late = client.proclaim(proclaim_request("a3")).await.unwrap_err();
     assert_eq!(late.message(), "election: not leader");
     let mut seen = Vec::new();
     while seen.last().is_none_or(|value: &Bytes| value != "b") {
         let response = tokio::time::timeout(TIMEOUT, observed.message()).await;
-        let response = response
-            .expect("a notification of the new leader")
-            .unwrap()
-            .unwrap();
+        let response = response.expect("a notification of the new leader").unwrap().unwrap();
         seen.push(response.kv.unwrap().value);
     }
     assert!(seen.iter().any(|value| value.starts_with(b"a")), "{seen:?}");

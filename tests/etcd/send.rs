@@ -51,10 +51,7 @@ pub struct Outcome {
 fn mask(header: &mut Option<ResponseHeader>) -> i64 {
     let revision = header.as_ref().map_or(0, |header| header.revision);
     if let Some(header) = header {
-        *header = ResponseHeader {
-            revision,
-            ..ResponseHeader::default()
-        };
+        *header = ResponseHeader { revision, ..ResponseHeader::default() };
     }
     revision
 }
@@ -82,15 +79,11 @@ fn to_outcome<T: Debug>(
         Ok(response) => {
             let mut response = response.into_inner();
             let revision = header(&mut response);
-            Outcome {
-                text: format!("{response:?}"),
-                revision,
-            }
+            Outcome { text: format!("{response:?}"), revision }
         }
-        Err(status) => Outcome {
-            text: format!("{:?}: {}", status.code(), status.message()),
-            revision: 0,
-        },
+        Err(status) => {
+            Outcome { text: format!("{:?}: {}", status.code(), status.message()), revision: 0 }
+        }
     }
 }
 
@@ -105,10 +98,7 @@ impl Store {
         };
         let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
         while store.send(Operation::Range(probe_request())).await.revision == 0 {
-            assert!(
-                tokio::time::Instant::now() < deadline,
-                "{endpoint:?} is not ready"
-            );
+            assert!(tokio::time::Instant::now() < deadline, "{endpoint:?} is not ready");
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
         store
@@ -215,10 +205,7 @@ impl Store {
         match tokio::time::timeout(RESPONSE_TIMEOUT, self.collect_watch(create)).await {
             Ok(Ok(text)) => Outcome { text, revision: 0 },
             Ok(Err(status)) => to_outcome::<()>(Err(status), |()| 0),
-            Err(_) => Outcome {
-                text: "hangs".to_owned(),
-                revision: 0,
-            },
+            Err(_) => Outcome { text: "hangs".to_owned(), revision: 0 },
         }
     }
 
@@ -242,13 +229,9 @@ impl Store {
             return Ok(text);
         }
         // etcd reports no progress for a watch that starts at a future revision.
-        let was_cancelled = from <= now
-            && self
-                .catch_up(&send_request, &mut responses, &mut text)
-                .await?;
-        send_request(RequestUnion::CancelRequest(WatchCancelRequest {
-            watch_id: id,
-        }));
+        let was_cancelled =
+            from <= now && self.catch_up(&send_request, &mut responses, &mut text).await?;
+        send_request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: id }));
         if was_cancelled {
             return Ok(text);
         }

@@ -42,9 +42,7 @@ pub fn find(name: &str, variable: &str, min_version: (u32, u32)) -> PathBuf {
         Some(named) => vec![named.into()],
         None => Vec::from_iter(std::env::split_paths(&path).map(|dir| dir.join(name))),
     };
-    let found = candidates
-        .into_iter()
-        .find(|path| has_min_version(path, min_version));
+    let found = candidates.into_iter().find(|path| has_min_version(path, min_version));
     let (major, minor) = min_version;
     found.unwrap_or_else(|| {
         panic!("this test needs {name} {major}.{minor} or newer, in PATH or named by {variable}")
@@ -91,11 +89,7 @@ pub async fn start_etcd_from(min_version: (u32, u32), make_data: impl FnOnce(&Pa
     let process = Process::start(&mut command, &dir.path().join("log")).unwrap();
     wait_for_port(address).await;
     wait_for_response(address, "GET /version", "etcdserver").await;
-    Etcd {
-        endpoint: client,
-        process,
-        _dir: dir,
-    }
+    Etcd { endpoint: client, process, _dir: dir }
 }
 
 /// Starts one Quorate node per list of options. Also returns the URLs of their etcd ports.
@@ -106,12 +100,8 @@ pub async fn start_cluster(options: &[&[&str]]) -> (Cluster, Vec<String>) {
         let own = options[index].iter().map(ToString::to_string);
         Vec::from_iter(own.chain([format!("--etcd-listen={}", ports[index])]))
     };
-    let cluster = Cluster::empty()
-        .bootstrap(options.len() as u64, options_of)
-        .await;
-    cluster
-        .wait_for_success("keyspace create etcd --api etcd")
-        .await;
+    let cluster = Cluster::empty().bootstrap(options.len() as u64, options_of).await;
+    cluster.wait_for_success("keyspace create etcd --api etcd").await;
     let urls = ports.iter().map(|address| format!("http://{address}"));
     (cluster, urls.collect())
 }

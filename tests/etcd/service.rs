@@ -39,26 +39,18 @@ fn put_request(key: &str, bytes: usize) -> PutRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_limited_and_counted_and_watches_report_progress() {
-    let options = [
-        "--in-flight-max-bytes=1000000",
-        "--etcd-watch-progress-notify-interval=200ms",
-    ];
+    let options = ["--in-flight-max-bytes=1000000", "--etcd-watch-progress-notify-interval=200ms"];
     let (mut cluster, etcd) = start_cluster(&[&options]).await;
     let (endpoint, http) = (&etcd[0], cluster.node(1).http);
     let mut client = connect(endpoint).await;
     client.put(put_request("first", 10)).await.unwrap();
 
-    let channel = Endpoint::from_shared(endpoint.clone())
-        .unwrap()
-        .connect()
-        .await;
+    let channel = Endpoint::from_shared(endpoint.clone()).unwrap().connect().await;
     let mut health = HealthClient::new(channel.unwrap());
     retry("the node to serve", TIMEOUT, async || {
         let checked = health.check(HealthCheckRequest::default()).await.unwrap();
         let status = checked.into_inner().status();
-        (status == ServingStatus::Serving)
-            .then_some(())
-            .ok_or(status)
+        (status == ServingStatus::Serving).then_some(()).ok_or(status)
     })
     .await;
 
@@ -84,17 +76,10 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
     // Eventually several puts are in flight at the same time.
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while refused == 0 {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "no put was rejected"
-        );
+        assert!(tokio::time::Instant::now() < deadline, "no put was rejected");
         let puts = (0..16).map(|index| {
             let mut client = client.clone();
-            async move {
-                client
-                    .put(put_request(&format!("large/{index}"), 900_000))
-                    .await
-            }
+            async move { client.put(put_request(&format!("large/{index}"), 900_000)).await }
         });
         for put in join_all(puts).await {
             let Err(status) = put else { continue };
@@ -112,10 +97,7 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
         r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1"#,
         &format!(r#"grpc_server_handled_total{{grpc_code="ResourceExhausted",{put_labels}}} "#),
     ] {
-        assert!(
-            etcd_metrics.contains(&format!("\n{line}")),
-            "{line}: {etcd_metrics}"
-        );
+        assert!(etcd_metrics.contains(&format!("\n{line}")), "{line}: {etcd_metrics}");
     }
     let metrics = fetch(http, "GET /metrics", &[]).await.text();
     let is_counted = |op: &str, level: &str, code: &str| {
@@ -125,10 +107,7 @@ async fn requests_are_limited_and_counted_and_watches_report_progress() {
         })
     };
     assert!(is_counted("etcd_put", "linearizable", "OK"), "{metrics}");
-    assert!(
-        is_counted("etcd_put", "none", "RESOURCE_EXHAUSTED"),
-        "{metrics}"
-    );
+    assert!(is_counted("etcd_put", "none", "RESOURCE_EXHAUSTED"), "{metrics}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,10 +121,7 @@ async fn unsupported_calls_fail_with_an_explanation() {
     assert!(refused.message().contains("--listen"), "{refused}");
     let member = post(endpoint, "/v3/cluster/member/add", "{}").await;
     let message = member.expect(501).text();
-    assert!(
-        message.contains("MemberAdd") && message.contains("--join"),
-        "{message}"
-    );
+    assert!(message.contains("MemberAdd") && message.contains("--join"), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -199,11 +175,7 @@ async fn alarm(
     action: alarm_request::AlarmAction,
     alarm: AlarmType,
 ) -> Vec<AlarmMember> {
-    let request = AlarmRequest {
-        action: action.into(),
-        member_id: 7,
-        alarm: alarm.into(),
-    };
+    let request = AlarmRequest { action: action.into(), member_id: 7, alarm: alarm.into() };
     client.alarm(request).await.unwrap().into_inner().alarms
 }
 
@@ -230,10 +202,7 @@ async fn an_alarm_is_reported_and_blocks_writes_until_deactivated() {
     let elsewhere = MaintenanceClient::connect(quorate.etcd[2].clone()).await;
     client.put(put_request("a", 1)).await.unwrap();
 
-    let full = AlarmMember {
-        member_id: 7,
-        alarm: AlarmType::Nospace.into(),
-    };
+    let full = AlarmMember { member_id: 7, alarm: AlarmType::Nospace.into() };
     let raised = alarm(&mut maintenance, Activate, AlarmType::Nospace).await;
     assert_eq!(raised, [full]);
     let shown = alarm(&mut elsewhere.unwrap(), Get, AlarmType::None).await;
@@ -249,15 +218,10 @@ async fn an_alarm_is_reported_and_blocks_writes_until_deactivated() {
     let full = "etcdserver: mvcc: database space exceeded";
     assert_eq!(refused.message(), full);
     assert_eq!(put_until(&mut other, Code::ResourceExhausted).await, full);
-    let read = RangeRequest {
-        key: Bytes::from_static(b"a"),
-        ..RangeRequest::default()
-    };
+    let read = RangeRequest { key: Bytes::from_static(b"a"), ..RangeRequest::default() };
     assert_eq!(client.range(read).await.unwrap().into_inner().count, 1);
-    let delete = DeleteRangeRequest {
-        key: Bytes::from_static(b"a"),
-        ..DeleteRangeRequest::default()
-    };
+    let delete =
+        DeleteRangeRequest { key: Bytes::from_static(b"a"), ..DeleteRangeRequest::default() };
     client.delete_range(delete).await.unwrap();
 
     alarm(&mut maintenance, Deactivate, AlarmType::Nospace).await;

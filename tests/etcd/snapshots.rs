@@ -24,10 +24,7 @@ const LEASE: i64 = 0x7e57;
 
 async fn fill(server: &str) {
     let mut leases = LeaseClient::connect(server.to_owned()).await.unwrap();
-    let grant = LeaseGrantRequest {
-        ttl: 600,
-        id: LEASE,
-    };
+    let grant = LeaseGrantRequest { ttl: 600, id: LEASE };
     leases.lease_grant(grant).await.unwrap();
     let mut client = connect(server).await;
     for index in 0..ROWS {
@@ -40,10 +37,8 @@ async fn fill(server: &str) {
         };
         client.put(put).await.unwrap();
     }
-    let delete = DeleteRangeRequest {
-        key: Bytes::from_static(b"key/7"),
-        ..DeleteRangeRequest::default()
-    };
+    let delete =
+        DeleteRangeRequest { key: Bytes::from_static(b"key/7"), ..DeleteRangeRequest::default() };
     client.delete_range(delete).await.unwrap();
 }
 
@@ -54,9 +49,7 @@ async fn read_all(server: &str) -> RangeResponse {
         ..RangeRequest::default()
     };
     let attempt = async || connect(server).await.range(request.clone()).await;
-    retry("a response", READY_TIMEOUT, attempt)
-        .await
-        .into_inner()
+    retry("a response", READY_TIMEOUT, attempt).await.into_inner()
 }
 
 async fn save(server: &str, to: &Path) {
@@ -67,9 +60,7 @@ async fn save(server: &str, to: &Path) {
 async fn save_as(server: &str, token: Option<&str>, to: &Path) {
     let mut request = tonic::Request::new(SnapshotRequest {});
     if let Some(token) = token {
-        request
-            .metadata_mut()
-            .insert("token", token.parse().unwrap());
+        request.metadata_mut().insert("token", token.parse().unwrap());
     }
     let client = MaintenanceClient::connect(server.to_owned()).await;
     let stream = client.unwrap().snapshot(request).await;
@@ -114,25 +105,15 @@ async fn assert_same_contents(restored: &str, before: &RangeResponse) {
     let revision = |response: &RangeResponse| response.header.as_ref().unwrap().revision;
     assert_eq!(revision(&after), revision(before));
     let mut leases = LeaseClient::connect(restored.to_owned()).await.unwrap();
-    let ttl_request = LeaseTimeToLiveRequest {
-        id: LEASE,
-        keys: true,
-    };
-    let lease = leases
-        .lease_time_to_live(ttl_request)
-        .await
-        .unwrap()
-        .into_inner();
+    let ttl_request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
+    let lease = leases.lease_time_to_live(ttl_request).await.unwrap().into_inner();
     let with_lease = before.kvs.iter().filter(|row| row.lease == LEASE).count();
     assert_eq!((lease.granted_ttl, lease.keys.len()), (600, with_lease));
 }
 
 /// Puts a key and returns the revision of the write.
 async fn put(server: &str, key: String) -> i64 {
-    let put = PutRequest {
-        key: key.into(),
-        ..PutRequest::default()
-    };
+    let put = PutRequest { key: key.into(), ..PutRequest::default() };
     let response = connect(server).await.put(put).await.unwrap();
     response.into_inner().header.unwrap().revision
 }
@@ -160,9 +141,7 @@ async fn import_snapshot(source: &str) {
     // A member's own database has no checksum, so only its pages show that it is truncated.
     let (whole, bare) = (std::fs::read(&copy).unwrap(), format!("{copy}.bare"));
     std::fs::write(&bare, &whole[..32 << 10]).unwrap();
-    target
-        .expect(7, &["import", &bare, "--skip-hash-check"])
-        .await;
+    target.expect(7, &["import", &bare, "--skip-hash-check"]).await;
     std::fs::write(&bare, &whole[..whole.len() - 32]).unwrap();
     target.expect(2, &["import", &bare]).await;
     let other = ["import", &bare, "--skip-hash-check", "--keyspace", "other"];
@@ -179,16 +158,8 @@ async fn import_snapshot(source: &str) {
     restored.expect(0, &["backup", "restore", &backups]).await;
     assert!(read_all(&restored.etcd[0]).await.kvs == before.kvs);
     assert!(put(&restored.etcd[0], "new".into()).await > ghost);
-    let read = RangeRequest {
-        key: "ghost".into(),
-        revision: ghost,
-        ..RangeRequest::default()
-    };
-    let refused = connect(&restored.etcd[0])
-        .await
-        .range(read)
-        .await
-        .unwrap_err();
+    let read = RangeRequest { key: "ghost".into(), revision: ghost, ..RangeRequest::default() };
+    let refused = connect(&restored.etcd[0]).await.range(read).await.unwrap_err();
     assert!(refused.message().contains("compacted"), "{refused}");
 }
 
@@ -209,9 +180,8 @@ async fn follow_until_switch(source: &str) {
     let target = start_quorate(1).await;
     // The first member is down.
     let down = free_address();
-    let mut import = target.command(&format!(
-        "import --from-etcd {down},{source} --switch-after 1m"
-    ));
+    let mut import =
+        target.command(&format!("import --from-etcd {down},{source} --switch-after 1m"));
     let mut import = import.stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr_lines = BufReader::new(import.stderr.take().unwrap()).lines();
     for index in 0..100 {
@@ -228,11 +198,7 @@ async fn follow_until_switch(source: &str) {
     };
     connect(source).await.delete_range(delete).await.unwrap();
     signal(import.id().unwrap(), "TERM");
-    assert!(
-        import.wait().await.unwrap().success(),
-        "{:?}",
-        stderr_lines.next_line().await
-    );
+    assert!(import.wait().await.unwrap().success(), "{:?}", stderr_lines.next_line().await);
     assert_same_contents(&target.etcd[0], &read_all(source).await).await;
 }
 
@@ -295,27 +261,16 @@ async fn etcd_restored_from_a_snapshot_requires_authentication() {
     read_all(&quorate.etcd[0]).await;
     enable_auth(&quorate.etcd[0]).await;
     let copy = dir.path().join("copy.db");
-    save_as(
-        &quorate.etcd[0],
-        Some(&log_in(&quorate.etcd[0], "root").await),
-        &copy,
-    )
-    .await;
+    save_as(&quorate.etcd[0], Some(&log_in(&quorate.etcd[0], "root").await), &copy).await;
     let restored = restore_into_etcd(&copy).await;
     let refused = retry("a definite response", READY_TIMEOUT, async || {
         let mut client = connect(&restored.endpoint).await;
-        let request = RangeRequest {
-            key: "key".into(),
-            ..RangeRequest::default()
-        };
+        let request = RangeRequest { key: "key".into(), ..RangeRequest::default() };
         match client.range(request).await.unwrap_err() {
             refused if refused.code() == tonic::Code::Unavailable => Err(refused),
             refused => Ok(refused),
         }
     })
     .await;
-    assert!(
-        refused.message().contains("user name is empty"),
-        "{refused}"
-    );
+    assert!(refused.message().contains("user name is empty"), "{refused}");
 }

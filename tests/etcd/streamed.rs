@@ -79,10 +79,7 @@ async fn check_streamed_ranges(etcd: Option<Etcd>) {
             ..RangeRequest::default()
         };
         let whole = client.range(request.clone()).await.unwrap().into_inner();
-        let whole = RangeResponse {
-            header: None,
-            ..whole
-        };
+        let whole = RangeResponse { header: None, ..whole };
         let (all, parts) = collect_stream(&mut client, request.clone()).await.unwrap();
         assert_eq!(all, whole, "limit {limit}");
         assert!(parts >= all.kvs.len().div_ceil(1_000), "{parts} parts");

@@ -17,10 +17,8 @@ fn certificates_and_the_ca_of_three_hosts_are_replaced_under_load() {
 
 fn check(script: &str, round_trip_ms: &str) {
     let script = format!("{}/tests/netns/{script}", env!("CARGO_MANIFEST_DIR"));
-    let output = Command::new(script)
-        .args([env!("CARGO_BIN_EXE_quorate"), round_trip_ms])
-        .output()
-        .unwrap();
+    let output =
+        Command::new(script).args([env!("CARGO_BIN_EXE_quorate"), round_trip_ms]).output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     eprintln!("{stdout}{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && stdout.contains("all is well"));

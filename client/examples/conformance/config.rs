@@ -23,9 +23,8 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) async fn start(client: &Client, command: Command) -> Outcome<Self> {
         let ladder = format!("linearizable > cached:{}ms", command.max_age_ms).parse()?;
-        let mut live = client
-            .live_config(&command.key, Some(command.cache_dir.into()), ladder)
-            .await?;
+        let mut live =
+            client.live_config(&command.key, Some(command.cache_dir.into()), ladder).await?;
         // After a rejection, the last-known-good copy is current.
         for _ in 0..2 {
             let accepted = live.current();
@@ -46,18 +45,11 @@ impl Program {
     }
 
     pub(crate) fn values(&self) -> Value {
-        self.accepted
-            .iter()
-            .map(|(name, value)| (text(name), text(value)))
-            .collect()
+        self.accepted.iter().map(|(name, value)| (text(name), text(value))).collect()
     }
 
     pub(crate) fn report(&self, failure: &str) {
-        let health = if failure.is_empty() {
-            Ok(())
-        } else {
-            Err(failure)
-        };
+        let health = if failure.is_empty() { Ok(()) } else { Err(failure) };
         self.live.report(&self.accepted, health);
     }
 }

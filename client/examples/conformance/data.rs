@@ -20,12 +20,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
         "put" => json!(client.put(key, command.value).await?.revision.0),
         "get" | "leader" => json!(client.get(key).await?.entry.map(|entry| text(&entry.value))),
         "typed" => typed(client.get(key).await?.typed),
-        "update" => typed(
-            client
-                .update(key, change(&command.change), options)
-                .await?
-                .typed,
-        ),
+        "update" => typed(client.update(key, change(&command.change), options).await?.typed),
         "transaction" => {
             let txn = Txn {
                 compare: command.compare.iter().map(compare).collect(),
@@ -33,23 +28,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
                 otherwise: command.otherwise.iter().map(operation).collect(),
             };
             let done = client.txn(txn, options).await?;
-            let values = done
-                .results
-                .into_iter()
-                .map(|result| result.entry.map(|entry| text(&entry.value)));
+            let values =
+                done.results.into_iter().map(|result| result.entry.map(|entry| text(&entry.value)));
             json!([done.succeeded, values.collect::<Value>()])
         }
         "query" => {
-            let spans = command.spans.iter().map(|[from, to]| TermSpan {
-                from: term(from),
-                to: term(to),
-            });
+            let spans =
+                command.spans.iter().map(|[from, to]| TermSpan { from: term(from), to: term(to) });
             let mut query = QueryOptions::new(key, spans.collect());
             query.scan.prefix = command.prefix.into();
-            let keys = client
-                .query_all(query)
-                .take(command.limit)
-                .map_ok(|entry| text(&entry.key));
+            let keys = client.query_all(query).take(command.limit).map_ok(|entry| text(&entry.key));
             json!(keys.try_collect::<Vec<_>>().await?)
         }
         other => return Err(format!("unknown command {other}").into()),
@@ -69,10 +57,7 @@ fn compare(condition: &Value) -> Compare {
         }
         value => Expect::Value(bytes(value)),
     };
-    Compare {
-        key: bytes(&condition[0]),
-        expect,
-    }
+    Compare { key: bytes(&condition[0]), expect }
 }
 
 fn operation(step: &Value) -> Operation {
@@ -99,9 +84,7 @@ fn change(wire: &Value) -> Change {
         Some(("put", value)) => Change::Put(bytes(value)),
         Some(("putLatest", value)) => Change::PutLatest(bytes(value)),
         Some(("fields", Value::Object(fields))) => {
-            let fields = fields
-                .iter()
-                .map(|(name, field)| (name.clone().into(), change(field)));
+            let fields = fields.iter().map(|(name, field)| (name.clone().into(), change(field)));
             Change::Fields(fields.collect())
         }
         _ => Change::Delete,
@@ -125,11 +108,7 @@ fn field(state: &FieldValue) -> Value {
     } else if !state.elements.is_empty() {
         state.elements.iter().map(text).collect()
     } else if !state.fields.is_empty() {
-        state
-            .fields
-            .iter()
-            .map(|(name, state)| (text(name), field(state)))
-            .collect()
+        state.fields.iter().map(|(name, state)| (text(name), field(state))).collect()
     } else {
         json!(state.counter.unwrap_or_default())
     }

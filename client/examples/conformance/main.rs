@@ -103,27 +103,19 @@ impl Driver {
             });
             return Ok(Value::Null);
         }
-        let client = self
-            .client
-            .as_ref()
-            .ok_or("not connected")?
-            .keyspace(&command.keyspace)?;
+        let client = self.client.as_ref().ok_or("not connected")?.keyspace(&command.keyspace)?;
         let (key, value) = (command.key.clone(), command.value.clone());
         let lock = self.lock.as_mut().ok_or("no lock");
         let config = self.config.as_ref().ok_or("no configuration");
         match &*command.op {
             "campaign" => {
-                let lock = client
-                    .lock(key, value, LOCK_TTL, LOCK_TTL)
-                    .await?
-                    .ok_or("timed out")?;
+                let lock = client.lock(key, value, LOCK_TTL, LOCK_TTL).await?.ok_or("timed out")?;
                 return Ok(json!(self.lock.insert(lock).fence.token.0));
             }
             "is_lost" => return Ok(json!(lock?.lost().now_or_never().is_some())),
             "fenced_put" => {
-                let fenced = client
-                    .put_fenced(&lock?.fence, key, value, WriteOptions::default())
-                    .await?;
+                let fenced =
+                    client.put_fenced(&lock?.fence, key, value, WriteOptions::default()).await?;
                 return Ok(json!(matches!(fenced, Fenced::Done { .. })));
             }
             "unlock" => self.lock.take().ok_or("no lock")?.unlock().await?,
@@ -131,14 +123,7 @@ impl Driver {
             "values" => return Ok(config?.values()),
             "instance" => return Ok(json!(config?.live.name())),
             "report" => config?.report(&value),
-            "unfollow" => {
-                self.config
-                    .take()
-                    .ok_or("no configuration")?
-                    .live
-                    .close()
-                    .await
-            }
+            "unfollow" => self.config.take().ok_or("no configuration")?.live.close().await,
             _ => return data::run(&client, command).await,
         }
         Ok(Value::Null)

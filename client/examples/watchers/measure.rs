@@ -146,9 +146,5 @@ pub async fn measure(
             *buckets.entry(delay / BUCKET_US).or_default() += 1;
         }
     }
-    Ok(Delays {
-        written,
-        delivered: started.elapsed(),
-        buckets,
-    })
+    Ok(Delays { written, delivered: started.elapsed(), buckets })
 }

@@ -39,8 +39,7 @@ impl Admin {
         Q: Clone,
         F: AsyncFn(AdminClient<AuthChannel>, Request<Q>) -> Result<Response<A>, Status>,
     {
-        self.call_service(Endpoint::admin, policy, request, send)
-            .await
+        self.call_service(Endpoint::admin, policy, request, send).await
     }
 
     /// Sends a request to one endpoint after another until one responds.
@@ -81,9 +80,7 @@ impl Admin {
                 (Ok(()), RetryPolicy::IfNotApplied) => sent.await,
             };
             if policy != RetryPolicy::Always
-                && !result
-                    .as_ref()
-                    .is_err_and(|failure| failure.effect() == Effect::None)
+                && !result.as_ref().is_err_and(|failure| failure.effect() == Effect::None)
             {
                 self.client.notify_change();
             }
@@ -108,10 +105,9 @@ impl Admin {
             let is_safe = policy != RetryPolicy::IfNotApplied || failure.effect() == Effect::None;
             let remaining = shared.timeout.saturating_sub(started.elapsed());
             match next {
-                RetryDecision::Retry {
-                    pause,
-                    avoid_endpoint: rest_endpoint,
-                } if is_safe && shared.retries && pause + RETRY_TIME_MIN < remaining => {
+                RetryDecision::Retry { pause, avoid_endpoint: rest_endpoint }
+                    if is_safe && shared.retries && pause + RETRY_TIME_MIN < remaining =>
+                {
                     if rest_endpoint {
                         shared.endpoints.mark_unhealthy(index);
                     }
@@ -119,11 +115,7 @@ impl Admin {
                 }
                 RetryDecision::Retry { .. } | RetryDecision::ReassignId | RetryDecision::GiveUp => {
                     let is_mutation = policy == RetryPolicy::IfNotApplied;
-                    let effect = if is_mutation {
-                        failure.effect()
-                    } else {
-                        Effect::None
-                    };
+                    let effect = if is_mutation { failure.effect() } else { Effect::None };
                     let failure = best_failure.take().unwrap_or(failure);
                     return Err(self.to_client_error(
                         failure,
@@ -147,11 +139,7 @@ impl Admin {
         attempts: u32,
         effect: Effect,
     ) -> ClientError {
-        let fate = Fate {
-            effect,
-            attempts,
-            ..Fate::UNTOUCHED
-        };
+        let fate = Fate { effect, attempts, ..Fate::UNTOUCHED };
         match failure {
             Failure::Refused(mut error) => {
                 error.fate = fate;

@@ -14,11 +14,7 @@ use super::snapshot::Snapshot;
 use crate::atomic_file;
 
 fn file_error(doing: &'static str, path: &Path, source: io::Error) -> CachedError {
-    CachedError::File {
-        doing,
-        path: path.to_owned(),
-        source,
-    }
+    CachedError::File { doing, path: path.to_owned(), source }
 }
 
 /// Returns the file's path and the copy in it. A corrupt file, or one for another prefix, is
@@ -32,10 +28,7 @@ pub(super) async fn open(
     endpoints.sort();
     endpoints.dedup();
     let cluster = stable_hash(endpoints.join(",").as_bytes());
-    let name = format!(
-        "{keyspace}-{cluster:016x}-{:016x}.copy",
-        stable_hash(&prefix)
-    );
+    let name = format!("{keyspace}-{cluster:016x}-{:016x}.copy", stable_hash(&prefix));
     let path = dir.join(name);
     tokio::fs::DirBuilder::new()
         .recursive(true)

@@ -25,11 +25,7 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) async fn run(inner: Arc<Inner>) {
     loop {
         // Start the watch before the read, so that no change is missed.
-        match inner
-            .client
-            .watch_per_range(WatchOptions::prefix(inner.prefix.clone()))
-            .await
-        {
+        match inner.client.watch_per_range(WatchOptions::prefix(inner.prefix.clone())).await {
             Ok(mut watch) => while step(&inner, &mut watch).await.is_some() {},
             // For example in a keyspace of mode `eventual`, or while no server responds.
             Err(_) => {

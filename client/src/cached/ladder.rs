@@ -20,10 +20,7 @@ pub struct CachedLadder {
 impl CachedLadder {
     /// Reads from servers at level `linearizable`, without falling back to the copy.
     pub fn default_level() -> Self {
-        Self {
-            served: Some(Ladder::from(Level::Linearizable)),
-            max_age: None,
-        }
+        Self { served: Some(Ladder::from(Level::Linearizable)), max_age: None }
     }
 
     /// Total time budget of the server rungs. `None` means the request timeout.
@@ -34,10 +31,7 @@ impl CachedLadder {
 
     /// Index of the `cached` rung.
     pub(super) fn cached_rung(&self) -> u32 {
-        let server_rungs = self
-            .served
-            .as_ref()
-            .map_or(0, |ladder| ladder.rungs().len());
+        let server_rungs = self.served.as_ref().map_or(0, |ladder| ladder.rungs().len());
         u32::try_from(server_rungs).unwrap_or(u32::MAX)
     }
 }
@@ -51,10 +45,7 @@ impl FromStr for CachedLadder {
             None => (None, text.trim()),
         };
         let Some(age) = last.strip_prefix("cached") else {
-            return Ok(Self {
-                served: Some(text.parse()?),
-                max_age: None,
-            });
+            return Ok(Self { served: Some(text.parse()?), max_age: None });
         };
         let Some(age) = age.strip_prefix(':') else {
             let allowed = "cached:DURATION, as in cached:10m, last in a ladder";
@@ -90,21 +81,13 @@ mod tests {
     fn cached_rung_is_optional_and_last() {
         for (text, budget_ms, age_ms) in [
             ("linearizable@200ms > cached:10m", Some(200), Some(600_000)),
-            (
-                "linearizable@200ms > stale@1s > cached:1s",
-                Some(1200),
-                Some(1000),
-            ),
+            ("linearizable@200ms > stale@1s > cached:1s", Some(1200), Some(1000)),
             ("linearizable > cached:10m", None, Some(600_000)),
             ("cached:5s", None, Some(5000)),
             ("linearizable", None, None),
         ] {
             let ladder: CachedLadder = text.parse().unwrap();
-            assert_eq!(
-                ladder.budget().map(|it| it.as_millis()),
-                budget_ms,
-                "{text}"
-            );
+            assert_eq!(ladder.budget().map(|it| it.as_millis()), budget_ms, "{text}");
             assert_eq!(ladder.max_age.map(|it| it.as_millis()), age_ms, "{text}");
             assert_eq!(ladder.to_string().parse(), Ok(ladder), "{text}");
         }
@@ -112,13 +95,7 @@ mod tests {
 
     #[test]
     fn cached_rung_without_age_or_not_last_is_rejected() {
-        for text in [
-            "cached",
-            "cached:",
-            "cached:5s > stale",
-            "linearizable > cached",
-            "",
-        ] {
+        for text in ["cached", "cached:", "cached:5s > stale", "linearizable > cached", ""] {
             assert!(text.parse::<CachedLadder>().is_err(), "{text}");
         }
     }

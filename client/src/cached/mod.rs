@@ -154,10 +154,7 @@ impl Client {
             changed,
             is_for_instance: AtomicBool::new(false),
         };
-        Ok(Cached {
-            inner: Arc::new(inner),
-            follower: None,
-        })
+        Ok(Cached { inner: Arc::new(inner), follower: None })
     }
 }
 
@@ -190,11 +187,7 @@ impl Cached {
         let Some(served) = &ladder.served else {
             return Ok(true);
         };
-        Ok(!self
-            .inner
-            .fetch(Some(served), ladder.budget())
-            .await?
-            .is_incomplete)
+        Ok(!self.inner.fetch(Some(served), ladder.budget()).await?.is_incomplete)
     }
 
     /// Reads the prefix from servers at the ladder's levels, or else from the copy if it is recent
@@ -215,9 +208,7 @@ impl Cached {
         ladder: &CachedLadder,
     ) -> Result<(CachedState, Option<String>), CachedError> {
         let from_copy = |failed: Option<String>, has_responded: bool| {
-            let state = self
-                .inner
-                .read_from_copy(ladder, Vec::from_iter(failed.clone()));
+            let state = self.inner.read_from_copy(ladder, Vec::from_iter(failed.clone()));
             state.map(|state| (state, failed.filter(|_| has_responded)))
         };
         let Some(served) = &ladder.served else {
@@ -289,9 +280,7 @@ impl Cached {
             return Vec::new();
         };
         let entries = copy.entries.iter();
-        entries
-            .map(|(key, (value, _))| (key.clone(), value.clone()))
-            .collect()
+        entries.map(|(key, (value, _))| (key.clone(), value.clone())).collect()
     }
 
     /// Returns the copy's age, or `None` if there is no copy or the clock has gone backwards.
@@ -343,16 +332,11 @@ impl Inner {
         let Some(copy) = self.copy.lock().clone() else {
             return Ok(false);
         };
-        let scan = ScanOptions {
-            keys_only: true,
-            ..self.scan(None, None)
-        };
+        let scan = ScanOptions { keys_only: true, ..self.scan(None, None) };
         let requested_at = environment::wall_clock();
         let found = PrefixScan::read(&self.client, scan).await?;
         let is_same = |entry: &Entry| {
-            copy.entries
-                .get(&entry.key)
-                .is_some_and(|(_, revision)| *revision == entry.revision)
+            copy.entries.get(&entry.key).is_some_and(|(_, revision)| *revision == entry.revision)
         };
         let CachedState { entries, receipt } = &found.state;
         if found.is_from_other_keyspace(&copy)
@@ -367,10 +351,7 @@ impl Inner {
         let refreshed = Arc::new(refreshed);
         {
             let mut current = self.copy.lock();
-            if current
-                .as_ref()
-                .is_none_or(|current| !Arc::ptr_eq(current, &copy))
-            {
+            if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, &copy)) {
                 // A concurrent read has already replaced the copy.
                 return Ok(true);
             }
@@ -407,10 +388,7 @@ impl Inner {
                 .map(|copy| copy.revision);
             self.update_copy(&found, superseded, valid_at).await?;
         }
-        Ok(Fetched {
-            state: found.state,
-            is_incomplete,
-        })
+        Ok(Fetched { state: found.state, is_incomplete })
     }
 
     /// Replaces the copy with `found`, unless that is older. A copy at `superseded` is always replaced.
@@ -468,7 +446,7 @@ impl Inner {
     ) -> Result<CachedState, String> {
         let Some(max_age) = ladder.max_age else {
             return Err(
-                "the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned(),
+                "the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned()
             );
         };
         let Some(copy) = self.copy.lock().clone() else {
@@ -481,9 +459,7 @@ impl Inner {
             );
         };
         if age > max_age {
-            return Err(format!(
-                "the local copy is {age:.1?} old, which exceeds {max_age:?}"
-            ));
+            return Err(format!("the local copy is {age:.1?} old, which exceeds {max_age:?}"));
         }
         let entries = copy.entries.iter().map(|(key, (value, revision))| {
             let entry = Entry {

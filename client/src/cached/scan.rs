@@ -50,10 +50,7 @@ impl PrefixScan {
                 let is_current =
                     page.at.is_none() || page.receipt.level == Some(Level::Linearizable);
                 return Ok(PrefixScan {
-                    state: CachedState {
-                        entries,
-                        receipt: page.receipt,
-                    },
+                    state: CachedState { entries, receipt: page.receipt },
                     revision: page.at,
                     incarnation,
                     is_restored: is_restored && is_current,

@@ -144,10 +144,7 @@ mod tests {
     fn files_of_earlier_releases_have_no_incarnation() {
         let file = Bytes::from(sample().encode());
         let body = file.slice(MAGIC.len() + 4..file.len() - 8);
-        let expected = Snapshot {
-            incarnation: 0,
-            ..sample()
-        };
+        let expected = Snapshot { incarnation: 0, ..sample() };
         assert_eq!(Snapshot::decode_body(Reader(body)), Some(expected));
     }
 

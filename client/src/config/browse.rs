@@ -82,12 +82,8 @@ impl Config {
         let mut changes = BTreeMap::new();
         for (key, ContentChange { before, after }) in change_list.0.into_iter().take(limit) {
             let change = match (before, after) {
-                (None, Some(after)) => Change::Add {
-                    after: self.content(&after).await?,
-                },
-                (Some(before), None) => Change::Remove {
-                    before: self.content(&before).await?,
-                },
+                (None, Some(after)) => Change::Add { after: self.content(&after).await? },
+                (Some(before), None) => Change::Remove { before: self.content(&before).await? },
                 (Some(before), Some(after)) => Change::Replace {
                     before: self.content(&before).await?,
                     after: self.content(&after).await?,

@@ -25,15 +25,9 @@ impl StepDraft {
     /// the step's record would let a reader of the disk test guesses.
     pub(super) fn from_plan(plan: &Plan, number: u64, has_secrets: bool) -> StepDraft {
         let empty = Manifest::default();
-        let last = plan
-            .base
-            .head
-            .as_ref()
-            .map_or(&empty, |head| &head.manifest);
-        let stored = last
-            .0
-            .values()
-            .map(|line| (hash_from_name(&line.name).to_owned(), line.name.clone()));
+        let last = plan.base.head.as_ref().map_or(&empty, |head| &head.manifest);
+        let stored =
+            last.0.values().map(|line| (hash_from_name(&line.name).to_owned(), line.name.clone()));
         let mut stored: BTreeMap<String, String> = stored.collect();
         let mut contents = BTreeMap::new();
         let mut intern = |content: &Bytes| {
@@ -57,9 +51,7 @@ impl StepDraft {
             let managed =
                 !plan.kept.contains(key) || last.0.get(key).is_some_and(|line| line.managed);
             let name = intern(value);
-            manifest
-                .0
-                .insert(key.clone(), ManifestEntry { name, managed });
+            manifest.0.insert(key.clone(), ManifestEntry { name, managed });
         }
         let mut change_list = ChangeList::default();
         for (key, change) in &plan.changes {

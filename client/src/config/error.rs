@@ -77,7 +77,5 @@ impl ConfigError {
 
 /// Whether a read failed because the nodes lack the encryption key of a value.
 pub(super) fn is_key_missing(error: &ClientError) -> bool {
-    error
-        .metadata(quorate_types::sealed::MISSING_KEY_METADATA)
-        .is_some()
+    error.metadata(quorate_types::sealed::MISSING_KEY_METADATA).is_some()
 }

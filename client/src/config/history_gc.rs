@@ -67,13 +67,8 @@ impl Config {
             // The steps come first, and are deleted atomically, so no step outlives its contents.
             let later = keys.split_off(keys.len().min(DELETES_BATCH_MAX));
             let deletes = keys.into_iter().map(Operation::delete);
-            let options = WriteOptions {
-                ladder: linearizable().ladder,
-                ..WriteOptions::default()
-            };
-            self.client
-                .txn(deletes.fold(Txn::default(), Txn::then), options)
-                .await?;
+            let options = WriteOptions { ladder: linearizable().ladder, ..WriteOptions::default() };
+            self.client.txn(deletes.fold(Txn::default(), Txn::then), options).await?;
             self.delete_contents(later).await;
             has_dropped = true;
         }
@@ -117,10 +112,7 @@ impl Config {
     pub(super) async fn delete_contents(&self, keys: Vec<Bytes>) {
         for batch in keys.chunks(DELETES_BATCH_MAX) {
             let deletes = batch.iter().cloned().map(Operation::delete).collect();
-            let options = WriteOptions {
-                ladder: linearizable().ladder,
-                ..WriteOptions::default()
-            };
+            let options = WriteOptions { ladder: linearizable().ladder, ..WriteOptions::default() };
             if self.client.batch_with(deletes, options).await.is_err() {
                 return;
             }
@@ -131,9 +123,7 @@ impl Config {
 fn content_refs(step: &StepInfo, manifest: Manifest, change_list: ChangeList) -> BTreeSet<String> {
     let values = manifest.0.into_values().map(|line| line.name);
     let changed = change_list.0.into_values();
-    let changed = changed
-        .flat_map(|change| [change.before, change.after])
-        .flatten();
+    let changed = changed.flat_map(|change| [change.before, change.after]).flatten();
     let metadata = step.manifest.iter().chain(&step.changes);
     let metadata = metadata.chain(&step.document).cloned();
     values.chain(changed).chain(metadata).collect()

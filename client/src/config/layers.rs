@@ -30,10 +30,7 @@ pub fn explain_layers(
     let mut merged: BTreeMap<Bytes, Explained> = BTreeMap::new();
     for (layer, values) in layers {
         for (key, value) in values {
-            let wins = LayeredValue {
-                layer: layer.clone(),
-                value,
-            };
+            let wins = LayeredValue { layer: layer.clone(), value };
             match merged.get_mut(&key) {
                 Some(below) => {
                     let hidden = std::mem::replace(&mut below.wins, wins);

@@ -97,10 +97,8 @@ impl ConfigPrefix {
     /// Splits a key under [`CONFIG_FOLDERS`] into the prefix that it belongs to and its name, such as `head`.
     #[doc(hidden)]
     pub fn of_metadata(key: &[u8]) -> Option<(Self, &[u8])> {
-        let escaped = key
-            .strip_prefix(CONFIG_FOLDERS.as_bytes())?
-            .split(|byte| *byte == b'/')
-            .next()?;
+        let escaped =
+            key.strip_prefix(CONFIG_FOLDERS.as_bytes())?.split(|byte| *byte == b'/').next()?;
         let stem = unescape(&String::from_utf8_lossy(escaped)).unwrap_or_default();
         let prefix = Self::new(&String::from_utf8_lossy(&stem)).ok()?;
         let name = key.strip_prefix(prefix.dir().as_bytes())?;
@@ -223,13 +221,7 @@ mod tests {
 
     #[test]
     fn invalid_prefixes_are_rejected() {
-        for text in [
-            "/etc",
-            ".quorate",
-            ".quorate/config",
-            "a\nb",
-            &"x".repeat(1025),
-        ] {
+        for text in ["/etc", ".quorate", ".quorate/config", "a\nb", &"x".repeat(1025)] {
             ConfigPrefix::new(text).unwrap_err();
         }
     }
@@ -237,10 +229,8 @@ mod tests {
     #[test]
     fn no_two_prefixes_share_steps() {
         let names = ["", "a", "a/b", "a%2Fb", "%", "head", "step", "a/step"];
-        let dirs: std::collections::BTreeSet<_> = names
-            .iter()
-            .map(|name| ConfigPrefix::new(name).unwrap().dir())
-            .collect();
+        let dirs: std::collections::BTreeSet<_> =
+            names.iter().map(|name| ConfigPrefix::new(name).unwrap().dir()).collect();
         assert_eq!(dirs.len(), names.len());
         for one in &dirs {
             let within = dirs.iter().filter(|two| two.starts_with(one.as_str()));
@@ -254,15 +244,9 @@ mod tests {
         let foreign = ["a", "%zz/staged/1", "%62/staged/1"]
             .map(|key| Bytes::from(format!("{CONFIG_FOLDERS}{key}")));
         let mut keys = std::collections::BTreeSet::from(foreign);
+        keys.extend(prefixes.iter().flat_map(|it| [it.head_key(), it.step_key(1)]));
         keys.extend(
-            prefixes
-                .iter()
-                .flat_map(|it| [it.head_key(), it.step_key(1)]),
-        );
-        keys.extend(
-            prefixes[..3]
-                .iter()
-                .flat_map(|it| [1, 2].map(|id| Bytes::from(it.staged_prefix(id)))),
+            prefixes[..3].iter().flat_map(|it| [1, 2].map(|id| Bytes::from(it.staged_prefix(id)))),
         );
         let (mut cursor, mut found) = (Bytes::new(), Vec::new());
         while let Some(key) = keys.range(cursor..).next() {

@@ -144,13 +144,7 @@ mod tests {
             &[],
         );
         // A removal is a change.
-        check(
-            base,
-            r#"{"b":{"c":2,"d":3}}"#,
-            r#"{"a":1,"b":{"d":3}}"#,
-            r#"{"b":{"d":3}}"#,
-            &[],
-        );
+        check(base, r#"{"b":{"c":2,"d":3}}"#, r#"{"a":1,"b":{"d":3}}"#, r#"{"b":{"d":3}}"#, &[]);
         // Identical changes do not conflict.
         check(base, r#"{"a":7}"#, r#"{"a":7}"#, r#"{"a":7}"#, &[]);
         check("", r#"{"a":1}"#, r#"{"b":2}"#, r#"{"a":1,"b":2}"#, &[]);

@@ -100,11 +100,7 @@ impl Plan {
     /// With `reveal`, makes [`Plan::is_masked`] false for all keys. Secrets are still stored encrypted.
     #[must_use]
     pub fn revealing(self, reveal: bool) -> Plan {
-        if reveal {
-            self.with_secrets(Secrets::default())
-        } else {
-            self
-        }
+        if reveal { self.with_secrets(Secrets::default()) } else { self }
     }
 
     /// Computes the changes from a state to a bundle.
@@ -143,10 +139,7 @@ impl Plan {
                     plan.unchanged.insert(key);
                     continue;
                 }
-                Some(StoredValue { value, .. }) => Change::Replace {
-                    before: value.clone(),
-                    after,
-                },
+                Some(StoredValue { value, .. }) => Change::Replace { before: value.clone(), after },
                 None => Change::Add { after },
             };
             plan.changes.insert(key, change);
@@ -189,12 +182,7 @@ impl Plan {
     /// The revision of each bundle key when the plan was computed. `None` if the key was absent.
     pub(super) fn observed_revisions(&self) -> impl Iterator<Item = (&Bytes, Option<Revision>)> {
         let keys = self.changes.keys().chain(&self.unchanged);
-        keys.map(|key| {
-            (
-                key,
-                self.base.entries.get(key).map(|stored| stored.revision),
-            )
-        })
+        keys.map(|key| (key, self.base.entries.get(key).map(|stored| stored.revision)))
     }
 
     /// The values under the prefix after the step.
@@ -304,11 +292,8 @@ mod tests {
     #[test]
     fn bundle_keys_are_compared_and_kept_keys_are_not() {
         let existing = state(&[("a", "1"), ("b", "x"), ("z", "")]);
-        let plan = Plan::new(
-            existing,
-            bundle(&[("a", "1"), ("b", "2"), ("c", "3")]),
-            &ExtraKeys::Keep,
-        );
+        let plan =
+            Plan::new(existing, bundle(&[("a", "1"), ("b", "2"), ("c", "3")]), &ExtraKeys::Keep);
         let plan = plan.unwrap();
         let observed_revisions: BTreeMap<_, _> = plan.observed_revisions().collect();
         assert_eq!(observed_revisions[&Bytes::from("a")], Some(Revision(1)));
@@ -321,10 +306,7 @@ mod tests {
     fn oversized_plan_is_rejected_with_the_limit() {
         let many = (0..=CONFIG_KEYS_MAX).map(|n| (Bytes::from(n.to_string()), Bytes::new()));
         let refused = Plan::new(state(&[]), many.collect(), &ExtraKeys::Keep).unwrap_err();
-        assert!(
-            refused.to_string().contains(&CONFIG_KEYS_MAX.to_string()),
-            "{refused}"
-        );
+        assert!(refused.to_string().contains(&CONFIG_KEYS_MAX.to_string()), "{refused}");
         let large = BTreeMap::from([("a".into(), vec![0; CONFIG_STEP_MAX_BYTES].into())]);
         let refused = Plan::new(state(&[]), large, &ExtraKeys::Keep).unwrap_err();
         assert!(refused.to_string().contains("bytes"), "{refused}");

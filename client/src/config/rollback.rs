@@ -59,12 +59,9 @@ impl Config {
         let document = document.await?;
         let bundle = self.contents(names, &state).await?;
         let to_delete = match (prune, to) {
-            (true, Some(_)) => state
-                .entries
-                .keys()
-                .filter(|key| !withheld.contains(*key))
-                .cloned()
-                .collect(),
+            (true, Some(_)) => {
+                state.entries.keys().filter(|key| !withheld.contains(*key)).cloned().collect()
+            }
             // Undoing the last step leaves the keys that it did not touch.
             (_, _) => to_delete,
         };

@@ -135,22 +135,11 @@ mod tests {
 
     #[test]
     fn manifests_and_change_lists_round_trip() {
-        let line = |managed| ManifestEntry {
-            name: "1/ab".to_owned(),
-            managed,
-        };
+        let line = |managed| ManifestEntry { name: "1/ab".to_owned(), managed };
         let keys = [Bytes::from("a b/\n%"), Bytes::from(&b"\xff"[..])];
-        let manifest = Manifest(
-            keys.iter()
-                .cloned()
-                .zip([line(true), line(false)])
-                .collect(),
-        );
+        let manifest = Manifest(keys.iter().cloned().zip([line(true), line(false)]).collect());
         assert_eq!(Manifest::decode(&manifest.encode()), Some(manifest));
-        let change = ContentChange {
-            before: None,
-            after: Some("cd".to_owned()),
-        };
+        let change = ContentChange { before: None, after: Some("cd".to_owned()) };
         let change_list = ChangeList(keys.into_iter().map(|key| (key, change.clone())).collect());
         assert_eq!(ChangeList::decode(&change_list.encode()), Some(change_list));
     }

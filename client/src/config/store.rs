@@ -70,9 +70,7 @@ pub struct ConfigState {
 impl ConfigState {
     /// Iterates over keys, relative to the prefix, and their values.
     pub fn values(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.entries
-            .iter()
-            .map(|(key, stored)| (key, &stored.value))
+        self.entries.iter().map(|(key, stored)| (key, &stored.value))
     }
 
     /// The revision of a key's last write.
@@ -119,10 +117,7 @@ impl Config {
     /// default [`CONFIG_HISTORY_USUAL`]. Each new step deletes older ones.
     #[must_use]
     pub fn keep_history(self, steps: u64) -> Self {
-        Self {
-            keep_steps: steps.max(CONFIG_HISTORY_MIN),
-            ..self
-        }
+        Self { keep_steps: steps.max(CONFIG_HISTORY_MIN), ..self }
     }
 
     /// The configuration's prefix.
@@ -182,11 +177,7 @@ impl Config {
         };
         let mut bytes = 0;
         for (key, stored) in &mut state.entries {
-            match self
-                .client
-                .get_with(self.prefix.key(key), linearizable())
-                .await
-            {
+            match self.client.get_with(self.prefix.key(key), linearizable()).await {
                 Ok(got) => stored.value = got.entry.map(|it| it.value).unwrap_or_default(),
                 Err(error) if is_key_missing(&error) => {
                     drop(state.unreadable.insert(key.clone(), error))
@@ -218,11 +209,7 @@ impl Config {
                 limit: CONFIG_KEYS_MAX,
             });
         }
-        let extra_keys = if prune {
-            ExtraKeys::Prune
-        } else {
-            ExtraKeys::Keep
-        };
+        let extra_keys = if prune { ExtraKeys::Prune } else { ExtraKeys::Keep };
         let plan = Plan::new(self.read_replaceable().await?, bundle, &extra_keys)?;
         Ok(plan.with_secrets(self.client.secrets().await?))
     }
@@ -239,8 +226,7 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Apply, None, author, message, Txn::default())
-            .await
+        self.step(plan, StepKind::Apply, None, author, message, Txn::default()).await
     }
 
     /// Like [`apply`](Self::apply), for a plan from [`plan_back`](Self::plan_back).
@@ -256,8 +242,7 @@ impl Config {
         message: &str,
     ) -> Result<Stepped, ConfigError> {
         let also = Txn::default();
-        self.step(plan, StepKind::Rollback, to, author, message, also)
-            .await
+        self.step(plan, StepKind::Rollback, to, author, message, also).await
     }
 
     /// Lists up to `limit` steps, newest first. A limit of 0 lists all.
@@ -291,16 +276,8 @@ impl Config {
     /// in the record. Returns `None` if the step was deleted.
     #[boxed_future]
     async fn authenticated_step(&self, key: Bytes) -> Result<Option<StepInfo>, ConfigError> {
-        let found = self
-            .client
-            .history_with_authors(key.clone(), 1, linearizable())
-            .await?;
-        let Some(entry) = found
-            .history
-            .entries
-            .first()
-            .filter(|version| !version.deleted)
-        else {
+        let found = self.client.history_with_authors(key.clone(), 1, linearizable()).await?;
+        let Some(entry) = found.history.entries.first().filter(|version| !version.deleted) else {
             return Ok(None);
         };
         let mut step = parse_step(&entry.entry.value, &key)?;
@@ -358,9 +335,7 @@ impl Config {
         let has_secrets = self.client.secrets().await?.overlaps(self.prefix.as_str());
         let draft = StepDraft::from_plan(plan, number, has_secrets);
         let mut stored = self.store_contents(&draft.contents).await;
-        if stored
-            .as_ref()
-            .is_err_and(|(error, _)| error.reason() == Some(Reason::QuotaExceeded))
+        if stored.as_ref().is_err_and(|(error, _)| error.reason() == Some(Reason::QuotaExceeded))
             && self.drop_expired_steps(number).await?
         {
             stored = self.store_contents(&draft.contents).await;
@@ -410,11 +385,7 @@ impl Config {
             return Err(self.conflict_error(plan).await);
         }
         self.delete_contents(later).await;
-        Ok(Stepped {
-            step,
-            revision: done.revision,
-            receipt: done.receipt,
-        })
+        Ok(Stepped { step, revision: done.revision, receipt: done.receipt })
     }
 
     /// Wraps an error, naming the rejected key if there is one.
@@ -472,45 +443,32 @@ impl Config {
         })?;
         Ok(txn
             .then(Operation::put(self.prefix.step_key(step.number), record))
-            .then(Operation::put(
-                self.prefix.head_key(),
-                step.number.to_string(),
-            )))
+            .then(Operation::put(self.prefix.head_key(), step.number.to_string())))
     }
 
     /// Reads again to find out, as far as possible, which keys changed since the plan.
     pub(super) async fn conflict_error(&self, plan: &Plan) -> ConfigError {
         let Ok(now) = self.read().await else {
-            return ConfigError::Moved {
-                moved: vec!["a key of the bundle".to_owned()],
-            };
+            return ConfigError::Moved { moved: vec!["a key of the bundle".to_owned()] };
         };
         let head = |state: &ConfigState| state.head.as_ref().map(|head| head.revision);
         let steps = match now.last_step() {
             _ if head(&now) == head(&plan.base) => None,
-            Some(last) => Some(
-                match self
-                    .authenticated_step(self.prefix.step_key(last.number))
-                    .await
-                {
+            Some(last) => {
+                Some(match self.authenticated_step(self.prefix.step_key(last.number)).await {
                     Ok(Some(step)) => {
                         format!("step {} by {} was applied", step.number, step.author)
                     }
                     Ok(None) | Err(_) => format!("step {} was applied", last.number),
-                },
-            ),
+                })
+            }
             None => Some("the history of steps was deleted".to_owned()),
         };
-        let keys = plan
-            .observed_revisions()
-            .filter(|(key, revision)| now.revision_of(key) != *revision);
+        let keys =
+            plan.observed_revisions().filter(|(key, revision)| now.revision_of(key) != *revision);
         let keys = keys.map(|(key, _)| String::from_utf8_lossy(&self.prefix.key(key)).into_owned());
         ConfigError::Moved {
-            moved: steps
-                .into_iter()
-                .chain(keys)
-                .take(CONFLICTS_LISTED_MAX)
-                .collect(),
+            moved: steps.into_iter().chain(keys).take(CONFLICTS_LISTED_MAX).collect(),
         }
     }
 
@@ -521,29 +479,17 @@ impl Config {
         };
         let number = std::str::from_utf8(&entry.value).ok();
         let number = number.and_then(|text| text.parse().ok());
-        let step = self
-            .step_info(number.ok_or_else(|| self.corrupt(0))?)
-            .await?;
+        let step = self.step_info(number.ok_or_else(|| self.corrupt(0))?).await?;
         let (manifest, is_lost) = match self.manifest(&step).await {
             Err(error) if error.is_key_missing() => (Manifest::default(), true),
             manifest => (manifest?, false),
         };
-        Ok(Some(Head {
-            is_lost,
-            revision: entry.revision,
-            step,
-            manifest,
-        }))
+        Ok(Some(Head { is_lost, revision: entry.revision, step, manifest }))
     }
 
     pub(super) async fn step_info(&self, number: u64) -> Result<StepInfo, ConfigError> {
         let key = self.prefix.step_key(number);
-        match self
-            .client
-            .get_with(key.clone(), linearizable())
-            .await?
-            .entry
-        {
+        match self.client.get_with(key.clone(), linearizable()).await?.entry {
             Some(entry) => parse_step(&entry.value, &key),
             None => Err(self.step_not_found(number, None)),
         }
@@ -588,9 +534,7 @@ impl Config {
             what: format!("content {name}"),
             problem: problem.to_owned(),
         };
-        let got = self
-            .client
-            .get_with(self.prefix.content_key(name), linearizable());
+        let got = self.client.get_with(self.prefix.content_key(name), linearizable());
         let entry = got.await?.entry.ok_or_else(|| corrupt("not found"))?;
         let hash = hash_from_name(name);
         if !hash.is_empty() && content_hash(&entry.value) != hash {
@@ -636,9 +580,7 @@ impl Config {
         let done = self.client.batch_with(operations, options).await;
         let done = done.map_err(|error| {
             let index = rejected_index(&error, "operations");
-            let name = index
-                .and_then(|index| batch.get(index))
-                .map(|(name, _)| (*name).clone());
+            let name = index.and_then(|index| batch.get(index)).map(|(name, _)| (*name).clone());
             (error, name)
         })?;
         for (index, result) in done.results.into_iter().enumerate() {
@@ -698,8 +640,5 @@ pub(super) fn parse_step(value: &[u8], key: &Bytes) -> Result<StepInfo, ConfigEr
 }
 
 pub(super) fn linearizable() -> ReadOptions {
-    ReadOptions {
-        ladder: Some(Ladder::from(Level::Linearizable)),
-        ..ReadOptions::default()
-    }
+    ReadOptions { ladder: Some(Ladder::from(Level::Linearizable)), ..ReadOptions::default() }
 }

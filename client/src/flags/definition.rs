@@ -146,10 +146,7 @@ pub struct FlagError {
 }
 
 fn flag_error(place: impl Into<String>, problem: impl Into<String>) -> FlagError {
-    FlagError {
-        place: place.into(),
-        problem: problem.into(),
-    }
+    FlagError { place: place.into(), problem: problem.into() }
 }
 
 /// If `written` is an integer that was rounded when parsed into `value`, returns it as a string.
@@ -168,10 +165,7 @@ impl Flag {
         let kind = FlagType::of(&value);
         let (variants, default) = match value {
             Value::Bool(on) => {
-                let variants = [
-                    ("on".to_owned(), true.into()),
-                    ("off".to_owned(), false.into()),
-                ];
+                let variants = [("on".to_owned(), true.into()), ("off".to_owned(), false.into())];
                 (BTreeMap::from(variants), if on { "on" } else { "off" })
             }
             value => (BTreeMap::from([("value".to_owned(), value)]), "value"),
@@ -219,10 +213,7 @@ impl Flag {
                 if !matches!(condition.test, Test::In | Test::NotIn) {
                     continue;
                 }
-                let values = condition
-                    .values
-                    .iter_mut()
-                    .zip(parts(part(&written, "values")));
+                let values = condition.values.iter_mut().zip(parts(part(&written, "values")));
                 for (value, written) in values {
                     if let Node::Scalar(written) = written
                         && let Some(digits) = rounded(value, &written.text)
@@ -243,10 +234,7 @@ impl Flag {
         for (name, value) in &self.variants {
             if !self.kind.takes(value) {
                 let problem = format!("{value} is not of type {:?}", self.kind);
-                return Err(flag_error(
-                    format!("variants.{name}"),
-                    problem.to_lowercase(),
-                ));
+                return Err(flag_error(format!("variants.{name}"), problem.to_lowercase()));
             }
         }
         self.check_variant("default", &self.default)?;
@@ -286,10 +274,7 @@ impl Flag {
             }
         }
         if !rule.split.is_empty() && rule.split.values().sum::<f64>() <= 0.0 {
-            return Err(flag_error(
-                format!("{path}.split"),
-                "the shares add up to 0",
-            ));
+            return Err(flag_error(format!("{path}.split"), "the shares add up to 0"));
         }
         for (at, condition) in rule.conditions.iter().enumerate() {
             let path = format!("{path}.if[{at}].values");
@@ -340,10 +325,7 @@ mod tests {
         Flag::parse(with("").as_bytes()).unwrap();
         let rule = |rule: &str| with(&format!(r#","rules":[{rule}]"#));
         check("", "definition: line 1, column 0: EOF");
-        check(
-            r#"{"type":"colour"}"#,
-            "definition: line 1, column 16: unknown variant",
-        );
+        check(r#"{"type":"colour"}"#, "definition: line 1, column 16: unknown variant");
         let error = Flag::parse(with(r#","colour":1"#).as_bytes()).unwrap_err();
         assert!(error.problem.contains("unknown field `colour`"), "{error}");
         check(
@@ -359,47 +341,24 @@ mod tests {
             "default: no variant \"two\"; available: one",
         );
         check(&rule("{}"), "rules[0]: set exactly one of");
-        check(
-            &rule(r#"{"serve":"on","split":{"on":1}}"#),
-            "rules[0]: set exactly one of",
-        );
+        check(&rule(r#"{"serve":"on","split":{"on":1}}"#), "rules[0]: set exactly one of");
         check(&rule(r#"{"serve":"of"}"#), "rules[0].serve: no variant");
         check(&rule(r#"{"split":{"on":0}}"#), "rules[0].split: the shares");
-        check(
-            &rule(r#"{"split":{"on":-1}}"#),
-            "rules[0].split.on: a share",
-        );
+        check(&rule(r#"{"split":{"on":-1}}"#), "rules[0].split.on: a share");
         let condition = |test: &str, values: &str| {
             rule(&format!(
                 r#"{{"serve":"on","if":[{{"attribute":"a","test":"{test}","values":{values}}}]}}"#
             ))
         };
-        check(
-            &condition("in", "[]"),
-            "rules[0].if[0].values: must not be empty",
-        );
-        check(
-            &condition("above", r#"["1"]"#),
-            "rules[0].if[0].values: expected one number",
-        );
-        check(
-            &condition("contains", "[1]"),
-            "rules[0].if[0].values: expected strings",
-        );
-        check(
-            &condition("exists", "[1]"),
-            "rules[0].if[0].values: `exists`",
-        );
+        check(&condition("in", "[]"), "rules[0].if[0].values: must not be empty");
+        check(&condition("above", r#"["1"]"#), "rules[0].if[0].values: expected one number");
+        check(&condition("contains", "[1]"), "rules[0].if[0].values: expected strings");
+        check(&condition("exists", "[1]"), "rules[0].if[0].values: `exists`");
     }
 
     #[test]
     fn constant_flag_round_trips() {
-        for value in [
-            true.into(),
-            "x".into(),
-            1.5.into(),
-            serde_json::json!({"a": [1]}),
-        ] {
+        for value in [true.into(), "x".into(), 1.5.into(), serde_json::json!({"a": [1]})] {
             let flag = Flag::constant(value);
             flag.validate().unwrap();
             let text = serde_json::to_vec(&flag).unwrap();

@@ -28,10 +28,7 @@ pub struct EvaluationContext {
 impl EvaluationContext {
     /// Creates a context with a targeting key and no attributes.
     pub fn of(targeting_key: impl Into<String>) -> Self {
-        Self {
-            targeting_key: Some(targeting_key.into()),
-            attributes: BTreeMap::new(),
-        }
+        Self { targeting_key: Some(targeting_key.into()), attributes: BTreeMap::new() }
     }
 
     /// Adds an attribute.
@@ -167,10 +164,8 @@ impl Flag {
                 "" => format!("rule {at}"),
                 name => format!("rule {at} ({name})"),
             };
-            if let Some(failed) = rule
-                .conditions
-                .iter()
-                .find(|one| !condition_matches(one, context))
+            if let Some(failed) =
+                rule.conditions.iter().find(|one| !condition_matches(one, context))
             {
                 trace.push(format!("{label}: {}", describe_mismatch(failed, context)));
                 continue;
@@ -187,21 +182,13 @@ impl Flag {
                     ));
                     self.select_variant(&variant, FlagReason::Split, trace)
                 }
-                Err((code, problem)) => Evaluation {
-                    trace,
-                    ..Evaluation::failed(code, format!("{label}: {problem}"))
-                },
+                Err((code, problem)) => {
+                    Evaluation { trace, ..Evaluation::failed(code, format!("{label}: {problem}")) }
+                }
             };
         }
-        trace.push(format!(
-            "no rule matches: using the default, {}",
-            self.default
-        ));
-        let reason = if self.rules.is_empty() {
-            FlagReason::Static
-        } else {
-            FlagReason::Default
-        };
+        trace.push(format!("no rule matches: using the default, {}", self.default));
+        let reason = if self.rules.is_empty() { FlagReason::Static } else { FlagReason::Default };
         self.select_variant(&self.default, reason, trace)
     }
 
@@ -275,13 +262,9 @@ fn condition_matches(condition: &Condition, context: &EvaluationContext) -> bool
 /// Like `==`, but `2` equals `2.0`. Integers are compared exactly.
 fn is_equal(one: &Value, other: &Value) -> bool {
     let integer = |value: &Value| {
-        let whole = value
-            .as_f64()
-            .filter(|float| float.fract() == 0.0 && float.abs() <= u64::MAX as f64);
-        value
-            .as_number()?
-            .as_i128()
-            .or(whole.map(|float| float as i128))
+        let whole =
+            value.as_f64().filter(|float| float.fract() == 0.0 && float.abs() <= u64::MAX as f64);
+        value.as_number()?.as_i128().or(whole.map(|float| float as i128))
     };
     one == other || integer(one).is_some_and(|one| Some(one) == integer(other))
 }
@@ -293,21 +276,12 @@ fn value_matches(condition: &Condition, value: &Value) -> bool {
     let limit = condition.values.first().and_then(Value::as_f64);
     match condition.test {
         Test::Exists => true,
-        Test::In | Test::NotIn => condition
-            .values
-            .iter()
-            .any(|listed| is_equal(listed, value)),
+        Test::In | Test::NotIn => condition.values.iter().any(|listed| is_equal(listed, value)),
         Test::StartsWith => value.is_string() && texts().any(|part| text.starts_with(part)),
         Test::EndsWith => value.is_string() && texts().any(|part| text.ends_with(part)),
         Test::Contains => value.is_string() && texts().any(|part| text.contains(part)),
-        Test::Above => value
-            .as_f64()
-            .zip(limit)
-            .is_some_and(|(it, limit)| it > limit),
-        Test::Below => value
-            .as_f64()
-            .zip(limit)
-            .is_some_and(|(it, limit)| it < limit),
+        Test::Above => value.as_f64().zip(limit).is_some_and(|(it, limit)| it > limit),
+        Test::Below => value.as_f64().zip(limit).is_some_and(|(it, limit)| it < limit),
     }
 }
 
@@ -318,10 +292,7 @@ fn describe_mismatch(condition: &Condition, context: &EvaluationContext) -> Stri
     };
     let test = format!("{:?}", condition.test).to_lowercase();
     let values = Value::from(condition.values.clone());
-    format!(
-        "{} is {found}, expected: {test} {values}",
-        condition.attribute
-    )
+    format!("{} is {found}, expected: {test} {values}", condition.attribute)
 }
 
 #[cfg(test)]
@@ -356,11 +327,7 @@ mod tests {
                    {"attribute":"mail","test":"ends_with","values":["@x.org"]}],"serve":"b"}]"#;
         let anonymous = EvaluationContext::default;
         check(rules, anonymous(), "c DEFAULT");
-        check(
-            rules,
-            anonymous().with("country", "de"),
-            "a TARGETING_MATCH",
-        );
+        check(rules, anonymous().with("country", "de"), "a TARGETING_MATCH");
         check(rules, anonymous().with("country", "fr"), "c DEFAULT");
         let adult = anonymous().with("age", 18).with("mail", "me@x.org");
         check(rules, adult.clone(), "b TARGETING_MATCH");
@@ -384,12 +351,7 @@ mod tests {
             ("not_in", r#"["x"]"#, Value::from(["y"]), true),
             ("not_in", "[2]", Value::from(2.0), false),
             ("in", r#"["x"]"#, Value::from(["y", "x"]), true),
-            (
-                "in",
-                "[9007199254740993]",
-                Value::from(9007199254740992.0),
-                false,
-            ),
+            ("in", "[9007199254740993]", Value::from(9007199254740992.0), false),
             ("ends_with", r#"["z"]"#, Value::from(["x", "yz"]), true),
             ("below", "[1.5]", Value::from(1), true),
             ("below", "[1]", Value::from(1), false),
@@ -398,16 +360,8 @@ mod tests {
             let rules = format!(
                 r#"[{{"if":[{{"attribute":"it","test":"{test}","values":{values}}}],"serve":"a"}}]"#
             );
-            let expected = if expected {
-                "a TARGETING_MATCH"
-            } else {
-                "c DEFAULT"
-            };
-            check(
-                &rules,
-                EvaluationContext::default().with("it", value),
-                expected,
-            );
+            let expected = if expected { "a TARGETING_MATCH" } else { "c DEFAULT" };
+            check(&rules, EvaluationContext::default().with("it", value), expected);
         }
         let absent = r#"[{"if":[{"attribute":"it","test":"not_in","values":[1]}],"serve":"a"}]"#;
         check(absent, EvaluationContext::default(), "a TARGETING_MATCH");
@@ -416,19 +370,11 @@ mod tests {
     #[test]
     fn split_requires_a_subject() {
         let rules = r#"[{"split":{"a":100}}]"#;
-        check(
-            rules,
-            EvaluationContext::default(),
-            "- TARGETING_KEY_MISSING",
-        );
+        check(rules, EvaluationContext::default(), "- TARGETING_KEY_MISSING");
         check(rules, EvaluationContext::of("x"), "a SPLIT");
         let alias = r#"[{"if":[{"attribute":"targetingKey","values":["x"]}],"split":{"a":1},"by":"targetingKey"}]"#;
         check(alias, EvaluationContext::of("x"), "a SPLIT");
-        check(
-            rules,
-            EvaluationContext::default().with("targetingKey", "x"),
-            "a SPLIT",
-        );
+        check(rules, EvaluationContext::default().with("targetingKey", "x"), "a SPLIT");
         let by = r#"[{"split":{"a":1},"by":"team"}]"#;
         check(by, EvaluationContext::of("x"), "- INVALID_CONTEXT");
         check(by, EvaluationContext::default().with("team", 7), "a SPLIT");
@@ -447,14 +393,9 @@ mod tests {
     fn shares_match_weights_and_grow_without_reassignment() {
         let before = shares(r#"[{"split":{"a":25,"b":75}}]"#);
         let count = before.values().filter(|variant| *variant == "a").count();
-        assert!(
-            (4_700..5_300).contains(&count),
-            "{count} of 20,000 are not 25 %"
-        );
+        assert!((4_700..5_300).contains(&count), "{count} of 20,000 are not 25 %");
         let after = shares(r#"[{"split":{"a":50,"b":50}}]"#);
-        let moved = before
-            .iter()
-            .filter(|(n, variant)| *variant == "a" && after[n] != "a");
+        let moved = before.iter().filter(|(n, variant)| *variant == "a" && after[n] != "a");
         assert_eq!(moved.count(), 0);
         let none = shares(r#"[{"split":{"a":0,"b":1}}]"#);
         assert!(none.values().all(|variant| variant == "b"));
@@ -463,11 +404,9 @@ mod tests {
     /// If this fails, the next release would flip users' flags.
     #[test]
     fn buckets_never_change() {
-        for (salt, subject, expected) in [
-            ("f", "user-1", 8436),
-            ("f", "user-2", 101_110),
-            ("checkout", "", 405_428),
-        ] {
+        for (salt, subject, expected) in
+            [("f", "user-1", 8436), ("f", "user-2", 101_110), ("checkout", "", 405_428)]
+        {
             let found = (bucket(salt, subject) * 1e6) as u32;
             assert_eq!(found, expected, "{salt} {subject}");
         }

@@ -39,10 +39,7 @@ pub struct FlagsOptions {
 
 impl Default for FlagsOptions {
     fn default() -> Self {
-        Self {
-            prefix: Bytes::from_static(FLAGS_PREFIX.as_bytes()),
-            folder: None,
-        }
+        Self { prefix: Bytes::from_static(FLAGS_PREFIX.as_bytes()), folder: None }
     }
 }
 
@@ -71,23 +68,15 @@ impl Client {
     /// returned.
     pub async fn flags(&self, options: FlagsOptions) -> Result<Flags, CachedError> {
         let prefix = options.prefix.clone();
-        let mut copy = self
-            .cached(CachedOptions {
-                prefix: options.prefix,
-                folder: options.folder,
-            })
-            .await?;
+        let mut copy =
+            self.cached(CachedOptions { prefix: options.prefix, folder: options.folder }).await?;
         match copy.read(&CachedLadder::default_level()).await {
             Ok(_) => {}
             Err(CachedError::Unanswered { .. }) => {}
             Err(error) => return Err(error),
         }
         copy.follow();
-        Ok(Flags {
-            copy,
-            prefix,
-            parsed: Mutex::default(),
-        })
+        Ok(Flags { copy, prefix, parsed: Mutex::default() })
     }
 }
 
@@ -147,10 +136,7 @@ impl Flags {
                 let name = key.slice(self.prefix.len()..);
                 (!name.is_empty()).then(|| (name, Flag::parse(&value)))
             });
-            *parsed = Arc::new(Parsed {
-                revision,
-                flags: flags.collect(),
-            });
+            *parsed = Arc::new(Parsed { revision, flags: flags.collect() });
         }
         Arc::clone(&parsed)
     }

@@ -105,10 +105,7 @@ impl State {
         use v1::operation::Operation;
         match operation.operation {
             Some(Operation::Put(put)) => {
-                let known = self
-                    .values
-                    .get(&put.key)
-                    .is_some_and(|entry| entry.value == put.value);
+                let known = self.values.get(&put.key).is_some_and(|entry| entry.value == put.value);
                 if !known {
                     self.revision += 1;
                     *self.applied.entry(put.key.clone()).or_default() += 1;
@@ -120,18 +117,11 @@ impl State {
                     };
                     self.values.insert(put.key, entry);
                 }
-                v1::OperationResult {
-                    revision: self.revision,
-                    ..Default::default()
-                }
+                v1::OperationResult { revision: self.revision, ..Default::default() }
             }
             Some(Operation::Get(get)) => {
                 let entry = self.values.get(&get.key).cloned();
-                v1::OperationResult {
-                    found: entry.is_some(),
-                    entry,
-                    ..Default::default()
-                }
+                v1::OperationResult { found: entry.is_some(), entry, ..Default::default() }
             }
             Some(Operation::Delete(_)) | None => v1::OperationResult::default(),
         }
@@ -157,11 +147,8 @@ pub struct Cluster {
 impl Cluster {
     pub fn start(servers: usize) -> Self {
         let shared = Arc::new(SharedState::default());
-        let mut cluster = Self {
-            shared: Arc::clone(&shared),
-            addresses: Vec::new(),
-            runtimes: Vec::new(),
-        };
+        let mut cluster =
+            Self { shared: Arc::clone(&shared), addresses: Vec::new(), runtimes: Vec::new() };
         for index in 0..servers {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             listener.set_nonblocking(true).unwrap();
@@ -364,9 +351,8 @@ impl SharedState {
             }
             Request::Put(put) => {
                 let token = put.consistency.unwrap_or_default().session_token;
-                let request_id = put
-                    .request_id
-                    .map(|request_id| (request_id.client, request_id.sequence));
+                let request_id =
+                    put.request_id.map(|request_id| (request_id.client, request_id.sequence));
                 if let Some(revision) =
                     request_id.and_then(|request_id| state.results.get(&request_id).copied())
                 {
@@ -391,17 +377,10 @@ impl SharedState {
                 };
                 state.values.insert(put.key, entry);
                 let receipt = self.receipt(revision, false, &token);
-                Response::Put(v1::PutResponse {
-                    revision,
-                    receipt,
-                    ..v1::PutResponse::default()
-                })
+                Response::Put(v1::PutResponse { revision, receipt, ..v1::PutResponse::default() })
             }
             Request::Delete(delete) if delete.prefix => {
-                let matching = state
-                    .values
-                    .keys()
-                    .filter(|key| key.starts_with(&delete.key));
+                let matching = state.values.keys().filter(|key| key.starts_with(&delete.key));
                 let batch: Vec<Bytes> = matching.take(2).cloned().collect();
                 for key in &batch {
                     state.values.remove(key);
@@ -409,11 +388,7 @@ impl SharedState {
                 let more = state.values.keys().any(|key| key.starts_with(&delete.key));
                 Response::Delete(v1::DeleteResponse {
                     deleted: batch.len() as u64,
-                    next_page_token: if more {
-                        Bytes::from_static(b"more")
-                    } else {
-                        Bytes::new()
-                    },
+                    next_page_token: if more { Bytes::from_static(b"more") } else { Bytes::new() },
                     receipt: self.receipt(state.revision, false, &Bytes::new()),
                     ..v1::DeleteResponse::default()
                 })
@@ -467,11 +442,7 @@ impl SharedState {
                 ..v1::LeaseGrantResponse::default()
             }),
             Request::LeaseKeepAlive(keep) => {
-                let ttl_ms = if state.leases_expired {
-                    0
-                } else {
-                    LEASE_TTL_MILLISECONDS
-                };
+                let ttl_ms = if state.leases_expired { 0 } else { LEASE_TTL_MILLISECONDS };
                 let kept = |id| v1::LeaseKept { id, ttl_ms };
                 Response::LeaseKeepAlive(v1::LeaseKeepAliveResponse {
                     kept: keep.ids.into_iter().map(kept).collect(),
@@ -511,10 +482,7 @@ impl Server {
         }
         let fault = {
             let mut state = self.shared.state.lock();
-            state.received.push(ReceivedRequest {
-                server: self.index,
-                request: request.clone(),
-            });
+            state.received.push(ReceivedRequest { server: self.index, request: request.clone() });
             state.faults.pop_front().unwrap_or(Fault::None)
         };
         match fault {
@@ -665,10 +633,7 @@ impl Server {
                         Reply::Error(error) => Response::Error(error),
                         Reply::Broken => return Err(Status::unavailable("the stream broke")),
                     };
-                    Ok(v1::PipelineResponse {
-                        id: request.id,
-                        response: Some(response),
-                    })
+                    Ok(v1::PipelineResponse { id: request.id, response: Some(response) })
                 }
             })
             .buffer_unordered(100_000)

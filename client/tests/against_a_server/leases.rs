@@ -17,18 +17,13 @@ fn count(cluster: &Cluster, predicate: impl Fn(&Request) -> bool) -> usize {
 }
 
 fn renewals(cluster: &Cluster) -> usize {
-    count(cluster, |request| {
-        matches!(request, Request::LeaseKeepAlive(_))
-    })
+    count(cluster, |request| matches!(request, Request::LeaseKeepAlive(_)))
 }
 
 async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for: {description}"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -41,11 +36,7 @@ async fn lease_is_renewed_until_it_ends() {
     assert_eq!(granted.ttl, TTL);
     assert!(granted.lives_until <= Instant::now() + TTL);
     let mut keeper = client.keep_lease(&granted);
-    cluster.faults([
-        Fault::LoseResponse,
-        Fault::Refuse("NO_LEADER", "none"),
-        Fault::LoseRequest,
-    ]);
+    cluster.faults([Fault::LoseResponse, Fault::Refuse("NO_LEADER", "none"), Fault::LoseRequest]);
     wait_until("six renewals", || renewals(&cluster) >= 6).await;
     assert!(!keeper.is_lost());
     cluster.end_leases();
@@ -62,10 +53,7 @@ async fn unrenewed_lease_is_lost_by_the_local_clock() {
 #[ignore = "timing"]
 async fn the_loss_of_a_lease_is_reported_when_it_expires() {
     let late = lose_lease().await;
-    assert!(
-        late < Duration::from_millis(500),
-        "{late:?} after the lease expired"
-    );
+    assert!(late < Duration::from_millis(500), "{late:?} after the lease expired");
 }
 
 /// Refuses all renewals of a lease. Returns how long after its expiry the loss was reported.
@@ -92,10 +80,7 @@ async fn dropped_keeper_stops_renewing() {
     // Twice the time between two renewals.
     let later = Instant::now() + TTL;
     wait_until("time passes", || Instant::now() >= later).await;
-    assert!(
-        renewals(&cluster) <= before + 1,
-        "renewals continue after the drop"
-    );
+    assert!(renewals(&cluster) <= before + 1, "renewals continue after the drop");
 }
 
 /// The scripted servers do not support watches.
@@ -107,11 +92,7 @@ async fn lock_is_polled_without_a_watch() {
     let waiting = client.clone();
     let waiting =
         tokio::spawn(async move { waiting.lock("lock", "mine", TTL, TIMEOUT).await.unwrap() });
-    let attempts = || {
-        count(&cluster, |request| {
-            matches!(request, Request::CompareAndSet(_))
-        })
-    };
+    let attempts = || count(&cluster, |request| matches!(request, Request::CompareAndSet(_)));
     wait_until("three attempts", || attempts() >= 3).await;
     let mut deletion = client.delete_prefix("lock", WriteOptions::default());
     deletion.finish(|_| {}).await.unwrap();

@@ -57,11 +57,7 @@ async fn timed_out_batch_keeps_results_and_unknown_effects() {
     assert!(done.results[0].is_ok());
     let error = done.results[1].as_ref().unwrap_err();
     assert_eq!(error.reason(), Some(Reason::NoLeader));
-    assert_eq!(
-        error.effect(),
-        Effect::Unknown,
-        "the first attempt may have been applied"
-    );
+    assert_eq!(error.effect(), Effect::Unknown, "the first attempt may have been applied");
 }
 
 #[tokio::test]
@@ -72,11 +68,7 @@ async fn scan_reads_all_pages() {
         client.put(key, "v").await.unwrap();
     }
     cluster.faults([Fault::None, Fault::LoseResponse]);
-    let entries: Vec<_> = client
-        .scan_all(ScanOptions::prefix("a"))
-        .try_collect()
-        .await
-        .unwrap();
+    let entries: Vec<_> = client.scan_all(ScanOptions::prefix("a")).try_collect().await.unwrap();
     let keys: Vec<_> = entries.iter().map(|entry| &entry.key[..]).collect();
     assert_eq!(keys, [b"a1", b"a2", b"a3", b"a4", b"a5"]);
 }
@@ -105,10 +97,7 @@ async fn prefix_is_deleted_in_steps() {
     client.put("q", "stays").await.unwrap();
     let mut progress = Vec::new();
     let mut deletion = client.delete_prefix("p", WriteOptions::default());
-    let deleted = deletion
-        .finish(|so_far| progress.push(so_far))
-        .await
-        .unwrap();
+    let deleted = deletion.finish(|so_far| progress.push(so_far)).await.unwrap();
     assert_eq!(deleted, 5);
     assert_eq!(progress, [2, 4, 5]);
     assert!(deletion.step().await.unwrap().is_none());
@@ -141,40 +130,15 @@ async fn bad_options_are_refused_before_anything_is_sent() {
         other => panic!("{other:?}"),
     };
     let default = ClientOptions::default;
-    assert_eq!(
-        refused(ClientOptions {
-            endpoints: vec![],
-            ..default()
-        }),
-        "endpoints"
-    );
+    assert_eq!(refused(ClientOptions { endpoints: vec![], ..default() }), "endpoints");
     let nonsense = vec!["not an address".to_owned()];
-    assert_eq!(
-        refused(ClientOptions {
-            endpoints: nonsense,
-            ..default()
-        }),
-        "endpoints"
-    );
+    assert_eq!(refused(ClientOptions { endpoints: nonsense, ..default() }), "endpoints");
     let zero = Duration::ZERO;
-    assert_eq!(
-        refused(ClientOptions {
-            timeout: zero,
-            ..default()
-        }),
-        "timeout"
-    );
+    assert_eq!(refused(ClientOptions { timeout: zero, ..default() }), "timeout");
 
     let cluster = Cluster::start(1);
-    let options = WriteOptions {
-        ttl: Some(Duration::from_nanos(1)),
-        ..WriteOptions::default()
-    };
-    let error = cluster
-        .client()
-        .put_with("k", "v", options)
-        .await
-        .unwrap_err();
+    let options = WriteOptions { ttl: Some(Duration::from_nanos(1)), ..WriteOptions::default() };
+    let error = cluster.client().put_with("k", "v", options).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None);
     assert!(cluster.received().is_empty());
 }
@@ -182,10 +146,7 @@ async fn bad_options_are_refused_before_anything_is_sent() {
 #[test]
 fn all_futures_can_be_spawned() {
     fn is_send<T: Send>(_: T) {}
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _inside = runtime.enter();
     let client = quorate_client::Client::connect(ClientOptions::default()).unwrap();
     is_send(client.get_with("k", ReadOptions::default()));
@@ -194,11 +155,7 @@ fn all_futures_can_be_spawned() {
     is_send(client.txn(Txn::default(), WriteOptions::default()));
     is_send(client.batch(vec![Operation::get("k")]));
     is_send(client.scan_all(ScanOptions::default()));
-    is_send(
-        client
-            .delete_prefix("p", WriteOptions::default())
-            .finish(|_| {}),
-    );
+    is_send(client.delete_prefix("p", WriteOptions::default()).finish(|_| {}));
     is_send(client.session().get("k"));
     let admin = client.admin();
     is_send(admin.create_keyspace("a", &quorate_types::KeyspaceOptions::default()));

@@ -129,10 +129,7 @@ async fn in_flight_requests_are_bounded() {
         response.unwrap();
     }
     assert!(cluster.in_flight_peak() <= PIPELINE_IN_FLIGHT_MAX);
-    assert!(
-        cluster.in_flight_peak() > PIPELINE_IN_FLIGHT_MAX / 4,
-        "many were in flight"
-    );
+    assert!(cluster.in_flight_peak() > PIPELINE_IN_FLIGHT_MAX / 4, "many were in flight");
 }
 
 #[tokio::test]
@@ -143,9 +140,5 @@ async fn each_pipeline_has_its_own_client_id() {
     assert_ne!(one.client_id(), two.client_id());
     one.put("a", "1").await.unwrap();
     two.put("b", "1").await.unwrap();
-    assert_eq!(
-        cluster.applied("b"),
-        1,
-        "not deduplicated against the first pipeline's write"
-    );
+    assert_eq!(cluster.applied("b"), 1, "not deduplicated against the first pipeline's write");
 }

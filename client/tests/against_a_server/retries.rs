@@ -34,10 +34,7 @@ async fn write_with_a_lost_response_is_applied_once() {
     assert_eq!(cluster.applied("k"), 1);
     let seen = cluster.received();
     assert_eq!(seen.len(), 3);
-    assert!(
-        seen.iter()
-            .all(|seen| seen.request_id() == seen.request_id())
-    );
+    assert!(seen.iter().all(|seen| seen.request_id() == seen.request_id()));
     let servers: std::collections::HashSet<_> = seen.iter().map(|seen| seen.server).collect();
     assert_eq!(servers.len(), 3, "each attempt went elsewhere");
 }
@@ -49,11 +46,7 @@ async fn attempts_share_a_request_id_and_new_writes_get_another() {
     cluster.faults([Fault::LoseRequest, Fault::Refuse("NO_LEADER", "none")]);
     client.put("a", "1").await.unwrap();
     client.put("b", "2").await.unwrap();
-    let request_ids: Vec<_> = cluster
-        .received()
-        .iter()
-        .map(|seen| seen.request_id())
-        .collect();
+    let request_ids: Vec<_> = cluster.received().iter().map(|seen| seen.request_id()).collect();
     assert_eq!(request_ids.len(), 4);
     for mut retry in [request_ids[1], request_ids[2]] {
         assert!(retry.retry_age_us.replace(0) > Some(0));
@@ -139,12 +132,7 @@ async fn unsent_write_has_no_effect() {
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.effect(), Effect::None, "{error}");
     assert!(error.to_string().contains("refused"), "{error}");
-    assert!(
-        error
-            .to_string()
-            .contains(&cluster.addresses[0].to_string()),
-        "{error}"
-    );
+    assert!(error.to_string().contains(&cluster.addresses[0].to_string()), "{error}");
 }
 
 #[tokio::test]
@@ -194,11 +182,7 @@ async fn id_below_the_window_is_replaced_if_sent_once() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::Refuse("BELOW_WINDOW", "unknown")]);
     cluster.client().put("k", "v").await.unwrap();
-    let request_ids: Vec<_> = cluster
-        .received()
-        .iter()
-        .map(|seen| seen.request_id())
-        .collect();
+    let request_ids: Vec<_> = cluster.received().iter().map(|seen| seen.request_id()).collect();
     assert_eq!(request_ids.len(), 2);
     assert_ne!(request_ids[0].sequence, request_ids[1].sequence);
     assert_eq!(cluster.applied("k"), 1);
@@ -212,11 +196,7 @@ async fn a_write_with_a_reused_request_id_is_resent_under_a_new_client_id() {
     cluster.faults([Fault::Refuse("REQUEST_ID_REUSED", "none")]);
     client.put("k", "v").await.unwrap();
     assert_ne!(client.client_id(), shared_id);
-    let clients: Vec<_> = cluster
-        .received()
-        .iter()
-        .map(|it| it.request_id().client)
-        .collect();
+    let clients: Vec<_> = cluster.received().iter().map(|it| it.request_id().client).collect();
     assert_eq!(clients, [shared_id.0, client.client_id().0]);
     assert_eq!(cluster.applied("k"), 1);
 }
@@ -249,10 +229,7 @@ async fn a_client_id_that_the_caller_chose_is_not_replaced() {
 #[tokio::test]
 async fn id_below_the_window_is_kept_if_possibly_applied() {
     let cluster = Cluster::start(2);
-    cluster.faults([
-        Fault::LoseResponse,
-        Fault::Refuse("BELOW_WINDOW", "unknown"),
-    ]);
+    cluster.faults([Fault::LoseResponse, Fault::Refuse("BELOW_WINDOW", "unknown")]);
     let error = cluster.client().put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::BelowWindow));
     assert_eq!(error.effect(), Effect::Unknown);
@@ -263,10 +240,7 @@ async fn id_below_the_window_is_kept_if_possibly_applied() {
 async fn write_can_reuse_or_omit_its_request_id() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
-    let id = RequestId {
-        client: ClientId(77),
-        sequence: 5,
-    };
+    let id = RequestId { client: ClientId(77), sequence: 5 };
     let with_id = || WriteOptions {
         request_id: Some(id),
         first_tried: Some(quorate_types::Timestamp(123)),
@@ -276,19 +250,9 @@ async fn write_can_reuse_or_omit_its_request_id() {
     let again = client.put_with("k", "v", with_id()).await.unwrap();
     assert!(again.receipt.replayed);
     let request_id = cluster.received()[0].request_id();
-    assert_eq!(
-        (
-            request_id.client,
-            request_id.sequence,
-            request_id.first_tried
-        ),
-        (77, 5, 123)
-    );
+    assert_eq!((request_id.client, request_id.sequence, request_id.first_tried), (77, 5, 123));
 
-    let without_id = WriteOptions {
-        at_least_once: true,
-        ..WriteOptions::default()
-    };
+    let without_id = WriteOptions { at_least_once: true, ..WriteOptions::default() };
     cluster.faults([Fault::LoseResponse]);
     client.put_with("twice", "v", without_id).await.unwrap();
     assert_eq!(cluster.applied("twice"), 2);
@@ -302,10 +266,7 @@ async fn requests_are_routed_to_the_leader() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut in_a_row = 0;
     while in_a_row < 12 {
-        assert!(
-            Instant::now() < deadline,
-            "the route to the leader was not learned"
-        );
+        assert!(Instant::now() < deadline, "the route to the leader was not learned");
         client.put("k", "v").await.unwrap();
         let last = cluster.received().last().unwrap().server;
         in_a_row = if last == leader { in_a_row + 1 } else { 0 };

@@ -12,10 +12,7 @@ const REQUESTS: usize = 100;
 
 /// Returns the node that received the put.
 async fn put(cluster: &Cluster, client: &Client, level: &str) -> u64 {
-    let options = WriteOptions {
-        ladder: Some(level.parse().unwrap()),
-        ..WriteOptions::default()
-    };
+    let options = WriteOptions { ladder: Some(level.parse().unwrap()), ..WriteOptions::default() };
     client.put_with("k", "v", options).await.unwrap();
     cluster.received().last().unwrap().server as u64 + 1
 }
@@ -30,10 +27,7 @@ async fn put_until_routed_to(node: u64, cluster: &Cluster, client: &Client, leve
 #[tokio::test]
 async fn eventual_requests_follow_the_replica() {
     let cluster = Cluster::start(4);
-    for client in [
-        cluster.client(),
-        Client::clone(&cluster.client().pipeline()),
-    ] {
+    for client in [cluster.client(), Client::clone(&cluster.client().pipeline())] {
         for replica in [3, 4] {
             cluster.set_replica(replica);
             put_until_routed_to(replica, &cluster, &client, "eventual:one").await;

@@ -6,10 +6,7 @@ use quorate_types::{Effect, Reason};
 use crate::cluster::{CONTEXT, Cluster, Fault};
 
 fn eventual() -> WriteOptions {
-    WriteOptions {
-        ladder: Some("eventual:one".parse().unwrap()),
-        ..WriteOptions::default()
-    }
+    WriteOptions { ladder: Some("eventual:one".parse().unwrap()), ..WriteOptions::default() }
 }
 
 async fn increment(client: &Client) -> Result<i64, ClientError> {
@@ -37,10 +34,7 @@ async fn an_increment_inside_a_map_is_not_sent_again_either() {
     let client = cluster.client().pipeline();
     cluster.faults([Fault::LoseRequest]);
     let inner = Change::Fields(vec![("b".into(), Change::Increment(1))]);
-    let change = Change::Fields(vec![
-        ("x".into(), Change::Put("y".into())),
-        ("a".into(), inner),
-    ]);
+    let change = Change::Fields(vec![("x".into(), Change::Put("y".into())), ("a".into(), inner)]);
     let error = client.update("k", change, eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
     assert_eq!(cluster.received().len(), 1);
@@ -71,10 +65,7 @@ async fn unapplied_increment_is_retried() {
 #[tokio::test]
 async fn increment_stops_when_a_retry_has_unknown_effect() {
     let cluster = Cluster::start(3);
-    cluster.faults([
-        Fault::Refuse("HOLDERS_MISSING", "none"),
-        Fault::LoseResponse,
-    ]);
+    cluster.faults([Fault::Refuse("HOLDERS_MISSING", "none"), Fault::LoseResponse]);
     let error = increment(&cluster.client()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
     assert_eq!(cluster.received().len(), 2);
@@ -104,11 +95,7 @@ async fn an_eventual_put_that_ends_unknown_has_no_handle() {
     cluster.faults([Fault::LoseResponse]);
     let error = client.put_with("k", "v", eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(
-        error.handle(),
-        None,
-        "the range would report it as not applied"
-    );
+    assert_eq!(error.handle(), None, "the range would report it as not applied");
 }
 
 #[tokio::test]
@@ -140,10 +127,7 @@ async fn a_merge_sees_all_values_and_puts_with_their_context() {
         let values = siblings.iter().map(|one| one.value.clone());
         values.collect::<Vec<_>>().join(&b'+')
     };
-    client
-        .read_modify_write("k", eventual(), merge)
-        .await
-        .unwrap();
+    client.read_modify_write("k", eventual(), merge).await.unwrap();
     match &cluster.received().last().unwrap().request {
         Request::Put(put) => {
             assert_eq!(put.value, "one+two");

@@ -124,12 +124,9 @@ impl Watch for Server {
             |count| stream::iter(all.clone().take(count)).map(|at| message(at, vec![event(at)]));
         let opened = stream::iter([message(begin, Vec::new())]);
         let messages: Messages = match end {
-            StreamEnd::Never => Box::pin(
-                opened
-                    .chain(events(usize::MAX))
-                    .map(Ok)
-                    .chain(stream::pending()),
-            ),
+            StreamEnd::Never => {
+                Box::pin(opened.chain(events(usize::MAX)).map(Ok).chain(stream::pending()))
+            }
             StreamEnd::After(count) => Box::pin(opened.chain(events(count)).map(Ok)),
             StreamEnd::Silent(count) => {
                 Box::pin(opened.chain(events(count)).map(Ok).chain(stream::pending()))
@@ -144,10 +141,8 @@ impl Watch for Server {
 }
 
 async fn start(last: u64, ends: &[StreamEnd]) -> (Client, Arc<Mutex<Script>>) {
-    let script = Arc::new(Mutex::new(Script {
-        ends: ends.iter().copied().collect(),
-        requests: Vec::new(),
-    }));
+    let script =
+        Arc::new(Mutex::new(Script { ends: ends.iter().copied().collect(), requests: Vec::new() }));
     let mut endpoints = Vec::new();
     for _ in 0..3 {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -159,10 +154,7 @@ async fn start(last: u64, ends: &[StreamEnd]) -> (Client, Arc<Mutex<Script>>) {
             .serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(server);
     }
-    let options = ClientOptions {
-        endpoints,
-        ..ClientOptions::default()
-    };
+    let options = ClientOptions { endpoints, ..ClientOptions::default() };
     (Client::connect(options).unwrap(), script)
 }
 
@@ -202,11 +194,7 @@ async fn events_arrive_once_across_broken_streams() {
     assert_eq!(requests.len(), ends.len() + 1);
     // The client resumes at exactly the last position it received.
     assert_eq!(requests[2].positions, [position(3)]);
-    assert!(
-        requests
-            .iter()
-            .all(|it| it.from_revision == 1 && it.prefix == "k")
-    );
+    assert!(requests.iter().all(|it| it.from_revision == 1 && it.prefix == "k"));
 }
 
 #[tokio::test]
@@ -239,10 +227,7 @@ async fn permanent_error_ends_the_watch_and_allows_resuming() {
     // A new watch can resume from the saved positions.
     let positions = watch.positions();
     assert_eq!(positions[0].revision, Revision(2));
-    let resumed = WatchOptions {
-        positions,
-        ..options()
-    };
+    let resumed = WatchOptions { positions, ..options() };
     let mut watch = client.watch(resumed).await.unwrap();
     assert_eq!(watch.next().await.unwrap().entry.revision.0, 3);
 }
@@ -260,10 +245,7 @@ async fn watch_without_a_server_times_out() {
     // A running watch gives up only after its configured timeout.
     let ends = [StreamEnd::After(1); 1000];
     let (client, _script) = start(0, &ends).await;
-    let with_timeout = WatchOptions {
-        patience: Some(Duration::from_millis(200)),
-        ..options()
-    };
+    let with_timeout = WatchOptions { patience: Some(Duration::from_millis(200)), ..options() };
     let mut watch = client.watch(with_timeout).await.unwrap();
     // Each stream reports its position, which counts as a response.
     let batch = watch.next_batch().await.unwrap();

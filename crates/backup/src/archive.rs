@@ -74,18 +74,12 @@ impl Archive {
     /// # Errors
     /// The location cannot be used.
     pub fn open(url: &str, key: Option<Key>, create_dir: bool) -> Result<Archive, BackupError> {
-        Ok(Archive {
-            store: Store::open(url, create_dir)?,
-            key,
-        })
+        Ok(Archive { store: Store::open(url, create_dir)?, key })
     }
 
     /// Creates an empty, unencrypted archive in memory, for deterministic simulations.
     pub fn in_memory() -> Archive {
-        Archive {
-            store: Store::in_memory(),
-            key: None,
-        }
+        Archive { store: Store::in_memory(), key: None }
     }
 
     /// The archive's path or URL.
@@ -114,10 +108,7 @@ impl Archive {
         let name = manifest_name(id, number);
         match self.read::<Manifest>(&name).await? {
             Some((manifest, _)) if manifest.number == number => Ok(manifest),
-            Some(_) => Err(BackupError::corrupt(
-                name,
-                "does not match the expected object",
-            )),
+            Some(_) => Err(BackupError::corrupt(name, "does not match the expected object")),
             None => Err(BackupError::corrupt(name, "the object is missing")),
         }
     }
@@ -140,10 +131,7 @@ impl Archive {
         let name = format!("{id}/{}", chunk.name);
         match self.read(&name).await? {
             Some((found, checksum)) if checksum == chunk.sha256 => Ok(found),
-            Some(_) => Err(BackupError::corrupt(
-                name,
-                "does not match the expected object",
-            )),
+            Some(_) => Err(BackupError::corrupt(name, "does not match the expected object")),
             None => Err(BackupError::corrupt(name, "the object is missing")),
         }
     }
@@ -154,24 +142,14 @@ impl Archive {
         pass: u64,
         chunk: &Chunk,
     ) -> Result<ChunkRef, BackupError> {
-        let name = format!(
-            "{pass:010}-{}{CHUNK}",
-            hex::encode(&envelope::random::<12>())
-        );
+        let name = format!("{pass:010}-{}{CHUNK}", hex::encode(&envelope::random::<12>()));
         let path = format!("{id}/{name}");
         let sealed = self.sealed(&path, chunk);
         let sha256 = envelope::checksum_hex(&sealed);
         self.store.put(&path, sealed).await?;
-        let keyspaces: BTreeSet<u64> = chunk
-            .items
-            .iter()
-            .filter_map(|item| Some(item.part?.incarnation))
-            .collect();
-        Ok(ChunkRef {
-            sha256,
-            name,
-            incarnations: keyspaces.into_iter().collect(),
-        })
+        let keyspaces: BTreeSet<u64> =
+            chunk.items.iter().filter_map(|item| Some(item.part?.incarnation)).collect();
+        Ok(ChunkRef { sha256, name, incarnations: keyspaces.into_iter().collect() })
     }
 
     /// Writes a manifest, which commits its pass.
@@ -215,23 +193,13 @@ impl Archive {
     /// Reads a backup's latest state. Returns `None` if it has no completed pass.
     pub(crate) async fn backup(&self, id: &str) -> Result<Option<Backup>, BackupError> {
         let names = self.store.list(id).await?;
-        let numbers = names
-            .iter()
-            .filter_map(|name| name.strip_suffix(MANIFEST)?.parse().ok());
+        let numbers = names.iter().filter_map(|name| name.strip_suffix(MANIFEST)?.parse().ok());
         let Some(number) = numbers.max() else {
             return Ok(None);
         };
         let last = self.manifest(id, number).await?;
-        let catalog = self
-            .manifest(id, last.catalog_of)
-            .await?
-            .catalog
-            .unwrap_or_default();
-        Ok(Some(Backup {
-            id: id.to_owned(),
-            last,
-            catalog,
-        }))
+        let catalog = self.manifest(id, last.catalog_of).await?.catalog.unwrap_or_default();
+        Ok(Some(Backup { id: id.to_owned(), last, catalog }))
     }
 
     /// All backups, the oldest first.
@@ -271,12 +239,8 @@ impl Archive {
         at: Option<Timestamp>,
     ) -> Result<Vec<Backup>, BackupError> {
         let (mut restore_points, mut candidates) = (Vec::new(), Vec::new());
-        for backup_id in self
-            .ids()
-            .await?
-            .iter()
-            .rev()
-            .filter(|backup_id| id.is_none_or(|id| id == *backup_id))
+        for backup_id in
+            self.ids().await?.iter().rev().filter(|backup_id| id.is_none_or(|id| id == *backup_id))
         {
             let found = match self.backup(backup_id).await {
                 Err(BackupError::Corrupt { .. } | BackupError::Refused { .. })
@@ -290,9 +254,7 @@ impl Archive {
             let spans = &backup.last.spans;
             restore_points.extend(spans.iter().flat_map(|span| [span.from, span.through]));
             if at.is_none_or(|at| {
-                spans
-                    .iter()
-                    .any(|span| (span.from..=span.through).contains(&at.0))
+                spans.iter().any(|span| (span.from..=span.through).contains(&at.0))
             }) {
                 candidates.push(backup);
             }
@@ -302,12 +264,7 @@ impl Archive {
         }
         let url = self.url();
         let nearest = at.and_then(|at| {
-            Some((
-                at,
-                restore_points
-                    .into_iter()
-                    .min_by_key(|point| point.abs_diff(at.0))?,
-            ))
+            Some((at, restore_points.into_iter().min_by_key(|point| point.abs_diff(at.0))?))
         });
         Err(match nearest {
             Some((at, nearest)) => BackupError::NotFound {

@@ -91,10 +91,7 @@ mod tests {
 
     fn configure(variables: &[(&str, &str)]) -> Result<AmazonS3Builder, BackupError> {
         let variables = variables.iter();
-        s3_builder(
-            "b",
-            variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
-        )
+        s3_builder("b", variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())))
     }
 
     #[test]
@@ -113,13 +110,7 @@ mod tests {
             assert_eq!(error.to_string(), format!("invalid {name}"), "{value}");
         }
         let plain = configure(&[("AWS_ENDPOINT_URL", "http://127.0.0.1:9000")]);
-        assert!(
-            plain
-                .unwrap_err()
-                .hint()
-                .unwrap()
-                .contains("AWS_ALLOW_HTTP")
-        );
+        assert!(plain.unwrap_err().hint().unwrap().contains("AWS_ALLOW_HTTP"));
         for bucket in ["", "my bucket", "minio:9000"] {
             assert!(s3_builder(bucket, []).is_err(), "{bucket}");
         }
@@ -128,10 +119,9 @@ mod tests {
     #[test]
     fn whitespace_and_empty_variables_are_ignored_and_http_needs_no_certificates() {
         let certificates = Setting::Client(ClientConfigKey::NoSystemCertificates);
-        for (endpoint, skips_certificates) in [
-            ("http://127.0.0.1:9000\n", "true"),
-            ("https://127.0.0.1", "false"),
-        ] {
+        for (endpoint, skips_certificates) in
+            [("http://127.0.0.1:9000\n", "true"), ("https://127.0.0.1", "false")]
+        {
             let builder = configure(&[
                 ("AWS_ACCESS_KEY_ID", "name\r\n"),
                 ("AWS_SESSION_TOKEN", ""),

@@ -25,10 +25,8 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
                 tokio::time::sleep(RETRY_DELAY).await
             }
             result => {
-                return result.map_err(|source| BackupError::Client {
-                    action: action.to_owned(),
-                    source,
-                });
+                return result
+                    .map_err(|source| BackupError::Client { action: action.to_owned(), source });
             }
         }
     }
@@ -37,19 +35,14 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
 /// Surveys the cluster at the start of a job. Does not retry, so that a wrong address fails fast.
 pub(crate) async fn survey(admin: &Admin) -> Result<v1::SurveyResponse, BackupError> {
     let result = admin.survey(v1::SurveyRequest {}).await;
-    result.map_err(|source| BackupError::Client {
-        action: "query the cluster".to_owned(),
-        source,
-    })
+    result.map_err(|source| BackupError::Client { action: "query the cluster".to_owned(), source })
 }
 
 pub(crate) fn keyspace_options(
     keyspace: &v1::SavedKeyspace,
 ) -> Result<KeyspaceOptions, BackupError> {
-    let options = from_wire(
-        &keyspace.options.clone().unwrap_or_default(),
-        KeyspaceOptions::default(),
-    );
+    let options =
+        from_wire(&keyspace.options.clone().unwrap_or_default(), KeyspaceOptions::default());
     options.map_err(|error| {
         BackupError::refused(
             format!("keyspace {}: {error}", keyspace.name),

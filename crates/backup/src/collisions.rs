@@ -15,9 +15,7 @@ const PAIRS_PREFIX: &[u8] = b"key/";
 
 /// Whether this is the name of a link's state keyspace: `link.NAME.ID`.
 pub(crate) fn is_link_state(name: &str) -> bool {
-    let id = name
-        .strip_prefix("link.")
-        .and_then(|it| it.rsplit_once('.'));
+    let id = name.strip_prefix("link.").and_then(|it| it.rsplit_once('.'));
     id.is_some_and(|(_, id)| id.len() == 8 && u32::from_str_radix(id, 16).is_ok())
 }
 
@@ -44,9 +42,7 @@ impl Collisions {
 
     /// Whether several keyspaces have this incarnation.
     pub(crate) fn affects(&self, incarnation: u64) -> bool {
-        self.0
-            .get(&incarnation)
-            .is_some_and(|names| names.len() > 1)
+        self.0.get(&incarnation).is_some_and(|names| names.len() > 1)
     }
 
     /// Whether this keyspace is the state of a link, with an incarnation that is not its own.
@@ -85,20 +81,14 @@ pub(crate) struct LinkPages {
 
 impl LinkPages {
     pub(crate) fn new(links: usize) -> LinkPages {
-        LinkPages {
-            links_left: links,
-            pages_seen: 0,
-            is_complete: false,
-            count: 0,
-        }
+        LinkPages { links_left: links, pages_seen: 0, is_complete: false, count: 0 }
     }
 
     pub(crate) fn add(&mut self, page: &SavedPage) {
         let kept = page.sweep.iter().flat_map(|sweep| &sweep.kept);
         let mut keys = page.rows.iter().map(|row| &row.key).chain(kept);
-        self.is_complete |= !keys
-            .clone()
-            .all(|key| key == PROGRESS_KEY || key.starts_with(PAIRS_PREFIX));
+        self.is_complete |=
+            !keys.clone().all(|key| key == PROGRESS_KEY || key.starts_with(PAIRS_PREFIX));
         if self.is_complete {
             return;
         }
@@ -124,17 +114,13 @@ mod tests {
     #[test]
     fn pages_up_to_the_progress_belong_to_the_link() {
         let page = |keys: &[&'static str]| SavedPage {
-            rows: Vec::from_iter(keys.iter().map(|key| SavedRow {
-                key: (*key).into(),
-                ..SavedRow::default()
-            })),
+            rows: Vec::from_iter(
+                keys.iter().map(|key| SavedRow { key: (*key).into(), ..SavedRow::default() }),
+            ),
             ..SavedPage::default()
         };
         let swept_from = |start: &'static str| SavedPage {
-            sweep: Some(Sweep {
-                start: start.into(),
-                ..Sweep::default()
-            }),
+            sweep: Some(Sweep { start: start.into(), ..Sweep::default() }),
             ..SavedPage::default()
         };
         let (pair, progress) = (page(&["key/a"]), page(&["key/b", "progress"]));

@@ -30,11 +30,7 @@ pub(crate) struct Contents {
 
 impl Contents {
     pub(crate) fn new(partitioning: Partitioning, shard: Shard) -> Contents {
-        Contents {
-            partitioning,
-            shard,
-            hashes: BTreeMap::new(),
-        }
+        Contents { partitioning, shard, hashes: BTreeMap::new() }
     }
 
     pub(crate) fn apply(&mut self, page: &SavedPage) {
@@ -70,10 +66,8 @@ pub(crate) fn remove_swept<T>(by_position: &mut BTreeMap<Bytes, T>, page: &Saved
     let from = (Bound::Included(&sweep.start), Bound::Unbounded);
     let from = by_position.range::<Bytes, _>(from).map(|(at, _)| at);
     let within = from.take_while(|position| sweep.end.is_empty() || **position < sweep.end);
-    let deleted: Vec<Bytes> = within
-        .filter(|position| sweep.kept.binary_search(position).is_err())
-        .cloned()
-        .collect();
+    let deleted: Vec<Bytes> =
+        within.filter(|position| sweep.kept.binary_search(position).is_err()).cloned().collect();
     for position in deleted {
         by_position.remove(&position);
     }

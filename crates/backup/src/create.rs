@@ -118,12 +118,12 @@ impl BackupWriter<'_> {
     async fn append_passes(&self, active: &mut ActiveBackup, every: Duration) -> BackupError {
         let mut started = Instant::now();
         // The last pass reflects the state at its start, so its duration counts as lag.
-        let duration_us = active.backup.as_ref().map_or(0, |backup| {
-            backup.last.ended.saturating_sub(backup.last.through)
-        });
-        let mut saved_at = started
-            .checked_sub(Duration::from_micros(duration_us))
-            .unwrap_or(started);
+        let duration_us = active
+            .backup
+            .as_ref()
+            .map_or(0, |backup| backup.last.ended.saturating_sub(backup.last.through));
+        let mut saved_at =
+            started.checked_sub(Duration::from_micros(duration_us)).unwrap_or(started);
         let pause_min = every.saturating_mul(PASSES_BETWEEN_SCANS);
         let (mut scanned_at, mut scan_time) = (started, Duration::ZERO);
         loop {
@@ -146,8 +146,7 @@ impl BackupWriter<'_> {
             match added {
                 Ok(_) => {
                     if lag > LAG_WARN_THRESHOLD.max(2 * every).as_secs() {
-                        self.observer
-                            .on_message(&format!("the backup was {lag} s behind"));
+                        self.observer.on_message(&format!("the backup was {lag} s behind"));
                     }
                     saved_at = started;
                 }
@@ -206,16 +205,13 @@ impl BackupWriter<'_> {
         role: &str,
     ) -> Result<ActiveBackup, BackupError> {
         let survey_response = survey(&self.admin).await?;
-        let (now, catalog) = (
-            Timestamp(survey_response.now),
-            survey_response.catalog.unwrap_or_default(),
-        );
-        if let Some(name) = self.keyspaces.iter().find(|name| {
-            catalog
-                .keyspaces
-                .iter()
-                .all(|keyspace| keyspace.name != **name)
-        }) {
+        let (now, catalog) =
+            (Timestamp(survey_response.now), survey_response.catalog.unwrap_or_default());
+        if let Some(name) = self
+            .keyspaces
+            .iter()
+            .find(|name| catalog.keyspaces.iter().all(|keyspace| keyspace.name != **name))
+        {
             return Err(BackupError::NotFound {
                 problem: format!("keyspace {name} not found"),
                 hint: "`quorate keyspace list` lists the keyspaces".to_owned(),
@@ -235,8 +231,7 @@ impl BackupWriter<'_> {
         for id in self.archive.ids().await?.into_iter().rev() {
             let backup = match self.archive.backup(&id).await {
                 Err(error @ BackupError::Corrupt { .. }) => {
-                    self.observer
-                        .on_message(&format!("{error}; starting a new backup"));
+                    self.observer.on_message(&format!("{error}; starting a new backup"));
                     break;
                 }
                 survey_response => survey_response?,
@@ -254,20 +249,15 @@ impl BackupWriter<'_> {
                 .draft(&id)
                 .await?
                 .filter(|draft| draft.manifest.as_ref().is_some_and(is_next));
-            if backup.as_ref().map_or(draft.is_some(), |backup| {
-                is_ours(&backup.last, &backup.catalog)
-            }) {
-                let drafted = draft
-                    .iter()
-                    .flat_map(|it| &it.manifest)
-                    .flat_map(|it| &it.catalog);
+            if backup
+                .as_ref()
+                .map_or(draft.is_some(), |backup| is_ours(&backup.last, &backup.catalog))
+            {
+                let drafted = draft.iter().flat_map(|it| &it.manifest).flat_map(|it| &it.catalog);
                 let saved = backup.iter().map(|it| &it.catalog).chain(drafted);
                 let mut current = catalog.clone();
                 self.filter_catalog(&mut current);
-                if Collisions::among(saved.chain([&current]))
-                    .problem()
-                    .is_some()
-                {
+                if Collisions::among(saved.chain([&current])).problem().is_some() {
                     self.observer.on_message(&format!(
                         "backup {id} confuses a keyspace with the state of a link; starting a new backup"
                     ));
@@ -296,20 +286,15 @@ impl BackupWriter<'_> {
 
     async fn try_pass(&self, active: &mut ActiveBackup) -> Result<Backup, BackupError> {
         let started = Instant::now();
-        let mut draft = Draft {
-            manifest: Some(self.next_manifest(active).await?),
-            ..Draft::default()
-        };
+        let mut draft =
+            Draft { manifest: Some(self.next_manifest(active).await?), ..Draft::default() };
         let now = draft.manifest.as_ref().map_or(0, |pass| pass.through);
         if let Some(earlier) = active.draft.take() {
-            self.observer
-                .on_message(&format!("resuming interrupted backup {}", active.id));
+            self.observer.on_message(&format!("resuming interrupted backup {}", active.id));
             draft = earlier;
         }
-        let (previous, cursors) = (
-            active.backup.as_ref(),
-            active.cursors.clone().unwrap_or_default(),
-        );
+        let (previous, cursors) =
+            (active.backup.as_ref(), active.cursors.clone().unwrap_or_default());
         let (mut last, cursors) = tokio::select! {
             read = Pass::run(self, &active.id, previous, draft, &cursors) => read?,
             error = self.renew_retention(&active.retention) => return Err(error),
@@ -318,14 +303,8 @@ impl BackupWriter<'_> {
         let through = last.through;
         match last.spans.last_mut() {
             Some(span) if last.floor <= span.through => span.through = through,
-            Some(_) => last.spans.push(TimeSpan {
-                from: last.floor,
-                through,
-            }),
-            None => last.spans.push(TimeSpan {
-                from: through,
-                through,
-            }),
+            Some(_) => last.spans.push(TimeSpan { from: last.floor, through }),
+            None => last.spans.push(TimeSpan { from: through, through }),
         }
         let catalog = last.catalog.clone().unwrap_or_default();
         if let Some(same) = previous.filter(|previous| previous.catalog == catalog) {
@@ -336,11 +315,7 @@ impl BackupWriter<'_> {
             last.earlier_digests.extend(scan.digests);
         }
         self.archive.add_manifest(&active.id, &last).await?;
-        let backup = Backup {
-            id: active.id.clone(),
-            last,
-            catalog,
-        };
+        let backup = Backup { id: active.id.clone(), last, catalog };
         (active.backup, active.cursors) = (Some(backup.clone()), Some(cursors));
         if !backup.last.chunks.is_empty() {
             // Ignore failure: a leftover draft belongs to a committed pass and is skipped.
@@ -361,20 +336,9 @@ impl BackupWriter<'_> {
         }
         let previous = active.backup.as_ref().map(|backup| &backup.last);
         let number = previous.map_or(0, |last| last.number + 1);
-        let drafted = active
-            .draft
-            .as_ref()
-            .and_then(|draft| draft.manifest.as_ref());
-        let retain_from = previous
-            .or(drafted)
-            .map_or(survey_response.now, |pass| pass.through);
-        let Manifest {
-            through,
-            spans,
-            rows,
-            bytes,
-            ..
-        } = previous.cloned().unwrap_or_default();
+        let drafted = active.draft.as_ref().and_then(|draft| draft.manifest.as_ref());
+        let retain_from = previous.or(drafted).map_or(survey_response.now, |pass| pass.through);
+        let Manifest { through, spans, rows, bytes, .. } = previous.cloned().unwrap_or_default();
         let mut pass = Manifest {
             number,
             spans,
@@ -388,41 +352,28 @@ impl BackupWriter<'_> {
             left_out: self.filter_catalog(&mut catalog),
             ..Manifest::default()
         };
-        let incarnations: Vec<u64> = catalog
-            .keyspaces
-            .iter()
-            .map(|keyspace| keyspace.incarnation)
-            .collect();
+        let incarnations: Vec<u64> =
+            catalog.keyspaces.iter().map(|keyspace| keyspace.incarnation).collect();
         let keyspaces_changed = incarnations != active.retention.incarnations;
         if keyspaces_changed
-            || active
-                .retention_sent_at
-                .is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL)
+            || active.retention_sent_at.is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL)
         {
             let retention = v1::KeepHistoryRequest {
                 holder: active.retention.holder,
                 incarnations,
-                from: active
-                    .scan
-                    .as_ref()
-                    .map_or(retain_from, |scan| scan.through),
+                from: active.scan.as_ref().map_or(retain_from, |scan| scan.through),
             };
             self.retain_history(&retention).await?;
             (active.retention, active.retention_sent_at) = (retention, Some(Instant::now()));
         }
         let has_no_history = |keyspace: &v1::SavedKeyspace| {
-            keyspace
-                .options
-                .as_ref()
-                .is_some_and(|options| options.history_ms == Some(0))
+            keyspace.options.as_ref().is_some_and(|options| options.history_ms == Some(0))
         };
         if keyspaces_changed && catalog.keyspaces.iter().any(has_no_history) {
             sleep(HISTORY_START_DELAY).await;
-            pass.through = pass.through.max(
-                Timestamp(survey_response.now)
-                    .saturating_add(HISTORY_START_DELAY)
-                    .0,
-            );
+            pass.through = pass
+                .through
+                .max(Timestamp(survey_response.now).saturating_add(HISTORY_START_DELAY).0);
         }
         active.computes_digests = survey_response.computes_digests;
         if active.cursors.is_none() {
@@ -430,15 +381,10 @@ impl BackupWriter<'_> {
             // Digests take a scan of all keys, which must not delay the later passes of a continuous backup.
             if survey_response.computes_digests {
                 let keyspaces = catalog.keyspaces.iter();
-                pass.digests = keyspaces
-                    .map(|it| (it.incarnation, Default::default()))
-                    .collect();
+                pass.digests = keyspaces.map(|it| (it.incarnation, Default::default())).collect();
             }
         }
-        Ok(Manifest {
-            catalog: Some(catalog),
-            ..pass
-        })
+        Ok(Manifest { catalog: Some(catalog), ..pass })
     }
 
     /// Reduces the catalog to the data to back up, and returns descriptions of anything that has to
@@ -446,24 +392,19 @@ impl BackupWriter<'_> {
     fn filter_catalog(&self, catalog: &mut SavedCatalog) -> Vec<String> {
         let mut left_out = Vec::new();
         if !self.keyspaces.is_empty() {
-            catalog
-                .keyspaces
-                .retain(|keyspace| self.keyspaces.contains(&keyspace.name));
+            catalog.keyspaces.retain(|keyspace| self.keyspaces.contains(&keyspace.name));
             catalog.users = None;
         } else if catalog.users.is_none() {
             left_out.push("users and roles: only a cluster-wide admin may read them".to_owned());
         }
-        let closed = catalog
-            .keyspaces
-            .extract_if(.., |keyspace| keyspace.is_closed);
+        let closed = catalog.keyspaces.extract_if(.., |keyspace| keyspace.is_closed);
         left_out.extend(
             closed.map(|keyspace| format!("keyspace {}: it is being restored", keyspace.name)),
         );
         // Nodes of release 2 do not repair this.
         let collisions = Collisions::among([&*catalog]);
-        let colliding = catalog
-            .keyspaces
-            .extract_if(.., |it| collisions.is_colliding_link_state(it));
+        let colliding =
+            catalog.keyspaces.extract_if(.., |it| collisions.is_colliding_link_state(it));
         left_out.extend(colliding.map(|keyspace| {
             format!(
                 "keyspace {}: it shares its incarnation with another; upgrade the nodes",
@@ -486,9 +427,7 @@ impl BackupWriter<'_> {
                     keyspace: read.keyspace.clone(),
                     position: read.from.clone().unwrap_or_default().position,
                 };
-                with_retries("reach all ranges", move || {
-                    self.admin.settle(request.clone())
-                })
+                with_retries("reach all ranges", move || self.admin.settle(request.clone()))
             });
             for settled in try_join_all(requests).await? {
                 pass.through = pass.through.max(settled.revision);
@@ -502,11 +441,7 @@ impl BackupWriter<'_> {
     }
 
     async fn retain_history(&self, request: &v1::KeepHistoryRequest) -> Result<(), BackupError> {
-        with_retries("retain history", || {
-            self.admin.keep_history(request.clone())
-        })
-        .await
-        .map(drop)
+        with_retries("retain history", || self.admin.keep_history(request.clone())).await.map(drop)
     }
 
     async fn renew_retention(&self, request: &v1::KeepHistoryRequest) -> BackupError {
@@ -522,27 +457,20 @@ impl BackupWriter<'_> {
         // Ignore failure: the retention also expires by itself.
         let _ = self
             .admin
-            .keep_history(v1::KeepHistoryRequest {
-                incarnations: Vec::new(),
-                ..active.retention
-            })
+            .keep_history(v1::KeepHistoryRequest { incarnations: Vec::new(), ..active.retention })
             .await;
     }
 }
 
 fn is_snapshot_gone(reason: Option<Reason>) -> bool {
-    matches!(
-        reason,
-        Some(Reason::RevisionCollected | Reason::KeyspaceNotFound)
-    )
+    matches!(reason, Some(Reason::RevisionCollected | Reason::KeyspaceNotFound))
 }
 
 fn is_transient(error: &BackupError) -> bool {
     match error {
-        BackupError::Client { source, .. } => !matches!(
-            source.code(),
-            tonic::Code::Unauthenticated | tonic::Code::PermissionDenied
-        ),
+        BackupError::Client { source, .. } => {
+            !matches!(source.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
+        }
         BackupError::External { .. } | BackupError::ConcurrentWrite { .. } => true,
         BackupError::Corrupt { .. }
         | BackupError::NotFound { .. }

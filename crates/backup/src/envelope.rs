@@ -28,9 +28,7 @@ impl Key {
         let text = quorate_documents::text_of(bytes).unwrap_or_default();
         let text = text.trim();
         if text.len() < KEY_MIN_BYTES
-            || !text
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic() || byte == b' ')
+            || !text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ')
         {
             let problem = format!(
                 "the key must be one line of at least {KEY_MIN_BYTES} random ASCII characters"
@@ -49,18 +47,13 @@ impl Key {
         let key = secret
             .expand(&[MAGIC], &AES_256_GCM)
             .expect("an AES-256 key is within HKDF's output limit");
-        (
-            LessSafeKey::new(key.into()),
-            Nonce::assume_unique_for_key([0; 12]),
-        )
+        (LessSafeKey::new(key.into()), Nonce::assume_unique_for_key([0; 12]))
     }
 }
 
 pub(crate) fn random<const COUNT: usize>() -> [u8; COUNT] {
     let mut bytes = [0; COUNT];
-    SystemRandom::new()
-        .fill(&mut bytes)
-        .expect("the system RNG is available");
+    SystemRandom::new().fill(&mut bytes).expect("the system RNG is available");
     bytes
 }
 
@@ -112,9 +105,8 @@ pub(crate) fn open(name: &str, sealed: &Bytes, key: Option<&Key>) -> Result<Byte
         (true, Some(key)) => {
             let (salt, content) = body.split_at(SALT_BYTES.min(body.len()));
             let ((key, nonce), mut content) = (key.derive_object_key(salt), content.to_vec());
-            let opened = key
-                .open_in_place(nonce, Aad::from(name), &mut content)
-                .map(|plain| plain.len());
+            let opened =
+                key.open_in_place(nonce, Aad::from(name), &mut content).map(|plain| plain.len());
             content.truncate(opened.map_err(|_| {
                 refused(
                     "was encrypted with a different key or has been renamed",
@@ -137,10 +129,7 @@ mod tests {
         for key in [None, Key::from_file(TEXT.as_bytes()).ok()] {
             let sealed = seal("a", b"secret".to_vec(), key.as_ref());
             assert_eq!(open("a", &sealed, key.as_ref()).unwrap(), "secret");
-            assert_eq!(
-                sealed.windows(6).any(|part| part == b"secret"),
-                key.is_none()
-            );
+            assert_eq!(sealed.windows(6).any(|part| part == b"secret"), key.is_none());
             for at in 0..sealed.len() {
                 let mut changed = sealed.to_vec();
                 changed[at] ^= 1;
@@ -156,22 +145,12 @@ mod tests {
 
     #[test]
     fn key_is_independent_of_file_encoding() {
-        let sealed = seal(
-            "a",
-            Vec::new(),
-            Key::from_file(TEXT.as_bytes()).ok().as_ref(),
-        );
+        let sealed = seal("a", Vec::new(), Key::from_file(TEXT.as_bytes()).ok().as_ref());
         let opens =
             |name, file: &[u8]| open(name, &sealed, Some(&Key::from_file(file).unwrap())).is_ok();
         let saved = format!("\u{feff}{TEXT}\r\n");
         assert!(opens("a", saved.as_bytes()));
-        assert!(opens(
-            "a",
-            &saved
-                .encode_utf16()
-                .flat_map(u16::to_le_bytes)
-                .collect::<Vec<_>>()
-        ));
+        assert!(opens("a", &saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()));
         assert!(!opens("a", TEXT.to_uppercase().as_bytes()));
         assert!(!opens("b", TEXT.as_bytes()));
         assert!(Key::from_file(b"password").is_err());

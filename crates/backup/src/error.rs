@@ -45,24 +45,15 @@ impl BackupError {
     pub fn external<E: Into<Box<dyn Error + Send + Sync>>>(
         action: impl Into<String>,
     ) -> impl FnOnce(E) -> Self {
-        move |source| Self::External {
-            action: action.into(),
-            source: source.into(),
-        }
+        move |source| Self::External { action: action.into(), source: source.into() }
     }
 
     pub(crate) fn corrupt(name: impl ToString, problem: impl ToString) -> Self {
-        Self::Corrupt {
-            name: name.to_string(),
-            problem: problem.to_string(),
-        }
+        Self::Corrupt { name: name.to_string(), problem: problem.to_string() }
     }
 
     pub(crate) fn refused(problem: impl Into<String>, hint: &'static str) -> Self {
-        Self::Refused {
-            problem: problem.into(),
-            hint,
-        }
+        Self::Refused { problem: problem.into(), hint }
     }
 
     /// The reason that the cluster gave for rejecting the request, if any.

@@ -49,11 +49,7 @@ pub(crate) struct Loader<'a> {
 
 /// Caps a keyspace's replication factor at the number of nodes.
 pub(crate) fn cap_replication(keyspace: &mut SavedKeyspace, nodes: u32, observer: &dyn Observer) {
-    if let Some(options) = keyspace
-        .options
-        .as_mut()
-        .filter(|options| options.replication > nodes)
-    {
+    if let Some(options) = keyspace.options.as_mut().filter(|options| options.replication > nodes) {
         observer.on_message(&format!(
             "keyspace {} gets {nodes} of its {} replicas: the cluster has too few nodes",
             keyspace.name, options.replication
@@ -81,10 +77,7 @@ async fn begin(
     // An attempt whose response was lost can replace the keyspace while its retry still examines the old one.
     if let Err(error) = &result
         && !dry_run
-        && matches!(
-            error.reason(),
-            Some(Reason::KeyspaceNotFound | Reason::KeyspaceExists)
-        )
+        && matches!(error.reason(), Some(Reason::KeyspaceNotFound | Reason::KeyspaceExists))
     {
         result = with_retries(&action, || admin.begin_restore(request.clone())).await;
     }
@@ -113,15 +106,8 @@ pub(crate) async fn add_users(
     let Some(users) = catalog.users.clone().filter(|users| !users.is_empty()) else {
         return Ok(0);
     };
-    let request = v1::RestoreUsersRequest {
-        users,
-        check_rights: enable_auth,
-    };
-    Ok(
-        with_retries("restore the users", || admin.restore_users(request.clone()))
-            .await?
-            .users,
-    )
+    let request = v1::RestoreUsersRequest { users, check_rights: enable_auth };
+    Ok(with_retries("restore the users", || admin.restore_users(request.clone())).await?.users)
 }
 
 /// Waits until the indexes of a keyspace that has been opened serve queries, and reports those that
@@ -150,10 +136,7 @@ pub(crate) async fn await_indexes(
         } else {
             format!("has failed and rejects no duplicates: {}", index.problem)
         };
-        observer.on_message(&format!(
-            "index {} of keyspace {name} {problem}",
-            index.name
-        ));
+        observer.on_message(&format!("index {} of keyspace {name} {problem}", index.name));
     }
     Ok(())
 }
@@ -169,11 +152,8 @@ impl<'a> Loader<'a> {
         observer: &'a dyn Observer,
     ) -> Result<Loader<'a>, BackupError> {
         let options = keyspace_options(saved)?;
-        let v1::BeginRestoreResponse {
-            incarnation,
-            authors,
-            warnings,
-        } = begin(admin, saved, authors, newest_revision, false).await?;
+        let v1::BeginRestoreResponse { incarnation, authors, warnings } =
+            begin(admin, saved, authors, newest_revision, false).await?;
         let name = &saved.name;
         for warning in warnings {
             observer.on_message(&format!(
@@ -186,10 +166,7 @@ impl<'a> Loader<'a> {
                 saved.link
             ));
         }
-        let keyspace = v1::KeyspaceRef {
-            name: saved.name.clone(),
-            incarnation,
-        };
+        let keyspace = v1::KeyspaceRef { name: saved.name.clone(), incarnation };
         Ok(Loader {
             secret_keys: NeededKeys::new(&options),
             end_request: v1::EndRestoreRequest {
@@ -242,11 +219,7 @@ impl<'a> Loader<'a> {
 
     /// Appends the next version of a key.
     pub(crate) async fn add(&mut self, mut row: SavedRow) -> Result<(), BackupError> {
-        for author in row
-            .values
-            .iter_mut()
-            .map(|value| &mut value.author)
-            .chain([&mut row.author])
+        for author in row.values.iter_mut().map(|value| &mut value.author).chain([&mut row.author])
         {
             *author = self.target_author(*author);
         }
@@ -287,8 +260,7 @@ impl<'a> Loader<'a> {
             self.admin.load_rows(request.clone())
         })
         .await?;
-        self.observer
-            .on_progress(rows, std::mem::take(&mut self.batch_bytes) as u64);
+        self.observer.on_progress(rows, std::mem::take(&mut self.batch_bytes) as u64);
         Ok(())
     }
 

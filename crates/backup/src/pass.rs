@@ -35,37 +35,16 @@ fn cursor_key(part: Part, request: &ReadRowsRequest) -> (u64, Bytes, Bytes) {
 /// The ranges of all keyspaces, each with the request for its first page.
 pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
     let (unbounded, mut parts) = (Bytes::new(), Vec::new());
-    for v1::SavedKeyspace {
-        name,
-        incarnation,
-        cuts,
-        ..
-    } in &catalog.keyspaces
-    {
-        let bounds = [&unbounded]
-            .into_iter()
-            .chain(cuts)
-            .zip(cuts.iter().chain([&unbounded]));
+    for v1::SavedKeyspace { name, incarnation, cuts, .. } in &catalog.keyspaces {
+        let bounds = [&unbounded].into_iter().chain(cuts).zip(cuts.iter().chain([&unbounded]));
         for (number, (start, end)) in (0..).zip(bounds) {
             let request = ReadRowsRequest {
-                keyspace: Some(v1::KeyspaceRef {
-                    name: name.clone(),
-                    incarnation: *incarnation,
-                }),
-                from: Some(RowCursor {
-                    position: start.clone(),
-                    ..RowCursor::default()
-                }),
+                keyspace: Some(v1::KeyspaceRef { name: name.clone(), incarnation: *incarnation }),
+                from: Some(RowCursor { position: start.clone(), ..RowCursor::default() }),
                 end: end.clone(),
                 ..ReadRowsRequest::default()
             };
-            parts.push((
-                Part {
-                    incarnation: *incarnation,
-                    number,
-                },
-                request,
-            ));
+            parts.push((Part { incarnation: *incarnation, number }, request));
         }
     }
     parts
@@ -111,9 +90,7 @@ impl<'a> Pass<'a> {
                     .iter()
                     .any(|keyspace| keyspace.incarnation == part.incarnation)
             };
-            request.after = previous
-                .filter(has_keyspace)
-                .map_or(0, |backup| backup.last.through);
+            request.after = previous.filter(has_keyspace).map_or(0, |backup| backup.last.through);
             (request.through, request.all_leases) = (manifest.through, manifest.all_leases);
             request.seen = cursors.get(&cursor_key(*part, request)).copied();
         }
@@ -133,11 +110,7 @@ impl<'a> Pass<'a> {
         };
         // Incremental passes read ranges concurrently, since most have few changes. In a full pass
         // that would only cause bursts.
-        for batch in remaining.chunks(if previous.is_some() {
-            CONCURRENT_RANGES_MAX
-        } else {
-            1
-        }) {
+        for batch in remaining.chunks(if previous.is_some() { CONCURRENT_RANGES_MAX } else { 1 }) {
             let first_pages =
                 try_join_all(batch.iter().map(|(_, request)| pass.read(request.clone()))).await?;
             for ((part, request), mut page) in batch.iter().zip(first_pages) {
@@ -145,12 +118,8 @@ impl<'a> Pass<'a> {
                     pass.cursors.insert(cursor_key(*part, request), cursor);
                 }
                 while let Some(from) = pass.add_page(*part, page, request.after == 0, done).await? {
-                    page = pass
-                        .read(ReadRowsRequest {
-                            from: Some(from),
-                            ..request.clone()
-                        })
-                        .await?;
+                    page =
+                        pass.read(ReadRowsRequest { from: Some(from), ..request.clone() }).await?;
                 }
                 done += 1;
             }
@@ -159,23 +128,14 @@ impl<'a> Pass<'a> {
         if pass.chunk_bytes > INLINE_BYTES_MAX {
             pass.store_chunk().await?;
         }
-        Ok((
-            Manifest {
-                rest: Some(pass.chunk),
-                ..pass.manifest
-            },
-            pass.cursors,
-        ))
+        Ok((Manifest { rest: Some(pass.chunk), ..pass.manifest }, pass.cursors))
     }
 
     /// Has the nodes compute the digests of the keyspaces with a log, if the pass records digests. An
     /// `eventual` keyspace has no snapshot to read again, so its digest comes with its pages.
     async fn read_digests(&mut self) -> Result<(), BackupError> {
-        let Some(catalog) = self
-            .manifest
-            .catalog
-            .as_ref()
-            .filter(|_| !self.manifest.digests.is_empty())
+        let Some(catalog) =
+            self.manifest.catalog.as_ref().filter(|_| !self.manifest.digests.is_empty())
         else {
             return Ok(());
         };
@@ -196,10 +156,7 @@ impl<'a> Pass<'a> {
 
     async fn read(&self, request: ReadRowsRequest) -> Result<SavedPage, BackupError> {
         tokio::time::sleep_until(self.next_read).await;
-        let action = format!(
-            "read keyspace {}",
-            request.keyspace.clone().unwrap_or_default().name
-        );
+        let action = format!("read keyspace {}", request.keyspace.clone().unwrap_or_default().name);
         with_retries(&action, || self.writer.admin.read_rows(request.clone())).await
     }
 
@@ -216,9 +173,7 @@ impl<'a> Pass<'a> {
         if std::mem::take(&mut page.is_partial) {
             note_missing_writes(&mut self.manifest);
         }
-        self.manifest
-            .copied
-            .extend(page.begins_copy.then_some(part));
+        self.manifest.copied.extend(page.begins_copy.then_some(part));
         self.manifest.floor = self.manifest.floor.max(page.floor);
         if !is_new && page.rows.is_empty() && page.leases.is_empty() && page.sweep.is_none() {
             return Ok(next);
@@ -232,10 +187,7 @@ impl<'a> Pass<'a> {
                 Duration::from_secs_f64(bytes as f64 / self.writer.bytes_per_second as f64);
             self.next_read = (self.next_read + read_time).max(Instant::now());
         }
-        self.chunk.items.push(Item {
-            part: Some(part),
-            page: Some(page),
-        });
+        self.chunk.items.push(Item { part: Some(part), page: Some(page) });
         self.chunk_bytes += bytes;
         if self.chunk_bytes >= CHUNK_BYTES {
             self.store_chunk().await?;
@@ -251,12 +203,9 @@ impl<'a> Pass<'a> {
 
     async fn store_chunk(&mut self) -> Result<(), BackupError> {
         let chunk = std::mem::take(&mut self.chunk);
-        self.manifest.chunks.push(
-            self.writer
-                .archive
-                .add_chunk(self.id, self.manifest.number, &chunk)
-                .await?,
-        );
+        self.manifest
+            .chunks
+            .push(self.writer.archive.add_chunk(self.id, self.manifest.number, &chunk).await?);
         self.chunk_bytes = 0;
         Ok(())
     }

@@ -38,9 +38,7 @@ pub(crate) async fn revision_at(
         // Binary search for the first pass at or after that time.
         let (mut low, mut pass) = (0, backup.last.clone());
         while backup.last.lead > 0 && low < pass.number {
-            let middle = archive
-                .manifest(&backup.id, low.midpoint(pass.number))
-                .await?;
+            let middle = archive.manifest(&backup.id, low.midpoint(pass.number)).await?;
             if middle.through.saturating_sub(middle.lead) >= time.0 {
                 pass = middle;
             } else {

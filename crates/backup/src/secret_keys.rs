@@ -39,16 +39,8 @@ impl NeededKeys {
             return;
         };
         remove_swept(&mut self.by_position, page);
-        for row in page
-            .rows
-            .iter()
-            .filter(|row| !row.key.starts_with(RESERVED_PREFIX.as_bytes()))
-        {
-            let ids: Vec<String> = row
-                .values
-                .iter()
-                .filter_map(|it| key_id(&it.payload))
-                .collect();
+        for row in page.rows.iter().filter(|row| !row.key.starts_with(RESERVED_PREFIX.as_bytes())) {
+            let ids: Vec<String> = row.values.iter().filter_map(|it| key_id(&it.payload)).collect();
             let position = || position_of(&encode_key(KeyspaceId(0), partitioning, &row.key));
             if !ids.is_empty() {
                 self.by_position.insert(position(), ids);
@@ -73,15 +65,11 @@ impl NeededKeys {
         for id in self.ids() {
             let subject = format!("the secrets of keyspace {keyspace} need secret key {id}");
             let Ok(keys) = admin.secret_keys().await else {
-                observer.on_message(&format!(
-                    "{subject}; failed to check whether the nodes have it"
-                ));
+                observer
+                    .on_message(&format!("{subject}; failed to check whether the nodes have it"));
                 continue;
             };
-            let nodes = keys
-                .nodes
-                .iter()
-                .filter(|it| it.reachable && !it.loaded.contains(&id));
+            let nodes = keys.nodes.iter().filter(|it| it.reachable && !it.loaded.contains(&id));
             let nodes: Vec<String> = nodes.map(|it| it.node.to_string()).collect();
             if !nodes.is_empty() {
                 observer.on_message(&format!(
@@ -105,11 +93,7 @@ impl Archive {
         let mut all = BTreeMap::new();
         for keyspace in &backup.catalog.keyspaces {
             let options = keyspace_options(keyspace)?;
-            if options
-                .schemas
-                .keys()
-                .any(|name| name.starts_with(MARK_PREFIX))
-            {
+            if options.schemas.keys().any(|name| name.starts_with(MARK_PREFIX)) {
                 all.insert(keyspace.incarnation, NeededKeys::new(&options));
             }
         }

@@ -50,14 +50,8 @@ impl Store {
                 });
                 s3_builder(bucket, variables)?.build().map(boxed)
             }
-            "gs" => GoogleCloudStorageBuilder::from_env()
-                .with_url(url)
-                .build()
-                .map(boxed),
-            "az" => MicrosoftAzureBuilder::from_env()
-                .with_url(url)
-                .build()
-                .map(boxed),
+            "gs" => GoogleCloudStorageBuilder::from_env().with_url(url).build().map(boxed),
+            "az" => MicrosoftAzureBuilder::from_env().with_url(url).build().map(boxed),
             "file" => {
                 if create_dir {
                     let result = private_files::create_dir_all(rest.as_ref());
@@ -107,11 +101,7 @@ impl Store {
                     && !self.list_path(&self.escaped_root, "").await?.is_empty(),
             )
         });
-        let root = if *is_escaped.await? {
-            &self.escaped_root
-        } else {
-            &self.root
-        };
+        let root = if *is_escaped.await? { &self.escaped_root } else { &self.root };
         Ok(root.parts().chain(Path::from(name).parts()).collect())
     }
 
@@ -133,12 +123,8 @@ impl Store {
 
     /// Returns once the object is durable.
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let put = self
-            .objects
-            .put(&self.path(name).await?, bytes.into())
-            .await;
-        put.map(drop)
-            .map_err(|error| self.store_error("write", name, &error))
+        let put = self.objects.put(&self.path(name).await?, bytes.into()).await;
+        put.map(drop).map_err(|error| self.store_error("write", name, &error))
     }
 
     /// Like `put`, but fails with [`BackupError::ConcurrentWrite`] if a different object has the name.
@@ -147,20 +133,14 @@ impl Store {
         loop {
             let put = self
                 .objects
-                .put_opts(
-                    &self.path(name).await?,
-                    bytes.clone().into(),
-                    PutMode::Create.into(),
-                )
+                .put_opts(&self.path(name).await?, bytes.clone().into(), PutMode::Create.into())
                 .await;
             let Err(error) = put else { return Ok(()) };
             match self.get(name).await? {
                 // The write succeeded, and only the response was lost.
                 Some(existing) if existing == bytes => return Ok(()),
                 Some(_) => {
-                    return Err(BackupError::ConcurrentWrite {
-                        name: name.to_owned(),
-                    });
+                    return Err(BackupError::ConcurrentWrite { name: name.to_owned() });
                 }
                 None if attempts == CREATE_ATTEMPTS => {
                     return Err(self.store_error("write", name, &error));
@@ -186,15 +166,9 @@ impl Store {
     async fn list_path(&self, path: &Path, dir: &str) -> Result<Vec<String>, BackupError> {
         let listed = self.objects.list_with_delimiter(Some(path)).await;
         let listed = listed.map_err(|error| self.store_error("list", dir, &error))?;
-        let paths = listed
-            .objects
-            .iter()
-            .map(|object| &object.location)
-            .chain(&listed.common_prefixes);
-        let mut names: Vec<String> = paths
-            .filter_map(Path::filename)
-            .map(str::to_owned)
-            .collect();
+        let paths =
+            listed.objects.iter().map(|object| &object.location).chain(&listed.common_prefixes);
+        let mut names: Vec<String> = paths.filter_map(Path::filename).map(str::to_owned).collect();
         names.sort();
         Ok(names)
     }
@@ -217,9 +191,6 @@ mod tests {
         assert_eq!(open("zürich").list("").await.unwrap(), ["old"]);
 
         open("köln//").put("new", "2".into()).await.unwrap();
-        bucket
-            .head(&Path::parse("köln/new").unwrap())
-            .await
-            .unwrap();
+        bucket.head(&Path::parse("köln/new").unwrap()).await.unwrap();
     }
 }

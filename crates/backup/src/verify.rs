@@ -30,8 +30,7 @@ impl Digests {
             self.0.insert(*incarnation, (pass.earlier_through, *digest));
         }
         let digests = pass.digests.iter();
-        self.0
-            .extend(digests.map(|(incarnation, digest)| (*incarnation, (pass.through, *digest))));
+        self.0.extend(digests.map(|(incarnation, digest)| (*incarnation, (pass.through, *digest))));
     }
 
     /// Compares the backup with the digests of the keyspaces for which `is_wanted` holds.
@@ -87,10 +86,7 @@ async fn replay(
 ) -> Result<BTreeMap<u64, ContentDigest>, BackupError> {
     let mut digests: BTreeMap<u64, ContentDigest> = BTreeMap::new();
     for index in 0..shards {
-        let shard = Shard {
-            index,
-            count: shards,
-        };
+        let shard = Shard { index, count: shards };
         let mut all = BTreeMap::new();
         for keyspace in &point.catalog.keyspaces {
             if incarnations.contains(&keyspace.incarnation) {
@@ -125,10 +121,8 @@ impl Archive {
         observer: &dyn Observer,
     ) -> Result<(), BackupError> {
         let report_progress = |chunk: Chunk| {
-            let rows = chunk
-                .items
-                .iter()
-                .filter_map(|item| Some(item.page.as_ref()?.rows.len() as u64));
+            let rows =
+                chunk.items.iter().filter_map(|item| Some(item.page.as_ref()?.rows.len() as u64));
             observer.on_progress(rows.sum(), chunk.encoded_len() as u64);
         };
         let (mut digests, mut collisions) = (Digests::default(), Collisions::default());
@@ -187,16 +181,10 @@ mod tests {
     fn page(rows: &[(&'static str, &'static str)]) -> SavedPage {
         let row = |(key, value): &(&'static str, &'static str)| SavedRow {
             key: (*key).into(),
-            values: vec![SavedValue {
-                payload: (*value).into(),
-                ..SavedValue::default()
-            }],
+            values: vec![SavedValue { payload: (*value).into(), ..SavedValue::default() }],
             ..SavedRow::default()
         };
-        SavedPage {
-            rows: rows.iter().map(row).collect(),
-            ..SavedPage::default()
-        }
+        SavedPage { rows: rows.iter().map(row).collect(), ..SavedPage::default() }
     }
 
     fn sweep(kept: &[&'static str]) -> SavedPage {
@@ -232,10 +220,7 @@ mod tests {
             ..SavedKeyspace::default()
         };
         let item = |page| Item {
-            part: Some(Part {
-                incarnation: INCARNATION,
-                number: 0,
-            }),
+            part: Some(Part { incarnation: INCARNATION, number: 0 }),
             page: Some(page),
         };
         let manifest = Manifest {
@@ -246,9 +231,7 @@ mod tests {
                 keyspaces: names.iter().map(keyspace).collect(),
                 ..SavedCatalog::default()
             }),
-            rest: Some(Chunk {
-                items: pages.into_iter().map(item).collect(),
-            }),
+            rest: Some(Chunk { items: pages.into_iter().map(item).collect() }),
             digests: digest.map(|it| (INCARNATION, it)).into_iter().collect(),
             ..Manifest::default()
         };
@@ -282,10 +265,7 @@ mod tests {
                     assert!(!is_equal && error.to_string().contains("keyspace k differs"))
                 }
             }
-            assert_eq!(
-                restored(&archive, &backup, 3).await == digest(&source),
-                is_equal
-            );
+            assert_eq!(restored(&archive, &backup, 3).await == digest(&source), is_equal);
         }
     }
 

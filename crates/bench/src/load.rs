@@ -77,10 +77,8 @@ pub async fn preload<T: Target>(
         let mut random = SeededRng::new(options.seed ^ slot);
         let mut number = slot;
         while number < options.keys {
-            let operation = Operation::Put {
-                key: key(number),
-                value: generator.value(&mut random),
-            };
+            let operation =
+                Operation::Put { key: key(number), value: generator.value(&mut random) };
             connection.perform(operation).await?;
             progress(1);
             number += PRELOAD_DEPTH as u64;
@@ -116,24 +114,13 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
         from,
         measured_from: from + options.warmup,
         until: from + options.warmup + options.duration,
-        interval: options
-            .rate
-            .map(|rate| Duration::from_secs_f64(slots as f64 / rate)),
+        interval: options.rate.map(|rate| Duration::from_secs_f64(slots as f64 / rate)),
     };
     let mut clients = JoinSet::new();
     for (client, connection) in connections.into_iter().enumerate() {
         let (generator, depth, seed) = (Arc::clone(&generator), options.depth, options.seed);
         clients.spawn(async move {
-            run_client(
-                &connection,
-                &generator,
-                window,
-                client * depth,
-                depth,
-                slots,
-                seed,
-            )
-            .await
+            run_client(&connection, &generator, window, client * depth, depth, slots, seed).await
         });
     }
     let mut all = Recorder::default();
@@ -292,34 +279,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_open_loop_sends_at_its_rate() {
-        let report = run(&target(1, false), &options(2, 2, Some(100.0)))
-            .await
-            .unwrap();
+        let report = run(&target(1, false), &options(2, 2, Some(100.0))).await.unwrap();
         assert!((990..=1010).contains(&report.ops), "{report:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_slots_do_not_lower_the_reported_rate() {
-        let report = run(&target(1, false), &options(8, 64, Some(100.0)))
-            .await
-            .unwrap();
+        let report = run(&target(1, false), &options(8, 64, Some(100.0))).await.unwrap();
         assert!((99.0..101.0).contains(&report.ops_per_second), "{report:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiting_behind_slow_answers_counts_as_latency() {
         // One slot, due every 10 ms with a latency of 100 ms, so the backlog grows throughout the run.
-        let report = run(&target(100, false), &options(1, 1, Some(100.0)))
-            .await
-            .unwrap();
+        let report = run(&target(100, false), &options(1, 1, Some(100.0))).await.unwrap();
         assert!(report.max_us > 5_000_000, "{report:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_store_that_refuses_everything_is_an_error() {
-        let error = run(&target(1, true), &options(1, 1, None))
-            .await
-            .unwrap_err();
+        let error = run(&target(1, true), &options(1, 1, None)).await.unwrap_err();
         assert!(error.to_string().contains("refused"), "{error}");
     }
 

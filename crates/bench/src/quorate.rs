@@ -65,10 +65,9 @@ impl Target for QuorateTarget {
         // Clients start at different nodes, as clients on different machines would.
         let nodes = options.endpoints.len().max(1);
         options.endpoints.rotate_left(number % nodes);
-        let client = connection.client().map_err(|error| BenchError::Connect {
-            client: number,
-            problem: error.to_string(),
-        })?;
+        let client = connection
+            .client()
+            .map_err(|error| BenchError::Connect { client: number, problem: error.to_string() })?;
         let mut rungs = self.read.iter().flat_map(Ladder::rungs);
         let has_sessions = rungs.any(|rung| rung.level == Level::Session);
         Ok(QuorateConnection {
@@ -98,14 +97,8 @@ impl QuorateConnection {
         operation: Operation,
         token: &Bytes,
     ) -> Result<(bool, Bytes), ClientError> {
-        let read = || ReadOptions {
-            token: token.clone(),
-            ..self.read.clone()
-        };
-        let write = || WriteOptions {
-            token: token.clone(),
-            ..self.write.clone()
-        };
+        let read = || ReadOptions { token: token.clone(), ..self.read.clone() };
+        let write = || WriteOptions { token: token.clone(), ..self.write.clone() };
         match operation {
             Operation::Put { key, value } => {
                 let written = self.client.put_with(key, value, write()).await?;
@@ -116,12 +109,8 @@ impl QuorateConnection {
                 Ok((response.entry.is_some(), response.receipt.session_token))
             }
             Operation::Scan { start, rows } => {
-                let options = ScanOptions {
-                    start,
-                    limit: rows,
-                    read: read(),
-                    ..ScanOptions::default()
-                };
+                let options =
+                    ScanOptions { start, limit: rows, read: read(), ..ScanOptions::default() };
                 let page = self.client.scan(options).await?;
                 Ok((!page.entries.is_empty(), page.receipt.session_token))
             }
@@ -140,9 +129,8 @@ impl QuorateConnection {
 impl Connection for QuorateConnection {
     async fn perform(&self, operation: Operation) -> Result<(), String> {
         let sessions = self.idle_sessions.as_ref();
-        let token = sessions.map_or_else(Bytes::new, |idle| {
-            idle.lock().pop().unwrap_or(SESSION_BEGIN)
-        });
+        let token =
+            sessions.map_or_else(Bytes::new, |idle| idle.lock().pop().unwrap_or(SESSION_BEGIN));
         let result = self.execute(operation, &token).await;
         if let Some(idle) = sessions {
             idle.lock().push(match &result {

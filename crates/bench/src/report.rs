@@ -160,10 +160,7 @@ mod tests {
         let json = report.json();
         assert_eq!(json["ops"], 1000);
         assert_eq!(json["errors"], 2);
-        assert_eq!(
-            json["error_messages"],
-            json!([{"message": "no", "count": 2}])
-        );
+        assert_eq!(json["error_messages"], json!([{"message": "no", "count": 2}]));
         assert_eq!(json["ops_per_s"], 500.0);
         assert_eq!(json["latency_us"]["p50"], 500);
         assert_eq!(json["latency_us"]["p99"], 990);
@@ -178,9 +175,6 @@ mod tests {
             recorder.record_failure(format!("message {n}"));
         }
         let report = recorder.report(Duration::from_secs(1));
-        assert_eq!(
-            (report.errors, report.messages.len()),
-            (1000, ERROR_KINDS_MAX)
-        );
+        assert_eq!((report.errors, report.messages.len()), (1000, ERROR_KINDS_MAX));
     }
 }

@@ -59,12 +59,9 @@ impl FromStr for Workload {
                 .filter(|share| (0.0..=1.0).contains(share))
                 .map(Self::Mixed)
                 .ok_or_else(invalid),
-            Some(("txn", keys)) => keys
-                .parse()
-                .ok()
-                .filter(|keys| *keys > 0)
-                .map(Self::Txn)
-                .ok_or_else(invalid),
+            Some(("txn", keys)) => {
+                keys.parse().ok().filter(|keys| *keys > 0).map(Self::Txn).ok_or_else(invalid)
+            }
             _ => Err(invalid()),
         }
     }
@@ -102,9 +99,7 @@ impl RequestGenerator {
     pub(super) fn new(workload: Workload, keys: u64, value_bytes: usize, scan_rows: u32) -> Self {
         let mut random = SeededRng::new(0);
         let words = (VALUE_POOL_BYTES + value_bytes).div_ceil(8);
-        let pool: Vec<u8> = (0..words)
-            .flat_map(|_| random.next_u64().to_le_bytes())
-            .collect();
+        let pool: Vec<u8> = (0..words).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         Self {
             workload,
             keys,
@@ -116,10 +111,7 @@ impl RequestGenerator {
     }
 
     pub(super) fn with_distribution(self, distribution: Distribution) -> Self {
-        Self {
-            distribution,
-            ..self
-        }
+        Self { distribution, ..self }
     }
 
     fn key(&self, fixed: u64, random: &mut SeededRng) -> Bytes {
@@ -139,26 +131,18 @@ impl RequestGenerator {
             Workload::Get => true,
             Workload::Mixed(share) => random.unit() < share,
             Workload::Scan => {
-                return Operation::Scan {
-                    start: key,
-                    rows: self.scan_rows,
-                };
+                return Operation::Scan { start: key, rows: self.scan_rows };
             }
             Workload::Txn(keys) => {
                 let count = u64::from(keys);
                 let put = |at| (self.key(slot * count + at, random), self.value(random));
-                return Operation::Txn {
-                    puts: (0..count).map(put).collect(),
-                };
+                return Operation::Txn { puts: (0..count).map(put).collect() };
             }
         };
         if get {
             return Operation::Get { key };
         }
-        Operation::Put {
-            key,
-            value: self.value(random),
-        }
+        Operation::Put { key, value: self.value(random) }
     }
 }
 
@@ -170,26 +154,10 @@ mod tests {
 
     #[test]
     fn workloads_round_trip_and_wrong_ones_say_what_is_allowed() {
-        for text in [
-            "put",
-            "get",
-            "scan",
-            "mixed:0.9",
-            "mixed:0",
-            "mixed:1",
-            "txn:2",
-        ] {
+        for text in ["put", "get", "scan", "mixed:0.9", "mixed:0", "mixed:1", "txn:2"] {
             assert_eq!(text.parse::<Workload>().unwrap().to_string(), text);
         }
-        for text in [
-            "",
-            "puts",
-            "mixed",
-            "mixed:1.1",
-            "mixed:-1",
-            "mixed:NaN",
-            "txn:0",
-        ] {
+        for text in ["", "puts", "mixed", "mixed:1.1", "mixed:-1", "mixed:NaN", "txn:0"] {
             let error = text.parse::<Workload>().unwrap_err().to_string();
             assert!(error.contains("allowed: put"), "{error}");
         }
@@ -199,13 +167,9 @@ mod tests {
     fn a_mix_has_its_share_of_gets_and_keys_in_bounds() {
         let generator = RequestGenerator::new(Workload::Mixed(0.9), 10, 16, 0);
         let mut random = SeededRng::new(7);
-        let operations: Vec<Operation> = (0..10_000)
-            .map(|_| generator.operation(0, &mut random))
-            .collect();
-        let gets = operations
-            .iter()
-            .filter(|it| matches!(it, Operation::Get { .. }))
-            .count();
+        let operations: Vec<Operation> =
+            (0..10_000).map(|_| generator.operation(0, &mut random)).collect();
+        let gets = operations.iter().filter(|it| matches!(it, Operation::Get { .. })).count();
         assert!((8_800..=9_200).contains(&gets), "{gets}");
         for operation in operations {
             match operation {
@@ -242,10 +206,7 @@ mod tests {
         let generator = RequestGenerator::new(Workload::Put, 1000, 8, 0);
         let (mut one, mut other) = (SeededRng::new(3), SeededRng::new(3));
         for _ in 0..100 {
-            assert_eq!(
-                generator.operation(0, &mut one),
-                generator.operation(0, &mut other)
-            );
+            assert_eq!(generator.operation(0, &mut one), generator.operation(0, &mut other));
         }
     }
 }

@@ -31,11 +31,7 @@ pub fn by_name(name: &str) -> Result<Bug, String> {
 }
 
 const fn plant(name: &'static str, description: &'static str, bug: Bug) -> PlantedBug {
-    PlantedBug {
-        name,
-        description,
-        bug,
-    }
+    PlantedBug { name, description, bug }
 }
 
 /// Bugs that the lab must detect with real processes.
@@ -75,11 +71,7 @@ pub const TABLE: &[PlantedBug] = &[
         "a write is acknowledged as soon as the leader has it",
         Bug::AcknowledgeBeforeMajority,
     ),
-    plant(
-        "vote-not-persisted",
-        "votes and terms are lost on restart",
-        Bug::ForgetVotes,
-    ),
+    plant("vote-not-persisted", "votes and terms are lost on restart", Bug::ForgetVotes),
     plant(
         "truncated-entry-reused",
         "an entry that replaces a truncated one gets the old payload",
@@ -140,11 +132,7 @@ pub const TABLE: &[PlantedBug] = &[
         "a transaction's conditions are evaluated before it is proposed",
         Bug::TxnBeforeLog,
     ),
-    plant(
-        "token-ignored",
-        "session tokens are accepted but ignored",
-        Bug::IgnoreTokens,
-    ),
+    plant("token-ignored", "session tokens are accepted but ignored", Bug::IgnoreTokens),
     plant(
         "context-of-live-dots-only",
         "a causal context covers the returned values but not those they replaced",
@@ -170,11 +158,7 @@ pub const TABLE: &[PlantedBug] = &[
         "a counter returns the maximum of its parts instead of their sum",
         Bug::CounterByMaximum,
     ),
-    plant(
-        "sibling-dropped-by-lww",
-        "only the latest sibling is returned",
-        Bug::LatestSibling,
-    ),
+    plant("sibling-dropped-by-lww", "only the latest sibling is returned", Bug::LatestSibling),
     plant(
         "unknown-told-as-failed",
         "a write that may still commit is reported as having had no effect",
@@ -220,11 +204,7 @@ pub const TABLE: &[PlantedBug] = &[
         "rows are trimmed as soon as their absorption is proposed",
         Bug::TrimWhenProposed,
     ),
-    plant(
-        "fence-asks-minority",
-        "a fence queries only one primary",
-        Bug::FenceOfOne,
-    ),
+    plant("fence-asks-minority", "a fence queries only one primary", Bug::FenceOfOne),
     plant(
         "retry-with-new-dot",
         "a retry at the same coordinator gets a new dot",
@@ -235,11 +215,7 @@ pub const TABLE: &[PlantedBug] = &[
         "repair sends records with a clock that is newer than they are",
         Bug::ClockNewer,
     ),
-    plant(
-        "repair-clock-first",
-        "a peer's clock is merged before its records",
-        Bug::ClockFirst,
-    ),
+    plant("repair-clock-first", "a peer's clock is merged before its records", Bug::ClockFirst),
     plant(
         "dots-reused-after-restart",
         "each incarnation of a node reuses the dots of the previous one",
@@ -398,12 +374,7 @@ mod tests {
             let mut earlier = all[..index].iter();
             let duplicate =
                 earlier.find(|other| other.name == plant.name || other.bug == plant.bug);
-            assert!(
-                duplicate.is_none(),
-                "{} and {}",
-                plant.name,
-                duplicate.unwrap().name
-            );
+            assert!(duplicate.is_none(), "{} and {}", plant.name, duplicate.unwrap().name);
         }
     }
 }

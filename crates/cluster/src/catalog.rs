@@ -239,11 +239,8 @@ impl CatalogView {
                 inactive_ranges: Vec::new(),
             });
         }
-        let position: HashMap<u32, usize> = keyspaces
-            .iter()
-            .enumerate()
-            .map(|(i, k)| (k.id.0, i))
-            .collect();
+        let position: HashMap<u32, usize> =
+            keyspaces.iter().enumerate().map(|(i, k)| (k.id.0, i)).collect();
         let started_successors = splits::started_successors(&wire, ended);
         for range in &wire.ranges {
             let Some(&i) = position.get(&range.keyspace) else {
@@ -257,10 +254,7 @@ impl CatalogView {
             };
             list.push(RangeView {
                 id: RangeId(range.id),
-                interval: KeyInterval {
-                    start: range.start.clone(),
-                    end: range.end.clone(),
-                },
+                interval: KeyInterval { start: range.start.clone(), end: range.end.clone() },
                 replicas: range.replicas.iter().copied().map(NodeId).collect(),
                 bucket: range.bucket,
                 initial_replica_ids: range.founders.clone(),
@@ -269,15 +263,9 @@ impl CatalogView {
             });
         }
         for keyspace in &mut keyspaces {
-            keyspace
-                .ranges
-                .sort_by(|a, b| a.interval.start.cmp(&b.interval.start));
+            keyspace.ranges.sort_by(|a, b| a.interval.start.cmp(&b.interval.start));
         }
-        let by_name = keyspaces
-            .iter()
-            .enumerate()
-            .map(|(i, k)| (k.name.clone(), i))
-            .collect();
+        let by_name = keyspaces.iter().enumerate().map(|(i, k)| (k.name.clone(), i)).collect();
         let nodes = wire.nodes.iter().map(node_view).collect();
         let ranges = keyspaces.iter().enumerate().flat_map(|(i, keyspace)| {
             let ranges = keyspace.all_ranges().enumerate();
@@ -356,10 +344,7 @@ impl CatalogView {
         let (keyspace, range) = *self.by_range.get(&id)?;
         let keyspace = &self.keyspaces[keyspace];
         let inactive_ranges = || &keyspace.inactive_ranges[range - keyspace.ranges.len()];
-        Some((
-            keyspace,
-            keyspace.ranges.get(range).unwrap_or_else(inactive_ranges),
-        ))
+        Some((keyspace, keyspace.ranges.get(range).unwrap_or_else(inactive_ranges)))
     }
 
     /// Whether a range exists and currently serves its keys.
@@ -409,11 +394,7 @@ impl CatalogView {
     /// The ring of the nodes that are not removed and satisfy `is_eligible`.
     fn filtered_ring(&self, is_eligible: impl Fn(&NodeView) -> bool) -> Ring {
         let present = self.nodes.iter().filter(|n| !n.removed && is_eligible(n));
-        Ring::new(present.map(|n| RingNode {
-            id: n.id,
-            zone: n.zone.clone(),
-            weight: n.weight,
-        }))
+        Ring::new(present.map(|n| RingNode { id: n.id, zone: n.zone.clone(), weight: n.weight }))
     }
 }
 
@@ -431,9 +412,7 @@ impl KeyspaceView {
 
     /// The range of an encoded key.
     pub fn route_encoded(&self, encoded: &[u8]) -> &RangeView {
-        let after = self
-            .ranges
-            .partition_point(|r| r.interval.start.as_ref() <= encoded);
+        let after = self.ranges.partition_point(|r| r.interval.start.as_ref() <= encoded);
         &self.ranges[after.saturating_sub(1)]
     }
 }
@@ -468,10 +447,7 @@ pub fn first_catalog(
     };
     let nodes = base.nodes.iter().filter(|n| !n.removed).count();
     let replication = u8::try_from(nodes.min(3)).unwrap_or(3);
-    let options = KeyspaceOptions {
-        replication,
-        ..KeyspaceOptions::default()
-    };
+    let options = KeyspaceOptions { replication, ..KeyspaceOptions::default() };
     let mut first = with_keyspace(&base, KEYSPACE_DEFAULT, &options)?;
     split_policy::set_default_policy(&mut first, KEYSPACE_DEFAULT, &options);
     Ok(first)
@@ -499,10 +475,7 @@ pub(crate) fn with_ranges(
     let ring = CatalogView::new(base.clone())?.ring_for_new_ranges(options.replication);
     if ring.nodes().len() < usize::from(options.replication) {
         let nodes = ring.nodes().len();
-        return Err(CatalogError::TooFewNodes {
-            requested: options.replication,
-            nodes,
-        });
+        return Err(CatalogError::TooFewNodes { requested: options.replication, nodes });
     }
     let mut next = next_epoch(base);
     let id = KeyspaceId(next.next_keyspace);
@@ -514,10 +487,7 @@ pub(crate) fn with_ranges(
         incarnation: new_keyspace_incarnation(&next, id.0),
         ..wire::CatalogKeyspace::default()
     });
-    for (bucket, interval) in (0..options.partitioning.buckets())
-        .cycle()
-        .zip(intervals(id))
-    {
+    for (bucket, interval) in (0..options.partitioning.buckets()).cycle().zip(intervals(id)) {
         let range = RangeId(next.next_range);
         next.next_range += 1;
         let placement = ring.place(range, options.replication);
@@ -559,10 +529,7 @@ pub(crate) fn keyspace_mut<'a>(
     next: &'a mut wire::Catalog,
     name: &str,
 ) -> Result<&'a mut wire::CatalogKeyspace, CatalogError> {
-    let keyspace = next
-        .keyspaces
-        .iter_mut()
-        .find(|existing| existing.name == name);
+    let keyspace = next.keyspaces.iter_mut().find(|existing| existing.name == name);
     keyspace.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
 
@@ -612,10 +579,7 @@ pub fn is_registered(base: &wire::Catalog, node: &wire::CatalogNode) -> bool {
 
 /// Combines the fields that a node reports with those that operators set.
 fn merge_registration(existing: &wire::CatalogNode, node: &wire::CatalogNode) -> wire::CatalogNode {
-    wire::CatalogNode {
-        draining: existing.draining,
-        ..node.clone()
-    }
+    wire::CatalogNode { draining: existing.draining, ..node.clone() }
 }
 
 /// The next catalog, where node `replacement` replaces node `old` in one range.
@@ -673,10 +637,7 @@ pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
 
 /// A copy of the catalog with the next epoch. Every change starts with it.
 pub fn next_epoch(base: &wire::Catalog) -> wire::Catalog {
-    wire::Catalog {
-        epoch: base.epoch + 1,
-        ..base.clone()
-    }
+    wire::Catalog { epoch: base.epoch + 1, ..base.clone() }
 }
 
 /// The next catalog after applying `change` to each item, all in a single epoch.
@@ -690,10 +651,7 @@ pub fn apply_batch<T>(
 ) -> Result<wire::Catalog, CatalogError> {
     let mut items = items.iter();
     let next = items.try_fold(base.clone(), |next, item| change(&next, item))?;
-    Ok(wire::Catalog {
-        epoch: base.epoch + 1,
-        ..next
-    })
+    Ok(wire::Catalog { epoch: base.epoch + 1, ..next })
 }
 
 #[cfg(test)]
@@ -724,20 +682,15 @@ pub(crate) mod tests {
     #[test]
     fn every_key_has_exactly_one_range() {
         let base = first_catalog("c", nodes(3), &[]).unwrap();
-        let options = KeyspaceOptions {
-            partitioning: Partitioning::Hash(16),
-            ..Default::default()
-        };
+        let options =
+            KeyspaceOptions { partitioning: Partitioning::Hash(16), ..Default::default() };
         let view = CatalogView::new(with_keyspace(&base, "h", &options).unwrap()).unwrap();
         let keyspace = view.keyspace("h").unwrap();
         assert_eq!(keyspace.ranges.len(), 16);
         for i in 0..1000u32 {
             let (range, encoded) = keyspace.route(&i.to_be_bytes());
             assert!(range.interval.contains(&encoded));
-            let others = keyspace
-                .ranges
-                .iter()
-                .filter(|r| r.interval.contains(&encoded));
+            let others = keyspace.ranges.iter().filter(|r| r.interval.contains(&encoded));
             assert_eq!(others.count(), 1);
         }
     }
@@ -747,10 +700,7 @@ pub(crate) mod tests {
         let base = first_catalog("c", nodes(3), &[]).unwrap();
         let again = with_keyspace(&base, "default", &KeyspaceOptions::default());
         assert_eq!(again, Err(CatalogError::KeyspaceExists("default".into())));
-        assert!(matches!(
-            without_keyspace(&base, "default"),
-            Err(CatalogError::Refused(_))
-        ));
+        assert!(matches!(without_keyspace(&base, "default"), Err(CatalogError::Refused(_))));
     }
 
     #[test]

@@ -95,11 +95,7 @@ impl ClockEstimate {
     /// Gives the time for revisions and expiry. If two halves of the clocks disagree, it is that of the
     /// earlier half: neither a revision in the future nor an expiry can be undone.
     pub fn cautious_correction(&self) -> i64 {
-        if self.disagreement == 0 {
-            self.correction
-        } else {
-            self.conservative
-        }
+        if self.disagreement == 0 { self.correction } else { self.conservative }
     }
 
     /// Whether a clock is known to be wrong: this one, or one of two halves.
@@ -120,10 +116,7 @@ impl Peer {
     /// Intersects the samples, newest first, up to one that contradicts them: a clock was set since then.
     fn estimate(&mut self, now: Duration) {
         self.is_measured = false;
-        self.offset = Offset {
-            lower: i64::MIN,
-            upper: i64::MAX,
-        };
+        self.offset = Offset { lower: i64::MIN, upper: i64::MAX };
         for sample in self.samples.iter().rev() {
             let Some(narrower) = self.offset.intersect(sample.offset_at(now)) else {
                 break;
@@ -237,10 +230,7 @@ impl PeerClocks {
         // An even number of clocks has two medians.
         let last = self.peers.len();
         let (low, high) = (last / 2, last.div_ceil(2));
-        let median = Offset {
-            lower: lowers[low],
-            upper: uppers[high],
-        };
+        let median = Offset { lower: lowers[low], upper: uppers[high] };
         let disagreement = zero_if_within_bounds(lowers[high].saturating_sub(uppers[low]).max(0));
         let previous = self.clock_estimate.correction;
         let correction = if exceeds_max_offset(median.min_magnitude()) {
@@ -288,11 +278,7 @@ fn micros(duration: Duration) -> i64 {
 }
 
 fn zero_if_within_bounds(offset: i64) -> i64 {
-    if exceeds_max_offset(offset) {
-        offset
-    } else {
-        0
-    }
+    if exceeds_max_offset(offset) { offset } else { 0 }
 }
 
 /// Whether an offset exceeds the maximum allowed between clocks.
@@ -335,11 +321,7 @@ mod tests {
 
     fn clock_estimate(offsets: &[i64]) -> (i64, i64, i64) {
         let clock_estimate = with_offsets(offsets).clock_estimate();
-        (
-            clock_estimate.correction,
-            clock_estimate.conservative,
-            clock_estimate.disagreement,
-        )
+        (clock_estimate.correction, clock_estimate.conservative, clock_estimate.disagreement)
     }
 
     #[test]
@@ -367,10 +349,7 @@ mod tests {
             let clock_estimate = fill(&mut clocks, sample(0, inbound * MS, outbound * MS));
             assert!(!clock_estimate.is_alarming(), "{clock_estimate:?}");
             assert_eq!(clocks.max_offset(), 0);
-            assert_eq!(
-                clock_estimate.conservative,
-                -zero_if_within_bounds(inbound * MS)
-            );
+            assert_eq!(clock_estimate.conservative, -zero_if_within_bounds(inbound * MS));
             assert_eq!(clock_estimate.earliest, -inbound * MS);
             assert_eq!(clock_estimate.latest, outbound.max(500) * MS);
         }
@@ -379,15 +358,9 @@ mod tests {
     #[test]
     fn a_heartbeat_without_a_round_trip_proves_only_a_large_offset() {
         let unmeasured = |difference| {
-            let sample = Sample {
-                round_trip: None,
-                ..sample(difference, 0, 0)
-            };
+            let sample = Sample { round_trip: None, ..sample(difference, 0, 0) };
             let clock_estimate = fill(&mut PeerClocks::default(), sample);
-            (
-                clock_estimate.correction,
-                clock_estimate.latest - clock_estimate.correction,
-            )
+            (clock_estimate.correction, clock_estimate.latest - clock_estimate.correction)
         };
         assert_eq!(unmeasured(-1_800 * MS), (0, 500 * MS));
         assert_eq!(unmeasured(1_800 * MS), (1_800 * MS, 500 * MS));

@@ -50,20 +50,16 @@ impl Distances {
         round_trip: impl Fn(NodeId) -> Option<Duration>,
     ) {
         let local_region = view.region_of(me);
-        let remote = view
-            .nodes()
-            .iter()
-            .filter(|node| !node.removed && node.region != local_region);
+        let remote =
+            view.nodes().iter().filter(|node| !node.removed && node.region != local_region);
         let remote = remote.map(|node| {
-            let distance = round_trip(node.id)
-                .unwrap_or(ROUND_TRIP_DEFAULT)
-                .max(Duration::from_micros(1));
+            let distance =
+                round_trip(node.id).unwrap_or(ROUND_TRIP_DEFAULT).max(Duration::from_micros(1));
             (node.id, (node.region.clone(), distance))
         });
         let remote = remote.collect();
         *self.remote.write() = remote;
-        self.has_regions
-            .store(view.has_regions(), Ordering::Relaxed);
+        self.has_regions.store(view.has_regions(), Ordering::Relaxed);
     }
 
     /// Whether any node has a region.
@@ -76,19 +72,13 @@ impl Distances {
         if !self.has_regions() {
             return Duration::ZERO;
         }
-        self.remote
-            .read()
-            .get(&node)
-            .map_or(Duration::ZERO, |(_, distance)| *distance)
+        self.remote.read().get(&node).map_or(Duration::ZERO, |(_, distance)| *distance)
     }
 
     /// Whether two nodes are in the same remote region.
     pub fn are_in_same_remote_region(&self, one: NodeId, other: NodeId) -> bool {
         let remote = self.remote.read();
-        remote
-            .get(&one)
-            .zip(remote.get(&other))
-            .is_some_and(|(one, other)| one.0 == other.0)
+        remote.get(&one).zip(remote.get(&other)).is_some_and(|(one, other)| one.0 == other.0)
     }
 
     /// Throttles background traffic: waits for as long as `bytes` take at the bandwidth limit,
@@ -118,10 +108,7 @@ mod tests {
         let distances = Distances::new(1_000);
         let view = CatalogView::new(catalog(3)).unwrap();
         distances.update(&view, NodeId(1), |node| Some(Duration::from_millis(node.0)));
-        assert_eq!(
-            [2, 7].map(|node| distances.round_trip_to(NodeId(node)).as_millis()),
-            [0, 7]
-        );
+        assert_eq!([2, 7].map(|node| distances.round_trip_to(NodeId(node)).as_millis()), [0, 7]);
         assert!(distances.are_in_same_remote_region(NodeId(4), NodeId(6)));
         assert!(!distances.are_in_same_remote_region(NodeId(4), NodeId(7)));
         let started = Instant::now();

@@ -61,11 +61,7 @@ impl SimulatedClock {
     /// A clock that shows `epoch` now.
     pub fn new(epoch: Timestamp) -> SimulatedClock {
         let offset_micros = Arc::new(Mutex::new(0));
-        SimulatedClock {
-            start: tokio::time::Instant::now(),
-            epoch,
-            offset_micros,
-        }
+        SimulatedClock { start: tokio::time::Instant::now(), epoch, offset_micros }
     }
 
     /// Sets the clock's offset in microseconds.

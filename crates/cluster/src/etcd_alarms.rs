@@ -13,8 +13,6 @@ pub fn prefix_of(keyspace: u32) -> String {
 /// Removes the alarms of a dropped keyspace from a catalog.
 pub fn without_alarms(mut catalog: Catalog, keyspace: u32) -> Catalog {
     let prefix = prefix_of(keyspace);
-    catalog
-        .settings
-        .retain(|name, _| !name.starts_with(&prefix));
+    catalog.settings.retain(|name, _| !name.starts_with(&prefix));
     catalog
 }

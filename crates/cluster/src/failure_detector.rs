@@ -127,9 +127,7 @@ impl FailureDetector {
     /// Whether a peer is considered alive.
     pub fn is_reachable(&mut self, node: NodeId, now: Duration) -> bool {
         self.record_activity(now);
-        self.peers
-            .get(&node)
-            .is_some_and(|peer| now < peer.unreachable_at)
+        self.peers.get(&node).is_some_and(|peer| now < peer.unreachable_at)
     }
 
     /// Whether a peer is reachable and not flapping.
@@ -140,10 +138,7 @@ impl FailureDetector {
     /// Whether a peer is steady and has not just recovered. After a partition, other nodes may
     /// reach it seconds later than this one.
     pub fn is_stable(&mut self, node: NodeId, now: Duration) -> bool {
-        let last_recovery = self
-            .peers
-            .get(&node)
-            .and_then(|peer| peer.recoveries.back());
+        let last_recovery = self.peers.get(&node).and_then(|peer| peer.recoveries.back());
         last_recovery.is_none_or(|at| now >= *at + STEADY_AFTER) && self.is_steady(node, now)
     }
 
@@ -230,11 +225,7 @@ impl Peer {
 fn phi_at(deviations: f64) -> f64 {
     let x = deviations * (1.5976 + 0.070_56 * deviations * deviations);
     // log10(1 + e^x), which for large x is x / ln 10.
-    if x > 50.0 {
-        x / std::f64::consts::LN_10
-    } else {
-        x.exp().ln_1p() / std::f64::consts::LN_10
-    }
+    if x > 50.0 { x / std::f64::consts::LN_10 } else { x.exp().ln_1p() / std::f64::consts::LN_10 }
 }
 
 /// The inverse of [`phi_at`].
@@ -243,11 +234,7 @@ fn deviations_at(phi: f64) -> f64 {
     // Bisection; the remaining error is far below one heartbeat interval.
     for _ in 0..50 {
         let middle = (low + high) / 2.0;
-        if phi_at(middle) < phi {
-            low = middle
-        } else {
-            high = middle
-        }
+        if phi_at(middle) < phi { low = middle } else { high = middle }
     }
     high
 }

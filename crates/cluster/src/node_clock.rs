@@ -115,9 +115,7 @@ impl NodeClock {
         let elapsed_micros = local_now.0.wrapping_sub(base.cast_unsigned());
         let wall = Timestamp(local_now.0.saturating_add_signed(correction));
         // A read may close a revision that is this far ahead, and must not advance the time by doing so.
-        let floor = self
-            .floor_after(elapsed_micros)
-            .saturating_sub(CLOCK_OFFSET_MAX);
+        let floor = self.floor_after(elapsed_micros).saturating_sub(CLOCK_OFFSET_MAX);
         (wall, wall.max(floor))
     }
 
@@ -174,11 +172,7 @@ impl NodeClock {
     /// The wall-clock time that most nodes agree on, or this node's if there is no majority.
     pub fn wall_clock(&self) -> Timestamp {
         let local_now = self.local_now();
-        Timestamp(
-            local_now
-                .0
-                .saturating_add_signed(self.correction.load(Ordering::Relaxed)),
-        )
+        Timestamp(local_now.0.saturating_add_signed(self.correction.load(Ordering::Relaxed)))
     }
 
     /// A time that at least half of the nodes have reached, for actions that must not happen early.
@@ -186,9 +180,7 @@ impl NodeClock {
     pub fn conservative_now(&self) -> Option<ExpiryClock> {
         let clock = self.is_compared().then(|| self.expiry_clock())?;
         let estimate = self.peers.lock().clock_estimate();
-        let shift = estimate
-            .conservative
-            .saturating_sub(estimate.cautious_correction());
+        let shift = estimate.conservative.saturating_sub(estimate.cautious_correction());
         let now = Timestamp(clock.now.0.saturating_add_signed(shift.min(0)));
         Some(ExpiryClock { now, ..clock })
     }
@@ -301,17 +293,14 @@ impl NodeClock {
 
     fn cache_estimate(&self, peers: &PeerClocks) -> ClockEstimate {
         let estimate = peers.clock_estimate();
-        self.correction
-            .store(estimate.correction, Ordering::Relaxed);
+        self.correction.store(estimate.correction, Ordering::Relaxed);
         let cautious = estimate.cautious_correction();
         let cautious_base = self.base.load(Ordering::Relaxed).saturating_add(cautious);
         self.cautious.store(cautious, Ordering::Relaxed);
         self.cautious_base.store(cautious_base, Ordering::Relaxed);
-        self.disagreement
-            .store(estimate.disagreement.unsigned_abs(), Ordering::Relaxed);
+        self.disagreement.store(estimate.disagreement.unsigned_abs(), Ordering::Relaxed);
         self.max_offset.store(peers.max_offset(), Ordering::Relaxed);
-        self.has_estimate
-            .store(peers.has_samples(), Ordering::Release);
+        self.has_estimate.store(peers.has_samples(), Ordering::Release);
         estimate
     }
 }

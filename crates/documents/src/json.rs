@@ -35,10 +35,7 @@ fn syntax_error(error: &serde_json::Error) -> DocumentError {
     DocumentError::Syntax {
         line: error.line() as u64,
         column: error.column() as u64,
-        problem: problem
-            .strip_suffix(&location)
-            .unwrap_or(&problem)
-            .to_owned(),
+        problem: problem.strip_suffix(&location).unwrap_or(&problem).to_owned(),
     }
 }
 
@@ -59,11 +56,7 @@ impl<'a> Cursor<'a> {
         let rest = &self.text.as_bytes()[self.offset..];
         let spaces = rest.iter().take_while(|byte| byte.is_ascii_whitespace());
         self.offset += spaces.count();
-        self.text
-            .as_bytes()
-            .get(self.offset)
-            .copied()
-            .unwrap_or_default()
+        self.text.as_bytes().get(self.offset).copied().unwrap_or_default()
     }
 
     fn node(&mut self, depth: usize) -> Result<Node, DocumentError> {
@@ -149,11 +142,7 @@ impl<'a> Cursor<'a> {
     fn syntax_error_at(&self, offset: usize, problem: &str) -> DocumentError {
         let (line, column) = position_after(&self.text[..offset]);
         let problem = problem.to_owned();
-        DocumentError::Syntax {
-            line,
-            column,
-            problem,
-        }
+        DocumentError::Syntax { line, column, problem }
     }
 }
 
@@ -183,11 +172,7 @@ pub(crate) fn is_equivalent(one: &Node, two: &Node) -> bool {
                 || (are_numbers && are_not_json == [true, true] && bare(one) == bare(two))
         }
         (Node::List(one), Node::List(two)) => {
-            one.len() == two.len()
-                && one
-                    .iter()
-                    .zip(two)
-                    .all(|(one, two)| is_equivalent(one, two))
+            one.len() == two.len() && one.iter().zip(two).all(|(one, two)| is_equivalent(one, two))
         }
         (Node::Map(one), Node::Map(two)) => {
             let mut entries = one.iter();
@@ -271,11 +256,7 @@ fn write_entries<'a>(
         };
         if let Some(name) = name {
             text.push_str(&quoted(name));
-            text.push_str(if matches!(layout, Layout::Line) {
-                ":"
-            } else {
-                ": "
-            });
+            text.push_str(if matches!(layout, Layout::Line) { ":" } else { ": " });
         }
         write_node(value, inner, text);
     }

@@ -22,9 +22,7 @@ pub enum LineChange<'a> {
 pub fn line_changes<'a>(before: &'a str, after: &'a str) -> Vec<LineChange<'a>> {
     let (old, new): (Vec<_>, Vec<_>) = (before.lines().collect(), after.lines().collect());
     let differences = capture_diff_slices(Algorithm::Myers, &old, &new);
-    let changes = differences
-        .iter()
-        .flat_map(|one| one.iter_changes(&old, &new));
+    let changes = differences.iter().flat_map(|one| one.iter_changes(&old, &new));
     let changes = changes.map(|change| match change.tag() {
         ChangeTag::Equal => LineChange::Same(change.value()),
         ChangeTag::Delete => LineChange::Gone(change.value()),
@@ -35,17 +33,13 @@ pub fn line_changes<'a>(before: &'a str, after: &'a str) -> Vec<LineChange<'a>> 
 
 fn shorten(all: Vec<LineChange<'_>>) -> Vec<LineChange<'_>> {
     let is_same = |line: &LineChange<'_>| matches!(line, LineChange::Same(_));
-    let changed: Vec<usize> = (0..all.len())
-        .filter(|line_index| !is_same(&all[*line_index]))
-        .collect();
+    let changed: Vec<usize> =
+        (0..all.len()).filter(|line_index| !is_same(&all[*line_index])).collect();
     let near = |line_index: usize| {
         let next = changed.partition_point(|index| *index < line_index);
-        let after = changed
-            .get(next)
-            .is_some_and(|index| index - line_index <= CONTEXT_LINES);
-        let before = next
-            .checked_sub(1)
-            .is_some_and(|last| line_index - changed[last] <= CONTEXT_LINES);
+        let after = changed.get(next).is_some_and(|index| index - line_index <= CONTEXT_LINES);
+        let before =
+            next.checked_sub(1).is_some_and(|last| line_index - changed[last] <= CONTEXT_LINES);
         after || before
     };
     let mut short = Vec::new();
@@ -82,16 +76,8 @@ mod tests {
         check("", "a\nb", "+a|+b");
         check("a\nb", "", "-a|-b");
         check("a\nb\nc\nd", "b\nc\nd\ne", "-a| b| c| d|+e");
-        check(
-            "1\n2\n3\n4\n5\n6\nx",
-            "1\n2\n3\n4\n5\n6\ny",
-            "…4| 5| 6|-x|+y",
-        );
-        check(
-            "x\n1\n2\n3\n4\n5\n6\nx",
-            "y\n1\n2\n3\n4\n5\n6\ny",
-            "-x|+y| 1| 2|…2| 5| 6|-x|+y",
-        );
+        check("1\n2\n3\n4\n5\n6\nx", "1\n2\n3\n4\n5\n6\ny", "…4| 5| 6|-x|+y");
+        check("x\n1\n2\n3\n4\n5\n6\nx", "y\n1\n2\n3\n4\n5\n6\ny", "-x|+y| 1| 2|…2| 5| 6|-x|+y");
     }
 
     #[test]

@@ -71,18 +71,11 @@ pub fn to_json(text: &str) -> Option<String> {
         Some(rest) => ("-", rest),
         None => ("", text.strip_prefix('+').unwrap_or(text)),
     };
-    if !rest
-        .trim_start_matches('.')
-        .starts_with(|one: char| one.is_ascii_digit())
-    {
+    if !rest.trim_start_matches('.').starts_with(|one: char| one.is_ascii_digit()) {
         return None;
     }
     let (integer_part, rest) = rest.split_at(digits(rest));
-    let integer_part = if integer_part.is_empty() {
-        "0"
-    } else {
-        integer_part
-    };
+    let integer_part = if integer_part.is_empty() { "0" } else { integer_part };
     let rest = match rest.strip_prefix('.') {
         Some(fraction) if digits(fraction) == 0 => format!(".0{fraction}"),
         Some(_) | None => rest.to_owned(),
@@ -129,10 +122,7 @@ mod tests {
             ("-0", Some("-0")),
             ("1.20", Some("1.20")),
             ("1e10", Some("1e10")),
-            (
-                "100000000000000000000000000001",
-                Some("100000000000000000000000000001"),
-            ),
+            ("100000000000000000000000000001", Some("100000000000000000000000000001")),
             ("+12", Some("12")),
             (".5", Some("0.5")),
             ("-1.", Some("-1.0")),
@@ -156,9 +146,9 @@ mod tests {
 
     #[test]
     fn plain_scalar_is_a_number_only_if_yaml_versions_agree() {
-        for text in [
-            "0", "5432", "-1", "+1", "1.20", "0.5", ".5", "1.", "1e10", "0x1F", ".inf", ".NaN",
-        ] {
+        for text in
+            ["0", "5432", "-1", "+1", "1.20", "0.5", ".5", "1.", "1e10", "0x1F", ".inf", ".NaN"]
+        {
             assert!(is_yaml(text), "{text}");
         }
         for text in [

@@ -77,11 +77,7 @@ fn number(text: &str) -> Value {
         return Value::from(text);
     };
     let saturated = || {
-        if json.starts_with('-') {
-            f64::MIN
-        } else {
-            f64::MAX
-        }
+        if json.starts_with('-') { f64::MIN } else { f64::MAX }
     };
     let number = serde_json::from_str::<Number>(&json).ok();
     number.map_or_else(|| Value::from(saturated()), Value::Number)

@@ -58,11 +58,7 @@ impl<R: Read> TextReader<R> {
         self.consumed = 0;
         while self.ready.is_empty() {
             let limit = CHUNK_BYTES as u64;
-            let read = self
-                .source
-                .by_ref()
-                .take(limit)
-                .read_to_end(&mut self.undecoded)?;
+            let read = self.source.by_ref().take(limit).read_to_end(&mut self.undecoded)?;
             let is_end = read < CHUNK_BYTES;
             self.decode_rest(encoding, is_end)?;
             if is_end {
@@ -77,11 +73,7 @@ impl<R: Read> TextReader<R> {
         let mut units: Vec<u16> = pairs.iter().map(|pair| encoding.unit(*pair)).collect();
         let mut kept = odd.len();
         // Keep a trailing high surrogate until its low surrogate arrives.
-        if !is_end
-            && units
-                .last()
-                .is_some_and(|last| (0xd800..0xdc00).contains(last))
-        {
+        if !is_end && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last)) {
             units.pop();
             kept += 2;
         }
@@ -105,10 +97,7 @@ impl<R: Read> TextReader<R> {
     }
 
     fn invalid_utf16(&self) -> io::Error {
-        invalid(TextError::NotUtf16 {
-            line: self.line,
-            column: self.column,
-        })
+        invalid(TextError::NotUtf16 { line: self.line, column: self.column })
     }
 }
 

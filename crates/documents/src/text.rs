@@ -143,10 +143,7 @@ mod tests {
     #[track_caller]
     fn check(bytes: &[u8], expected: Result<&str, &str>) {
         let found = text_of(bytes).map_err(|error| error.to_string());
-        assert_eq!(
-            into_text(bytes.to_vec()).ok().as_deref(),
-            found.as_deref().ok()
-        );
+        assert_eq!(into_text(bytes.to_vec()).ok().as_deref(), found.as_deref().ok());
         match expected {
             Ok(text) => assert_eq!(found.as_deref(), Ok(text)),
             Err(words) => {
@@ -161,10 +158,7 @@ mod tests {
         let text = "a: \"\u{e9}\u{1f600}\"\r\nb: 1\n";
         check(text.as_bytes(), Ok(text));
         check(&[UTF_8_BOM, text.as_bytes()].concat(), Ok(text));
-        let (little, big) = (
-            utf_16_of(text, u16::to_le_bytes),
-            utf_16_of(text, u16::to_be_bytes),
-        );
+        let (little, big) = (utf_16_of(text, u16::to_le_bytes), utf_16_of(text, u16::to_be_bytes));
         check(&[b"\xff\xfe", &little[..]].concat(), Ok(text));
         check(&[b"\xfe\xff", &big[..]].concat(), Ok(text));
         check(&little, Ok(text));
@@ -177,10 +171,7 @@ mod tests {
 
     #[test]
     fn other_encodings_are_rejected_with_a_position() {
-        check(
-            b"a: 1\nb: caf\xe9\n",
-            Err("line 2, column 7: the byte 0xE9"),
-        );
+        check(b"a: 1\nb: caf\xe9\n", Err("line 2, column 7: the byte 0xE9"));
         check(b"a: \xc3\xa9 \xe9", Err("line 1, column 6: the byte 0xE9"));
         check(b"a\xc3", Err("line 1, column 2: the byte 0xC3"));
         check(b"\xff\xfea\0\n\0b", Err("line 2, column 1: invalid UTF-16"));

@@ -14,11 +14,7 @@ const WRITTEN_MAX_BYTES: usize = 64 << 20;
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     let syntax_error = |offset: usize, problem: &str| {
         let (line, column) = position_after(text.get(..offset.min(text.len())).unwrap_or_default());
-        DocumentError::Syntax {
-            line,
-            column,
-            problem: problem.to_owned(),
-        }
+        DocumentError::Syntax { line, column, problem: problem.to_owned() }
     };
     // Unlike `parse`, this also returns an invalid document, so that it can be dropped safely.
     let (table, errors) = DeTable::parse_recoverable(text);
@@ -72,9 +68,7 @@ fn map(table: DeTable<'_>, source: &str) -> Map {
     let mut entries: Vec<_> = table.into_iter().collect();
     entries.sort_by_key(|(name, _)| name.span().start);
     let entries = entries.into_iter();
-    entries
-        .map(|(name, value)| (name.into_inner().into_owned(), node(value, source)))
-        .collect()
+    entries.map(|(name, value)| (name.into_inner().into_owned(), node(value, source))).collect()
 }
 
 fn node(value: Spanned<DeValue<'_>>, source: &str) -> Node {
@@ -195,12 +189,6 @@ fn quoted(text: &str) -> String {
 
 fn key(name: &str) -> String {
     let is_bare = !name.is_empty()
-        && name
-            .bytes()
-            .all(|one| one.is_ascii_alphanumeric() || one == b'_' || one == b'-');
-    if is_bare {
-        name.to_owned()
-    } else {
-        quoted(name)
-    }
+        && name.bytes().all(|one| one.is_ascii_alphanumeric() || one == b'_' || one == b'-');
+    if is_bare { name.to_owned() } else { quoted(name) }
 }

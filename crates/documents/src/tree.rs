@@ -81,11 +81,7 @@ pub struct Scalar {
 impl Scalar {
     /// Creates a scalar that has no source text.
     pub fn new(kind: Kind, text: impl Into<String>) -> Self {
-        Self {
-            kind,
-            text: text.into(),
-            written: None,
-        }
+        Self { kind, text: text.into(), written: None }
     }
 
     /// Whether the scalar was unquoted in a YAML document.

@@ -101,11 +101,7 @@ pub(crate) fn top_level_entries(text: &str) -> Option<Vec<(String, &str)>> {
     let ends = starts.iter().skip(1).map(|(_, start)| *start);
     let ends: Vec<usize> = ends.chain([text.len()]).collect();
     let entries = starts.into_iter().zip(ends);
-    Some(
-        entries
-            .map(|((name, start), end)| (name, &text[start..end]))
-            .collect(),
-    )
+    Some(entries.map(|((name, start), end)| (name, &text[start..end])).collect())
 }
 
 /// The node that an anchor names.
@@ -202,11 +198,7 @@ impl<'a> Reader<'a> {
         if anchor > 0 {
             let size_bytes = size(&node);
             self.charge_copy(size_bytes, &span)?;
-            let anchored = Anchored {
-                node: node.clone(),
-                size_bytes,
-                height: height(&node),
-            };
+            let anchored = Anchored { node: node.clone(), size_bytes, height: height(&node) };
             self.anchors.insert(anchor, anchored);
         }
         Ok(node)
@@ -225,10 +217,7 @@ impl<'a> Reader<'a> {
     /// Copies an anchored node to a position at `depth`.
     fn alias(&mut self, anchor: usize, depth: usize, span: &Span) -> Result<Node, DocumentError> {
         let Some(anchored) = self.anchors.get(&anchor) else {
-            return Err(syntax_error(
-                span,
-                "an alias refers to a node that contains it",
-            ));
+            return Err(syntax_error(span, "an alias refers to a node that contains it"));
         };
         if depth + anchored.height > DEPTH_MAX {
             return Err(syntax_error(span, TOO_DEEP));
@@ -268,10 +257,7 @@ impl<'a> Reader<'a> {
                     _ => return Err(syntax_error(&span, "a key must be a string")),
                 },
                 _ => {
-                    return Err(syntax_error(
-                        &span,
-                        "a key must be a string, not a list or a map",
-                    ));
+                    return Err(syntax_error(&span, "a key must be a string, not a list or a map"));
                 }
             };
             let next = self.next()?;
@@ -315,10 +301,7 @@ fn size(node: &Node) -> usize {
                 scalar.text.len() + scalar.written.as_deref().map_or(0, str::len)
             }
             Node::List(list) => list.iter().map(size).sum(),
-            Node::Map(map) => map
-                .iter()
-                .map(|(name, value)| name.len() + size(value))
-                .sum(),
+            Node::Map(map) => map.iter().map(|(name, value)| name.len() + size(value)).sum(),
             Node::Tagged(tagged) => tagged.tag.len() + size(&tagged.node),
         }
 }
@@ -359,11 +342,7 @@ fn scalar(
         Some(_) => true,
         None => tag.is_some() || style != ScalarStyle::Plain,
     };
-    Ok(if is_text {
-        Scalar::new(Kind::Text, text)
-    } else {
-        resolve_plain(text)
-    })
+    Ok(if is_text { Scalar::new(Kind::Text, text) } else { resolve_plain(text) })
 }
 
 /// Resolves the type of a plain (unquoted) scalar.
@@ -431,9 +410,8 @@ fn sexagesimal(text: &str) -> Option<u64> {
 fn is_time(text: &str) -> bool {
     let mut parts = text.splitn(3, '-');
     let mut next = |lengths: &[usize]| {
-        let digits = parts.next().map_or(0, |part| {
-            part.bytes().take_while(u8::is_ascii_digit).count()
-        });
+        let digits =
+            parts.next().map_or(0, |part| part.bytes().take_while(u8::is_ascii_digit).count());
         lengths.contains(&digits)
     };
     next(&[4]) && next(&[1, 2]) && next(&[1, 2])

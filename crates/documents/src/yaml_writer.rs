@@ -41,12 +41,9 @@ pub(crate) fn write_like(document: &Node, texts: &[&str]) -> Option<String> {
         });
         match same {
             Some((_, lines)) => text.push_str(lines),
-            None => block(
-                &[(name.to_owned(), value.clone())].into_iter().collect(),
-                0,
-                true,
-                &mut text,
-            ),
+            None => {
+                block(&[(name.to_owned(), value.clone())].into_iter().collect(), 0, true, &mut text)
+            }
         }
         if !text.ends_with('\n') {
             text.push('\n');
@@ -96,20 +93,14 @@ fn block(map: &Map, depth: usize, as_written: bool, text: &mut String) {
                 block(inner, depth + 1, as_written, text);
                 continue;
             }
-            Node::Scalar(Scalar {
-                written: Some(written),
-                ..
-            }) if as_written => {
+            Node::Scalar(Scalar { written: Some(written), .. }) if as_written => {
                 text.push(' ');
                 text.push_str(written);
             }
             Node::Tagged(tagged) if as_written => {
                 text.push_str(&format!(" {} ", tagged.tag));
                 match &tagged.node {
-                    Node::Scalar(Scalar {
-                        written: Some(written),
-                        ..
-                    }) => text.push_str(written),
+                    Node::Scalar(Scalar { written: Some(written), .. }) => text.push_str(written),
                     node => inline(node, as_written, text),
                 }
             }
@@ -177,13 +168,7 @@ fn scalar(scalar: &Scalar, as_written: bool) -> String {
 /// Writes a string, unquoted only if every YAML version reads it as a string.
 fn format_string(text: &str) -> String {
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text
-            .chars()
-            .all(|one| one.is_ascii_alphanumeric() || "_-./".contains(one))
+        && text.chars().all(|one| one.is_ascii_alphanumeric() || "_-./".contains(one))
         && resolve_plain(text).kind == Kind::Text;
-    if is_plain {
-        text.to_owned()
-    } else {
-        json::quoted(text)
-    }
+    if is_plain { text.to_owned() } else { json::quoted(text) }
 }

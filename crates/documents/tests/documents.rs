@@ -33,10 +33,7 @@ fn scalars_keep_their_source_text() {
         r#"[1.20,1e10,100000000000000000000000000001,-0,1.0,12,0.5,31,".inf"]"#,
     );
     yaml("[True, ~, null]", "[true,null,null]");
-    yaml(
-        "[!!str 12, !!int \"12\", ! 12, !!binary aGk=]",
-        r#"["12",12,"12","hi"]"#,
-    );
+    yaml("[!!str 12, !!int \"12\", ! 12, !!binary aGk=]", r#"["12",12,"12","hi"]"#);
     check(
         "a = 1_000\nb = 1.20\nc = 1e10\nd = 2024-02-29 10:00:00Z\ne = 100000000000000000001\n",
         Form::Toml,
@@ -77,28 +74,12 @@ fn errors_report_their_position() {
             Form::Yaml,
             "line 1, column 4: while scanning a plain scalar, found a tab",
         ),
-        (
-            "a: 1\na: 2\n",
-            Form::Yaml,
-            "line 2, column 1: duplicate key \"a\"",
-        ),
-        (
-            "a: 1\n---\nb: 2\n",
-            Form::Yaml,
-            "line 2, column 1: a second document",
-        ),
-        (
-            "a: 1\n? [1]\n: 2\n",
-            Form::Yaml,
-            "line 2, column 3: a key must be a string",
-        ),
+        ("a: 1\na: 2\n", Form::Yaml, "line 2, column 1: duplicate key \"a\""),
+        ("a: 1\n---\nb: 2\n", Form::Yaml, "line 2, column 1: a second document"),
+        ("a: 1\n? [1]\n: 2\n", Form::Yaml, "line 2, column 3: a key must be a string"),
         ("a = 1\nb = = 2\n", Form::Toml, "line 2, column 5"),
         ("a = 1\na = 2\n", Form::Toml, "line 2, column 1"),
-        (
-            "{\"a\": 1,\n \"a\": 2}",
-            Form::Json,
-            "line 2, column 2: duplicate key \"a\"",
-        ),
+        ("{\"a\": 1,\n \"a\": 2}", Form::Json, "line 2, column 2: duplicate key \"a\""),
         ("{\"a\": 1,\n", Form::Json, "line 2, column 0: EOF"),
         ("{\"a\": 01}", Form::Json, "line 1, column 8"),
         ("[\"\\ud800\"]", Form::Json, "line 1, column 2: an escape"),
@@ -107,11 +88,7 @@ fn errors_report_their_position() {
     }
     for form in [Form::Yaml, Form::Json] {
         check(&"[".repeat(100_000), form, Err("line 1"));
-        check(
-            &format!("{}{}", "[".repeat(200), "]".repeat(200)),
-            form,
-            Err("line 1"),
-        );
+        check(&format!("{}{}", "[".repeat(200), "]".repeat(200)), form, Err("line 1"));
     }
     assert_eq!(parse_all_yaml("a: 1\n---\nb: 2\n").unwrap().len(), 2);
 }
@@ -136,27 +113,16 @@ fn a_document_is_written_as_it_was_read() {
     );
     // Format-specific scalars are converted to the other formats.
     assert_eq!(
-        write(
-            &parse("a: .inf\nb: 0x1F\nc: +1\n", Form::Yaml).unwrap(),
-            Form::Toml
-        )
-        .unwrap(),
+        write(&parse("a: .inf\nb: 0x1F\nc: +1\n", Form::Yaml).unwrap(), Form::Toml).unwrap(),
         "a = inf\nb = 0x1F\nc = 1\n"
     );
     assert_eq!(
-        write(
-            &parse("a = nan\nb = 2024-02-29\n", Form::Toml).unwrap(),
-            Form::Yaml
-        )
-        .unwrap(),
+        write(&parse("a = nan\nb = 2024-02-29\n", Form::Toml).unwrap(), Form::Yaml).unwrap(),
         "a: .nan\nb: 2024-02-29\n"
     );
     let none = parse("{\"a\": null}", Form::Json).unwrap();
     let refused = write(&none, Form::Toml).unwrap_err().to_string();
-    assert!(
-        refused.starts_with("the document cannot be written as TOML"),
-        "{refused}"
-    );
+    assert!(refused.starts_with("the document cannot be written as TOML"), "{refused}");
     assert_eq!(write(&none, Form::Json).unwrap(), "{\n  \"a\": null\n}\n");
 }
 
@@ -175,10 +141,7 @@ fn unchanged_entries_keep_their_lines() {
     let merged = parse("b: {x: 1}\n", Form::Yaml).unwrap();
     let anchors = "a: &a {x: 1}\nb: *a\n";
     for texts in [&[anchors][..], &["{b: {x: 1}}"], &["- a"], &[]] {
-        assert_eq!(
-            write_like(&merged, Form::Yaml, texts).unwrap(),
-            "b:\n  x: 1\n"
-        );
+        assert_eq!(write_like(&merged, Form::Yaml, texts).unwrap(), "b:\n  x: 1\n");
     }
 }
 
@@ -186,10 +149,7 @@ fn unchanged_entries_keep_their_lines() {
 fn schemas_see_both_readings() {
     let document = parse("a: [NO, 0080, 12e7, 1.5]\nb/c: '0'\n", Form::Yaml).unwrap();
     let readings = Readings::of(&document);
-    assert_eq!(
-        readings.value,
-        json!({"a": ["NO", "0080", 12e7, 1.5], "b/c": "0"})
-    );
+    assert_eq!(readings.value, json!({"a": ["NO", "0080", 12e7, 1.5], "b/c": "0"}));
     let other = json!({"a": [false, 80, "12e7", 1.5], "b/c": "0"});
     assert_eq!(readings.other, Some(other));
     assert_eq!(Readings::of(&Node::text("NO")).other, None);
@@ -208,17 +168,10 @@ fn depth_is_limited_after_aliases_and_merge_keys_are_expanded() {
     let nested = |depth, inner| format!("{}{inner}{}", "[".repeat(depth), "]".repeat(depth));
     let aliased = |depth| format!("a: &a {}\nb: {}\n", nested(100, "1"), nested(depth, "*a"));
     assert_eq!(problem_of(&aliased(26), Form::Yaml), None);
-    let merged = format!(
-        "a: &a {{x: !tag {}}}\nb: {}\n",
-        nested(100, "1"),
-        nested(26, "{<<: *a}")
-    );
+    let merged = format!("a: &a {{x: !tag {}}}\nb: {}\n", nested(100, "1"), nested(26, "{<<: *a}"));
     for text in [aliased(27), merged] {
         let problem = problem_of(&text, Form::Yaml);
-        assert_eq!(
-            problem.as_deref(),
-            Some("the document is nested too deeply")
-        );
+        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
     }
 }
 
@@ -230,10 +183,7 @@ fn expansion_of_aliases_is_proportional_to_the_text() {
     };
     assert_eq!(problem_of(&copies(100), Form::Yaml), None);
     let problem = problem_of(&copies(200), Form::Yaml);
-    assert_eq!(
-        problem.as_deref(),
-        Some("aliases expand beyond the size limit")
-    );
+    assert_eq!(problem.as_deref(), Some("aliases expand beyond the size limit"));
     let tagged = format!("%TAG !e! tag:{}\n--- !e!a 1", "x".repeat(300));
     let problem = problem_of(&tagged, Form::Yaml);
     assert_eq!(problem.as_deref(), Some("a tag prefix exceeds 256 bytes"));
@@ -249,10 +199,7 @@ fn depth_of_toml_counts_dotted_keys_within_inline_tables() {
     assert_eq!(problem_of(&nested(1), Form::Toml), None);
     for tables in [2, 78] {
         let problem = problem_of(&nested(tables), Form::Toml);
-        assert_eq!(
-            problem.as_deref(),
-            Some("the document is nested too deeply")
-        );
+        assert_eq!(problem.as_deref(), Some("the document is nested too deeply"));
         // A later error must not drop the deep table recursively either.
         assert!(problem_of(&(nested(tables) + "a = 2"), Form::Toml).is_some());
     }

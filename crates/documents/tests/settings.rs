@@ -11,9 +11,8 @@ fn form(name: &str) -> SettingsForm {
 #[track_caller]
 fn check(name: &str, text: &str, expected: &str) {
     for text in [text.to_owned(), text.replace('\n', "\r\n")] {
-        let found = form(name)
-            .parse(&text)
-            .map_or_else(|error| error.to_string(), |node| line(&node));
+        let found =
+            form(name).parse(&text).map_or_else(|error| error.to_string(), |node| line(&node));
         assert!(found.starts_with(expected), "{text:?}: {found}");
     }
 }
@@ -21,21 +20,13 @@ fn check(name: &str, text: &str, expected: &str) {
 #[test]
 fn yaml_documents_merge_unless_they_conflict() {
     check("a.yaml", "---\n---\na: 1\n---\n# end\n", r#"{"a":1}"#);
-    check(
-        "a.yml",
-        "a: {b: 1}\nv: 1\n---\na: {c: 2}\nv: 1\n",
-        r#"{"a":{"b":1,"c":2},"v":1}"#,
-    );
+    check("a.yml", "a: {b: 1}\nv: 1\n---\na: {c: 2}\nv: 1\n", r#"{"a":{"b":1,"c":2},"v":1}"#);
     check(
         "a.yaml",
         "a:\n  b: 1\n---\nb: [a, b]\na:\n  c: b\n  b: 2\n",
         r#"line 7, column 1: "a/b" has"#,
     );
-    check(
-        "a.yaml",
-        "a: 1\n---\n- b\n",
-        "line 3, column 1: expected a map",
-    );
+    check("a.yaml", "a: 1\n---\n- b\n", "line 3, column 1: expected a map");
 }
 
 #[test]
@@ -86,27 +77,13 @@ fn env_files_have_quotes_comments_and_references() {
         "A='$x\\'\nB=\"${A}\n\\n\\\"\\$y\" # c",
         r#"{"A":"$x\\","B":"$x\\\n\n\"$y"}"#,
     );
-    for invalid in [
-        "B=${HOME}",
-        "B=pa$word",
-        "B=$(id)",
-        "B",
-        "B=\"x",
-        "B='x'y",
-        "A=2",
-        "=1",
-        "B C=1",
-    ] {
+    for invalid in
+        ["B=${HOME}", "B=pa$word", "B=$(id)", "B", "B=\"x", "B='x'y", "A=2", "=1", "B C=1"]
+    {
         check(".env.local", &format!("A='\n'\n{invalid}\n"), "line 3,");
     }
-    let doubling: String = (0..64)
-        .map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1))
-        .collect();
-    check(
-        ".env",
-        &format!("A0=x\n{doubling}"),
-        "line 21, column 1: references expand",
-    );
+    let doubling: String = (0..64).map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1)).collect();
+    check(".env", &format!("A0=x\n{doubling}"), "line 21, column 1: references expand");
 }
 
 #[test]
@@ -116,11 +93,7 @@ fn entries_are_located() {
         ("a.json", "{\"b\":1, // a\n\t\"a\":{\n\t\t\"b\":2}}"),
         ("a.toml", "b = 1\n[a]\nb = 2\n"),
     ] {
-        assert_eq!(
-            form(name).line_of(text, &["a".into(), "b".into()]),
-            Some(3),
-            "{name}"
-        );
+        assert_eq!(form(name).line_of(text, &["a".into(), "b".into()]), Some(3), "{name}");
     }
 }
 

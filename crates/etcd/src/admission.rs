@@ -103,10 +103,7 @@ impl EtcdStore {
             return Ok(());
         };
         if bytes >= LARGE_RESPONSE_BYTES {
-            let reservation = self
-                .gateway
-                .admission()
-                .reserve_response(bytes, Effect::None);
+            let reservation = self.gateway.admission().reserve_response(bytes, Effect::None);
             let key: Bytes = std::mem::take(&mut first.key);
             first.key = with_guard(key, reservation.map_err(to_etcd_status)?);
         }
@@ -130,28 +127,18 @@ pub(super) fn to_etcd_status(error: GatewayError) -> Status {
         other => format!("etcdserver: {other}"),
     };
     // Go clients take the message from the status details, if there are any.
-    status_of(v1::Error {
-        message,
-        ..error.into()
-    })
+    status_of(v1::Error { message, ..error.into() })
 }
 
 /// Returns the metric labels of a call, or `None` if it is trivial or part of another call.
 fn labels(call: &Call) -> Option<(OperationLabel, LevelLabel)> {
     let range_level = |is_serializable| {
-        if is_serializable {
-            LevelLabel::STALE
-        } else {
-            LevelLabel::LINEARIZABLE
-        }
+        if is_serializable { LevelLabel::STALE } else { LevelLabel::LINEARIZABLE }
     };
     Some(match call {
         Call::Range(range) => (OperationLabel::ETCD_RANGE, range_level(range.serializable)),
         Call::Page(range) => (OperationLabel::ETCD_PAGE, range_level(range.serializable)),
-        Call::Keep(_) => (
-            OperationLabel::ETCD_LEASE_KEEP_ALIVE,
-            LevelLabel::LINEARIZABLE,
-        ),
+        Call::Keep(_) => (OperationLabel::ETCD_LEASE_KEEP_ALIVE, LevelLabel::LINEARIZABLE),
         Call::Lease(_) => (OperationLabel::ETCD_LEASE_SHOW, LevelLabel::LINEARIZABLE),
         Call::Command(command) => (command_label(command)?, LevelLabel::LINEARIZABLE),
         Call::Look(_) => return None,
@@ -182,9 +169,6 @@ mod tests {
     fn status_details_carry_the_etcd_message() {
         let details =
             tonic_types::Status::decode(to_etcd_status(AccessError::BadSecret.into()).details());
-        assert_eq!(
-            details.map(|details| details.message).as_deref(),
-            Ok(INVALID_TOKEN)
-        );
+        assert_eq!(details.map(|details| details.message).as_deref(), Ok(INVALID_TOKEN));
     }
 }

@@ -34,10 +34,7 @@ fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
     let suffixes = settings.filter_map(|(name, _)| name.strip_prefix(&prefix_of(keyspace)));
     let read = |name: &str| {
         let (alarm, member) = name.split_once('/')?;
-        Some(AlarmMember {
-            member_id: member.parse().ok()?,
-            alarm: alarm.parse().ok()?,
-        })
+        Some(AlarmMember { member_id: member.parse().ok()?, alarm: alarm.parse().ok()? })
     };
     suffixes.filter_map(read).collect()
 }
@@ -78,10 +75,7 @@ impl EtcdStore {
     pub(super) fn with_full_disks(&self, mut alarms: Vec<AlarmMember>) -> Vec<AlarmMember> {
         let local = self.gateway.node();
         for node in local.catalog().nodes() {
-            let alarm = AlarmMember {
-                member_id: node.id.0,
-                alarm: AlarmType::Nospace.into(),
-            };
+            let alarm = AlarmMember { member_id: node.id.0, alarm: AlarmType::Nospace.into() };
             if local.is_disk_full(node.id) && !alarms.contains(&alarm) {
                 alarms.push(alarm);
             }
@@ -104,10 +98,7 @@ impl EtcdStore {
             find_keyspace(&catalog, &self.keyspace)?.0.id.0
         };
         let action = AlarmAction::try_from(request.action).unwrap_or(AlarmAction::Get);
-        let requested = AlarmMember {
-            member_id: request.member_id,
-            alarm: request.alarm,
-        };
+        let requested = AlarmMember { member_id: request.member_id, alarm: request.alarm };
         let is_any = requested.alarm == i32::from(AlarmType::None);
         if is_any && action != AlarmAction::Get {
             return Ok(Vec::new());
@@ -179,10 +170,7 @@ mod tests {
 
     use super::*;
 
-    const FULL: AlarmMember = AlarmMember {
-        member_id: 7,
-        alarm: AlarmType::Nospace as i32,
-    };
+    const FULL: AlarmMember = AlarmMember { member_id: 7, alarm: AlarmType::Nospace as i32 };
 
     #[test]
     fn alarms_are_per_keyspace_and_dropped_with_it() {
@@ -201,14 +189,8 @@ mod tests {
         assert_eq!(without.settings, one.settings);
         let ended = apply_action(&one, 1, AlarmAction::Deactivate, FULL).unwrap();
         assert_eq!(ended.unwrap().settings, base.settings);
-        let other = AlarmMember {
-            member_id: 8,
-            ..FULL
-        };
-        assert!(matches!(
-            apply_action(&one, 1, AlarmAction::Deactivate, other),
-            Ok(None)
-        ));
+        let other = AlarmMember { member_id: 8, ..FULL };
+        assert!(matches!(apply_action(&one, 1, AlarmAction::Deactivate, other), Ok(None)));
     }
 
     #[test]
@@ -219,15 +201,7 @@ mod tests {
             let next = apply_action(&catalog, 1, AlarmAction::Activate, alarm).unwrap();
             catalog = next.unwrap();
         }
-        apply_action(
-            &catalog,
-            1,
-            AlarmAction::Activate,
-            AlarmMember {
-                member_id: 99,
-                ..FULL
-            },
-        )
-        .unwrap_err();
+        apply_action(&catalog, 1, AlarmAction::Activate, AlarmMember { member_id: 99, ..FULL })
+            .unwrap_err();
     }
 }

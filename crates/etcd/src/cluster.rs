@@ -20,11 +20,7 @@ pub(super) struct ClusterService(pub(super) EtcdStore);
 /// Converts a node's status to an etcd member.
 fn member(scheme: &str, node: v1::NodeStatus) -> Member {
     let url = |address: String| {
-        if address.is_empty() {
-            Vec::new()
-        } else {
-            vec![format!("{scheme}://{address}")]
-        }
+        if address.is_empty() { Vec::new() } else { vec![format!("{scheme}://{address}")] }
     };
     Member {
         id: node.id,
@@ -42,10 +38,8 @@ impl Cluster for ClusterService {
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        let query = EtcdLook {
-            linearizable: request.into_inner().linearizable,
-            ..EtcdLook::default()
-        };
+        let query =
+            EtcdLook { linearizable: request.into_inner().linearizable, ..EtcdLook::default() };
         let (reply, _) = self.0.query_state(query, deadline).await?;
         let nodes = self.0.gateway.boxed().status().await.nodes.into_iter();
         Ok(Response::new(MemberListResponse {

@@ -55,11 +55,7 @@ impl EtcdStore {
             let mod_revision = kv.as_ref().map_or(0, |kv| kv.mod_revision);
             if mod_revision != 0 && mod_revision != last {
                 last = mod_revision;
-                if sender
-                    .send(Ok(LeaderResponse { header, kv }))
-                    .await
-                    .is_err()
-                {
+                if sender.send(Ok(LeaderResponse { header, kv })).await.is_err() {
                     return Ok(());
                 }
             }
@@ -82,12 +78,8 @@ impl Election for ElectionService {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = store.lease_or_new(lease).await?;
         let entry = store.enqueue(&name, lease, value.clone()).await?;
-        let leader = LeaderKey {
-            name: name.clone(),
-            key: entry.key.clone(),
-            rev: entry.revision,
-            lease,
-        };
+        let leader =
+            LeaderKey { name: name.clone(), key: entry.key.clone(), rev: entry.revision, lease };
         let waiting = WaiterGuard::new(&store, &entry);
         if entry.before.as_ref().is_some_and(|kv| kv.value != value) {
             store.proclaim(leader.clone(), value).await?;
@@ -99,10 +91,7 @@ impl Election for ElectionService {
             return Err(Status::unknown("election: session is expired"));
         }
         waiting.keep();
-        Ok(Response::new(CampaignResponse {
-            header,
-            leader: Some(leader),
-        }))
+        Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
     }
 
     async fn proclaim(
@@ -112,9 +101,7 @@ impl Election for ElectionService {
         let store = self.0.authorize_change(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let header = store.proclaim(require_leader_key(leader)?, value).await?;
-        Ok(Response::new(ProclaimResponse {
-            header: Some(header),
-        }))
+        Ok(Response::new(ProclaimResponse { header: Some(header) }))
     }
 
     async fn leader(
@@ -124,10 +111,7 @@ impl Election for ElectionService {
         self.0.authorize(&request)?;
         let (header, kv) = self.0.first_entry(&request.into_inner().name).await?;
         match kv {
-            Some(kv) => Ok(Response::new(LeaderResponse {
-                header,
-                kv: Some(kv),
-            })),
+            Some(kv) => Ok(Response::new(LeaderResponse { header, kv: Some(kv) })),
             None => Err(Status::unknown("election: no leader")),
         }
     }
@@ -139,12 +123,7 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         self.0.authorize(&request)?;
-        let opened = self
-            .0
-            .gateway
-            .watches()
-            .limits()
-            .open(address_of(request.extensions()));
+        let opened = self.0.gateway.watches().limits().open(address_of(request.extensions()));
         let opened = opened.map_err(to_etcd_status)?;
         let name = request.into_inner().name;
         let store = self.0.clone();
@@ -161,8 +140,6 @@ impl Election for ElectionService {
         let store = self.0.authorize_change(&request)?;
         let leader = require_leader_key(request.into_inner().leader)?;
         let header = store.dequeue(leader.key, leader.rev).await?;
-        Ok(Response::new(ResignResponse {
-            header: Some(header),
-        }))
+        Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }

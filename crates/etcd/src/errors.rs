@@ -67,20 +67,13 @@ pub(crate) fn refusal_status(refusal: EtcdRefusal) -> Status {
         EtcdRefusal::PrefixFull(full) => {
             Status::resource_exhausted(format!("etcdserver: {}", prefix_quota_message(&full)))
         }
-        EtcdRefusal::OverLimit {
-            limit,
-            limit_bytes,
-            is_applied,
-        } => {
+        EtcdRefusal::OverLimit { limit, limit_bytes, is_applied } => {
             let subject = match limit {
                 EtcdLimit::Read => "the data that the request reads",
                 EtcdLimit::Response => "the response",
             };
-            let effect = if is_applied {
-                "its changes were applied"
-            } else {
-                "nothing was changed"
-            };
+            let effect =
+                if is_applied { "its changes were applied" } else { "nothing was changed" };
             Status::out_of_range(format!(
                 "etcdserver: {subject} exceeds the limit of {limit_bytes} bytes; {effect}; request fewer keys \
                  at a time"

@@ -80,8 +80,7 @@ impl EtcdStore {
     ) -> Result<PutResponse, Status> {
         validate::put(&request)?;
         validate::size(&request)?;
-        self.check_schemas(deadline, |checker| schemas::put(checker, &request))
-            .await?;
+        self.check_schemas(deadline, |checker| schemas::put(checker, &request)).await?;
         match self.change(Change::Put(request), deadline).await? {
             (Some(Done::ResponsePut(response)), _) => Ok(response),
             _ => Err(unexpected_outcome()),
@@ -118,8 +117,7 @@ impl EtcdStore {
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request)?;
         validate::size(&request)?;
-        self.check_schemas(deadline, |checker| schemas::txn(checker, &request))
-            .await?;
+        self.check_schemas(deadline, |checker| schemas::txn(checker, &request)).await?;
         match self.change(Change::Txn(request), deadline).await? {
             (Some(Done::ResponseTxn(response)), _) => Ok(response),
             _ => Err(unexpected_outcome()),
@@ -132,9 +130,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<CompactionResponse, Status> {
         let (_, header) = self.change(Change::Compact(request), deadline).await?;
-        Ok(CompactionResponse {
-            header: Some(header),
-        })
+        Ok(CompactionResponse { header: Some(header) })
     }
 
     async fn change(
@@ -168,10 +164,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<ReplicaReply, Status> {
         self.check_alarms(&operation)?;
-        let command = Command {
-            author: self.author.0,
-            ..command_without_id(operation)
-        };
+        let command = Command { author: self.author.0, ..command_without_id(operation) };
         self.call(Call::Command(command), deadline).await
     }
 
@@ -194,13 +187,8 @@ impl EtcdStore {
             None => return Ok((None, full_header)),
         };
         // Keep the response's own revision: the store may have advanced since.
-        let revision = header
-            .as_ref()
-            .map_or(full_header.revision, |header| header.revision);
-        *header = Some(super::ResponseHeader {
-            revision,
-            ..full_header
-        });
+        let revision = header.as_ref().map_or(full_header.revision, |header| header.revision);
+        *header = Some(super::ResponseHeader { revision, ..full_header });
         Ok((response, full_header))
     }
 
@@ -218,17 +206,10 @@ impl EtcdStore {
                 response
             } else {
                 // Only the last page carries the fields that describe the whole result.
-                RangeResponse {
-                    kvs: response.kvs,
-                    ..RangeResponse::default()
-                }
+                RangeResponse { kvs: response.kvs, ..RangeResponse::default() }
             };
             let range_response = Some(part);
-            if parts
-                .send(Ok(RangeStreamResponse { range_response }))
-                .await
-                .is_err()
-            {
+            if parts.send(Ok(RangeStreamResponse { range_response })).await.is_err() {
                 return Ok(());
             }
         }
@@ -270,9 +251,7 @@ impl Kv for KvService {
         let is_by_key = request.sort_target == i32::from(SortTarget::Key)
             && request.sort_order == i32::from(SortOrder::Ascend);
         if !is_by_key && request.sort_order != i32::from(SortOrder::None) {
-            return Err(Status::unimplemented(
-                "RangeStream does not support custom sort orders",
-            ));
+            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
         }
         // Without a sort order, the sort target is ignored.
         request.sort_target = SortTarget::Key.into();
@@ -283,14 +262,10 @@ impl Kv for KvService {
             request.max_create_revision,
         ];
         if filters.into_iter().any(|filter| filter != 0) {
-            return Err(Status::unimplemented(
-                "RangeStream does not support revision filters",
-            ));
+            return Err(Status::unimplemented("RangeStream does not support revision filters"));
         }
         let store = self.0.clone();
-        Ok(Response::new(spawn_stream(move |parts| {
-            store.stream_range(request, steps, parts)
-        })))
+        Ok(Response::new(spawn_stream(move |parts| store.stream_range(request, steps, parts))))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

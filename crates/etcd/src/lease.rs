@@ -80,15 +80,13 @@ impl EtcdStore {
         request: LeaseRevokeRequest,
         deadline: Instant,
     ) -> Result<LeaseRevokeResponse, Status> {
-        let revoke = LeaseRevoke {
-            id: request.id.cast_unsigned(),
-        };
+        let revoke = LeaseRevoke { id: request.id.cast_unsigned() };
         let operation = command::Operation::LeaseRevoke(revoke);
         let reply = self.propose(operation, deadline).await?;
         match reply.answer {
-            Some(Answer::Held(true)) => Ok(LeaseRevokeResponse {
-                header: Some(self.header(reply.revision, reply.term)),
-            }),
+            Some(Answer::Held(true)) => {
+                Ok(LeaseRevokeResponse { header: Some(self.header(reply.revision, reply.term)) })
+            }
             Some(Answer::Held(false)) => Err(errors::lease_not_found()),
             _ => Err(unexpected_outcome()),
         }
@@ -96,9 +94,7 @@ impl EtcdStore {
 
     /// Renews a lease for its full TTL. The response for an unknown lease has a TTL of 0.
     async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let keep = LeaseRenew {
-            ids: vec![id.cast_unsigned()],
-        };
+        let keep = LeaseRenew { ids: vec![id.cast_unsigned()] };
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let reply = self.call(Call::Keep(keep), deadline).await?;
         let Some(Answer::Kept(renewed)) = reply.answer else {
@@ -131,10 +127,8 @@ impl EtcdStore {
         request: LeaseTimeToLiveRequest,
         deadline: Instant,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let query = EtcdLeaseLook {
-            id: request.id.cast_unsigned(),
-            keys: request.keys && request.id != 0,
-        };
+        let query =
+            EtcdLeaseLook { id: request.id.cast_unsigned(), keys: request.keys && request.id != 0 };
         // In this lookup an ID of 0 selects all leases, so discard the result.
         let (header, leases) = match query.id {
             0 => (self.leases(query, deadline).await?.0, Vec::new()),
@@ -236,12 +230,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
         let (header, leases) = self.0.leases(EtcdLeaseLook::default(), deadline).await?;
-        let leases = leases.into_iter().map(|lease| LeaseStatus {
-            id: lease.id.cast_signed(),
-        });
-        Ok(Response::new(LeaseLeasesResponse {
-            header: Some(header),
-            leases: leases.collect(),
-        }))
+        let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id.cast_signed() });
+        Ok(Response::new(LeaseLeasesResponse { header: Some(header), leases: leases.collect() }))
     }
 }

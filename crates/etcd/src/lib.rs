@@ -149,11 +149,7 @@ impl EtcdStore {
     ///
     /// See [`EtcdStore::call`], the entry point for callers.
     async fn route_call(&self, call: &Call, deadline: Instant) -> Result<ReplicaReply, Status> {
-        let prefer = if needs_leader(call) {
-            Prefer::Leader
-        } else {
-            Prefer::Local
-        };
+        let prefer = if needs_leader(call) { Prefer::Leader } else { Prefer::Local };
         let catalog = self.gateway.node().catalog();
         let (_, range) = find_keyspace(&catalog, &self.keyspace)?;
         let policy = Policy::until(prefer, deadline);
@@ -206,12 +202,7 @@ impl EtcdStore {
             timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             call: Some(call.clone()),
         };
-        match self
-            .gateway
-            .node()
-            .call_peer(node, range, sent, remaining)
-            .await
-        {
+        match self.gateway.node().call_peer(node, range, sent, remaining).await {
             Ok(answer) => {
                 let reply = replica::reply_from_wire(answer)?;
                 self.gateway.router().record_served_by(range, node);

@@ -22,19 +22,13 @@ impl Lock for LockService {
         let entry = store.enqueue(&name, lease, Default::default()).await?;
         let waiting = WaiterGuard::new(&store, &entry);
         store.wait_turn(&name, &entry).await?;
-        let own_key = RangeRequest {
-            key: entry.key.clone(),
-            ..RangeRequest::default()
-        };
+        let own_key = RangeRequest { key: entry.key.clone(), ..RangeRequest::default() };
         let own_key = store.range(own_key, step_deadline()).await?;
         if own_key.kvs.is_empty() {
             return Err(Status::unknown("mutex: session is expired"));
         }
         waiting.keep();
-        Ok(Response::new(LockResponse {
-            header: own_key.header,
-            key: entry.key,
-        }))
+        Ok(Response::new(LockResponse { header: own_key.header, key: entry.key }))
     }
 
     async fn unlock(
@@ -42,13 +36,9 @@ impl Lock for LockService {
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
         let store = self.0.authorize_change(&request)?;
-        let delete = DeleteRangeRequest {
-            key: request.into_inner().key,
-            ..DeleteRangeRequest::default()
-        };
+        let delete =
+            DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         let response = store.delete_range(delete, step_deadline()).await?;
-        Ok(Response::new(UnlockResponse {
-            header: response.header,
-        }))
+        Ok(Response::new(UnlockResponse { header: response.header }))
     }
 }

@@ -61,9 +61,7 @@ pub(super) fn created_at(key: Bytes, revision: i64) -> Compare {
 }
 
 pub(super) fn operation(request: request_op::Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
+    RequestOp { request: Some(request) }
 }
 
 impl EtcdStore {
@@ -72,10 +70,7 @@ impl EtcdStore {
         if lease != 0 {
             return Ok(lease);
         }
-        let request = LeaseGrantRequest {
-            ttl: TTL_SECONDS,
-            id: 0,
-        };
+        let request = LeaseGrantRequest { ttl: TTL_SECONDS, id: 0 };
         Ok(self.lease_grant(request, step_deadline()).await?.id)
     }
 
@@ -86,19 +81,9 @@ impl EtcdStore {
         lease: i64,
         value: Bytes,
     ) -> Result<QueueEntry, Status> {
-        let key: Bytes = [&prefix_of(name)[..], format!("{lease:x}").as_bytes()]
-            .concat()
-            .into();
-        let put = PutRequest {
-            key: key.clone(),
-            value,
-            lease,
-            ..PutRequest::default()
-        };
-        let get = RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        };
+        let key: Bytes = [&prefix_of(name)[..], format!("{lease:x}").as_bytes()].concat().into();
+        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
+        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let txn = TxnRequest {
             compare: vec![created_at(key.clone(), 0)],
             success: vec![operation(request_op::Request::RequestPut(put))],
@@ -111,12 +96,7 @@ impl EtcdStore {
             _ => status,
         })?;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        let before = match response
-            .responses
-            .into_iter()
-            .next()
-            .and_then(|one| one.response)
-        {
+        let before = match response.responses.into_iter().next().and_then(|one| one.response) {
             Some(Done::ResponsePut(_)) => None,
             Some(Done::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => return Err(unexpected_outcome()),
@@ -201,10 +181,7 @@ impl EtcdStore {
 
     /// Waits for the first matching event. Returns `None` if the watch fails.
     async fn watch_once(&self, mut query: PageRequest, after: i64) -> Option<()> {
-        let state_query = EtcdLook {
-            revision: after,
-            ..EtcdLook::default()
-        };
+        let state_query = EtcdLook { revision: after, ..EtcdLook::default() };
         let (_, state) = self.query_state(state_query, step_deadline()).await.ok()?;
         query.after = Some(EventPosition::after(Revision(state.moment)));
         let (watched, range) = {
@@ -213,14 +190,8 @@ impl EtcdStore {
             (WatchSpec::for_etcd(keyspace, &query), range.id)
         };
         loop {
-            let Page {
-                events, position, ..
-            } = self
-                .gateway
-                .boxed()
-                .next_page(&watched, range, &query)
-                .await
-                .ok()?;
+            let Page { events, position, .. } =
+                self.gateway.boxed().next_page(&watched, range, &query).await.ok()?;
             if !events.is_empty() {
                 return Some(());
             }
@@ -234,20 +205,13 @@ impl EtcdStore {
         key: Bytes,
         revision: i64,
     ) -> Result<ResponseHeader, Status> {
-        let delete = DeleteRangeRequest {
-            key: key.clone(),
-            ..DeleteRangeRequest::default()
-        };
+        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
         let txn = TxnRequest {
             compare: vec![created_at(key, revision)],
             success: vec![operation(request_op::Request::RequestDeleteRange(delete))],
             failure: Vec::new(),
         };
-        Ok(self
-            .txn(txn, step_deadline())
-            .await?
-            .header
-            .unwrap_or_default())
+        Ok(self.txn(txn, step_deadline()).await?.header.unwrap_or_default())
     }
 }
 
@@ -259,10 +223,7 @@ pub(super) struct WaiterGuard {
 
 impl WaiterGuard {
     pub(super) fn new(store: &EtcdStore, entry: &QueueEntry) -> WaiterGuard {
-        WaiterGuard {
-            store: store.clone(),
-            entry: Some(entry.clone()),
-        }
+        WaiterGuard { store: store.clone(), entry: Some(entry.clone()) }
     }
 
     /// Keeps the entry, which has reached the front of the queue.

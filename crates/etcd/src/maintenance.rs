@@ -73,9 +73,7 @@ fn format_alarm(alarm: AlarmMember) -> String {
 /// Returns the name of an alarm's type.
 pub(super) fn name_of(alarm: &AlarmMember) -> String {
     let kind = AlarmType::try_from(alarm.alarm);
-    kind.map_or(alarm.alarm.to_string(), |kind| {
-        kind.as_str_name().to_owned()
-    })
+    kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().to_owned())
 }
 
 #[tonic::async_trait]
@@ -91,11 +89,7 @@ impl Maintenance for MaintenanceService {
         let bytes = engine.size_bytes();
         let trouble = report.node.map(|node| node.trouble);
         let trouble = trouble.filter(|trouble| !trouble.is_empty());
-        let alarms = self
-            .0
-            .with_full_disks(self.0.alarms()?)
-            .into_iter()
-            .map(format_alarm);
+        let alarms = self.0.with_full_disks(self.0.alarms()?).into_iter().map(format_alarm);
         Ok(Response::new(StatusResponse {
             header: Some(self.0.header(reply.revision, reply.term)),
             version: ETCD_VERSION.to_owned(),
@@ -132,14 +126,8 @@ impl Maintenance for MaintenanceService {
         let deadline = deadline_of(request.metadata())?;
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
         // A follower may not have applied the preceding compaction yet. If it cannot, it frees what it can.
-        let latest = EtcdLook {
-            linearizable: true,
-            ..EtcdLook::default()
-        };
-        let _ = self
-            .0
-            .query_state(latest, Instant::now() + CATCH_UP_TIMEOUT)
-            .await;
+        let latest = EtcdLook { linearizable: true, ..EtcdLook::default() };
+        let _ = self.0.query_state(latest, Instant::now() + CATCH_UP_TIMEOUT).await;
         let defragmented = self.0.gateway.node().defragment().await;
         defragmented.map_err(|error| {
             Status::unavailable(format!("etcdserver: failed to defragment: {error}"))
@@ -153,10 +141,7 @@ impl Maintenance for MaintenanceService {
         let steps = StepDeadlines::from_metadata(request.metadata())?;
         let _permit = self.admit_full_read()?;
         let (hash, revision) = self.0.hash(0, steps).await?;
-        Ok(Response::new(HashResponse {
-            header: Some(self.0.header(revision, 0)),
-            hash,
-        }))
+        Ok(Response::new(HashResponse { header: Some(self.0.header(revision, 0)), hash }))
     }
 
     async fn hash_kv(
@@ -167,10 +152,7 @@ impl Maintenance for MaintenanceService {
         let revision = request.into_inner().revision;
         let _permit = self.admit_full_read()?;
         let (hash, hash_revision) = self.0.hash(revision, steps).await?;
-        let (reply, state) = self
-            .0
-            .query_state(EtcdLook::default(), steps.next())
-            .await?;
+        let (reply, state) = self.0.query_state(EtcdLook::default(), steps.next()).await?;
         Ok(Response::new(HashKvResponse {
             header: Some(self.0.header(reply.revision, reply.term)),
             hash,
@@ -211,10 +193,7 @@ impl Maintenance for MaintenanceService {
             return Err(errors::bad_leader_transferee());
         }
         if target != self.0.gateway.node_id() {
-            group
-                .transfer_leadership(target, deadline)
-                .await
-                .map_err(|_| errors::timed_out())?;
+            group.transfer_leadership(target, deadline).await.map_err(|_| errors::timed_out())?;
         }
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
         Ok(Response::new(MoveLeaderResponse {

@@ -20,28 +20,13 @@ use super::{EtcdStore, find_keyspace};
 
 /// Quorate metrics that have an etcd equivalent, and their etcd names.
 const RENAMED: [(&str, &str); 7] = [
-    (
-        "quorate_log_fsync_seconds",
-        "etcd_disk_wal_fsync_duration_seconds",
-    ),
+    ("quorate_log_fsync_seconds", "etcd_disk_wal_fsync_duration_seconds"),
     ("quorate_log_bytes_total", "etcd_disk_wal_write_bytes_total"),
-    (
-        "quorate_peer_received_bytes_total",
-        "etcd_network_peer_received_bytes_total",
-    ),
-    (
-        "quorate_peer_sent_bytes_total",
-        "etcd_network_peer_sent_bytes_total",
-    ),
-    (
-        "quorate_resident_memory_bytes",
-        "process_resident_memory_bytes",
-    ),
+    ("quorate_peer_received_bytes_total", "etcd_network_peer_received_bytes_total"),
+    ("quorate_peer_sent_bytes_total", "etcd_network_peer_sent_bytes_total"),
+    ("quorate_resident_memory_bytes", "process_resident_memory_bytes"),
     ("quorate_watches", "etcd_debugging_mvcc_watcher_total"),
-    (
-        "quorate_watch_events_total",
-        "etcd_debugging_mvcc_events_total",
-    ),
+    ("quorate_watch_events_total", "etcd_debugging_mvcc_events_total"),
 ];
 /// The calls that count as Raft proposals.
 const WRITES: [Rpc; 6] = [
@@ -65,14 +50,9 @@ pub(super) struct Sources {
 pub(super) async fn serve_metrics(State(sources): State<Sources>, request: Request) -> Response {
     let gateway = &sources.store.gateway;
     let mut principal = Principal::from_connection(request.extensions().get(), request.headers());
-    let audit = gateway
-        .authorizer()
-        .audit_call(&mut principal, "GET /metrics");
+    let audit = gateway.authorizer().audit_call(&mut principal, "GET /metrics");
     principal.record_permission(Requirement::User);
-    if let Err(error) = gateway
-        .authorizer()
-        .authorize_one(&principal, &Requirement::User)
-    {
+    if let Err(error) = gateway.authorizer().authorize_one(&principal, &Requirement::User) {
         audit.finish(error.code());
         return (StatusCode::UNAUTHORIZED, format!("{error}\n")).into_response();
     }
@@ -84,11 +64,7 @@ pub(super) async fn serve_metrics(State(sources): State<Sources>, request: Reque
 }
 
 fn metric_header(name: &str, help: &str) -> String {
-    let kind = if name.ends_with("_total") {
-        "counter"
-    } else {
-        "gauge"
-    };
+    let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
     format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")
 }
 
@@ -99,33 +75,20 @@ fn format_metric((name, value, help): (&str, u64, &str)) -> String {
 /// Renders the metrics of the etcd keyspace's single range.
 async fn range_metrics(store: &EtcdStore) -> String {
     let node = store.gateway.node();
-    let range = find_keyspace(&node.catalog(), &store.keyspace)
-        .ok()
-        .map(|(_, range)| range.id);
+    let range = find_keyspace(&node.catalog(), &store.keyspace).ok().map(|(_, range)| range.id);
     let has_leader =
         range.is_some_and(|range| store.gateway.admin().linearizable_problem(range).is_none());
     let report = node.local_report(false, &store.keyspace).await;
     let bytes = report.node.map_or(0, |node| node.engine_bytes);
-    let local = report
-        .replicas
-        .into_iter()
-        .find_map(|one| one.replica)
-        .unwrap_or_default();
-    let version = metric_header(
-        "etcd_server_version",
-        "The etcd API version that is implemented.",
-    );
+    let local = report.replicas.into_iter().find_map(|one| one.replica).unwrap_or_default();
+    let version = metric_header("etcd_server_version", "The etcd API version that is implemented.");
     let numbers = [
         (
             "etcd_server_has_leader",
             has_leader.into(),
             "1 if a leader with a majority is reachable.",
         ),
-        (
-            "etcd_server_is_leader",
-            (local.role == "leader").into(),
-            "1 if this node is the leader.",
-        ),
+        ("etcd_server_is_leader", (local.role == "leader").into(), "1 if this node is the leader."),
         (
             "etcd_server_leader_changes_seen_total",
             local.term,
@@ -136,11 +99,7 @@ async fn range_metrics(store: &EtcdStore) -> String {
             local.committed,
             "Log entries that this node knows to be committed.",
         ),
-        (
-            "etcd_server_proposals_applied_total",
-            local.applied,
-            "Log entries applied on this node.",
-        ),
+        ("etcd_server_proposals_applied_total", local.applied, "Log entries applied on this node."),
         (
             "etcd_mvcc_db_total_size_in_bytes",
             bytes,
@@ -160,15 +119,12 @@ async fn range_metrics(store: &EtcdStore) -> String {
 
 fn call_metrics(traffic: &Traffic) -> String {
     let mut started = metric_header("grpc_server_started_total", "RPCs started on this node.");
-    let mut handled = metric_header(
-        "grpc_server_handled_total",
-        "RPCs completed on this node, by status code.",
-    );
+    let mut handled =
+        metric_header("grpc_server_handled_total", "RPCs completed on this node, by status code.");
     let (mut pending, mut failed) = (0, 0);
     let all = traffic.calls.lock().clone();
-    for (rpc, mut calls) in all
-        .into_iter()
-        .filter_map(|(path, calls)| Some((Rpc::of_path(path)?, calls)))
+    for (rpc, mut calls) in
+        all.into_iter().filter_map(|(path, calls)| Some((Rpc::of_path(path)?, calls)))
     {
         let labels = labels_of(rpc);
         started += &format!("grpc_server_started_total{{{labels}}} {}\n", calls.started);
@@ -182,20 +138,13 @@ fn call_metrics(traffic: &Traffic) -> String {
         if WRITES.contains(&rpc) {
             pending += calls.started - calls.finished.values().sum::<u64>();
             let codes = [Code::Unavailable, Code::DeadlineExceeded].map(i32::from);
-            failed += codes
-                .iter()
-                .filter_map(|code| calls.finished.get(code))
-                .sum::<u64>();
+            failed += codes.iter().filter_map(|code| calls.finished.get(code)).sum::<u64>();
         }
     }
     let [received, sent] =
         [&traffic.received_bytes, &traffic.sent_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
     let numbers = [
-        (
-            "etcd_server_proposals_pending",
-            pending,
-            "Writes in flight.",
-        ),
+        ("etcd_server_proposals_pending", pending, "Writes in flight."),
         (
             "etcd_server_proposals_failed_total",
             failed,
@@ -206,11 +155,7 @@ fn call_metrics(traffic: &Traffic) -> String {
             received,
             "Bytes received from gRPC clients.",
         ),
-        (
-            "etcd_network_client_grpc_sent_bytes_total",
-            sent,
-            "Bytes sent to gRPC clients.",
-        ),
+        ("etcd_network_client_grpc_sent_bytes_total", sent, "Bytes sent to gRPC clients."),
     ];
     started + &handled + &numbers.map(format_metric).concat()
 }
@@ -235,12 +180,9 @@ fn go_code_name(code: Code) -> String {
 
 fn rename_metrics(native: &str) -> String {
     let lines = native.lines().filter_map(|line| {
-        let named = line
-            .trim_start_matches("# HELP ")
-            .trim_start_matches("# TYPE ");
-        let (native_name, etcd_name) = RENAMED
-            .iter()
-            .find(|(native_name, _)| named.starts_with(native_name))?;
+        let named = line.trim_start_matches("# HELP ").trim_start_matches("# TYPE ");
+        let (native_name, etcd_name) =
+            RENAMED.iter().find(|(native_name, _)| named.starts_with(native_name))?;
         Some(line.replacen(native_name, etcd_name, 1) + "\n")
     });
     lines.collect()

@@ -89,10 +89,7 @@ impl Pages {
             self.revision = response.header.as_ref().map_or(0, |header| header.revision);
         }
         if request.count_only {
-            return Ok(Some(Page {
-                response,
-                is_last: true,
-            }));
+            return Ok(Some(Page { response, is_last: true }));
         }
         self.sent += response.kvs.len() as i64;
         response.count = self.sent;
@@ -109,10 +106,7 @@ impl Pages {
                 self.next = Some(request);
             }
         }
-        Ok(Some(Page {
-            response,
-            is_last: self.next.is_none(),
-        }))
+        Ok(Some(Page { response, is_last: self.next.is_none() }))
     }
 }
 
@@ -159,11 +153,7 @@ impl EtcdStore {
             (count, more) = (page.response.count, page.response.more);
             for row in page.response.kvs {
                 // A row that a filter or a sort keeps must not keep its whole page in memory.
-                answer.push(if is_streamable(&request) {
-                    row
-                } else {
-                    detached(row)
-                });
+                answer.push(if is_streamable(&request) { row } else { detached(row) });
             }
             reserve_range_memory(&mut assembling, answer.buffered_bytes())?;
         }
@@ -179,9 +169,6 @@ impl EtcdStore {
 
 /// Counts the rows that match a request.
 async fn count(store: &EtcdStore, request: RangeRequest, deadline: Instant) -> Result<i64, Status> {
-    let counting = Call::Page(RangeRequest {
-        count_only: true,
-        ..request
-    });
+    let counting = Call::Page(RangeRequest { count_only: true, ..request });
     Ok(store.read(counting, deadline).await?.count)
 }

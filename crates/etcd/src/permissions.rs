@@ -66,10 +66,7 @@ impl EtcdStore {
     ///
     /// etcd's authentication and permission errors.
     pub(super) fn authorize<T: RequiresKeys>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.authorize_message(
-            &Principal::from_extensions(request.extensions()),
-            request.get_ref(),
-        )
+        self.authorize_message(&Principal::from_extensions(request.extensions()), request.get_ref())
     }
 
     /// Like [`EtcdStore::authorize`], for a call that changes keys. Returns the store with the caller as its
@@ -80,16 +77,9 @@ impl EtcdStore {
     ) -> Result<EtcdStore, Status> {
         let principal = Principal::from_extensions(request.extensions());
         self.authorize_message(&principal, request.get_ref())?;
-        let author = self
-            .gateway
-            .authorizer()
-            .with_user(&principal, User::author)
-            .unwrap_or_default();
-        Ok(EtcdStore {
-            author,
-            principal: Some(principal),
-            ..self.clone()
-        })
+        let author =
+            self.gateway.authorizer().with_user(&principal, User::author).unwrap_or_default();
+        Ok(EtcdStore { author, principal: Some(principal), ..self.clone() })
     }
 
     /// Like [`EtcdStore::authorize`], for one message of a stream.
@@ -99,10 +89,7 @@ impl EtcdStore {
         message: &T,
     ) -> Result<(), Status> {
         let message = InKeyspace(&self.keyspace, message);
-        self.gateway
-            .authorizer()
-            .authorize(principal, &message)
-            .map_err(to_etcd_status)
+        self.gateway.authorizer().authorize(principal, &message).map_err(to_etcd_status)
     }
 
     /// Starts auditing one message of a stream.
@@ -128,15 +115,8 @@ impl EtcdStore {
     ) -> Result<PermissionGuard, Status> {
         let audit = self.audit_message(principal, Rpc::EtcdWatchWatch, create);
         let message = InKeyspace(&self.keyspace, create);
-        let guard = self
-            .gateway
-            .authorizer()
-            .authorize_scoped(principal, &message);
-        audit.finish(
-            guard
-                .as_ref()
-                .map_or_else(|error| error.code(), |_| Code::Ok),
-        );
+        let guard = self.gateway.authorizer().authorize_scoped(principal, &message);
+        audit.finish(guard.as_ref().map_or_else(|error| error.code(), |_| Code::Ok));
         guard.map_err(to_etcd_status)
     }
 
@@ -149,21 +129,14 @@ impl EtcdStore {
         let principal = Principal::from_extensions(request.extensions());
         let id = request.get_ref().id;
         // No lease has ID 0, and looking it up would return all leases.
-        if id == 0
-            || self
-                .gateway
-                .authorizer()
-                .may_use_any_lease(&principal, &self.keyspace)
-        {
+        if id == 0 || self.gateway.authorizer().may_use_any_lease(&principal, &self.keyspace) {
             return Ok(());
         }
         let Some(lease) = self.look_up_lease(id, true, deadline).await? else {
             return Ok(());
         };
-        let permitted = self
-            .gateway
-            .authorizer()
-            .authorize_revoke(&principal, self.lease_access(&lease));
+        let permitted =
+            self.gateway.authorizer().authorize_revoke(&principal, self.lease_access(&lease));
         permitted.map_err(to_etcd_status)
     }
 
@@ -185,10 +158,7 @@ impl EtcdStore {
             return Ok(());
         };
         if leased.is_empty()
-            || self
-                .gateway
-                .authorizer()
-                .may_use_any_lease(principal, &self.keyspace)
+            || self.gateway.authorizer().may_use_any_lease(principal, &self.keyspace)
         {
             return Ok(());
         }
@@ -197,9 +167,7 @@ impl EtcdStore {
             checks.push(async move {
                 let lease = self.look_up_lease(id, false, deadline).await?;
                 if lease.is_none_or(|lease| {
-                    self.gateway
-                        .authorizer()
-                        .owns_lease(principal, Author(lease.owner))
+                    self.gateway.authorizer().owns_lease(principal, Author(lease.owner))
                 }) {
                     return Ok(());
                 }

@@ -103,9 +103,8 @@ pub(super) async fn serve(
             range_reply(match latest {
                 Some(response) => response,
                 None => {
-                    let scan = range(
-                        admission, group, prefix, request, answer, bytes_max, deadline,
-                    );
+                    let scan =
+                        range(admission, group, prefix, request, answer, bytes_max, deadline);
                     Box::pin(scan).await?
                 }
             })
@@ -121,11 +120,7 @@ pub(super) async fn serve(
         }
         Call::Lease(query) => leases(group, prefix, *query, deadline).await?,
     };
-    Ok(ReplicaReply {
-        revision,
-        term: group.applied().term,
-        answer: Some(answer),
-    })
+    Ok(ReplicaReply { revision, term: group.applied().term, answer: Some(answer) })
 }
 
 fn range_reply(response: RangeResponse) -> (i64, Answer) {
@@ -138,11 +133,7 @@ fn range_reply(response: RangeResponse) -> (i64, Answer) {
 fn reply_to_wire(served: Result<ReplicaReply, Unserved>) -> EtcdAnswer {
     let refusal = match served {
         Ok(reply) => {
-            return EtcdAnswer {
-                revision: reply.revision,
-                term: reply.term,
-                answer: reply.answer,
-            };
+            return EtcdAnswer { revision: reply.revision, term: reply.term, answer: reply.answer };
         }
         Err(Unserved::Elsewhere { hint }) => EtcdRefused {
             code: Code::Unavailable.into(),
@@ -153,10 +144,7 @@ fn reply_to_wire(served: Result<ReplicaReply, Unserved>) -> EtcdAnswer {
         Err(Unserved::Refused(status) | Unserved::NotNow(status)) => refusal_to_wire(&status),
         Err(Unserved::Unknown) => refusal_to_wire(&errors::timed_out()),
     };
-    EtcdAnswer {
-        answer: Some(Answer::Refused(refusal)),
-        ..EtcdAnswer::default()
-    }
+    EtcdAnswer { answer: Some(Answer::Refused(refusal)), ..EtcdAnswer::default() }
 }
 
 fn refusal_to_wire(status: &Status) -> EtcdRefused {
@@ -177,11 +165,7 @@ pub(super) fn reply_from_wire(answer: EtcdAnswer) -> Result<ReplicaReply, Unserv
         Some(Answer::Refused(refusal)) => {
             Err(Status::new(refusal.code.into(), refusal.message).into())
         }
-        reply => Ok(ReplicaReply {
-            revision: answer.revision,
-            term: answer.term,
-            answer: reply,
-        }),
+        reply => Ok(ReplicaReply { revision: answer.revision, term: answer.term, answer: reply }),
     }
 }
 
@@ -195,10 +179,7 @@ async fn propose(
     let current = || group.etcd(Revisions::current);
     Ok(match proposed.applied.outcome {
         ApplyOutcome::Etcd(outcome) => {
-            let EtcdOutcome {
-                revision,
-                response: answer,
-            } = *outcome;
+            let EtcdOutcome { revision, response: answer } = *outcome;
             let response = answer.map_err(errors::refusal_status)?;
             (revision, Answer::Done(ResponseOp { response }))
         }
@@ -261,15 +242,8 @@ async fn leases(
     };
     let found = ids.into_iter().filter_map(|id| {
         let (lease, left) = group.lease(id)?;
-        let name = LeaseKey {
-            id,
-            granted: lease.granted,
-        };
-        let keys = if query.keys {
-            group.lease_keys(name)
-        } else {
-            Vec::new()
-        };
+        let name = LeaseKey { id, granted: lease.granted };
+        let keys = if query.keys { group.lease_keys(name) } else { Vec::new() };
         let user_key = |key: Bytes| key.slice(prefix.len().min(key.len())..);
         Some(EtcdLease {
             id: id.0,
@@ -279,9 +253,7 @@ async fn leases(
             keys: keys.into_iter().map(user_key).collect(),
         })
     });
-    let leases = EtcdLeases {
-        leases: found.collect(),
-    };
+    let leases = EtcdLeases { leases: found.collect() };
     Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
 }
 
@@ -316,10 +288,7 @@ async fn range(
             }
             match step {
                 Ok(true) if scan.bytes >= bytes_max && !request.range_end.is_empty() => {
-                    return Ok(RangeResponse {
-                        more: true,
-                        ..scan.answer.finish(current)
-                    });
+                    return Ok(RangeResponse { more: true, ..scan.answer.finish(current) });
                 }
                 Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
                 Ok(true) => tokio::task::yield_now().await,

@@ -71,9 +71,8 @@ impl EtcdStore {
         if let Some(first) = keys.first_mut().filter(|_| bytes >= LARGE_RESPONSE_BYTES) {
             let admission = self.gateway.admission();
             reserve_range_memory(&mut admission.start_assembly(), bytes)?;
-            let reservation = admission
-                .reserve_response(bytes, Effect::None)
-                .map_err(to_etcd_status)?;
+            let reservation =
+                admission.reserve_response(bytes, Effect::None).map_err(to_etcd_status)?;
             *first = with_guard(std::mem::take(first), reservation);
         }
         Ok(())
@@ -93,16 +92,9 @@ impl EtcdStore {
         let Some(first) = rows.first_mut().filter(|_| !is_exempt) else {
             return Ok(());
         };
-        let reservation = self
-            .gateway
-            .admission()
-            .reserve_response(bytes, Effect::None);
+        let reservation = self.gateway.admission().reserve_response(bytes, Effect::None);
         let reservation = reservation.map_err(|error| {
-            if has_changed {
-                errors::response_lost(&error)
-            } else {
-                to_etcd_status(error)
-            }
+            if has_changed { errors::response_lost(&error) } else { to_etcd_status(error) }
         })?;
         first.key = with_guard(std::mem::take(&mut first.key), reservation);
         Ok(())

@@ -68,9 +68,7 @@ mod tests {
     async fn check(
         work: impl Fn(&mut Checker<'_>) -> Result<(), GatewayError> + Sync,
     ) -> Result<(), GatewayError> {
-        Schemas::default()
-            .check(&options(), Instant::now(), work)
-            .await
+        Schemas::default().check(&options(), Instant::now(), work).await
     }
 
     fn options() -> KeyspaceOptions {
@@ -82,17 +80,11 @@ mod tests {
     }
 
     fn put_of(key: &'static str, value: &'static str) -> PutRequest {
-        PutRequest {
-            key: key.into(),
-            value: value.into(),
-            ..PutRequest::default()
-        }
+        PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
     }
 
     fn operation(request: Request) -> RequestOp {
-        RequestOp {
-            request: Some(request),
-        }
+        RequestOp { request: Some(request) }
     }
 
     #[tokio::test]
@@ -108,22 +100,12 @@ mod tests {
             success: vec![operation(Request::RequestTxn(inner))],
             ..TxnRequest::default()
         };
-        let error = check(|checker| txn(checker, &outer))
-            .await
-            .unwrap_err()
-            .to_string();
+        let error = check(|checker| txn(checker, &outer)).await.unwrap_err().to_string();
         let path = "success[0].failure[1].value: does not match the schema of `ports/`: /: ";
         assert!(error.starts_with(path), "{error}");
-        check(|checker| put(checker, &put_of("other", "eighty")))
-            .await
-            .unwrap();
-        let kept = PutRequest {
-            ignore_value: true,
-            ..put_of("ports/web", "")
-        };
+        check(|checker| put(checker, &put_of("other", "eighty"))).await.unwrap();
+        let kept = PutRequest { ignore_value: true, ..put_of("ports/web", "") };
         check(|checker| put(checker, &kept)).await.unwrap();
-        check(|checker| put(checker, &put_of("ports/web", "")))
-            .await
-            .unwrap_err();
+        check(|checker| put(checker, &put_of("ports/web", ""))).await.unwrap_err();
     }
 }

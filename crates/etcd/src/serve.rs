@@ -82,11 +82,7 @@ async fn serve(
     stopped: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
     let (reporter, health) = health_reporter();
-    tokio::spawn(report_health(
-        gateway.clone(),
-        options.keyspace.clone(),
-        reporter,
-    ));
+    tokio::spawn(report_health(gateway.clone(), options.keyspace.clone(), reporter));
     let admission = gateway.admission().clone();
     let store = EtcdStore::new(gateway, options.keyspace, listener.is_secure());
     let kv = KvServer::new(KvService(store.clone()))
@@ -104,9 +100,7 @@ async fn serve(
         .add_service(LockServer::new(LockService(store.clone())))
         .add_service(ElectionServer::new(ElectionService(store.clone())))
         .add_service(ClusterServer::new(ClusterService(store.clone())))
-        .add_service(MaintenanceServer::new(MaintenanceService::new(
-            store.clone(),
-        )))
+        .add_service(MaintenanceServer::new(MaintenanceService::new(store.clone())))
         .add_service(AuthServer::new(AuthService(store.clone())))
         .add_service(health);
     let auth = AuthMiddleware {
@@ -114,11 +108,7 @@ async fn serve(
         etcd_keyspace: store.keyspace.clone(),
         to_status: to_etcd_status,
     };
-    let sources = Sources {
-        store: store.clone(),
-        traffic: Arc::default(),
-        node: options.metrics,
-    };
+    let sources = Sources { store: store.clone(), traffic: Arc::default(), node: options.metrics };
     let grpc = auth.clone().wrap(services.clone().into_handler());
     let grpc = traffic::count(sources.traffic.clone(), grpc);
     let json = JsonGateway::new(store, auth, grpc.clone())?;
@@ -151,11 +141,7 @@ async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthRepor
     };
     let report = |ready| {
         let reporter = reporter.clone();
-        let status = if ready {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
+        let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         async move { reporter.set_service_status("", status).await }.boxed()
     };
     watch_health(gateway, is_ready, report).await;

@@ -23,16 +23,12 @@ impl StepDeadlines {
     /// The timeout header is malformed.
     pub(super) fn from_metadata(metadata: &MetadataMap) -> Result<StepDeadlines, Status> {
         let timeout = deadline::requested_timeout(metadata)?;
-        Ok(StepDeadlines {
-            deadline: timeout.map(|timeout| Instant::now() + timeout),
-        })
+        Ok(StepDeadlines { deadline: timeout.map(|timeout| Instant::now() + timeout) })
     }
 
     /// Requires all steps to finish by `deadline`.
     pub(super) fn until(deadline: Instant) -> StepDeadlines {
-        StepDeadlines {
-            deadline: Some(deadline),
-        }
+        StepDeadlines { deadline: Some(deadline) }
     }
 
     /// Returns the deadline of a step that starts now.

@@ -52,12 +52,8 @@ impl CallGuard {
 impl Drop for CallGuard {
     fn drop(&mut self) {
         let mut calls = self.traffic.calls.lock();
-        *calls
-            .entry(self.rpc.path())
-            .or_default()
-            .finished
-            .entry(self.code.into())
-            .or_default() += 1;
+        *calls.entry(self.rpc.path()).or_default().finished.entry(self.code.into()).or_default() +=
+            1;
     }
 }
 
@@ -71,11 +67,7 @@ fn count_call(traffic: Arc<Traffic>, call: Request, next: &Handler) -> ResponseF
         return Box::pin(add_unimplemented_message(call, next.clone()));
     };
     traffic.calls.lock().entry(rpc.path()).or_default().started += 1;
-    let mut guard = CallGuard {
-        traffic: traffic.clone(),
-        rpc,
-        code: Code::Cancelled,
-    };
+    let mut guard = CallGuard { traffic: traffic.clone(), rpc, code: Code::Cancelled };
     let received = move |frame: &Frame<Bytes>| add(&traffic.received_bytes, frame);
     let response = next.run(call.map(|body| Body::new(InspectedBody(body, received))));
     Box::pin(async move {
@@ -90,10 +82,7 @@ fn count_call(traffic: Arc<Traffic>, call: Request, next: &Handler) -> ResponseF
 }
 
 fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {
-    bytes.fetch_add(
-        frame.data_ref().map_or(0, Bytes::len) as u64,
-        Ordering::Relaxed,
-    );
+    bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
 }
 
 /// A body that passes each frame to a callback.

@@ -44,11 +44,7 @@ pub(crate) fn put(request: &PutRequest) -> Result<(), Status> {
 }
 
 pub(crate) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Status> {
-    if request.key.is_empty() {
-        Err(errors::empty_key())
-    } else {
-        Ok(())
-    }
+    if request.key.is_empty() { Err(errors::empty_key()) } else { Ok(()) }
 }
 
 /// Checks the encoded size of a write request.
@@ -81,11 +77,7 @@ fn count_operations(request: &TxnRequest) -> usize {
 }
 
 fn check_operations(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
-    let counts = [
-        request.compare.len(),
-        request.success.len(),
-        request.failure.len(),
-    ];
+    let counts = [request.compare.len(), request.success.len(), request.failure.len()];
     if counts.into_iter().any(|count| count > operations_max) {
         return Err(errors::too_many_operations());
     }
@@ -93,11 +85,7 @@ fn check_operations(request: &TxnRequest, operations_max: usize) -> Result<(), S
         return Err(errors::empty_key());
     }
     let left = operations_max
-        - request
-            .compare
-            .len()
-            .max(request.success.len())
-            .max(request.failure.len());
+        - request.compare.len().max(request.success.len()).max(request.failure.len());
     for operation in request.success.iter().chain(&request.failure) {
         match &operation.request {
             Some(Request::RequestRange(one)) => range(one)?,
@@ -178,11 +166,7 @@ mod tests {
     }
 
     fn txn_of(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
-        TxnRequest {
-            compare: Vec::new(),
-            success,
-            failure,
-        }
+        TxnRequest { compare: Vec::new(), success, failure }
     }
 
     #[test]
@@ -202,10 +186,7 @@ mod tests {
             vec![put_of("a"), put_of("a")],
             vec![put_of("b"), delete_of("a", "c")],
             vec![inner(vec![put_of("a")], Vec::new()), put_of("a")],
-            vec![
-                inner(vec![put_of("a")], Vec::new()),
-                inner(vec![put_of("a")], Vec::new()),
-            ],
+            vec![inner(vec![put_of("a")], Vec::new()), inner(vec![put_of("a")], Vec::new())],
             vec![inner(vec![delete_of("a", "c")], Vec::new()), put_of("b")],
         ];
         for operations in duplicates {

@@ -170,11 +170,7 @@ impl WatchSession {
             response.cancel_reason = reason.to_owned();
             response.clone()
         };
-        let key = if create.key.is_empty() {
-            Bytes::from_static(&[0])
-        } else {
-            create.key.clone()
-        };
+        let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key.clone() };
         let span = Span::from_request(&key, &create.range_end);
         let permission = match self.store.authorize_watch(&self.principal, &create) {
             Ok(permission) => permission,
@@ -304,11 +300,7 @@ impl WatchSession {
             let _permission = permission;
             watcher.run().await;
         });
-        Ok(WatchHandle {
-            task,
-            wakeup,
-            sent_through: receiver,
-        })
+        Ok(WatchHandle { task, wakeup, sent_through: receiver })
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
@@ -319,10 +311,7 @@ impl WatchSession {
         // Once the task has ended, the watch counts against no limit and sends no more events.
         let _ = (&mut handle.task).await;
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let (reply, _) = self
-            .store
-            .query_state(EtcdLook::default(), deadline)
-            .await?;
+        let (reply, _) = self.store.query_state(EtcdLook::default(), deadline).await?;
         self.send_response(WatchResponse {
             header: Some(self.store.header(reply.revision, reply.term)),
             watch_id: id,
@@ -337,10 +326,7 @@ impl WatchSession {
     /// current revision.
     async fn progress(&mut self) -> Result<(), Status> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let query = EtcdLook {
-            linearizable: true,
-            ..EtcdLook::default()
-        };
+        let query = EtcdLook { linearizable: true, ..EtcdLook::default() };
         let (reply, state) = self.store.query_state(query, deadline).await?;
         let now = Revision(state.moment);
         for handle in self.watches.values_mut() {
@@ -396,10 +382,7 @@ impl Watcher {
                 self.query.wait = self.query.wait.min(left);
             }
             let fetch =
-                self.store
-                    .gateway
-                    .boxed()
-                    .next_page(&self.watched, self.range, &self.query);
+                self.store.gateway.boxed().next_page(&self.watched, self.range, &self.query);
             let page = tokio::select! {
                 page = fetch => page,
                 () = self.wakeup.notified() => {
@@ -429,17 +412,15 @@ impl Watcher {
     /// Counts the events of an incomplete revision against the node's limit. Returns the response that
     /// cancels the watch if they do not fit.
     fn reserve_pending(&mut self) -> Result<(), Box<WatchResponse>> {
-        self.opened
-            .set_buffered_bytes(self.pending_bytes)
-            .map_err(|error| {
-                Box::new(WatchResponse {
-                    header: Some(self.store.header(0, 0)),
-                    watch_id: self.id,
-                    canceled: true,
-                    cancel_reason: format!("etcdserver: {error}"),
-                    ..WatchResponse::default()
-                })
+        self.opened.set_buffered_bytes(self.pending_bytes).map_err(|error| {
+            Box::new(WatchResponse {
+                header: Some(self.store.header(0, 0)),
+                watch_id: self.id,
+                canceled: true,
+                cancel_reason: format!("etcdserver: {error}"),
+                ..WatchResponse::default()
             })
+        })
     }
 
     /// Sends the complete revisions of a page, and advances the watch's position past it.
@@ -458,47 +439,33 @@ impl Watcher {
             // The last revision continues in the next page.
             Some(_) => {
                 let last = self.pending.last().map_or(0, revision_of);
-                let complete = self
-                    .pending
-                    .partition_point(|event| revision_of(event) < last);
+                let complete = self.pending.partition_point(|event| revision_of(event) < last);
                 self.pending.drain(..complete).collect()
             }
         };
         self.pending_bytes -= events.iter().map(memory_bytes).sum::<usize>();
-        let is_due = self
-            .notify_interval
-            .is_some_and(|interval| self.last_sent_at.elapsed() >= interval);
+        let is_due =
+            self.notify_interval.is_some_and(|interval| self.last_sent_at.elapsed() >= interval);
         if !events.is_empty() || is_due {
             self.send_events(events).await?;
         }
-        self.sent_through
-            .send_replace(self.position.complete_revision());
+        self.sent_through.send_replace(self.position.complete_revision());
         Ok(())
     }
 
     async fn send_events(&mut self, events: Vec<Event>) -> Result<(), Status> {
-        let query = EtcdLook {
-            moment: self.position.complete_revision().0,
-            ..EtcdLook::default()
-        };
+        let query = EtcdLook { moment: self.position.complete_revision().0, ..EtcdLook::default() };
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let (reply, state) = self.store.query_state(query, deadline).await?;
         let min_revision = events.last().map_or(0, revision_of);
         let response = WatchResponse {
-            header: Some(
-                self.store
-                    .header(state.revision.max(min_revision), reply.term),
-            ),
+            header: Some(self.store.header(state.revision.max(min_revision), reply.term)),
             watch_id: self.id,
             ..WatchResponse::default()
         };
         self.last_sent_at = Instant::now();
         for (fragment, events) in self.split_fragments(events) {
-            let part = WatchResponse {
-                fragment,
-                events,
-                ..response.clone()
-            };
+            let part = WatchResponse { fragment, events, ..response.clone() };
             // Ignore a send error: the stream's loop notices the disconnect.
             let _ = self.responses.send(Ok(part)).await;
         }
@@ -578,18 +545,11 @@ fn to_etcd_event(event: v1::WatchEvent) -> Result<Event, Status> {
     let row = |entry: v1::KeyValue| {
         let decoded = KeyValue::decode(entry.value);
         let decoded = decoded.map_err(|_| Status::data_loss("etcdserver: failed to decode event"));
-        Ok::<_, Status>(KeyValue {
-            key: entry.key,
-            ..decoded?
-        })
+        Ok::<_, Status>(KeyValue { key: entry.key, ..decoded? })
     };
     let is_delete = event.kind == i32::from(v1::watch_event::Kind::Delete);
     Ok(Event {
-        r#type: if is_delete {
-            EventType::Delete.into()
-        } else {
-            EventType::Put.into()
-        },
+        r#type: if is_delete { EventType::Delete.into() } else { EventType::Put.into() },
         kv: event.entry.map(row).transpose()?,
         prev_kv: event.previous.map(row).transpose()?,
     })

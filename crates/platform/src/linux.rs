@@ -38,11 +38,7 @@ impl Platform for Linux {
     }
 
     fn share_pipe(&self, pipe: &PipeReader) -> io::Result<String> {
-        Ok(format!(
-            "/proc/{}/fd/{}",
-            std::process::id(),
-            pipe.as_raw_fd()
-        ))
+        Ok(format!("/proc/{}/fd/{}", std::process::id(), pipe.as_raw_fd()))
     }
 
     fn ignores_hangup(&self) -> bool {
@@ -56,12 +52,7 @@ impl Platform for Linux {
     }
 
     fn host_name(&self) -> Option<String> {
-        Some(
-            fs::read_to_string("/proc/sys/kernel/hostname")
-                .ok()?
-                .trim()
-                .to_owned(),
-        )
+        Some(fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
     }
 
     fn adopt_orphans(&self) {
@@ -84,12 +75,7 @@ impl Platform for Linux {
 
     fn read_cached(&self, file: &File, buffer: &mut [u8], offset: u64) -> CachedRead {
         let wanted = buffer.len();
-        match preadv2(
-            file,
-            &mut [IoSliceMut::new(buffer)],
-            offset,
-            ReadWriteFlags::NOWAIT,
-        ) {
+        match preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
             Ok(read) if read == wanted => CachedRead::Hit,
             Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
             Err(_) => CachedRead::Unsupported,
@@ -103,12 +89,7 @@ impl Platform for Linux {
 
     fn punch_hole(&self, file: &File, bytes: Range<u64>) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(fallocate(
-            file,
-            flags,
-            bytes.start,
-            bytes.end - bytes.start,
-        )?)
+        Ok(fallocate(file, flags, bytes.start, bytes.end - bytes.start)?)
     }
 
     fn abstract_socket(&self, name: &[u8]) -> io::Result<SocketAddr> {
@@ -126,11 +107,7 @@ fn status_number(label: &str, radix: u32) -> Option<u64> {
 /// Splits `PID (NAME) STATE PARENT GROUP SESSION …` from the state on. The name may contain any byte.
 fn stat_fields(stat: &[u8]) -> Option<impl Iterator<Item = &str>> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
-    Some(
-        str::from_utf8(&stat[name_end + 1..])
-            .ok()?
-            .split_ascii_whitespace(),
-    )
+    Some(str::from_utf8(&stat[name_end + 1..]).ok()?.split_ascii_whitespace())
 }
 
 fn read_process(pid: i32) -> Option<Process> {
@@ -183,12 +160,7 @@ mod tests {
             assert!(platform.continuous_clock().is_some());
             let process = platform.this_process().unwrap();
             let executable = platform.executable().unwrap().canonicalize().unwrap();
-            (
-                process.parent,
-                executable,
-                platform.host_name(),
-                platform.ignores_hangup(),
-            )
+            (process.parent, executable, platform.host_name(), platform.ignores_hangup())
         };
         assert_eq!(facts(&Portable), facts(&Linux));
     }

@@ -16,23 +16,15 @@ pub(crate) struct Portable;
 
 impl Platform for Portable {
     fn processes(&self) -> Vec<Process> {
-        let columns = [
-            "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat=",
-        ];
+        let columns = ["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid=", "-o", "stat="];
         let Some((ps, table)) = run("/bin/ps", &columns) else {
             return Vec::new();
         };
-        table
-            .lines()
-            .filter_map(parse_row)
-            .filter(|process| process.pid != ps)
-            .collect()
+        table.lines().filter_map(parse_row).filter(|process| process.pid != ps).collect()
     }
 
     fn this_process(&self) -> Option<Process> {
-        self.processes()
-            .into_iter()
-            .find(|process| process.pid == getpid())
+        self.processes().into_iter().find(|process| process.pid == getpid())
     }
 
     fn executable(&self) -> io::Result<PathBuf> {
@@ -62,16 +54,9 @@ impl Platform for Portable {
 fn run(program: &str, arguments: &[&str]) -> Option<(Pid, String)> {
     let mut command = Command::new(program);
     command.args(arguments).process_group(0);
-    let child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .ok()?;
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().ok()?;
     let pid = Pid::from_child(&child);
-    let output = child
-        .wait_with_output()
-        .ok()
-        .filter(|it| it.status.success())?;
+    let output = child.wait_with_output().ok().filter(|it| it.status.success())?;
     Some((pid, String::from_utf8(output.stdout).ok()?))
 }
 
@@ -79,10 +64,6 @@ fn run(program: &str, arguments: &[&str]) -> Option<(Pid, String)> {
 fn parse_row(row: &str) -> Option<Process> {
     let mut fields = row.split_ascii_whitespace();
     let mut number = || fields.next()?.parse::<i32>().ok();
-    let process = Process {
-        pid: Pid::from_raw(number()?)?,
-        parent: number()?,
-        session: number()?,
-    };
+    let process = Process { pid: Pid::from_raw(number()?)?, parent: number()?, session: number()? };
     (!fields.next()?.starts_with('Z')).then_some(process)
 }

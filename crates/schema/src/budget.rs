@@ -119,11 +119,7 @@ pub fn start(mode: Mode) {
 pub(crate) fn reset_steps() {
     BUDGET.with(|budget| {
         let is_quick = budget.is_quick.get();
-        let steps = if is_quick {
-            QUICK_STEPS_MAX
-        } else {
-            STEPS_BASE
-        };
+        let steps = if is_quick { QUICK_STEPS_MAX } else { STEPS_BASE };
         budget.steps_left.set(steps);
     });
 }
@@ -175,10 +171,10 @@ pub(crate) fn add_value(size_bytes: usize) {
         let steps = STEPS_PER_BYTE * size_bytes as u64;
         budget.steps_left.set(budget.steps_left.get() + steps);
         let time = TIME_PER_BYTE * u32::try_from(size_bytes).unwrap_or(u32::MAX);
-        let extended = budget.deadlines.get().map(|deadlines| Deadlines {
-            check: deadlines.check + time,
-            ..deadlines
-        });
+        let extended = budget
+            .deadlines
+            .get()
+            .map(|deadlines| Deadlines { check: deadlines.check + time, ..deadlines });
         budget.deadlines.set(extended);
     });
 }
@@ -191,11 +187,8 @@ pub(crate) fn charge(steps: usize) {
             stop(Exceeded::Steps);
         };
         budget.steps_left.set(after);
-        let stack_max_bytes = if budget.is_quick.get() {
-            QUICK_STACK_MAX_BYTES
-        } else {
-            STACK_BYTES / 2
-        };
+        let stack_max_bytes =
+            if budget.is_quick.get() { QUICK_STACK_MAX_BYTES } else { STACK_BYTES / 2 };
         if budget.stack_base.get().abs_diff(stack_position()) > stack_max_bytes {
             stop(Exceeded::Stack);
         }

@@ -56,16 +56,12 @@ impl Compiled {
         let size_bytes = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&size_bytes);
         let trial =
-            options
-                .clone()
-                .with_keyword(PROBE_KEYWORD, move |subschema, probe, location| {
-                    count_subschema(&counter, subschema, probe, &location);
-                    Ok(Box::new(Probe))
-                });
+            options.clone().with_keyword(PROBE_KEYWORD, move |subschema, probe, location| {
+                count_subschema(&counter, subschema, probe, &location);
+                Ok(Box::new(Probe))
+            });
         let describe = |error| describe_invalid(&error, &schema);
-        trial
-            .build(&with_probes(&schema, &structure))
-            .map_err(describe)?;
+        trial.build(&with_probes(&schema, &structure)).map_err(describe)?;
         Ok(Compiled {
             validator: options.build(&schema).map_err(describe)?,
             surcharges: structure.surcharges,
@@ -95,8 +91,7 @@ impl Compiled {
     }
 
     fn is_valid(&self, value: &Value) -> bool {
-        self.validator
-            .is_valid(Instance::root(value, &self.surcharges))
+        self.validator.is_valid(Instance::root(value, &self.surcharges))
     }
 
     /// Takes the other reading wherever the usual one has an error, except for scalars that are
@@ -123,12 +118,8 @@ impl Compiled {
     /// Returns the JSON Pointers of all errors. Each ends with a slash, so that the paths within a part
     /// directly follow the part's own.
     fn error_paths(&self, value: &Value) -> BTreeSet<String> {
-        let errors = self
-            .validator
-            .iter_errors(Instance::root(value, &self.surcharges));
-        errors
-            .map(|error| format!("{}/", error.instance_path()))
-            .collect()
+        let errors = self.validator.iter_errors(Instance::root(value, &self.surcharges));
+        errors.map(|error| format!("{}/", error.instance_path())).collect()
     }
 
     /// Describes the first errors of an invalid value. Collecting errors can take exponentially more
@@ -138,10 +129,7 @@ impl Compiled {
         let max_bytes = MESSAGE_ERRORS_BASE_BYTES + MESSAGE_ERRORS_FACTOR * memory_bytes(value);
         let several = || {
             budget::limit_errors(max_bytes);
-            let errors = self
-                .validator
-                .iter_errors(instance())
-                .take(ERRORS_LISTED_MAX);
+            let errors = self.validator.iter_errors(instance()).take(ERRORS_LISTED_MAX);
             let errors: Vec<_> = errors.map(|error| describe_error(&error)).collect();
             errors.join("; ")
         };
@@ -177,10 +165,7 @@ fn options() -> ValidationOptions<'static, Arc<dyn jsonschema::Retrieve>, Metere
 /// Copies a schema and adds the probe keyword, with the expanded weight, to each subschema.
 fn with_probes(value: &Value, structure: &Structure) -> Value {
     match value {
-        Value::Array(items) => items
-            .iter()
-            .map(|item| with_probes(item, structure))
-            .collect(),
+        Value::Array(items) => items.iter().map(|item| with_probes(item, structure)).collect(),
         Value::Object(map) => {
             let members = map.iter();
             let members =
@@ -203,9 +188,7 @@ fn count_subschema(
     location: &Location,
 ) {
     let expands = ["unevaluatedProperties", "unevaluatedItems"];
-    let expands = expands
-        .iter()
-        .any(|keyword| subschema.contains_key(*keyword));
+    let expands = expands.iter().any(|keyword| subschema.contains_key(*keyword));
     let expansion = probe["expansion"].as_u64().filter(|_| expands);
     let expansion = expansion.map_or(0, |size| usize::try_from(size).unwrap_or(usize::MAX));
     let entries = structure::weight(subschema).max(expansion);
@@ -252,11 +235,7 @@ fn describe_error(error: &ValidationError<'_>) -> String {
         "" => "/",
         path => path,
     };
-    format!(
-        "{}: {}",
-        shortened(path.to_owned()),
-        shortened(error.to_string())
-    )
+    format!("{}: {}", shortened(path.to_owned()), shortened(error.to_string()))
 }
 
 /// Truncates a text that may quote a long input.

@@ -33,12 +33,8 @@ pub(crate) struct Surcharges {
 }
 
 /// For property names, which the validator checks without a reference to their object.
-const NAME_SURCHARGES: Surcharges = Surcharges {
-    copied_bytes: 64 << 10,
-    level_bytes: 0,
-    copies_items: false,
-    name_max_bytes: 0,
-};
+const NAME_SURCHARGES: Surcharges =
+    Surcharges { copied_bytes: 64 << 10, level_bytes: 0, copies_items: false, name_max_bytes: 0 };
 
 /// The representation.
 pub(crate) struct Metered;
@@ -60,11 +56,7 @@ impl<T: ?Sized> Clone for Instance<'_, T> {
 
 impl<'a> Instance<'a> {
     pub(crate) fn root(value: &'a Value, surcharges: &'a Surcharges) -> Self {
-        Instance {
-            value,
-            path_bytes: surcharges.level_bytes,
-            surcharges,
-        }
+        Instance { value, path_bytes: surcharges.level_bytes, surcharges }
     }
 
     /// Returns the value without charging for it.
@@ -80,11 +72,7 @@ impl<'a> Instance<'a> {
 
 impl<'a, T: ?Sized> Instance<'a, T> {
     fn with<U: ?Sized>(&self, value: &'a U) -> Instance<'a, U> {
-        Instance {
-            value,
-            path_bytes: self.path_bytes,
-            surcharges: self.surcharges,
-        }
+        Instance { value, path_bytes: self.path_bytes, surcharges: self.surcharges }
     }
 
     fn child(&self, name: &str, value: &'a Value) -> Instance<'a> {
@@ -187,10 +175,7 @@ impl<'a> Object<'a, Metered> for Instance<'a, Map<String, Value>> {
     }
 
     fn members(&self) -> Self::MembersIter {
-        Children {
-            parent: self.with(&()),
-            children: self.value.iter(),
-        }
+        Children { parent: self.with(&()), children: self.value.iter() }
     }
 }
 
@@ -203,10 +188,7 @@ impl<'a> Array<'a, Metered> for Instance<'a, [Value]> {
     }
 
     fn elements(&self) -> Self::ElementsIter {
-        Children {
-            parent: self.with(&()),
-            children: self.value.iter(),
-        }
+        Children { parent: self.with(&()), children: self.value.iter() }
     }
 
     /// The crate's own implementation takes quadratic time for items whose hashes collide, such as

@@ -71,10 +71,7 @@ impl PatternCost {
     /// Estimates the cost of any text, valid pattern or not.
     pub(crate) fn estimate(pattern: &str) -> PatternCost {
         let has_lookaround = LOOKAROUNDS.iter().any(|start| pattern.contains(start));
-        let mut cost = PatternCost {
-            backtracks: has_lookaround,
-            ..PatternCost::default()
-        };
+        let mut cost = PatternCost { backtracks: has_lookaround, ..PatternCost::default() };
         let mut characters = pattern.chars().peekable();
         let (mut enclosing, mut last) = (Vec::new(), Size::default());
         let (mut repetitions, mut follows_group) = (0, false);
@@ -118,9 +115,7 @@ impl PatternCost {
         let bounds: String = std::iter::from_fn(|| characters.next_if(is_bound)).collect();
         characters.next_if_eq(&'}');
         self.is_unbounded |= bounds.trim_end().ends_with(',');
-        let bounds = bounds
-            .split(',')
-            .filter_map(|bound| bound.trim().parse().ok());
+        let bounds = bounds.split(',').filter_map(|bound| bound.trim().parse().ok());
         bounds.max().unwrap_or(1)
     }
 
@@ -167,11 +162,7 @@ impl PatternCost {
     /// The estimated memory of the compiled pattern.
     pub(crate) fn memory_bytes(&self) -> usize {
         let memory_bytes = self.size.memory_bytes.saturating_add(PATTERN_BYTES);
-        if self.backtracks {
-            memory_bytes
-        } else {
-            memory_bytes.min(LINEAR_PATTERN_MAX_BYTES)
-        }
+        if self.backtracks { memory_bytes } else { memory_bytes.min(LINEAR_PATTERN_MAX_BYTES) }
     }
 
     /// Whether a quick check can afford to match a string of this length.

@@ -51,10 +51,7 @@ fn applicator(keyword: &str) -> Option<Applicator> {
         "additionalProperties" | "unevaluatedProperties" | "propertyNames" => (false, false),
         _ => return None,
     };
-    Some(Applicator {
-        is_in_place,
-        is_map,
-    })
+    Some(Applicator { is_in_place, is_map })
 }
 
 /// The number of keywords and of their list entries in a subschema. Long names count several times.
@@ -102,30 +99,21 @@ impl Structure {
     /// A message for the user: the schema refers to another document, or exceeds a limit.
     pub(crate) fn analyze(schema: &Value) -> Result<Structure, String> {
         let graph = Graph::build(schema).map_err(|error| error.to_string())?;
-        let costs = graph
-            .patterns
-            .iter()
-            .map(|pattern| PatternCost::estimate(pattern));
+        let costs = graph.patterns.iter().map(|pattern| PatternCost::estimate(pattern));
         let patterns_bytes = costs.fold(0, |sum, cost| cost.memory_bytes().saturating_add(sum));
         if patterns_bytes > PATTERNS_MAX_BYTES {
             return Err(format!(
                 "its patterns need more than {PATTERNS_MAX_BYTES} bytes of memory"
             ));
         }
-        let mut expander = Expander {
-            graph: &graph,
-            chain: BTreeSet::new(),
-            longest_chain: 0,
-            total: 0,
-        };
+        let mut expander =
+            Expander { graph: &graph, chain: BTreeSet::new(), longest_chain: 0, total: 0 };
         let mut expansions = HashMap::new();
         for &subschema in graph.subschemas.keys() {
             expansions.insert(subschema, expander.expand(subschema)?);
         }
         let names = graph.name_patterns.iter();
-        let names: Vec<_> = names
-            .map(|pattern| PatternCost::estimate(pattern))
-            .collect();
+        let names: Vec<_> = names.map(|pattern| PatternCost::estimate(pattern)).collect();
         let name_max_bytes = names.iter().map(PatternCost::name_max_bytes).min();
         let is_quick = expander.longest_chain <= QUICK_CHAIN_MAX
             && expansions.values().all(|size| *size <= QUICK_EXPANSION_MAX)
@@ -184,10 +172,7 @@ impl Graph {
             let Some(keywords) = value.as_object().filter(|_| is_new) else {
                 continue;
             };
-            let mut subschema = Subschema {
-                weight: weight(keywords),
-                ..Subschema::default()
-            };
+            let mut subschema = Subschema { weight: weight(keywords), ..Subschema::default() };
             for (keyword, argument) in keywords {
                 graph.record_keyword(value, keyword, argument);
                 if let Some(applicator) = applicator(keyword) {

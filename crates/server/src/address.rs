@@ -45,10 +45,7 @@ impl HostPort {
     /// Returns the same host with a different port.
     #[must_use]
     pub fn with_port(&self, port: u16) -> HostPort {
-        HostPort {
-            port,
-            ..self.clone()
-        }
+        HostPort { port, ..self.clone() }
     }
 
     /// Whether this is a wildcard address, which can be bound but not dialed.
@@ -74,10 +71,7 @@ impl HostPort {
         let mut found: Vec<_> = tokio::net::lookup_host((name, self.port)).await?.collect();
         found.sort_by_key(SocketAddr::is_ipv6);
         if found.is_empty() {
-            Err(io::Error::new(
-                io::ErrorKind::NotFound,
-                "the host name resolves to no address",
-            ))
+            Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
         } else {
             Ok(found)
         }
@@ -91,10 +85,7 @@ pub fn is_outside_loopback(ip: IpAddr) -> bool {
 
 impl From<SocketAddr> for HostPort {
     fn from(address: SocketAddr) -> Self {
-        HostPort {
-            host: Host::Ip(address.ip()),
-            port: address.port(),
-        }
+        HostPort { host: Host::Ip(address.ip()), port: address.port() }
     }
 }
 
@@ -115,14 +106,10 @@ impl FromStr for HostPort {
             return Err(format!("`{text}` has no port; {EXPECTED}"));
         };
         if text.parse::<Ipv6Addr>().is_ok() || host.contains(':') && !host.starts_with('[') {
-            return Err(format!(
-                "`{text}`: an IPv6 address must be in brackets; {EXPECTED}"
-            ));
+            return Err(format!("`{text}`: an IPv6 address must be in brackets; {EXPECTED}"));
         }
         let host = parse_host(host).ok_or_else(|| format!("invalid host `{host}`; {EXPECTED}"))?;
-        let port = port
-            .parse()
-            .map_err(|_| format!("invalid port `{port}`; {EXPECTED}"))?;
+        let port = port.parse().map_err(|_| format!("invalid port `{port}`; {EXPECTED}"))?;
         Ok(HostPort { host, port })
     }
 }
@@ -146,9 +133,7 @@ fn parse_host(text: &str) -> Option<Host> {
     // The last label of a host name is never numeric (RFC 3696), so 127.0.0.256 is a typo.
     let is_name = !text.is_empty()
         && text.len() <= NAME_MAX_BYTES
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
         && text
             .trim_end_matches('.')
             .rsplit('.')

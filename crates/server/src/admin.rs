@@ -39,9 +39,7 @@ impl AdminService {
     /// Checks the caller's permissions for a request, before any work is done.
     fn permit<T: RequiresPermissions>(&self, request: &Request<T>) -> Result<(), GatewayError> {
         let principal = Principal::from_extensions(request.extensions());
-        self.gateway
-            .authorizer()
-            .authorize(&principal, request.get_ref())
+        self.gateway.authorizer().authorize(&principal, request.get_ref())
     }
 }
 
@@ -57,11 +55,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .create_keyspace(request.into_inner(), deadline)
-            .await?;
+        let response = self.gateway.boxed().create_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -71,11 +65,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AlterKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .alter_keyspace(request.into_inner(), deadline)
-            .await?;
+        let response = self.gateway.boxed().alter_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -85,11 +75,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::DropKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .drop_keyspace(request.into_inner(), deadline)
-            .await?;
+        let response = self.gateway.boxed().drop_keyspace(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -98,10 +84,7 @@ impl Admin for AdminService {
         request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        let listed = self
-            .gateway
-            .boxed()
-            .visible_keyspaces(&principal, request.get_ref());
+        let listed = self.gateway.boxed().visible_keyspaces(&principal, request.get_ref());
         let listed = listed.await?;
         Ok(Response::new(listed))
     }
@@ -113,10 +96,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .create_index(request.into_inner(), deadline);
+        let response = self.gateway.boxed().create_index(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -127,10 +107,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .drop_index(request.into_inner(), deadline);
+        let response = self.gateway.boxed().drop_index(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -141,10 +118,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .list_indexes(request.into_inner(), deadline);
+        let response = self.gateway.boxed().list_indexes(request.into_inner(), deadline);
         Ok(Response::new(response.await?))
     }
 
@@ -189,9 +163,7 @@ impl Admin for AdminService {
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        Ok(Response::new(
-            self.gateway.boxed().status_for(&principal).await,
-        ))
+        Ok(Response::new(self.gateway.boxed().status_for(&principal).await))
     }
 
     async fn advise(
@@ -199,9 +171,7 @@ impl Admin for AdminService {
         request: Request<v1::AdviseRequest>,
     ) -> Result<Response<v1::AdviseResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        Ok(Response::new(
-            self.gateway.boxed().overview(&principal).await.advice,
-        ))
+        Ok(Response::new(self.gateway.boxed().overview(&principal).await.advice))
     }
 
     async fn ranges(
@@ -213,9 +183,7 @@ impl Admin for AdminService {
         self.gateway.boxed().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
-        Ok(Response::new(
-            self.gateway.boxed().ranges(request.get_ref()).await?,
-        ))
+        Ok(Response::new(self.gateway.boxed().ranges(request.get_ref()).await?))
     }
 
     async fn ring(
@@ -243,11 +211,7 @@ impl Admin for AdminService {
         request: Request<v1::MoveRangeRequest>,
     ) -> Result<Response<v1::MoveRangeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .move_range(request.get_ref(), deadline)
-            .await?;
+        let response = self.gateway.boxed().move_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -258,11 +222,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .split_range(request.get_ref(), deadline)
-            .await?;
+        let response = self.gateway.boxed().split_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -273,11 +233,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .merge_range(request.get_ref(), deadline)
-            .await?;
+        let response = self.gateway.boxed().merge_range(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -286,11 +242,7 @@ impl Admin for AdminService {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .drain_node(request.get_ref(), deadline)
-            .await?;
+        let response = self.gateway.boxed().drain_node(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -299,11 +251,7 @@ impl Admin for AdminService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let response = self
-            .gateway
-            .boxed()
-            .remove_node(request.get_ref(), deadline)
-            .await?;
+        let response = self.gateway.boxed().remove_node(request.get_ref(), deadline).await?;
         Ok(Response::new(response))
     }
 
@@ -312,10 +260,7 @@ impl Admin for AdminService {
         request: Request<v1::SecretKeysRequest>,
     ) -> Result<Response<v1::SecretKeysResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
-        let keys = self
-            .gateway
-            .admin()
-            .secret_keys(&principal, deadline_of(&request)?);
+        let keys = self.gateway.admin().secret_keys(&principal, deadline_of(&request)?);
         Ok(Response::new(keys.await?))
     }
 
@@ -337,9 +282,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::FinishUpgradeResponse>, Status> {
         let deadline = deadline_of(&request)?;
         let version = self.gateway.boxed().finish_upgrade(deadline).await?;
-        Ok(Response::new(v1::FinishUpgradeResponse {
-            cluster_version: version.0,
-        }))
+        Ok(Response::new(v1::FinishUpgradeResponse { cluster_version: version.0 }))
     }
 
     async fn explain(
@@ -366,10 +309,7 @@ impl Admin for AdminService {
         request: Request<v1::RepairRequest>,
     ) -> Result<Response<Self::RepairStream>, Status> {
         self.permit(&request)?;
-        let ranges = self
-            .gateway
-            .admin()
-            .ranges_to_repair(&request.get_ref().keyspace)?;
+        let ranges = self.gateway.admin().ranges_to_repair(&request.get_ref().keyspace)?;
         let gateway = self.gateway.clone();
         // If the client disconnects, the repair stops before the next range.
         let steps = futures::stream::unfold((gateway, ranges), |(gateway, mut ranges)| async {
@@ -394,12 +334,7 @@ impl Admin for AdminService {
         let replacement = (request.with > 0).then_some(replacement);
         let (sender, steps) = mpsc::channel(REPLACE_STEPS_MAX);
         // The replacement continues if the client disconnects, because half of one is useless.
-        tokio::spawn(replace(
-            self.gateway.clone(),
-            failed_node,
-            replacement,
-            sender,
-        ));
+        tokio::spawn(replace(self.gateway.clone(), failed_node, replacement, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(steps))))
     }
 }
@@ -411,9 +346,7 @@ async fn replace(
     progress_sender: mpsc::Sender<Result<v1::ReplaceNodeProgress, Status>>,
 ) {
     let (sender, mut steps) = mpsc::channel::<ReplaceStep>(REPLACE_STEPS_MAX);
-    let replacing = gateway
-        .node()
-        .replace_node(failed_node, replacement, sender);
+    let replacing = gateway.node().replace_node(failed_node, replacement, sender);
     tokio::pin!(replacing);
     let mut result = None;
     loop {
@@ -434,9 +367,7 @@ async fn replace(
         }
     }
     if let Some(Err(error)) = result {
-        let _ = progress_sender
-            .send(Err(convert_replace_error(error).into()))
-            .await;
+        let _ = progress_sender.send(Err(convert_replace_error(error).into())).await;
     }
 }
 
@@ -458,10 +389,9 @@ fn convert_replace_error(error: ReplaceError) -> GatewayError {
         ReplaceError::NoSpare | ReplaceError::Unsuitable(_) => {
             GatewayError::field("with", error.to_string())
         }
-        ReplaceError::Catalog(UpdateError::Refused(_)) => GatewayError::Internal {
-            what: error.to_string(),
-            effect: Effect::Unknown,
-        },
+        ReplaceError::Catalog(UpdateError::Refused(_)) => {
+            GatewayError::Internal { what: error.to_string(), effect: Effect::Unknown }
+        }
         ReplaceError::Catalog(UpdateError::TimedOut) | ReplaceError::Range { .. } => {
             let message = format!("{error}; run it again to resume");
             GatewayError::Interrupted { what: message }

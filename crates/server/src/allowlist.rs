@@ -59,9 +59,7 @@ impl FromStr for AllowedOrigin {
             "https" => origin.strip_suffix(":443"),
             _ => None,
         };
-        Ok(AllowedOrigin(
-            without_default_port.unwrap_or(&origin).to_owned(),
-        ))
+        Ok(AllowedOrigin(without_default_port.unwrap_or(&origin).to_owned()))
     }
 }
 
@@ -77,10 +75,7 @@ pub struct Allowlist {
 impl Allowlist {
     /// Whether a request is addressed to an allowed host.
     pub(crate) fn allows_host(&self, request: &Request) -> bool {
-        let authority = request
-            .headers()
-            .get(header::HOST)
-            .and_then(|it| it.to_str().ok());
+        let authority = request.headers().get(header::HOST).and_then(|it| it.to_str().ok());
         let host = authority.and_then(|it| it.split(':').next()?.parse().ok());
         host.is_some_and(|host| self.hosts.contains(&host))
     }
@@ -107,31 +102,19 @@ impl Allowlist {
             };
             let headers = [
                 (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin),
-                (
-                    header::ACCESS_CONTROL_EXPOSE_HEADERS,
-                    HeaderValue::from_static("*"),
-                ),
+                (header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*")),
                 (header::VARY, HeaderValue::from_static("origin")),
             ];
-            response
-                .map(|response| (headers, response).into_response())
-                .boxed()
+            response.map(|response| (headers, response).into_response()).boxed()
         })
     }
 }
 
 /// Allows all request headers, but no methods beyond `GET`, `HEAD` and `POST`, which need no permission.
 fn preflight_response(request: &Request) -> Response {
-    let names = request
-        .headers()
-        .get(header::ACCESS_CONTROL_REQUEST_HEADERS);
+    let names = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS);
     let allowed = names.map(|names| [(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone())]);
-    (
-        StatusCode::NO_CONTENT,
-        allowed,
-        [(header::ACCESS_CONTROL_MAX_AGE, "600")],
-    )
-        .into_response()
+    (StatusCode::NO_CONTENT, allowed, [(header::ACCESS_CONTROL_MAX_AGE, "600")]).into_response()
 }
 
 #[cfg(test)]
@@ -140,22 +123,12 @@ mod tests {
 
     #[test]
     fn names_are_normalized_and_patterns_are_rejected() {
-        assert_eq!(
-            "KV.example.".parse(),
-            Ok(AllowedHost("kv.example".to_owned()))
-        );
+        assert_eq!("KV.example.".parse(), Ok(AllowedHost("kv.example".to_owned())));
         assert_eq!(
             "https://App.example:443/".parse(),
             Ok(AllowedOrigin("https://app.example".to_owned()))
         );
-        for invalid in [
-            "",
-            "*",
-            "a:80",
-            "https://*.example",
-            "https://a/page",
-            "https://",
-        ] {
+        for invalid in ["", "*", "a:80", "https://*.example", "https://a/page", "https://"] {
             assert!(invalid.parse::<AllowedHost>().is_err(), "{invalid}");
             assert!(invalid.parse::<AllowedOrigin>().is_err(), "{invalid}");
         }

@@ -28,25 +28,17 @@ impl FileBudget {
 
     fn new(limit: usize, ports: usize) -> FileBudget {
         let internal = (limit / 4).clamp(INTERNAL_FILES_MIN, INTERNAL_FILES_MAX);
-        FileBudget {
-            files: limit.saturating_sub(internal),
-            ports,
-        }
+        FileBudget { files: limit.saturating_sub(internal), ports }
     }
 
     /// Assigns a port what it wants, or else an equal share of the rest. This is max-min fair if the ports
     /// that want less come first.
     pub(crate) fn take(&mut self, wanted: ConnectionLimits) -> ConnectionLimits {
-        let share = (self.files / self.ports.max(1))
-            .max(PORT_FILES_MIN)
-            .min(wanted.total());
+        let share = (self.files / self.ports.max(1)).max(PORT_FILES_MIN).min(wanted.total());
         self.files = self.files.saturating_sub(share);
         self.ports = self.ports.saturating_sub(1);
         let reserved = wanted.reserved.min(share / 5);
-        ConnectionLimits {
-            clients: share - reserved,
-            reserved,
-        }
+        ConnectionLimits { clients: share - reserved, reserved }
     }
 }
 
@@ -69,10 +61,7 @@ mod tests {
 
     #[test]
     fn ports_share_what_storage_leaves() {
-        let large = ConnectionLimits {
-            clients: 12_000,
-            reserved: 256,
-        };
+        let large = ConnectionLimits { clients: 12_000, reserved: 256 };
         for (limit, expected) in [
             (256, [80, 80]),
             (1024, [384, 384]),

@@ -56,9 +56,7 @@ pub(crate) fn native_services(gateway: &Gateway) -> Services {
     let backup = BackupServer::new(BackupService(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
-    data_services(gateway)
-        .add_service(backup)
-        .add_service(admin)
+    data_services(gateway).add_service(backup).add_service(admin)
 }
 
 pub(crate) fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
@@ -81,11 +79,7 @@ async fn report_health(gateway: Gateway, reporter: HealthReporter) {
 
 async fn set_health(reporter: &HealthReporter, ready: bool) {
     use tonic_health::ServingStatus;
-    let status = if ready {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::NotServing
-    };
+    let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
     reporter.set_service_status("", status).await;
     if ready {
         reporter.set_serving::<KvServer<KvService>>().await;
@@ -94,14 +88,8 @@ async fn set_health(reporter: &HealthReporter, ready: bool) {
         reporter.set_serving::<LeaseServer<LeaseService>>().await;
     } else {
         reporter.set_not_serving::<KvServer<KvService>>().await;
-        reporter
-            .set_not_serving::<AdminServer<AdminService>>()
-            .await;
-        reporter
-            .set_not_serving::<WatchServer<WatchService>>()
-            .await;
-        reporter
-            .set_not_serving::<LeaseServer<LeaseService>>()
-            .await;
+        reporter.set_not_serving::<AdminServer<AdminService>>().await;
+        reporter.set_not_serving::<WatchServer<WatchService>>().await;
+        reporter.set_not_serving::<LeaseServer<LeaseService>>().await;
     }
 }

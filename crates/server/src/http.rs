@@ -59,9 +59,7 @@ impl Shared {
         }
         let node = self.gateway.node();
         if let Some(range) = node.find_lagging_range(Instant::now() + CATCH_UP_MAX).await {
-            return Err(format!(
-                "the replica of range {range} has not caught up yet"
-            ));
+            return Err(format!("the replica of range {range} has not caught up yet"));
         }
         self.has_caught_up.store(true, Ordering::Relaxed);
         if !once && let Some(range) = node.find_fragile_range() {
@@ -79,11 +77,7 @@ fn probe_routes(gateway: Gateway, metrics: PrometheusHandle) -> Router {
         .route("/metrics", get(show_metrics))
         .route("/healthz", get(show_health))
         .route("/readyz", get(show_readiness))
-        .with_state(Shared {
-            gateway,
-            metrics,
-            has_caught_up: Arc::default(),
-        })
+        .with_state(Shared { gateway, metrics, has_caught_up: Arc::default() })
 }
 
 fn is_probe(path: &str) -> bool {
@@ -93,10 +87,7 @@ fn is_probe(path: &str) -> bool {
 /// The HTTP routes of one node.
 pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
     probe_routes(gateway.clone(), metrics)
-        .route(
-            "/debug/ranges",
-            get(show_ranges).with_state(gateway.clone()),
-        )
+        .route("/debug/ranges", get(show_ranges).with_state(gateway.clone()))
         .merge(monitoring::router())
         .merge(api::router(gateway.clone()))
         .merge(console::router(gateway))
@@ -110,13 +101,7 @@ pub fn serve_http(
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
-    serve_routes(
-        router(gateway.clone(), metrics),
-        &gateway,
-        allowlist,
-        listener,
-        stopped,
-    )
+    serve_routes(router(gateway.clone(), metrics), &gateway, allowlist, listener, stopped)
 }
 
 /// Serves `routes` behind the auth middleware.
@@ -128,23 +113,13 @@ pub(crate) fn serve_routes(
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, ()> {
     let (allowlist, is_secure) = (Arc::new(allowlist), listener.is_secure());
-    let auth = PageAuth {
-        gateway: gateway.clone(),
-        allowlist: allowlist.clone(),
-        is_secure,
-    };
+    let auth = PageAuth { gateway: gateway.clone(), allowlist: allowlist.clone(), is_secure };
     let pages = routes.layer(from_fn_with_state(auth, authorize_page));
     let service = PortService {
         name: "http",
         // The TLS handshake offers only HTTP/1.1.
-        versions: if is_secure {
-            HttpVersions::Http1
-        } else {
-            HttpVersions::Http1And2
-        },
-        handler: allowlist
-            .clone()
-            .with_cors(Handler::from_service(pages.with_state(()))),
+        versions: if is_secure { HttpVersions::Http1 } else { HttpVersions::Http1And2 },
+        handler: allowlist.clone().with_cors(Handler::from_service(pages.with_state(()))),
         refusal: allowlist.with_cors(port_full()),
         is_exempt: is_probe,
     };
@@ -263,10 +238,7 @@ async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
     metrics::gauge!("quorate_ranges_unavailable").set(redundancy.unavailable as f64);
     metrics::gauge!("quorate_ranges_under_replicated").set(redundancy.under_replicated as f64);
     shared.metrics.run_upkeep();
-    (
-        [("content-type", METRICS_CONTENT_TYPE)],
-        shared.metrics.render(),
-    )
+    ([("content-type", METRICS_CONTENT_TYPE)], shared.metrics.render())
 }
 
 /// The liveness probe, which always succeeds.
@@ -280,8 +252,7 @@ async fn show_readiness(
     headers: HeaderMap,
 ) -> (StatusCode, String) {
     let has_check = |check| {
-        uri.query()
-            .is_some_and(|query| query.split('&').any(|parameter| parameter == check))
+        uri.query().is_some_and(|query| query.split('&').any(|parameter| parameter == check))
     };
     let mut ready = shared.gateway.admin().ready();
     if has_check("linearizable") {
@@ -289,12 +260,9 @@ async fn show_readiness(
     }
     if ready.is_ok() && has_check("caught-up") {
         // The manifests of earlier releases probe without `once`.
-        let is_kubelet = headers
-            .get(USER_AGENT)
-            .is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
-        ready = shared
-            .check_caught_up(has_check("once") || is_kubelet)
-            .await;
+        let is_kubelet =
+            headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
+        ready = shared.check_caught_up(has_check("once") || is_kubelet).await;
     }
     match ready {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),

@@ -29,10 +29,7 @@ pub async fn send(
     request: Builder,
     body: String,
 ) -> io::Result<Response<String>> {
-    let request = request
-        .header(HOST, address)
-        .body(body)
-        .map_err(io::Error::other)?;
+    let request = request.header(HOST, address).body(body).map_err(io::Error::other)?;
     let Some(credentials) = credentials else {
         let fetched = exchange(TcpStream::connect(address).await?, request).await;
         return fetched.map_err(|error| io::Error::other(chain(&*error)));
@@ -58,14 +55,8 @@ async fn exchange(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let fetched = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, RESPONSE_MAX_BYTES)
-            .collect()
-            .await?
-            .to_bytes();
-        Ok(Response::from_parts(
-            head,
-            String::from_utf8_lossy(&body).into_owned(),
-        ))
+        let body = Limited::new(body, RESPONSE_MAX_BYTES).collect().await?.to_bytes();
+        Ok(Response::from_parts(head, String::from_utf8_lossy(&body).into_owned()))
     };
     tokio::select! {
         // The connection's error is more specific than that of the request that it cancels.

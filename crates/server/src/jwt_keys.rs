@@ -30,9 +30,7 @@ pub struct JwtSource {
 /// Fails if the file cannot be read or contains no keys.
 pub fn read(file: &Path) -> io::Result<(Vec<u8>, JwtKeys)> {
     let mut bytes = Vec::new();
-    File::open(file)?
-        .take(FILE_MAX_BYTES)
-        .read_to_end(&mut bytes)?;
+    File::open(file)?.take(FILE_MAX_BYTES).read_to_end(&mut bytes)?;
     let keys = JwtKeys::parse(&bytes).map_err(io::Error::other)?;
     Ok((bytes, keys))
 }
@@ -65,9 +63,7 @@ fn reload(gateway: &Gateway, source: &JwtSource, last: Option<&FileState>) -> Fi
     if last != Some(&state) {
         let file = source.file.display();
         if let Some(keys) = keys {
-            gateway
-                .authorizer()
-                .accept_jwts(source.options.clone(), keys);
+            gateway.authorizer().accept_jwts(source.options.clone(), keys);
             tracing::info!(target: LOG_TARGET, %file, "loaded JWT keys");
         } else if let Err(problem) = &state {
             tracing::error!(target: LOG_TARGET, %file, "failed to reload JWT keys, keeping the previous ones: {problem}");

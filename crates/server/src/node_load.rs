@@ -90,10 +90,7 @@ struct Trend {
 
 impl Trend {
     fn new(window: Duration) -> Trend {
-        Trend {
-            window,
-            readings: VecDeque::new(),
-        }
+        Trend { window, readings: VecDeque::new() }
     }
 
     fn add(&mut self, at: Duration, value: f64) {

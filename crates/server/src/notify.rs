@@ -66,10 +66,9 @@ mod tests {
     fn check(name: &OsStr) {
         let listener = UnixDatagram::bind_addr(&address(name).unwrap()).unwrap();
         let mut buffer = [0; 64];
-        for (state, message) in [
-            (ServiceState::Ready, "READY=1"),
-            (ServiceState::Stopping, "STOPPING=1"),
-        ] {
+        for (state, message) in
+            [(ServiceState::Ready, "READY=1"), (ServiceState::Stopping, "STOPPING=1")]
+        {
             send(name, state).unwrap();
             let length = listener.recv(&mut buffer).unwrap();
             assert_eq!(std::str::from_utf8(&buffer[..length]).unwrap(), message);

@@ -19,11 +19,7 @@ const PAGES: [(&str, Rule); 6] = [
 /// Returns all pages and their rules, including the console's.
 fn pages() -> impl Iterator<Item = (&'static str, Rule)> {
     let files = console::FILE_PATHS.iter().map(|path| (*path, Rule::Open));
-    PAGES
-        .into_iter()
-        .chain(files)
-        .chain(console::DATA_PAGES)
-        .chain(api::PAGES)
+    PAGES.into_iter().chain(files).chain(console::DATA_PAGES).chain(api::PAGES)
 }
 
 /// Returns the rule for a page. An unknown path needs admin permission on everything.

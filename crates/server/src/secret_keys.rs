@@ -25,10 +25,7 @@ type FileState = Result<Vec<String>, String>;
 pub fn check(file: &Path, data_dir: &Path) -> io::Result<()> {
     read(file)?;
     let file = file.canonicalize()?;
-    if data_dir
-        .canonicalize()
-        .is_ok_and(|dir| file.starts_with(dir))
-    {
+    if data_dir.canonicalize().is_ok_and(|dir| file.starts_with(dir)) {
         return Err(io::Error::other(
             "the file is inside the data directory that it protects; move it",
         ));
@@ -43,9 +40,7 @@ pub fn check(file: &Path, data_dir: &Path) -> io::Result<()> {
 /// The file is unreadable or invalid.
 pub fn read(file: &Path) -> io::Result<SecretKeys> {
     let mut bytes = Vec::new();
-    File::open(file)?
-        .take(FILE_MAX_BYTES + 1)
-        .read_to_end(&mut bytes)?;
+    File::open(file)?.take(FILE_MAX_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_MAX_BYTES {
         return Err(io::Error::other(format!(
             "the file exceeds the limit of {FILE_MAX_BYTES} bytes"
@@ -55,9 +50,7 @@ pub fn read(file: &Path) -> io::Result<SecretKeys> {
 }
 
 fn state_of(keys: &io::Result<SecretKeys>) -> FileState {
-    keys.as_ref()
-        .map(SecretKeys::ids)
-        .map_err(ToString::to_string)
+    keys.as_ref().map(SecretKeys::ids).map_err(ToString::to_string)
 }
 
 /// Keeps the gateway's keys in sync with the file until the gateway stops. A change takes effect once two
@@ -65,9 +58,7 @@ fn state_of(keys: &io::Result<SecretKeys>) -> FileState {
 pub(crate) fn watch_file(gateway: Gateway, file: PathBuf) {
     let mut applied = apply(&gateway, &file, read(&file));
     let path = file.clone();
-    gateway
-        .keyring()
-        .set_file(Arc::new(move || state_of(&read(&path)).ok()));
+    gateway.keyring().set_file(Arc::new(move || state_of(&read(&path)).ok()));
     tokio::spawn(async move {
         let mut previous = applied.clone();
         while !gateway.is_stopping() {
@@ -88,10 +79,7 @@ pub(crate) fn watch_file(gateway: Gateway, file: PathBuf) {
 /// Compares the loaded keys with the cluster's until the gateway stops. A node without a file needs this too.
 pub(crate) async fn maintain(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade().filter(|it| !it.is_stopping()) {
-        gateway
-            .keyring()
-            .maintain(Instant::now() + AGREEMENT_TIMEOUT)
-            .await;
+        gateway.keyring().maintain(Instant::now() + AGREEMENT_TIMEOUT).await;
         drop(gateway);
         tokio::time::sleep(POLL_INTERVAL).await;
     }

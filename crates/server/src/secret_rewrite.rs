@@ -50,25 +50,13 @@ pub(crate) async fn rewrite_page(
     gateway.check_clock()?;
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     let (active, is_whole) = (gateway.keyring().active(), request.prefix.is_none());
-    if is_whole
-        && request
-            .from
-            .as_ref()
-            .is_some_and(|from| from.active != active)
-    {
+    if is_whole && request.from.as_ref().is_some_and(|from| from.active != active) {
         let problem =
             "the active key has changed during the rewrite; keep all keys, and run it again";
         return Err(GatewayError::field("from", problem));
     }
-    let cursor = v1::RewriteCursor {
-        active,
-        ..request.from.unwrap_or_default()
-    };
-    let rewriter = Rewriter {
-        gateway,
-        keyspace,
-        deadline,
-    };
+    let cursor = v1::RewriteCursor { active, ..request.from.unwrap_or_default() };
+    let rewriter = Rewriter { gateway, keyspace, deadline };
     let prefix = request.prefix.unwrap_or_default();
     let Some(keys) = next_interval(keyspace, &prefix, &cursor.position) else {
         return Ok(v1::RewriteSecretsResponse::default());
@@ -79,10 +67,7 @@ pub(crate) async fn rewrite_page(
         next.position.is_empty() || next_interval(keyspace, &prefix, &next.position).is_none()
     });
     if let Some(done) = done.filter(|_| is_whole) {
-        gateway
-            .keyring()
-            .finish_rewrite(keyspace, &done, deadline)
-            .await?;
+        gateway.keyring().finish_rewrite(keyspace, &done, deadline).await?;
     }
     Ok(response)
 }
@@ -101,9 +86,7 @@ fn next_interval(keyspace: &KeyspaceView, prefix: &[u8], position: &[u8]) -> Opt
         keys.start = keys.start.max(from.clone());
         keys
     });
-    intervals
-        .filter(|keys| keys.start < keys.end)
-        .min_by_key(|keys| keys.start.clone())
+    intervals.filter(|keys| keys.start < keys.end).min_by_key(|keys| keys.start.clone())
 }
 
 impl Rewriter<'_> {
@@ -113,11 +96,7 @@ impl Rewriter<'_> {
         keys: &KeyInterval,
         mut cursor: v1::RewriteCursor,
     ) -> Result<v1::RewriteSecretsResponse, GatewayError> {
-        let Rewriter {
-            gateway,
-            keyspace,
-            deadline,
-        } = *self;
+        let Rewriter { gateway, keyspace, deadline } = *self;
         let pause_at = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4;
         let name = Some(v1::KeyspaceRef {
             name: keyspace.name.clone(),
@@ -133,19 +112,14 @@ impl Rewriter<'_> {
         }
         let read = v1::ReadRowsRequest {
             keyspace: name,
-            from: Some(v1::RowCursor {
-                position,
-                revision: cursor.revision,
-                range: range.id.0,
-            }),
+            from: Some(v1::RowCursor { position, revision: cursor.revision, range: range.id.0 }),
             end: end.clone(),
             through: settled.revision.max(gateway.node().now().0),
             ..v1::ReadRowsRequest::default()
         };
         let page = read_rows(gateway, read, deadline).await?;
-        (cursor.position, cursor.revision) = page
-            .next
-            .map_or((end, 0), |next| (next.position, next.revision));
+        (cursor.position, cursor.revision) =
+            page.next.map_or((end, 0), |next| (next.position, next.revision));
         let outdated = self.outdated(&page.rows, &cursor);
         let mut response = v1::RewriteSecretsResponse::default();
         for rows in outdated.chunks(WRITES_IN_FLIGHT_MAX) {
@@ -161,10 +135,7 @@ impl Rewriter<'_> {
                     Outcome::UnreadableHistory => response.unreadable_history += 1,
                     Outcome::Skipped(problem) => {
                         needed.extend(row.values.iter().filter_map(|value| key_id(&value.payload)));
-                        response.skipped.push(v1::SkippedSecret {
-                            key: row.key.clone(),
-                            problem,
-                        });
+                        response.skipped.push(v1::SkippedSecret { key: row.key.clone(), problem });
                     }
                 }
             }
@@ -176,40 +147,28 @@ impl Rewriter<'_> {
 
     /// The newest version of each key, if it is not stored as it should be. `next` follows the rows.
     fn outdated(&self, rows: &[v1::SavedRow], next: &v1::RewriteCursor) -> Vec<v1::SavedRow> {
-        let newest = rows
-            .chunk_by(|one, other| one.key == other.key)
-            .filter_map(<[_]>::last);
+        let newest = rows.chunk_by(|one, other| one.key == other.key).filter_map(<[_]>::last);
         let mut rows: Vec<v1::SavedRow> = newest.cloned().collect();
         // The next page has a newer version of this key.
         rows.pop_if(|last| position_of(&self.keyspace.route(&last.key).1) == next.position);
         rows.retain_mut(|row| {
             let wanted = is_secret(&self.keyspace.options, &row.key).then_some(&next.active);
-            row.values
-                .retain(|value| self.remaining_ms(row.revision, value) != Some(0));
-            row.values
-                .iter()
-                .any(|value| key_id(&value.payload).as_ref() != wanted)
+            row.values.retain(|value| self.remaining_ms(row.revision, value) != Some(0));
+            row.values.iter().any(|value| key_id(&value.payload).as_ref() != wanted)
         });
         rows
     }
 
     /// The time until a value expires, if it does.
     fn remaining_ms(&self, revision: u64, value: &v1::SavedValue) -> Option<u64> {
-        let entry = v1::KeyValue {
-            revision,
-            expires_at: value.expires_at,
-            ..v1::KeyValue::default()
-        };
+        let entry =
+            v1::KeyValue { revision, expires_at: value.expires_at, ..v1::KeyValue::default() };
         let at = self.gateway.wall_expiry(&entry);
         (at > 0).then(|| at.saturating_sub(self.gateway.node().wall_clock().0) / 1000)
     }
 
     async fn rewrite(&self, row: &v1::SavedRow) -> Result<Outcome, GatewayError> {
-        let Rewriter {
-            gateway,
-            keyspace,
-            deadline,
-        } = *self;
+        let Rewriter { gateway, keyspace, deadline } = *self;
         let skipped = |problem: &str| Ok(Outcome::Skipped(problem.to_owned()));
         if row.values.len() > 1 && row.lease != 0 {
             return skipped("it has both a lease and siblings; write the value that should remain");
@@ -238,15 +197,8 @@ impl Rewriter<'_> {
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: keyspace.name.clone(),
             key: row.key.clone(),
-            expect: Some(v1::Expect {
-                state: Some(v1::expect::State::Revision(row.revision)),
-            }),
-            value: v1::SavedRow {
-                values,
-                ..v1::SavedRow::default()
-            }
-            .encode_to_vec()
-            .into(),
+            expect: Some(v1::Expect { state: Some(v1::expect::State::Revision(row.revision)) }),
+            value: v1::SavedRow { values, ..v1::SavedRow::default() }.encode_to_vec().into(),
             ttl_ms: row
                 .values
                 .first()
@@ -260,11 +212,7 @@ impl Rewriter<'_> {
             is_rewrite: true,
             ..Context::new(Instant::now(), deadline)
         };
-        match gateway
-            .boxed()
-            .execute_through_splits(request, context)
-            .await
-        {
+        match gateway.boxed().execute_through_splits(request, context).await {
             Ok(Response::CompareAndSet(done)) if done.succeeded => Ok(Outcome::Rewritten),
             Ok(_) => skipped("it was written concurrently"),
             Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {

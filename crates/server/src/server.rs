@@ -241,9 +241,7 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
     let log = error.downcast_ref::<LogError>();
     let engine = error.downcast_ref::<EngineError>();
     // `source()` does not return the error wrapped by an `io::Error`.
-    let wrapped = error
-        .downcast_ref::<io::Error>()
-        .and_then(io::Error::get_ref);
+    let wrapped = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     log.is_some_and(|log| matches!(log, LogError::Corrupt { .. }))
         || engine.is_some_and(EngineError::is_corruption)
         || wrapped.is_some_and(|wrapped| is_corruption(wrapped))
@@ -291,10 +289,7 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
         let mut existing = parts.filter(|part| dir.join(part).exists());
         existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
     });
-    moved.map_err(|source| ServerError::Dir {
-        dir: dir.to_owned(),
-        source,
-    })?;
+    moved.map_err(|source| ServerError::Dir { dir: dir.to_owned(), source })?;
     let aside = aside.display();
     tracing::warn!(target: LOG_TARGET, "moved an old copy of this node's data to {aside}, which can be deleted");
     Ok(())
@@ -358,11 +353,8 @@ async fn serve(
     let peers = Services::default().add_service(peers.into_server());
     let handler = peers.with_fallback(crate::grpc_handler(&node.gateway)?);
     let handler = audit_peer_refusals(node.gateway.authorizer(), handler);
-    let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
-        handler,
-        listeners.grpc,
-        until(stopped.clone()),
-    ));
+    let mut serving =
+        tokio::spawn(quorate_gateway::serve_grpc(handler, listeners.grpc, until(stopped.clone())));
     let mut routes = crate::router(node.gateway.clone(), metrics.clone());
     if let Some(transport) = node.dev_transport.clone() {
         routes = crate::console::with_partitions(routes, node.gateway.clone(), transport);
@@ -377,12 +369,7 @@ async fn serve(
     let pages = tokio::spawn(pages);
     let probes = listeners.metrics.map(|listener| {
         let (gateway, stopped) = (node.gateway.clone(), until(stopped.clone()));
-        tokio::spawn(crate::http::serve_probes(
-            gateway,
-            metrics.clone(),
-            listener,
-            stopped,
-        ))
+        tokio::spawn(crate::http::serve_probes(gateway, metrics.clone(), listener, stopped))
     });
     let etcd = listeners
         .etcd
@@ -412,15 +399,9 @@ async fn serve(
     node.gateway.stop();
     stop.send_replace(true);
     // Responses to forwarded requests arrive on the peers' calls, so those are ended last.
-    if tokio::time::timeout(CLIENT_DRAIN_TIMEOUT, &mut serving)
-        .await
-        .is_err()
-    {
+    if tokio::time::timeout(CLIENT_DRAIN_TIMEOUT, &mut serving).await.is_err() {
         stop_peers.send_replace(true);
-        if tokio::time::timeout(DRAIN_TIMEOUT, &mut serving)
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(DRAIN_TIMEOUT, &mut serving).await.is_err() {
             serving.abort();
         }
     }
@@ -467,12 +448,7 @@ fn serve_etcd(
         progress_interval: options.etcd_progress_interval,
         metrics,
     };
-    tokio::spawn(quorate_etcd::serve_etcd(
-        node.gateway.clone(),
-        etcd,
-        listener,
-        stopped,
-    ))
+    tokio::spawn(quorate_etcd::serve_etcd(node.gateway.clone(), etcd, listener, stopped))
 }
 
 impl ServerOptions {
@@ -518,21 +494,11 @@ fn cluster_tag(name: &str) -> [u8; 16] {
 async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<Node, ServerError> {
     let disk = disk(options)?;
     let lock = lock_data_dir(&disk, options)?;
-    let disk = ReservedDisk::wrap(
-        disk,
-        &options.dir,
-        &["log", "engine"],
-        options.disk_reserve_bytes,
-    );
+    let disk =
+        ReservedDisk::wrap(disk, &options.dir, &["log", "engine"], options.disk_reserve_bytes);
     let dir = options.dir.join("log");
-    let identity = LogIdentity {
-        cluster: cluster_tag(&options.cluster),
-        node: options.id,
-    };
-    let log_options = LogOptions {
-        cache_bytes_max: LOG_CACHE_MAX_BYTES,
-        ..LogOptions::default()
-    };
+    let identity = LogIdentity { cluster: cluster_tag(&options.cluster), node: options.id };
+    let log_options = LogOptions { cache_bytes_max: LOG_CACHE_MAX_BYTES, ..LogOptions::default() };
     let log = NodeLog::open(disk.clone(), &dir, identity, log_options)
         .map_err(|source| ServerError::Log { dir, source })?;
     let dir = options.dir.join("engine");
@@ -552,12 +518,8 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         dev_transport = Some(opened.clone());
         transport = opened;
     }
-    let seams = Environment {
-        clock: clock(options),
-        randomness: randomness.clone(),
-        transport,
-        disk,
-    };
+    let seams =
+        Environment { clock: clock(options), randomness: randomness.clone(), transport, disk };
     let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
     let limits = Limits {
         request_bytes_max: usize::try_from(options.in_flight_max_bytes).unwrap_or(usize::MAX),
@@ -565,14 +527,9 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         ..Limits::default()
     };
     let client = ClientId(randomness.next());
-    let eventual = start_eventual(&raft, EventualOptions::default())
-        .await
-        .map_err(ServerError::Eventual)?;
-    let gateway = start_gateway(
-        raft.clone(),
-        eventual.clone(),
-        GatewayOptions { client, limits },
-    );
+    let eventual =
+        start_eventual(&raft, EventualOptions::default()).await.map_err(ServerError::Eventual)?;
+    let gateway = start_gateway(raft.clone(), eventual.clone(), GatewayOptions { client, limits });
     tokio::spawn(crate::rollouts::run(gateway.downgrade()));
     if let Some(file) = &options.secret_keys {
         crate::secret_keys::watch_file(gateway.clone(), file.clone());
@@ -585,17 +542,9 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         let dir = options.dir.join(AUDIT_DIR);
         let log = AuditLog::open(&dir, AuditLimits::default());
         let log = log.map_err(|source| ServerError::Dir { dir, source })?;
-        gateway
-            .authorizer()
-            .enable_audit(options.audit.clone(), Arc::new(log));
+        gateway.authorizer().enable_audit(options.audit.clone(), Arc::new(log));
     }
-    Ok(Node {
-        raft,
-        eventual,
-        gateway,
-        dev_transport,
-        _lock: lock,
-    })
+    Ok(Node { raft, eventual, gateway, dev_transport, _lock: lock })
 }
 
 /// The node's disk, with fault injection if a test requests it.
@@ -605,10 +554,7 @@ fn disk(options: &ServerOptions) -> Result<Arc<dyn Disk>, ServerError> {
     };
     // Use a new seed on each start, to vary which writes reach the disk early.
     let disk = FaultDisk::new(fault_file, SystemRandomness.next());
-    let disk = disk.map_err(|source| ServerError::Dir {
-        dir: fault_file.clone(),
-        source,
-    })?;
+    let disk = disk.map_err(|source| ServerError::Dir { dir: fault_file.clone(), source })?;
     Ok(Arc::new(disk))
 }
 
@@ -641,10 +587,7 @@ fn lock_data_dir(
     options: &ServerOptions,
 ) -> Result<Box<dyn DirLock>, ServerError> {
     let dir = options.dir.clone();
-    let folder = |source| ServerError::Dir {
-        dir: dir.clone(),
-        source,
-    };
+    let folder = |source| ServerError::Dir { dir: dir.clone(), source };
     disk.create_dir_all(&dir).map_err(folder)?;
     crate::data_dir::restrict(&dir);
     disk.lock_dir(&dir).map_err(|source| match source.kind() {
@@ -656,11 +599,7 @@ fn lock_data_dir(
 fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
     let me = CatalogNode {
         id: options.id,
-        endpoint: options
-            .advertise
-            .as_ref()
-            .unwrap_or(&options.listen)
-            .to_string(),
+        endpoint: options.advertise.as_ref().unwrap_or(&options.listen).to_string(),
         http: options.advertised_address(&options.http_listen).to_string(),
         region: options.region.clone(),
         zone: options.zone.clone(),
@@ -677,16 +616,9 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         ..CatalogNode::default()
     }));
     nodes.sort_by_key(|node| node.id);
-    let join = options
-        .peers
-        .iter()
-        .map(|peer| (NodeId(peer.id), peer.address.to_string()))
-        .collect();
-    let (bootstrap, join) = if options.join {
-        (Vec::new(), join)
-    } else {
-        (nodes, Vec::new())
-    };
+    let join =
+        options.peers.iter().map(|peer| (NodeId(peer.id), peer.address.to_string())).collect();
+    let (bootstrap, join) = if options.join { (Vec::new(), join) } else { (nodes, Vec::new()) };
     let election = options.election_ms.max(50);
     let defaults = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
     RaftNodeOptions {

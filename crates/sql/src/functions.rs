@@ -20,11 +20,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
     database.create_collation("by_value", number::compare)?;
     database.create_scalar_function("calculate", 3, PURE, |call| {
         let operator = call.get_raw(1).as_str()?;
-        output(number::calculate(
-            call.get_raw(0).into(),
-            operator,
-            call.get_raw(2).into(),
-        ))
+        output(number::calculate(call.get_raw(0).into(), operator, call.get_raw(2).into()))
     })?;
     // SQLite's `round` ignores a negative scale, and loses digits of large integers.
     let round = |cell, scale| cast(number::round(cell, scale)?, Kind::Numeric);
@@ -52,11 +48,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
 
 fn register_conversions(database: &Connection) -> rusqlite::Result<()> {
     for kind in Kind::ALL {
-        unary(
-            database,
-            &format!("cast_{}", kind.postgres().name()),
-            move |cell| cast(cell, kind),
-        )?;
+        unary(database, &format!("cast_{}", kind.postgres().name()), move |cell| cast(cell, kind))?;
     }
     unary(database, "to_number", number::to_number)?;
     unary(database, "number_if_valid", |cell| {
@@ -75,9 +67,7 @@ fn register_conversions(database: &Connection) -> rusqlite::Result<()> {
             other => cast(other, Kind::Text)?,
         })
     })?;
-    unary(database, "json_scalar", |cell| {
-        Ok(json::scalar(&cell.to_string()))
-    })?;
+    unary(database, "json_scalar", |cell| Ok(json::scalar(&cell.to_string())))?;
     unary(database, "json_text", |cell| {
         Ok(match &cell {
             Cell::Text(json) if json.starts_with(['"', 'n']) => json::scalar(json),
@@ -90,14 +80,10 @@ fn register_conversions(database: &Connection) -> rusqlite::Result<()> {
             other => other,
         })
     })?;
-    unary(
-        database,
-        "json_exact",
-        |cell| match json::find_long_integer(&cell.to_string()) {
-            Some(digits) => Err(number::too_long(digits)),
-            None => Ok(cell),
-        },
-    )?;
+    unary(database, "json_exact", |cell| match json::find_long_integer(&cell.to_string()) {
+        Some(digits) => Err(number::too_long(digits)),
+        None => Ok(cell),
+    })?;
     unary(database, "json_canonical", |cell| {
         json::canonical(&cell.to_string())
             .map(Cell::Text)
@@ -118,9 +104,7 @@ fn unary(
 }
 
 fn output(result: Result<Cell, SqlError>) -> rusqlite::Result<Value> {
-    result
-        .map(Value::from)
-        .map_err(|error| function_error(error.to_string()))
+    result.map(Value::from).map_err(|error| function_error(error.to_string()))
 }
 
 fn lower(c: char) -> char {
@@ -141,9 +125,7 @@ fn split_part(call: &mut Context<'_>) -> rusqlite::Result<Value> {
         return Ok(Value::Null);
     };
     if number == 0 || separator.is_empty() {
-        return Err(function_error(
-            "split_part needs a separator, and counts from 1",
-        ));
+        return Err(function_error("split_part needs a separator, and counts from 1"));
     }
     let part = quorate_types::query::split_part(whole.as_bytes(), separator.as_bytes(), number);
     Ok(Value::Text(String::from_utf8_lossy(part).into_owned()))
@@ -157,9 +139,7 @@ fn matches(call: &mut Context<'_>, ignores_case: bool) -> rusqlite::Result<Optio
     if ignores_case {
         // The flag covers only ASCII letters.
         let fold = |text: &str| -> String {
-            text.chars()
-                .map(|c| if c.is_ascii() { c } else { lower(c) })
-                .collect()
+            text.chars().map(|c| if c.is_ascii() { c } else { lower(c) }).collect()
         };
         (pattern, subject) = (format!("(?i){}", fold(&pattern)), fold(&subject));
     }

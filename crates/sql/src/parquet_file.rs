@@ -143,8 +143,6 @@ fn write<'a, T: DataType>(
 ) -> Result<(), ParquetError> {
     let levels: Vec<i16> = cells.clone().map(|it| (*it != Cell::Null).into()).collect();
     let values: Vec<T::T> = cells.filter(|it| **it != Cell::Null).map(value).collect();
-    let written = writer
-        .typed::<T>()
-        .write_batch(&values, Some(&levels), None);
+    let written = writer.typed::<T>().write_batch(&values, Some(&levels), None);
     written.map(drop)
 }

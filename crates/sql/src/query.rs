@@ -72,17 +72,10 @@ impl Query {
     pub(crate) async fn start(self, reader: Reader) -> Result<Rows, SqlError> {
         let (sender, parts) = mpsc::channel(1);
         let reader = Arc::new(reader);
-        let running = QueryHandle {
-            messages: parts,
-            reader: Arc::clone(&reader),
-            has_ended: false,
-        };
+        let running =
+            QueryHandle { messages: parts, reader: Arc::clone(&reader), has_ended: false };
         let work = move || {
-            let send = |part| {
-                sender
-                    .blocking_send(Ok(part))
-                    .map_err(|_| SqlError::Cancelled)
-            };
+            let send = |part| sender.blocking_send(Ok(part)).map_err(|_| SqlError::Cancelled);
             let end = self.run(&reader, &send).map(|()| QueryMessage::End);
             // The receiver may already have been dropped.
             let _ =
@@ -105,9 +98,7 @@ impl Query {
         let (mut prepared, translation) = match prepared {
             Err(_) if catalog::uses_unsupported_table(&self.statement) && !reader.has_failed() => {
                 let items = self.statement.item_names().into_iter();
-                return send(QueryMessage::Columns(
-                    items.map(|it| text_column(&it)).collect(),
-                ));
+                return send(QueryMessage::Columns(items.map(|it| text_column(&it)).collect()));
             }
             other => other?,
         };
@@ -127,9 +118,7 @@ impl Query {
         if self.output == QueryOutput::Plan {
             if let Some((groups, _)) = &pushdown {
                 let (rows, groups) = (plans[0].to_string(), groups.to_string());
-                lines
-                    .iter_mut()
-                    .for_each(|it| *it = it.replacen(&rows, &groups, 1));
+                lines.iter_mut().for_each(|it| *it = it.replacen(&rows, &groups, 1));
             }
             send(QueryMessage::Columns(vec![text_column("plan")]))?;
             let lines = lines.into_iter().map(|line| vec![Cell::Text(line)]);
@@ -187,12 +176,8 @@ impl Query {
         database.progress_handler(CANCEL_STEPS, Some(move || watched.is_cancelled()))?;
         functions::register(&database)?;
         table::register(&database, reader)?;
-        let statements: Vec<&Statement> = self
-            .views
-            .iter()
-            .map(|view| &view.1)
-            .chain([&self.statement])
-            .collect();
+        let statements: Vec<&Statement> =
+            self.views.iter().map(|view| &view.1).chain([&self.statement]).collect();
         catalog::register(&database, reader, &statements)?;
         catalog::register_settings(&database, &self.settings)?;
         Ok(database)
@@ -212,9 +197,7 @@ impl Query {
             uses_time_zone |= view.uses_time_zone;
             views.insert(name, view.columns);
         }
-        let query = self
-            .statement
-            .translate(&self.parameters, &|name| columns_of(&views, name))?;
+        let query = self.statement.translate(&self.parameters, &|name| columns_of(&views, name))?;
         if (uses_time_zone || query.uses_time_zone) && !self.settings.is_utc() {
             return Err(SqlError::unsupported(
                 "timestamptz in a time zone other than UTC",
@@ -250,12 +233,9 @@ impl Query {
         inferred: &[Attribute],
     ) -> Vec<(String, Type)> {
         let column = |(index, column): (usize, rusqlite::Column<'_>)| {
-            let inferred = inferred
-                .get(index)
-                .filter(|_| inferred.len() == prepared.column_count());
-            let name = inferred
-                .and_then(|it| it.title.as_deref())
-                .unwrap_or(column.name());
+            let inferred =
+                inferred.get(index).filter(|_| inferred.len() == prepared.column_count());
+            let name = inferred.and_then(|it| it.title.as_deref()).unwrap_or(column.name());
             let declared = declared_type(&column);
             let ty = match inferred.map_or(declared, |it| it.ty) {
                 Type::Condition if !self.has_boolean_conditions => Type::Of(Kind::Integer),
@@ -268,10 +248,7 @@ impl Query {
 }
 
 fn declared_type(column: &rusqlite::Column<'_>) -> Type {
-    column
-        .decl_type()
-        .and_then(Kind::declared)
-        .map_or(Type::Dynamic, Type::Of)
+    column.decl_type().and_then(Kind::declared).map_or(Type::Dynamic, Type::Of)
 }
 
 /// The columns of a keyspace, a catalog table or a table-valued function. An unknown table has none.
@@ -281,10 +258,8 @@ fn table_columns(
     name: &str,
 ) -> Result<Vec<Attribute>, SqlError> {
     for name in [name, name.trim_start_matches("main.")] {
-        if let Some(keyspace) = reader
-            .keyspaces()
-            .iter()
-            .find(|it| it.name.eq_ignore_ascii_case(name))
+        if let Some(keyspace) =
+            reader.keyspaces().iter().find(|it| it.name.eq_ignore_ascii_case(name))
         {
             return Ok(reader.schema(&keyspace.name)?.attributes());
         }
@@ -293,10 +268,7 @@ fn table_columns(
     let Ok(all) = database.prepare(&format!("SELECT * FROM {}", path.join("."))) else {
         return Ok(Vec::new());
     };
-    Ok(all
-        .columns()
-        .map(|it| Attribute::new(it.name(), declared_type(&it)))
-        .collect())
+    Ok(all.columns().map(|it| Attribute::new(it.name(), declared_type(&it))).collect())
 }
 
 fn send_rows(
@@ -315,10 +287,7 @@ fn send_rows(
 }
 
 fn text_column(name: &str) -> Column {
-    Column {
-        name: name.to_owned(),
-        kind: Kind::Text,
-    }
+    Column { name: name.to_owned(), kind: Kind::Text }
 }
 
 fn columns(expected_columns: &[(String, Type)], first: &[Row]) -> Vec<Column> {
@@ -364,11 +333,8 @@ fn explain(
         let mut text: String = step.get(3)?;
         if let Some((table, index)) = text.rsplit_once(PLAN_MARK)
             && let Some((number, rest)) = index.split_once(table::PLAN_NAME)
-            && let Some(plan) = number
-                .trim_end_matches(':')
-                .parse()
-                .ok()
-                .and_then(|it| reader.plan(it))
+            && let Some(plan) =
+                number.trim_end_matches(':').parse().ok().and_then(|it| reader.plan(it))
         {
             text = format!("{table}: {plan}{rest}");
             plans.push(plan);

@@ -111,9 +111,7 @@ impl Reader {
     }
 
     pub(crate) fn schema(&self, keyspace: &str) -> Result<Arc<Schema>, SqlError> {
-        let found = self
-            .schemas
-            .get_or_infer(&self.client, self.keyspace(keyspace), &self.read);
+        let found = self.schemas.get_or_infer(&self.client, self.keyspace(keyspace), &self.read);
         Ok(self.runtime.block_on(found)?)
     }
 
@@ -176,9 +174,7 @@ impl Reader {
         }
         let mut covering_spans: BTreeMap<&str, Span> = BTreeMap::new();
         for plan in plans.iter().filter(|plan| !plan.span.is_empty()) {
-            let covering = covering_spans
-                .entry(&plan.keyspace)
-                .or_insert(plan.span.clone());
+            let covering = covering_spans.entry(&plan.keyspace).or_insert(plan.span.clone());
             *covering = covering.clone().cover(plan.span.clone());
         }
         covering_spans.retain(|keyspace, _| self.keeps_history(keyspace));
@@ -201,9 +197,7 @@ impl Reader {
             return Ok(());
         };
         intervals.pop();
-        probes
-            .iter_mut()
-            .try_for_each(|pages| pages.request_page(self))?;
+        probes.iter_mut().try_for_each(|pages| pages.request_page(self))?;
         for mut pages in probes {
             pages.wait(self)?;
         }
@@ -240,11 +234,7 @@ impl Reader {
             span: Some(span),
             reverse,
             keys_only,
-            rows: if needs_single_page {
-                SCAN_ROWS_MAX as u32
-            } else {
-                PAGE_FIRST_ROWS
-            },
+            rows: if needs_single_page { SCAN_ROWS_MAX as u32 } else { PAGE_FIRST_ROWS },
             query: None,
             snapshot_with: Vec::new(),
             pending: None,
@@ -261,9 +251,7 @@ impl Reader {
                 options.ladder = first.level.map(Ladder::from).or(options.ladder);
             } else if let Some(ladder) = &mut options.ladder {
                 // At a fixed revision all log-backed levels agree. The eventual store has no revisions.
-                ladder
-                    .0
-                    .retain(|rung| !matches!(rung.level, Level::Eventual { .. }));
+                ladder.0.retain(|rung| !matches!(rung.level, Level::Eventual { .. }));
             }
         }
         options
@@ -328,15 +316,9 @@ impl Reader {
             let is_snapshot =
                 !is_eventual && (!at.is_none() || response_receipt.revision.is_none());
             let revision = (self.keeps_history(keyspace) && is_snapshot).then_some(revision);
-            receipt
-                .reads
-                .push(KeyspaceRead::new(keyspace, revision, response_receipt));
+            receipt.reads.push(KeyspaceRead::new(keyspace, revision, response_receipt));
         }
-        for read in receipt
-            .reads
-            .iter_mut()
-            .filter(|read| read.keyspace == keyspace)
-        {
+        for read in receipt.reads.iter_mut().filter(|read| read.keyspace == keyspace) {
             read.record(response_receipt, rows);
         }
     }

@@ -79,9 +79,7 @@ impl Display for QueryReceipt {
             None => write!(out, "not one snapshot")?,
         }
         for read in &self.reads {
-            let level = read
-                .level
-                .map_or("an unknown level".to_owned(), |it| it.to_string());
+            let level = read.level.map_or("an unknown level".to_owned(), |it| it.to_string());
             write!(out, "; {}: {level}", read.keyspace)?;
             if let Some(revision) = read.revision.filter(|_| common.is_none()) {
                 write!(out, " at revision {}", revision.0)?;

@@ -71,19 +71,12 @@ impl Rows {
             }
         };
         let source = Source::Query(running);
-        Ok(Rows {
-            columns,
-            parameters,
-            source,
-        })
+        Ok(Rows { columns, parameters, source })
     }
 
     /// A result whose rows are already known, so that no query runs.
     pub(crate) fn from_rows(columns: &[(&str, Kind)], rows: Vec<Row>) -> Rows {
-        let column = |&(name, kind): &(&str, Kind)| Column {
-            name: name.to_owned(),
-            kind,
-        };
+        let column = |&(name, kind): &(&str, Kind)| Column { name: name.to_owned(), kind };
         Rows {
             columns: columns.iter().map(column).collect(),
             parameters: Vec::new(),

@@ -74,11 +74,7 @@ impl Session {
 
     /// Copies the session for a Postgres client, with an empty schema cache.
     pub(crate) fn fork(&self) -> Self {
-        Self {
-            schemas: Arc::default(),
-            has_boolean_conditions: true,
-            ..self.clone()
-        }
+        Self { schemas: Arc::default(), has_boolean_conditions: true, ..self.clone() }
     }
 
     /// Stores a result's receipt for `SHOW receipt`. Call this after reading its rows.
@@ -100,10 +96,7 @@ impl Session {
         parameters: &[Parameter],
     ) -> Result<Outcome, SqlError> {
         let command = statement.command()?;
-        if let Some(rows) = self
-            .rows(statement, &command, parameters, QueryOutput::Rows)
-            .await?
-        {
+        if let Some(rows) = self.rows(statement, &command, parameters, QueryOutput::Rows).await? {
             return Ok(Outcome::Rows(rows));
         }
         Ok(Outcome::Done(match command {
@@ -120,10 +113,7 @@ impl Session {
                 self.create_view(name, view).await?;
                 "CREATE VIEW"
             }
-            Command::DropView {
-                name,
-                may_be_missing,
-            } => {
+            Command::DropView { name, may_be_missing } => {
                 if !may_be_missing && !self.views.iter().any(|view| view.0 == name) {
                     return Err(SqlError::NoTable(name));
                 }
@@ -189,9 +179,7 @@ impl Session {
         };
         let start = async |query: Query| {
             let (client, schemas) = (self.client.clone(), Arc::clone(&self.schemas));
-            query
-                .start(Reader::open(client, settings.read.clone(), schemas).await?)
-                .await
+            query.start(Reader::open(client, settings.read.clone(), schemas).await?).await
         };
         let had_schemas = !self.schemas.is_empty();
         match start(query.clone()).await {
@@ -214,9 +202,7 @@ impl Session {
         let mut candidate = self.clone();
         candidate.views.retain(|other| other.0 != name);
         if candidate.views.len() == VIEWS_MAX {
-            return Err(SqlError::Invalid(format!(
-                "a session may have at most {VIEWS_MAX} views"
-            )));
+            return Err(SqlError::Invalid(format!("a session may have at most {VIEWS_MAX} views")));
         }
         candidate.views.push((name.clone(), view));
         candidate.columns_of(&name).await?;
@@ -236,11 +222,7 @@ impl Session {
             }
             "receipt" | "quorate.receipt" => {
                 let is_one_snapshot = self.receipt.revision().is_some();
-                let rows = self
-                    .receipt
-                    .reads
-                    .iter()
-                    .map(|read| receipt_row(read, is_one_snapshot));
+                let rows = self.receipt.reads.iter().map(|read| receipt_row(read, is_one_snapshot));
                 Rows::from_rows(&RECEIPT_COLUMNS, rows.collect())
             }
             _ => {
@@ -255,10 +237,8 @@ fn receipt_row(read: &KeyspaceRead, is_one_snapshot: bool) -> Row {
     let number = |number: u64| i64::try_from(number).map_or(Cell::Null, Cell::Integer);
     vec![
         Cell::Text(read.keyspace.clone()),
-        read.level
-            .map_or(Cell::Null, |level| Cell::Text(level.to_string())),
-        read.revision
-            .map_or(Cell::Null, |revision| number(revision.0)),
+        read.level.map_or(Cell::Null, |level| Cell::Text(level.to_string())),
+        read.revision.map_or(Cell::Null, |revision| number(revision.0)),
         number(u64::from(is_one_snapshot)),
         number(read.rows),
         number(read.rows_with_siblings),

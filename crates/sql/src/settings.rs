@@ -70,15 +70,9 @@ impl Settings {
 
     /// Whether the session's time zone is UTC, which queries always use.
     pub(crate) fn is_utc(&self) -> bool {
-        let zone = self
-            .others
-            .get("timezone")
-            .map(|it| it.to_ascii_lowercase());
+        let zone = self.others.get("timezone").map(|it| it.to_ascii_lowercase());
         zone.is_none_or(|it| {
-            matches!(
-                it.trim_start_matches("etc/"),
-                "utc" | "gmt" | "+00:00" | "default" | "local"
-            )
+            matches!(it.trim_start_matches("etc/"), "utc" | "gmt" | "+00:00" | "default" | "local")
         })
     }
 
@@ -147,9 +141,7 @@ fn find(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
 }
 
 fn unknown(name: &str) -> SqlError {
-    SqlError::Invalid(format!(
-        "unknown setting `{name}`; Quorate's own settings are level and at"
-    ))
+    SqlError::Invalid(format!("unknown setting `{name}`; Quorate's own settings are level and at"))
 }
 
 fn ladder(text: &str) -> Result<Ladder, SqlError> {

@@ -266,11 +266,9 @@ impl Display for Cell {
         match self {
             Self::Null => Ok(()),
             Self::Integer(number) => write!(out, "{number}"),
-            Self::Real(number) if number.is_infinite() => out.write_str(if *number < 0.0 {
-                "-Infinity"
-            } else {
-                "Infinity"
-            }),
+            Self::Real(number) if number.is_infinite() => {
+                out.write_str(if *number < 0.0 { "-Infinity" } else { "Infinity" })
+            }
             Self::Real(number) => write!(out, "{number:?}"),
             Self::Text(text) => out.write_str(text),
             Self::Bytes(bytes) => write!(out, "\\x{}", Hex(bytes)),
@@ -335,16 +333,10 @@ mod tests {
         let infer = |expected, cells: &[Cell]| Kind::infer(expected, cells.iter());
         assert_eq!(infer(None, &[Cell::Null]), Kind::Text);
         assert_eq!(infer(None, &[Cell::Null, Cell::Integer(1)]), Kind::Integer);
-        assert_eq!(
-            infer(Some(Kind::Boolean), &[Cell::Integer(2)]),
-            Kind::Integer
-        );
+        assert_eq!(infer(Some(Kind::Boolean), &[Cell::Integer(2)]), Kind::Integer);
         let mixed = [Cell::Integer(1), Cell::Real(0.5)];
         assert_eq!(infer(Some(Kind::Integer), &mixed), Kind::Real);
-        assert_eq!(
-            infer(None, &[Cell::Integer(i64::MAX), Cell::Real(0.5)]),
-            Kind::Text
-        );
+        assert_eq!(infer(None, &[Cell::Integer(i64::MAX), Cell::Real(0.5)]), Kind::Text);
         assert_eq!(infer(Some(Kind::Json), &["{".into()]), Kind::Text);
     }
 

@@ -156,11 +156,5 @@ fn go_away() -> Vec<u8> {
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let head = [0, 0, length, 7, 0, 0, 0, 0, 0];
     let reason = [0, 0, 0, 0, 0, 0, 0, INADEQUATE_SECURITY];
-    [
-        &settings[..],
-        &head,
-        &reason,
-        TLS_REQUIRED_MESSAGE.as_bytes(),
-    ]
-    .concat()
+    [&settings[..], &head, &reason, TLS_REQUIRED_MESSAGE.as_bytes()].concat()
 }

@@ -86,11 +86,7 @@ impl Connector {
         connect_timeout: Duration,
         endpoint_kind: EndpointKind,
     ) -> Connector {
-        Connector {
-            credentials,
-            tcp: tcp_connector(connect_timeout),
-            endpoint_kind,
-        }
+        Connector { credentials, tcp: tcp_connector(connect_timeout), endpoint_kind }
     }
 
     /// Connects to the host and port of `uri`, using the latest valid certificates.
@@ -154,9 +150,7 @@ impl Connector {
             EndpointKind::Http => vec![b"http/1.1".to_vec()],
         };
         let name = server_name(host).map_err(io::Error::other)?;
-        TlsConnector::from(Arc::new(config))
-            .connect(name, tcp)
-            .await
+        TlsConnector::from(Arc::new(config)).connect(name, tcp).await
     }
 
     /// Peers are fully trusted, so a peer must present a node certificate.

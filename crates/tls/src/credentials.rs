@@ -185,9 +185,7 @@ impl Credentials {
         });
         // A root is its own issuer.
         let mut chain = chain.take(current.installed.len());
-        chain
-            .find(|it| it.certificate.not_after < seconds_now())
-            .cloned()
+        chain.find(|it| it.certificate.not_after < seconds_now()).cloned()
     }
 
     /// Returns a receiver that is notified whenever new files are loaded.
@@ -216,9 +214,7 @@ impl Credentials {
         else {
             return false;
         };
-        let verified = server
-            .verifier
-            .verify_client_cert(identity, intermediates, UnixTime::now());
+        let verified = server.verifier.verify_client_cert(identity, intermediates, UnixTime::now());
         verified.is_ok()
     }
 
@@ -247,10 +243,7 @@ impl FileContents {
             },
         };
         let authorities = files::read(&dir.join(files::CA_CERTIFICATE))?;
-        Ok(FileContents {
-            authorities,
-            identity,
-        })
+        Ok(FileContents { authorities, identity })
     }
 
     /// Validates the files against each other and builds the TLS configurations.
@@ -289,10 +282,9 @@ impl FileContents {
                 let intermediates = chain[1..].iter().filter_map(|der| Certificate::parse(der));
                 let file = &identity.certificate_file;
                 let own = std::iter::once(certificate).chain(intermediates);
-                installed.extend(own.map(|certificate| LoadedCertificate {
-                    file: file.clone(),
-                    certificate,
-                }));
+                installed.extend(
+                    own.map(|certificate| LoadedCertificate { file: file.clone(), certificate }),
+                );
                 client
                     .with_client_auth_cert(chain, key)
                     .map_err(|error| damaged(&dir.join(&identity.key_file), &error))?
@@ -301,12 +293,7 @@ impl FileContents {
         };
         // A resumed session would bypass verification against reloaded certificates.
         client.resumption = Resumption::disabled();
-        Ok(LoadedFiles {
-            contents: self,
-            installed,
-            client: Arc::new(client),
-            server,
-        })
+        Ok(LoadedFiles { contents: self, installed, client: Arc::new(client), server })
     }
 
     fn authorities(
@@ -324,13 +311,9 @@ impl FileContents {
                 let name = certificate.name;
                 return Err(refused(Problem::NotCa { name }));
             }
-            roots
-                .add(der)
-                .map_err(|error| refused(Problem::Corrupt(error.to_string())))?;
-            installed.push(LoadedCertificate {
-                file: files::CA_CERTIFICATE.to_owned(),
-                certificate,
-            });
+            roots.add(der).map_err(|error| refused(Problem::Corrupt(error.to_string())))?;
+            installed
+                .push(LoadedCertificate { file: files::CA_CERTIFICATE.to_owned(), certificate });
         }
         Ok((roots, installed))
     }
@@ -373,14 +356,9 @@ impl IdentityFiles {
     }
 
     fn parse(&self, dir: &Path) -> Result<ChainAndKey, CertsError> {
-        let certificate = PemFile {
-            path: &dir.join(&self.certificate_file),
-            bytes: &self.certificate,
-        };
-        let key = PemFile {
-            path: &dir.join(&self.key_file),
-            bytes: &self.key,
-        };
+        let certificate =
+            PemFile { path: &dir.join(&self.certificate_file), bytes: &self.certificate };
+        let key = PemFile { path: &dir.join(&self.key_file), bytes: &self.key };
         check_key_pair(certificate, key)?;
         let chain = pem::certificates(certificate.bytes)
             .map_err(|problem| CertsError::new(certificate.path, problem))?;
@@ -409,13 +387,8 @@ impl IdentityFiles {
         let client_cert_optional = client_cert_optional.map_err(|error| other(&error))?;
         let (identity, intermediates) = (&chain[0], &chain[1..]);
         let now = UnixTime::now();
-        client_cert_required
-            .verify_client_cert(identity, intermediates, now)
-            .map_err(refused)?;
-        let host = certificate
-            .hosts
-            .first()
-            .map(|host| host.replace('*', "any"));
+        client_cert_required.verify_client_cert(identity, intermediates, now).map_err(refused)?;
+        let host = certificate.hosts.first().map(|host| host.replace('*', "any"));
         let host = host.and_then(|host| ServerName::try_from(host).ok());
         let host = host.ok_or_else(|| {
             let problem = "lists no host names in its subjectAltName, so clients could not connect"
@@ -453,10 +426,7 @@ impl IdentityFiles {
 fn client_problem(roots: Arc<RootCertStore>, chain: &[CertificateDer<'_>]) -> Option<Problem> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone());
     let verified =
-        verifier
-            .build()
-            .ok()?
-            .verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+        verifier.build().ok()?.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
     match &verified.err()? {
         error @ rustls::Error::InvalidCertificate(CertificateError::InvalidPurposeContext {
             ..

@@ -95,10 +95,7 @@ impl Problem {
 impl CertsError {
     /// Creates an error for `path`.
     pub fn new(path: &Path, problem: Problem) -> CertsError {
-        CertsError {
-            path: path.to_owned(),
-            problem,
-        }
+        CertsError { path: path.to_owned(), problem }
     }
 
     /// A suggestion for fixing the problem.

@@ -118,19 +118,9 @@ pub(crate) fn read_key(path: &Path) -> Result<Vec<u8>, CertsError> {
     // Check the open file, not the path, which may have been replaced in the meantime.
     let metadata = file.metadata().map_err(failed)?;
     let (mode, is_owned_by_root) = (metadata.mode() & 0o7777, metadata.uid() == 0);
-    let is_exposed = if is_owned_by_root {
-        mode & 0o037 != 0
-    } else {
-        mode & 0o077 != 0
-    };
+    let is_exposed = if is_owned_by_root { mode & 0o037 != 0 } else { mode & 0o077 != 0 };
     if is_exposed {
-        return Err(CertsError::new(
-            path,
-            Problem::InsecurePermissions {
-                mode,
-                is_owned_by_root,
-            },
-        ));
+        return Err(CertsError::new(path, Problem::InsecurePermissions { mode, is_owned_by_root }));
     }
     read_open(path, file)
 }

@@ -47,18 +47,13 @@ pub(crate) fn text(bytes: &[u8]) -> Result<String, Problem> {
         return Err(if text.trim().is_empty() {
             Problem::Empty
         } else {
-            Problem::NotPem {
-                is_der: bytes.starts_with(&DER_BEGIN),
-            }
+            Problem::NotPem { is_der: bytes.starts_with(&DER_BEGIN) }
         });
     }
     // Concatenated files may have a byte-order mark, or no line break, before a block.
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines = text.split(['\n', '\r', '\u{feff}']).map(str::trim);
-    Ok(lines
-        .filter(|line| !line.is_empty())
-        .flat_map(|line| [line, "\n"])
-        .collect())
+    Ok(lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect())
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
@@ -85,10 +80,7 @@ fn wrong_block_error(expected: &'static str, text: &str) -> Problem {
     let blocks = text.lines().filter_map(|line| line.strip_prefix(BEGIN));
     let mut found: Vec<&str> = blocks.map(|block| block.trim_end_matches('-')).collect();
     found.dedup();
-    Problem::WrongBlockType {
-        expected,
-        found: found.join(", "),
-    }
+    Problem::WrongBlockType { expected, found: found.join(", ") }
 }
 
 #[cfg(test)]
@@ -117,11 +109,7 @@ mod tests {
             two.replace('\n', "\r").into_bytes(),
             format!("\u{feff}{two}").into_bytes(),
             two.replace('\n', "  \n   ").into_bytes(),
-            format!(
-                "Subject: a\n\n{}",
-                two.replace("-----BEGIN", "\n\n-----BEGIN")
-            )
-            .into_bytes(),
+            format!("Subject: a\n\n{}", two.replace("-----BEGIN", "\n\n-----BEGIN")).into_bytes(),
             two.trim_end().as_bytes().to_vec(),
             format!("\u{feff}{certificate}\u{feff}{second}").into_bytes(),
             format!("{}{second}", certificate.trim_end()).into_bytes(),

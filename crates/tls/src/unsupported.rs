@@ -62,9 +62,7 @@ pub fn check_key_pair(certificate: PemFile<'_>, key: PemFile<'_>) -> Result<(), 
         ),
         (rustls::Error::InconsistentKeys(_), None) => {
             let name = certificate.path.file_name().unwrap_or_default();
-            in_key(Problem::KeyMismatch {
-                certificate: name.display().to_string(),
-            })
+            in_key(Problem::KeyMismatch { certificate: name.display().to_string() })
         }
         (error, None) => in_key(Problem::Corrupt(error.to_string())),
     })
@@ -77,9 +75,7 @@ pub(crate) fn describe_issuer(
     chain: &[CertificateDer<'_>],
 ) -> Option<String> {
     let (_, last) = X509Certificate::from_der(chain.last()?).ok()?;
-    let parsed = authorities
-        .iter()
-        .filter_map(|der| X509Certificate::from_der(der).ok());
+    let parsed = authorities.iter().filter_map(|der| X509Certificate::from_der(der).ok());
     let issuers = parsed.filter(|(_, ca)| ca.subject().as_raw() == last.issuer().as_raw());
     let problems = issuers.map(|(_, ca)| describe_key(&ca, &RSA_VERIFYING_BITS));
     let problem = problems.collect::<Option<Vec<String>>>()?.pop()?;

@@ -37,10 +37,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap().pem();
         let issuer = Issuer::new(params, key);
-        Authority {
-            certificate,
-            issuer,
-        }
+        Authority { certificate, issuer }
     }
 
     /// Writes `ca.crt`, and a certificate and key of that name.
@@ -72,10 +69,8 @@ fn node(hosts: &[&str]) -> CertificateParams {
     let mut params = CertificateParams::new(hosts).unwrap();
     let names = &mut params.distinguished_name;
     names.push(DnType::OrganizationName, NODE_ORGANIZATION);
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params
 }
 
@@ -133,14 +128,8 @@ async fn callers_are_known_by_their_certificates() {
     let served = Credentials::open(served.path(), CertificateOwner::Node).unwrap();
     let port = serve(&served, Port::Grpc).await;
     let alice = connector(&authority.client("alice"));
-    assert_eq!(
-        read_greeting(&alice, "localhost", port).await.unwrap(),
-        "helloalice"
-    );
-    assert_eq!(
-        read_greeting(&alice, "127.0.0.1", port).await.unwrap(),
-        "helloalice"
-    );
+    assert_eq!(read_greeting(&alice, "localhost", port).await.unwrap(), "helloalice");
+    assert_eq!(read_greeting(&alice, "127.0.0.1", port).await.unwrap(), "helloalice");
 
     let peer = authority.node(&["localhost"]);
     let peer = Credentials::open(peer.path(), CertificateOwner::Node).unwrap();
@@ -182,10 +171,7 @@ async fn each_misconfiguration_has_a_specific_error() {
     tokio::spawn(async move {
         // An empty `SETTINGS` frame, which an HTTP/2 server sends first.
         let (mut stream, _) = plain.accept().await.unwrap();
-        stream
-            .write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0])
-            .await
-            .unwrap();
+        stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap();
         stream.read_to_end(&mut Vec::new()).await.unwrap();
     });
     let words = ["does not speak TLS", "without certificates"];
@@ -201,10 +187,7 @@ async fn expired_certificates_are_refused_on_both_sides() {
     authority.write(dir.path(), "client.alice", &old);
     let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser).unwrap_err();
     let text = refused.to_string();
-    assert!(
-        text.contains("client.alice.crt has expired, at 2020-01-01"),
-        "{text}"
-    );
+    assert!(text.contains("client.alice.crt has expired, at 2020-01-01"), "{text}");
 
     // A node's certificate expires while the node is serving.
     let mut short = node(&["localhost"]);
@@ -221,10 +204,7 @@ async fn expired_certificates_are_refused_on_both_sides() {
             Err(refused) => break refused,
         }
     };
-    assert!(
-        refused.contains("certificate of localhost has expired, at"),
-        "{refused}"
-    );
+    assert!(refused.contains("certificate of localhost has expired, at"), "{refused}");
     assert!(refused.contains("create-node"), "{refused}");
 }
 
@@ -243,11 +223,7 @@ async fn new_files_are_used_once_consistent() {
     assert!(!credentials.refresh().unwrap());
 
     let half = &new.certificate[..new.certificate.len() / 2];
-    fs::write(
-        dir.path().join("ca.crt"),
-        format!("{}{half}", old.certificate),
-    )
-    .unwrap();
+    fs::write(dir.path().join("ca.crt"), format!("{}{half}", old.certificate)).unwrap();
     let refused = credentials.refresh().unwrap_err().to_string();
     assert!(refused.contains("ca.crt is truncated"), "{refused}");
     read_greeting(&alice, "localhost", port).await.unwrap();
@@ -258,10 +234,7 @@ async fn new_files_are_used_once_consistent() {
     let new_key = fs::read(dir.path().join("node.key")).unwrap();
     fs::write(dir.path().join("node.key"), key).unwrap();
     let refused = credentials.refresh().unwrap_err().to_string();
-    assert!(
-        refused.contains("node.key does not match the certificate node.crt"),
-        "{refused}"
-    );
+    assert!(refused.contains("node.key does not match the certificate node.crt"), "{refused}");
     fs::write(dir.path().join("node.key"), new_key).unwrap();
     let mut changes = credentials.changes();
     assert!(credentials.refresh().unwrap());
@@ -303,14 +276,8 @@ async fn unusable_files_are_rejected_with_a_hint() {
     };
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o644)).unwrap();
     let text = refused(CertificateOwner::Node);
-    assert!(
-        text.contains("node.key is readable by other users"),
-        "{text}"
-    );
-    assert!(
-        text.contains("mode 0644") && text.contains("chmod 6"),
-        "{text}"
-    );
+    assert!(text.contains("node.key is readable by other users"), "{text}");
+    assert!(text.contains("mode 0644") && text.contains("chmod 6"), "{text}");
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o600)).unwrap();
     Credentials::open(dir.path(), CertificateOwner::Node).unwrap();
 
@@ -319,10 +286,7 @@ async fn unusable_files_are_rejected_with_a_hint() {
     authority.write(dir.path(), "client.a", &client("a"));
     authority.write(dir.path(), "client.b", &client("b"));
     let text = refused(CertificateOwner::AnyUser);
-    assert!(
-        text.contains("several users: a, b; select one with --user"),
-        "{text}"
-    );
+    assert!(text.contains("several users: a, b; select one with --user"), "{text}");
 
     authority.write(dir.path(), "node", &client("a"));
     let text = refused(CertificateOwner::Node);
@@ -332,10 +296,7 @@ async fn unusable_files_are_rejected_with_a_hint() {
     assert!(text.contains("which is not a CA"), "{text}");
     fs::remove_file(path("ca.crt")).unwrap();
     let text = refused(CertificateOwner::Node);
-    assert!(
-        text.contains("ca.crt does not exist") && text.contains("create-ca"),
-        "{text}"
-    );
+    assert!(text.contains("ca.crt does not exist") && text.contains("create-ca"), "{text}");
 }
 
 #[tokio::test]
@@ -384,18 +345,9 @@ fn foreign_error(certificate: &str) -> String {
 #[test]
 fn unsupported_certificates_are_rejected_with_their_reason() {
     for (certificate, reason) in [
-        (
-            include_str!("foreign/version-1.crt"),
-            "is an X.509 version 1",
-        ),
-        (
-            include_str!("foreign/rsa-1024.crt"),
-            "has an RSA key of 1024 bits",
-        ),
-        (
-            include_str!("foreign/p-521.crt"),
-            "has a key on an unsupported elliptic curve",
-        ),
+        (include_str!("foreign/version-1.crt"), "is an X.509 version 1"),
+        (include_str!("foreign/rsa-1024.crt"), "has an RSA key of 1024 bits"),
+        (include_str!("foreign/p-521.crt"), "has a key on an unsupported elliptic curve"),
     ] {
         let text = foreign_error(certificate);
         assert!(text.contains(&format!("client.a.crt {reason}")), "{text}");
@@ -421,15 +373,8 @@ fn unsupported_certificates_are_rejected_with_their_reason() {
 
     // The recorded certificate is also a CA, named `weak`.
     let dir = Authority::new("weak").client("a");
-    fs::write(
-        dir.path().join("ca.crt"),
-        include_str!("foreign/rsa-1024.crt"),
-    )
-    .unwrap();
+    fs::write(dir.path().join("ca.crt"), include_str!("foreign/rsa-1024.crt")).unwrap();
     let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser);
     let text = refused.unwrap_err().to_string();
-    assert!(
-        text.contains("signed by a CA that has an RSA key of 1024 bits"),
-        "{text}"
-    );
+    assert!(text.contains("signed by a CA that has an RSA key of 1024 bits"), "{text}");
 }

@@ -19,16 +19,10 @@ const BATCH_TARGET_TIME: Duration = Duration::from_millis(200);
 
 /// The key limit of the next batch, after one of `keys` keys and `size_bytes` bytes took `elapsed`.
 pub(super) fn next_batch_keys(keys: usize, size_bytes: usize, elapsed: Duration) -> usize {
-    let by_time = if elapsed < BATCH_TARGET_TIME {
-        keys * 2
-    } else {
-        keys / 2
-    };
+    let by_time = if elapsed < BATCH_TARGET_TIME { keys * 2 } else { keys / 2 };
     // Aim for half of the limit, because keys beyond it are imported individually.
     let by_size = BATCH_MAX_BYTES / 2 * keys / size_bytes.max(1);
-    by_time
-        .min(by_size)
-        .clamp(BATCH_INITIAL_KEYS, BATCH_MAX_KEYS)
+    by_time.min(by_size).clamp(BATCH_INITIAL_KEYS, BATCH_MAX_KEYS)
 }
 
 /// A keyspace of plain values that is written through its log.
@@ -50,12 +44,7 @@ impl BatchTarget<'_> {
         let (mut plain, mut size_bytes) = (Vec::new(), 0);
         for (at, (key, content)) in items.iter().enumerate() {
             if let Content::Values(values) = content
-                && let [
-                    StoredValue {
-                        value,
-                        expires_at: None,
-                    },
-                ] = &values[..]
+                && let [StoredValue { value, expires_at: None }] = &values[..]
                 && (self.is_atomic || size_bytes + key.len() + value.len() <= BATCH_MAX_BYTES)
             {
                 size_bytes += key.len() + value.len();
@@ -67,9 +56,7 @@ impl BatchTarget<'_> {
         }
         let mut present = Vec::new();
         for chunk in plain.chunks(BATCH_MAX_KEYS) {
-            let gets = chunk
-                .iter()
-                .map(|(_, key, _)| Operation::get((*key).clone()));
+            let gets = chunk.iter().map(|(_, key, _)| Operation::get((*key).clone()));
             present.extend(self.client.batch(gets.collect()).await?.results);
         }
         let (mut puts, mut written) = (Vec::new(), Vec::new());
@@ -98,10 +85,7 @@ impl BatchTarget<'_> {
         }
         if self.is_atomic {
             self.client
-                .txn(
-                    puts.into_iter().fold(Txn::default(), Txn::then),
-                    self.write.clone(),
-                )
+                .txn(puts.into_iter().fold(Txn::default(), Txn::then), self.write.clone())
                 .await?;
             for (at, outcome) in written {
                 outcomes[at] = Some(outcome);

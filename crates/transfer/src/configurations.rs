@@ -109,7 +109,6 @@ impl Backlog {
             return None;
         }
         let mut ends = (0..key.len()).filter(|end| *end == 0 || key[end - 1] == b'/');
-        ends.find(|end| self.groups.contains_key(&key[..*end]))
-            .map(|end| key.slice(..end))
+        ends.find(|end| self.groups.contains_key(&key[..*end])).map(|end| key.slice(..end))
     }
 }

@@ -118,11 +118,7 @@ impl Content {
             (Self::Values(wanted), _) => {
                 // The first value is the one that reads show, so it must be the newest.
                 let puts = wanted.iter().rev().cloned().enumerate();
-                puts.map(|(index, stored)| Write::Put {
-                    stored,
-                    as_sibling: index > 0,
-                })
-                .collect()
+                puts.map(|(index, stored)| Write::Put { stored, as_sibling: index > 0 }).collect()
             }
             (Self::Expiring(_), _) | (Self::Typed(_), Some(Self::Expiring(_))) => {
                 let present = present.map(Self::parts).unwrap_or_default();
@@ -133,20 +129,12 @@ impl Content {
                     Some(Self::Typed(present)) => Some(present),
                     Some(Self::Values(_) | Self::Expiring(_)) | None => None,
                 };
-                let Changes {
-                    replacing: over,
-                    siblings: as_sibling,
-                } = changes(wanted, present);
+                let Changes { replacing: over, siblings: as_sibling } = changes(wanted, present);
                 let write = |as_sibling| {
-                    move |change| Write::Change {
-                        change,
-                        as_sibling,
-                        expires_at: None,
-                    }
+                    move |change| Write::Change { change, as_sibling, expires_at: None }
                 };
                 let over = over.into_iter().map(write(false));
-                over.chain(as_sibling.into_iter().map(write(true)))
-                    .collect()
+                over.chain(as_sibling.into_iter().map(write(true))).collect()
             }
         }
     }
@@ -279,9 +267,7 @@ fn diff_fields(wanted: &[(Bytes, FieldValue)], present: &[(Bytes, FieldValue)]) 
         add_to_batches(&mut batched.replacing, name, changes.replacing);
         add_to_batches(&mut batched.siblings, name, changes.siblings);
     }
-    let removed = present
-        .iter()
-        .filter(|(name, _)| find(wanted, name).is_none());
+    let removed = present.iter().filter(|(name, _)| find(wanted, name).is_none());
     for (name, _) in removed {
         add_to_batches(&mut batched.replacing, name, vec![Change::Delete]);
     }
@@ -345,11 +331,7 @@ mod tests {
         assert_eq!(wanted.writes_from(None, false), writes);
         let existing = Content::Values(vec![one.clone()]);
         assert_eq!(wanted.writes_from(Some(&existing), false), writes);
-        assert_eq!(
-            existing.writes_from(Some(&wanted), false),
-            [],
-            "no sibling is lost"
-        );
+        assert_eq!(existing.writes_from(Some(&wanted), false), [], "no sibling is lost");
         let twice = Content::Values(vec![one.clone(), one]);
         assert_eq!(twice.writes_from(Some(&wanted), false).len(), 2);
     }
@@ -359,44 +341,33 @@ mod tests {
         let (permanent, expiring) = (stored("v", None), stored("v", Some(60_000_000)));
         let content = |held: &StoredValue| Content::Values(vec![held.clone()]);
         let writes = |one: &StoredValue, other: &StoredValue, all_expire| {
-            content(one)
-                .writes_from(Some(&content(other)), all_expire)
-                .len()
+            content(one).writes_from(Some(&content(other)), all_expire).len()
         };
         assert_eq!(writes(&permanent, &expiring, false), 1);
-        assert_eq!(
-            writes(&permanent, &expiring, true),
-            0,
-            "the keyspace has a default TTL"
-        );
+        assert_eq!(writes(&permanent, &expiring, true), 0, "the keyspace has a default TTL");
         assert_eq!(writes(&expiring, &permanent, true), 1);
         let later = stored("v", Some(70_000_000));
         assert_eq!(writes(&expiring, &later, false), 1);
         let both = Content::Values(vec![permanent.clone(), expiring]);
-        assert_eq!(
-            both.without_expired(Timestamp(60_000_000)),
-            Some(content(&permanent))
-        );
+        assert_eq!(both.without_expired(Timestamp(60_000_000)), Some(content(&permanent)));
         assert_eq!(content(&later).without_expired(Timestamp(70_000_000)), None);
     }
 
     #[test]
     fn increments_reach_any_counter_value() {
         for (wanted, present) in [(7, 0), (-3, 9), (i64::MAX, i64::MIN), (i64::MIN, i64::MAX)] {
-            let sum = increments(wanted, Some(present))
-                .iter()
-                .fold(present, |sum, change| match change {
-                    Change::Increment(amount) => sum + amount,
-                    other => panic!("{other:?}"),
-                });
+            let sum =
+                increments(wanted, Some(present)).iter().fold(
+                    present,
+                    |sum, change| match change {
+                        Change::Increment(amount) => sum + amount,
+                        other => panic!("{other:?}"),
+                    },
+                );
             assert_eq!(sum, wanted);
         }
         assert_eq!(increments(5, Some(5)), []);
-        assert_eq!(
-            increments(0, None),
-            [Change::Increment(0)],
-            "the counter must be created"
-        );
+        assert_eq!(increments(0, None), [Change::Increment(0)], "the counter must be created");
     }
 
     #[test]
@@ -423,30 +394,17 @@ mod tests {
         ]);
         let fields = |fields: &[(&'static str, Change)]| {
             Change::Fields(
-                fields
-                    .iter()
-                    .map(|(field, change)| (name(field), change.clone()))
-                    .collect(),
+                fields.iter().map(|(field, change)| (name(field), change.clone())).collect(),
             )
         };
-        let Changes {
-            replacing: over,
-            siblings: as_sibling,
-        } = changes(&wanted, Some(&present));
+        let Changes { replacing: over, siblings: as_sibling } = changes(&wanted, Some(&present));
         let deep = fields(&[("in", Change::Put(name("new")))]);
         assert_eq!(
             over,
-            [fields(&[
-                ("two", Change::Put(name("a"))),
-                ("deep", deep),
-                ("gone", Change::Delete),
-            ])]
+            [fields(&[("two", Change::Put(name("a"))), ("deep", deep), ("gone", Change::Delete),])]
         );
         assert_eq!(as_sibling, [fields(&[("two", Change::Put(name("b")))])]);
-        let Changes {
-            replacing: over,
-            siblings: as_sibling,
-        } = changes(&wanted, Some(&wanted));
+        let Changes { replacing: over, siblings: as_sibling } = changes(&wanted, Some(&wanted));
         assert_eq!((over, as_sibling), (vec![], vec![]));
     }
 }

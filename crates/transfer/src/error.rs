@@ -60,11 +60,7 @@ pub enum TransferError {
 impl TransferError {
     /// Creates the error for a failed file operation.
     pub fn file(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
-        Self::File {
-            action,
-            path: path.into(),
-            source,
-        }
+        Self::File { action, path: path.into(), source }
     }
 
     /// Advice on how to fix the error.

@@ -105,9 +105,7 @@ pub async fn export<S: Sink>(
     let mut summary = read?;
     summary.left_out = left_out.count;
     if refused.count > 0 {
-        return Err(TransferError::KeysNotExportable {
-            count: refused.count,
-        });
+        return Err(TransferError::KeysNotExportable { count: refused.count });
     }
     let done = target.close()?;
     Ok((summary, done))
@@ -121,10 +119,7 @@ struct KeyReports<T> {
 
 impl<T> Default for KeyReports<T> {
     fn default() -> Self {
-        Self {
-            count: 0,
-            named: Vec::new(),
-        }
+        Self { count: 0, named: Vec::new() }
     }
 }
 
@@ -149,10 +144,7 @@ async fn send_chunks(
     let mut chunk_bytes = 0;
     let mut last = String::from("the first key");
     while let Some(row) = rows.next().await {
-        let row = row.map_err(|source| TransferError::Stopped {
-            name: last.clone(),
-            source,
-        })?;
+        let row = row.map_err(|source| TransferError::Stopped { name: last.clone(), source })?;
         let bytes = row.content.size_bytes();
         summary.keys += 1;
         summary.bytes += bytes;
@@ -232,20 +224,11 @@ mod tests {
         let target = Target::create(&dir.path().join("out"), b"").unwrap();
         let (summary, ()) = export(target, rows(), &mut observer).await.unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 2));
-        assert!(
-            observer.0[0].starts_with("goes: left out: "),
-            "{:?}",
-            observer.0
-        );
-        assert!(
-            observer.0[1].starts_with("two: left out: "),
-            "{:?}",
-            observer.0
-        );
+        assert!(observer.0[0].starts_with("goes: left out: "), "{:?}", observer.0);
+        assert!(observer.0[1].starts_with("two: left out: "), "{:?}", observer.0);
         let target = Target::create(&dir.path().join("out.jsonl"), b"").unwrap();
-        let (summary, ()) = export(target, rows(), &mut RecordingObserver::default())
-            .await
-            .unwrap();
+        let (summary, ()) =
+            export(target, rows(), &mut RecordingObserver::default()).await.unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 0));
     }
 
@@ -254,16 +237,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let wanted = dir.path().join("out");
         let target = Target::create(&wanted, b"").unwrap();
-        let keys: Vec<_> = (0..1000)
-            .map(|n| entry(&format!("d{}/{n}", n % 7)))
-            .collect();
-        let (summary, ()) = export(
-            target,
-            futures::stream::iter(keys),
-            &mut RecordingObserver::default(),
-        )
-        .await
-        .unwrap();
+        let keys: Vec<_> = (0..1000).map(|n| entry(&format!("d{}/{n}", n % 7))).collect();
+        let (summary, ()) =
+            export(target, futures::stream::iter(keys), &mut RecordingObserver::default())
+                .await
+                .unwrap();
         assert_eq!((summary.keys, summary.bytes), (1000, 5000));
         assert_eq!(std::fs::read(wanted.join("d6/6")).unwrap(), b"value");
     }
@@ -274,13 +252,8 @@ mod tests {
         let target = Target::create(&dir.path().join("out"), b"").unwrap();
         let keys = ["../up", "a", "a/b", "ok"].map(entry);
         let mut observer = RecordingObserver::default();
-        let error = export(target, futures::stream::iter(keys), &mut observer)
-            .await
-            .unwrap_err();
-        assert!(matches!(
-            error,
-            TransferError::KeysNotExportable { count: 2 }
-        ));
+        let error = export(target, futures::stream::iter(keys), &mut observer).await.unwrap_err();
+        assert!(matches!(error, TransferError::KeysNotExportable { count: 2 }));
         assert!(observer.0[0].starts_with("../up: "), "{:?}", observer.0);
         assert!(observer.0[1].starts_with("a/b: "), "{:?}", observer.0);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

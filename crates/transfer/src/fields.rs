@@ -114,11 +114,7 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     let fields: Fields = serde_json::from_str(utf8(line)?).map_err(LineError::json)?;
     let key = field("key", fields.key, fields.key_base64)?;
     let elements = elements(fields.set, fields.set_base64)?;
-    let typed = typed(
-        fields.counter,
-        elements,
-        map(fields.map, fields.map_base64)?,
-    )?;
+    let typed = typed(fields.counter, elements, map(fields.map, fields.map_base64)?)?;
     let siblings = fields.siblings.unwrap_or_default();
     let expiring = fields.expiring.unwrap_or_default();
     let has_value = fields.value.is_some() || fields.value_base64.is_some();
@@ -156,11 +152,8 @@ fn typed(
     elements: Option<Vec<Bytes>>,
     map: Option<MapFields>,
 ) -> Result<Option<TypedValue>, LineError> {
-    let given = [
-        counter.map(TypedValue::Counter),
-        elements.map(TypedValue::Set),
-        map.map(TypedValue::Map),
-    ];
+    let given =
+        [counter.map(TypedValue::Counter), elements.map(TypedValue::Set), map.map(TypedValue::Map)];
     let mut given = given.into_iter().flatten();
     match (given.next(), given.next()) {
         (typed, None) => Ok(typed),
@@ -217,11 +210,7 @@ fn stored_value(sibling: Sibling) -> Result<StoredValue, LineError> {
 }
 
 fn bytes(text: String, is_base64: bool, name: &'static str) -> Result<Bytes, LineError> {
-    if is_base64 {
-        field(name, None, Some(text))
-    } else {
-        Ok(Bytes::from(text))
-    }
+    if is_base64 { field(name, None, Some(text)) } else { Ok(Bytes::from(text)) }
 }
 
 /// Decodes set elements and sorts them in byte order, as a read returns them.
@@ -272,11 +261,7 @@ fn field_value(wire: Field) -> Result<FieldValue, LineError> {
     let siblings =
         siblings.map(|sibling| stored_value(sibling).map(|stored_value| stored_value.value));
     Ok(FieldValue {
-        values: first
-            .into_iter()
-            .map(Ok)
-            .chain(siblings)
-            .collect::<Result<_, _>>()?,
+        values: first.into_iter().map(Ok).chain(siblings).collect::<Result<_, _>>()?,
         counter: wire.counter,
         elements: elements(wire.set, wire.set_base64)?.unwrap_or_default(),
         fields: map(wire.map, wire.map_base64)?.unwrap_or_default(),
@@ -353,31 +338,16 @@ mod tests {
     #[test]
     fn another_encoding_is_named() {
         let error = parse(b"{\"key\":\"caf\xe9\",\"value\":\"\"}").unwrap_err();
-        assert!(
-            error.to_string().starts_with("byte 12: 0xE9 is not UTF-8"),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with("byte 12: 0xE9 is not UTF-8"), "{error}");
     }
 
     #[test]
     fn unsupported_fields_are_rejected_by_name() {
         for (line, expected) in [
-            (
-                r#"{"key":"a","flags":0,"value":"x"}"#,
-                "unknown field `flags`",
-            ),
-            (
-                r#"{"key":"a","value":"x","ttl":"1s"}"#,
-                "unknown field `ttl`",
-            ),
-            (
-                r#"{"key":"a","value":"x","value":"y"}"#,
-                "duplicate field `value`",
-            ),
-            (
-                r#"{"key":"a","map":{"f":{},"f":{}}}"#,
-                "duplicate field `f`",
-            ),
+            (r#"{"key":"a","flags":0,"value":"x"}"#, "unknown field `flags`"),
+            (r#"{"key":"a","value":"x","ttl":"1s"}"#, "unknown field `ttl`"),
+            (r#"{"key":"a","value":"x","value":"y"}"#, "duplicate field `value`"),
+            (r#"{"key":"a","map":{"f":{},"f":{}}}"#, "duplicate field `f`"),
             (r#"{"key":"a","map":{"f":"v"}}"#, "column"),
             (r#"{"key":"a","value":"x","counter":1}"#, "one of"),
             (r#"{"key":"a","counter":1.5}"#, "column"),
@@ -386,14 +356,8 @@ mod tests {
                 r#"{"key":"a","set":["x"],"expiring":[{"expires_at":1797617768650026,"set":["y"]}]}"#,
                 "`expiring` may list only",
             ),
-            (
-                r#"{"key":"a","value":"x","expires_at":1797617768}"#,
-                "microseconds",
-            ),
-            (
-                r#"{"key":"a","siblings":[{"value":"x"}]}"#,
-                "neither `value`",
-            ),
+            (r#"{"key":"a","value":"x","expires_at":1797617768}"#, "microseconds"),
+            (r#"{"key":"a","siblings":[{"value":"x"}]}"#, "neither `value`"),
         ] {
             let error = parse(line.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");

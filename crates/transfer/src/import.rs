@@ -133,11 +133,7 @@ pub async fn import<S: Store>(
     loop {
         while open && in_flight.len() < in_flight_max && !backlog.ready.is_empty() {
             let count = batch_keys.min(backlog.ready.len());
-            in_flight.push(timed_transfer(
-                store,
-                backlog.ready.drain(..count).collect(),
-                &slots,
-            ));
+            in_flight.push(timed_transfer(store, backlog.ready.drain(..count).collect(), &slots));
         }
         if !open && in_flight.is_empty() {
             break;
@@ -213,9 +209,7 @@ fn final_result(
     match fatal_error {
         Some(error) => Err(error),
         None if summary.interrupted => Err(TransferError::Interrupted),
-        None if summary.failed > 0 => Err(TransferError::Incomplete {
-            failed: summary.failed,
-        }),
+        None if summary.failed > 0 => Err(TransferError::Incomplete { failed: summary.failed }),
         None => Ok(()),
     }
 }
@@ -253,10 +247,7 @@ async fn timed_transfer<S: Store>(
     let (keys, size_bytes) = (items.len(), items.iter().map(item_bytes).sum());
     let started = Instant::now();
     let results = transfer(store, items, slots, false).await;
-    (
-        results,
-        next_batch_keys(keys, size_bytes, started.elapsed()),
-    )
+    (results, next_batch_keys(keys, size_bytes, started.elapsed()))
 }
 
 /// Imports items as a batch, and the rest individually, each in one of `slots`. Returns results by name.
@@ -266,19 +257,13 @@ async fn transfer<S: Store>(
     slots: &Semaphore,
     is_atomic: bool,
 ) -> Vec<(String, Result<KeyOutcome, ClientError>)> {
-    let batch: Vec<_> = items
-        .iter()
-        .map(|item| (&item.key, &item.content))
-        .collect();
+    let batch: Vec<_> = items.iter().map(|item| (&item.key, &item.content)).collect();
     let outcomes = match store.import_batch(&batch, is_atomic).await {
         Ok(outcomes) => outcomes,
         // One invalid key fails the whole batch.
         Err(error) if is_final(&error) => vec![None; items.len()],
         Err(error) => {
-            return items
-                .into_iter()
-                .map(|item| (item.name, Err(error.clone())))
-                .collect();
+            return items.into_iter().map(|item| (item.name, Err(error.clone()))).collect();
         }
     };
     let (mut results, mut individual) = (Vec::new(), FuturesUnordered::new());
@@ -497,16 +482,10 @@ mod tests {
     async fn a_tree_becomes_keys_and_a_second_import_writes_nothing() {
         let (dir, store) = (tree(), Memory::default());
         let (summary, observer) = run(&store, dir.path(), "p/").await;
-        assert_eq!(
-            (summary.written, summary.unchanged, summary.failed),
-            (3, 0, 0)
-        );
+        assert_eq!((summary.written, summary.unchanged, summary.failed), (3, 0, 0));
         assert_eq!(
             observer.skipped,
-            [
-                (SkipKind::EmptyDir, "bare".to_owned()),
-                (SkipKind::SymbolicLink, "link".to_owned()),
-            ]
+            [(SkipKind::EmptyDir, "bare".to_owned()), (SkipKind::SymbolicLink, "link".to_owned()),]
         );
         let mut keys: Vec<Bytes> = store.values.borrow().keys().cloned().collect();
         keys.sort();
@@ -547,38 +526,23 @@ mod tests {
         let store = Memory::default();
         let (summary, observer) = run(&store, &path, "").await;
         assert_eq!((summary.written, summary.failed), (2, 2));
-        assert!(
-            observer.failed[0].0.ends_with("line 3"),
-            "{:?}",
-            observer.failed
-        );
-        assert!(
-            observer.failed[1].0.ends_with("line 4"),
-            "{:?}",
-            observer.failed
-        );
+        assert!(observer.failed[0].0.ends_with("line 3"), "{:?}", observer.failed);
+        assert!(observer.failed[1].0.ends_with("line 4"), "{:?}", observer.failed);
         assert_eq!(store.values.borrow()[&b"a"[..]], "1");
     }
 
     #[tokio::test]
     async fn a_bundle_gets_its_head_only_with_all_its_keys_however_many() {
         let (dir, store) = (tempfile::tempdir().unwrap(), Memory::default());
-        let (path, head) = (
-            dir.path().join("keys.jsonl"),
-            ".quorate/config/prefix/app/head",
-        );
-        let keys = [head.to_owned()]
-            .into_iter()
-            .chain((0..10_000).map(|index| format!("app/{index}")));
+        let (path, head) = (dir.path().join("keys.jsonl"), ".quorate/config/prefix/app/head");
+        let keys =
+            [head.to_owned()].into_iter().chain((0..10_000).map(|index| format!("app/{index}")));
         let lines =
             Vec::from_iter(keys.map(|key| format!(r#"{{"key":"{key}","value":"1"}}"#))).join("\n");
         for (ending, written, has_head) in [("\n{", 10_000, false), ("", 1, true)] {
             std::fs::write(&path, format!("{lines}{ending}")).unwrap();
             assert_eq!(run(&store, &path, "").await.0.written, written);
-            assert_eq!(
-                store.values.borrow().contains_key(head.as_bytes()),
-                has_head
-            );
+            assert_eq!(store.values.borrow().contains_key(head.as_bytes()), has_head);
         }
     }
 
@@ -616,28 +580,19 @@ mod tests {
                     follow_links,
                 };
                 let mut observer = RecordingObserver::default();
-                import(&store, options, &mut observer, std::future::pending())
-                    .await
-                    .1
-                    .unwrap();
+                import(&store, options, &mut observer, std::future::pending()).await.1.unwrap();
                 assert_eq!(observer.skipped, []);
             }
         }
         let mut keys: Vec<Bytes> = store.values.borrow().keys().cloned().collect();
         keys.sort();
-        assert_eq!(
-            keys,
-            ["a/port", "a/sub/file", "b/etc/port", "b/etc/sub/file"]
-        );
+        assert_eq!(keys, ["a/port", "a/sub/file", "b/etc/port", "b/etc/sub/file"]);
     }
 
     #[tokio::test]
     async fn what_cannot_be_imported_is_refused() {
         let dir = tree();
-        for (name, expected) in [
-            ("empty", "neither a directory nor"),
-            ("none", "cannot import"),
-        ] {
+        for (name, expected) in [("empty", "neither a directory nor"), ("none", "cannot import")] {
             let options = ImportOptions {
                 records: Default::default(),
                 path: dir.path().join(name),

@@ -71,9 +71,7 @@ impl LineError {
     /// Converts a JSON error, dropping its line number, which only the file's reader knows.
     pub(super) fn json(error: serde_json::Error) -> Self {
         let text = error.to_string();
-        let problem = text
-            .rsplit_once(" at line ")
-            .map_or(&*text, |(text, _)| text);
+        let problem = text.rsplit_once(" at line ").map_or(&*text, |(text, _)| text);
         let problem = format!("column {}: {problem}", error.column());
         match error.classify() {
             Category::Data => Self::Field(problem),
@@ -113,9 +111,9 @@ pub fn field(
 ) -> Result<Bytes, LineError> {
     match (text, encoded) {
         (Some(text), None) => Ok(Bytes::from(text)),
-        (None, Some(encoded)) => decode(&encoded)
-            .map(Bytes::from)
-            .map_err(|error| LineError::Base64(name, error)),
+        (None, Some(encoded)) => {
+            decode(&encoded).map(Bytes::from).map_err(|error| LineError::Base64(name, error))
+        }
         (None, None) => Err(LineError::Missing(name)),
         (Some(_), Some(_)) => Err(LineError::BothEncodings(name)),
     }
@@ -142,12 +140,7 @@ fn decode(text: &str) -> Result<Vec<u8>, Base64Error> {
 pub fn write(writer: &mut impl Write, key: &[u8], content: &Content) -> io::Result<()> {
     // Most keys have one text value, which needs no intermediate object.
     if let Content::Values(values) = content
-        && let [
-            StoredValue {
-                value,
-                expires_at: None,
-            },
-        ] = &values[..]
+        && let [StoredValue { value, expires_at: None }] = &values[..]
         && let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value))
     {
         writer.write_all(b"{\"key\":")?;
@@ -219,24 +212,15 @@ fn put_stored_value(object: &mut Map<String, Value>, stored: &StoredValue) {
 /// Any error of the reader.
 pub fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
-    let consumed = reader
-        .by_ref()
-        .take(LINE_MAX_BYTES + 1)
-        .read_until(b'\n', &mut line)? as u64;
+    let consumed = reader.by_ref().take(LINE_MAX_BYTES + 1).read_until(b'\n', &mut line)? as u64;
     if consumed == 0 {
         return Ok(None);
     }
     if consumed > LINE_MAX_BYTES && line.last() != Some(&b'\n') {
         let rest = reader.skip_until(b'\n')? as u64;
-        return Ok(Some(Line {
-            text: Err(LineError::TooLong),
-            consumed_bytes: consumed + rest,
-        }));
+        return Ok(Some(Line { text: Err(LineError::TooLong), consumed_bytes: consumed + rest }));
     }
-    Ok(Some(Line {
-        text: Ok(line),
-        consumed_bytes: consumed,
-    }))
+    Ok(Some(Line { text: Ok(line), consumed_bytes: consumed }))
 }
 
 #[cfg(test)]
@@ -258,10 +242,7 @@ mod tests {
         let parsed = parse(br#"{"key":"a","value":"1","revision":7}"#).unwrap();
         assert_eq!((&parsed.key[..], parsed.content), (&b"a"[..], value(b"1")));
         let parsed = parse(br#"{"key_base64":"/w==","value":""}"#).unwrap();
-        assert_eq!(
-            (&parsed.key[..], parsed.content),
-            (&b"\xff"[..], value(b""))
-        );
+        assert_eq!((&parsed.key[..], parsed.content), (&b"\xff"[..], value(b"")));
     }
 
     #[test]
@@ -309,29 +290,14 @@ mod tests {
 
     fn contents() -> impl Strategy<Value = Content> {
         let times = proptest::option::of(1_000_000_000_000_000..u64::MAX);
-        let stored = (some_bytes(), times).prop_map(|(value, at)| StoredValue {
-            value,
-            expires_at: at.map(Timestamp),
-        });
+        let stored = (some_bytes(), times)
+            .prop_map(|(value, at)| StoredValue { value, expires_at: at.map(Timestamp) });
         let values = || proptest::collection::vec(some_bytes(), 0..3);
         let field = (values(), any::<Option<i64>>(), names(), names());
         let field = field.prop_map(|(values, counter, elements, names)| {
-            let inner = |name| {
-                (
-                    name,
-                    FieldValue {
-                        counter: Some(7),
-                        ..FieldValue::default()
-                    },
-                )
-            };
+            let inner = |name| (name, FieldValue { counter: Some(7), ..FieldValue::default() });
             let fields = names.into_iter().map(inner).collect();
-            FieldValue {
-                values,
-                counter,
-                elements,
-                fields,
-            }
+            FieldValue { values, counter, elements, fields }
         });
         let map = proptest::collection::btree_map(some_bytes(), field, 0..4);
         prop_oneof![

@@ -22,15 +22,10 @@ pub const MARKS_FILE: &str = ".quorate-secrets";
 pub(crate) fn covering<'a>(secrets: &'a Secrets, key: &[u8]) -> Vec<&'a str> {
     let marks = secrets.prefixes().iter().map(String::as_str);
     if !holds_history_value(key) {
-        return marks
-            .filter(|mark| key.starts_with(mark.as_bytes()))
-            .collect();
+        return marks.filter(|mark| key.starts_with(mark.as_bytes())).collect();
     }
     let overlaps = |mark: &&str| {
-        mark.is_empty()
-            || overlapping_directories(mark)
-                .iter()
-                .any(|dir| key.starts_with(dir))
+        mark.is_empty() || overlapping_directories(mark).iter().any(|dir| key.starts_with(dir))
     };
     let mut marks: Vec<&str> = marks.filter(overlaps).collect();
     if !marks.is_empty() {
@@ -45,9 +40,7 @@ pub fn relative(secrets: &Secrets, key: &[u8], prefix: &[u8]) -> Vec<String> {
     let marks = covering(secrets, key).into_iter();
     let marks = marks
         .filter(|mark| mark.as_bytes().starts_with(prefix) || prefix.starts_with(mark.as_bytes()));
-    marks
-        .map(|mark| mark.get(prefix.len()..).unwrap_or_default().to_owned())
-        .collect()
+    marks.map(|mark| mark.get(prefix.len()..).unwrap_or_default().to_owned()).collect()
 }
 
 /// The file with the marks of a directory or document.
@@ -83,10 +76,7 @@ pub fn read(path: &Path) -> Result<BTreeSet<String>, TransferError> {
     let file = file_of(path);
     match open_text(&file) {
         Err(TransferError::File { source, .. })
-            if matches!(
-                source.kind(),
-                ErrorKind::NotFound | ErrorKind::InvalidFilename
-            ) =>
+            if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) =>
         {
             Ok(BTreeSet::new())
         }
@@ -121,9 +111,7 @@ pub fn of_import(options: &ImportOptions) -> Result<BTreeSet<String>, TransferEr
             }
         }
     }
-    let marks = marks
-        .iter()
-        .map(|mark| [&options.prefix[..], mark.as_bytes()].concat());
+    let marks = marks.iter().map(|mark| [&options.prefix[..], mark.as_bytes()].concat());
     let marks = marks.filter(|mark| !mark.starts_with(RESERVED_PREFIX.as_bytes()));
     marks
         .map(|mark| {

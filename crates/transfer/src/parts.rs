@@ -48,11 +48,7 @@ fn flatten_field(field: FieldValue, path: &[Bytes], parts: &mut Vec<Part>) {
     let leaves = (field.values.into_iter().map(Leaf::Value))
         .chain(field.counter.map(Leaf::Counter))
         .chain(field.elements.into_iter().map(Leaf::Element));
-    parts.extend(leaves.map(|leaf| Part {
-        path: path.to_vec(),
-        leaf,
-        expires_at: None,
-    }));
+    parts.extend(leaves.map(|leaf| Part { path: path.to_vec(), leaf, expires_at: None }));
     for (name, inner) in field.fields {
         flatten_field(inner, &[path, &[name]].concat(), parts);
     }
@@ -109,11 +105,7 @@ fn by_path(parts: &[Part]) -> BTreeMap<&[Bytes], Field> {
 /// A write of `change` to the field at `path`.
 fn write(path: &[Bytes], change: Change, expires_at: Option<Timestamp>, as_sibling: bool) -> Write {
     let nest = |inner, name: &Bytes| Change::Fields(vec![(name.clone(), inner)]);
-    Write::Change {
-        change: path.iter().rev().fold(change, nest),
-        as_sibling,
-        expires_at,
-    }
+    Write::Change { change: path.iter().rev().fold(change, nest), as_sibling, expires_at }
 }
 
 /// The writes that turn the parts `present` into `wanted`, or none if they already match. `all_expire` means
@@ -131,8 +123,7 @@ pub(super) fn writes(wanted: &[Part], present: &[Part], all_expire: bool) -> Vec
         let new = wanted.get(path).unwrap_or(&empty);
         // Only a delete removes values or a counter, and an existing counter keeps its expiry.
         let keeps_counter = old.counter.is_none_or(|(_, old_expiry)| {
-            new.counter
-                .is_some_and(|(_, expiry)| matches(expiry, old_expiry))
+            new.counter.is_some_and(|(_, expiry)| matches(expiry, old_expiry))
         });
         if !keeps_counter || new.values.is_empty() && !old.values.is_empty() {
             deleted = Some(path);
@@ -142,10 +133,7 @@ pub(super) fn writes(wanted: &[Part], present: &[Part], all_expire: bool) -> Vec
             });
             continue;
         }
-        let extra = old
-            .elements
-            .keys()
-            .filter(|it| !new.elements.contains_key(*it));
+        let extra = old.elements.keys().filter(|it| !new.elements.contains_key(*it));
         let extra: Vec<Bytes> = extra.cloned().collect();
         if !extra.is_empty() {
             writes.push(write(path, Change::Remove(extra), None, false));
@@ -168,11 +156,7 @@ pub(super) fn writes(wanted: &[Part], present: &[Part], all_expire: bool) -> Vec
         }
         let mut added: BTreeMap<Option<Timestamp>, Vec<Bytes>> = BTreeMap::new();
         for (element, at) in new.elements {
-            if !old
-                .elements
-                .get(&element)
-                .is_some_and(|old| matches(at, *old))
-            {
+            if !old.elements.get(&element).is_some_and(|old| matches(at, *old)) {
                 added.entry(at).or_default().push(element);
             }
         }
@@ -198,22 +182,12 @@ mod tests {
     fn element_with_another_expiry_is_added_again() {
         let element = |name: &'static str, expiry| part(&[], Leaf::Element(name.into()), expiry);
         let wanted = [element("a", 60), element("b", 90), element("c", 0)];
-        let present = [
-            element("a", 61),
-            element("b", 0),
-            element("c", 0),
-            element("d", 0),
-        ];
+        let present = [element("a", 61), element("b", 0), element("c", 0), element("d", 0)];
         assert_eq!(
             writes(&wanted, &present, false),
             [
                 write(&[], Change::Remove(vec!["d".into()]), None, false),
-                write(
-                    &[],
-                    Change::Add(vec!["b".into()]),
-                    wanted[1].expires_at,
-                    false
-                ),
+                write(&[], Change::Add(vec!["b".into()]), wanted[1].expires_at, false),
             ]
         );
         assert_eq!(writes(&wanted, &wanted, false), []);
@@ -233,12 +207,7 @@ mod tests {
             writes(&wanted, &parts(0), false),
             [
                 write(&wanted[0].path, Change::Delete, None, false),
-                write(
-                    &wanted[0].path,
-                    Change::Increment(5),
-                    wanted[0].expires_at,
-                    false
-                ),
+                write(&wanted[0].path, Change::Increment(5), wanted[0].expires_at, false),
                 write(&wanted[1].path, Change::Put("v".into()), None, false),
             ]
         );

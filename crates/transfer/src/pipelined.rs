@@ -34,14 +34,8 @@ impl Default for Levels {
     /// Uses the keyspace's default levels, and an eventual quorum for merged content.
     fn default() -> Self {
         let ladder = Some(Ladder::from(EVENTUAL_LEVEL));
-        let read = ReadOptions {
-            ladder: ladder.clone(),
-            ..ReadOptions::default()
-        };
-        let write = WriteOptions {
-            ladder,
-            ..WriteOptions::default()
-        };
+        let read = ReadOptions { ladder: ladder.clone(), ..ReadOptions::default() };
+        let write = WriteOptions { ladder, ..WriteOptions::default() };
         Self {
             read: ReadOptions::default(),
             write: WriteOptions::default(),
@@ -75,10 +69,8 @@ impl PipelinedStore {
             _ if !levels.keeps_concurrent => Some("--level is not an eventual level".to_owned()),
             _ => None,
         };
-        let is_plain = matches!(
-            keyspace.conflict,
-            ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins
-        );
+        let is_plain =
+            matches!(keyspace.conflict, ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins);
         Self {
             pipeline: client.pipeline(),
             has_batches: is_plain
@@ -101,24 +93,14 @@ impl Store for PipelinedStore {
             let problem = format!("{reason}, which allows only one value per key");
             return Err(FieldError::new("siblings", problem).into());
         }
-        let options = if wanted.needs_merge() {
-            &self.levels.merged.0
-        } else {
-            &self.levels.read
-        };
+        let options = if wanted.needs_merge() { &self.levels.merged.0 } else { &self.levels.read };
         let response = self.pipeline.get_with(key, options.clone()).await?;
         Ok(content(response))
     }
 
     async fn write(&self, key: Bytes, write: Write, wanted: &Content) -> Result<(), ClientError> {
         // The first value is written like any single value, so that the log shows it immediately.
-        let is_first = matches!(
-            write,
-            Write::Put {
-                as_sibling: false,
-                ..
-            }
-        );
+        let is_first = matches!(write, Write::Put { as_sibling: false, .. });
         let options = if wanted.needs_merge() && !is_first {
             &self.levels.merged.1
         } else {
@@ -128,10 +110,7 @@ impl Store for PipelinedStore {
         let context = |beside: bool| beside.then(Bytes::new);
         let ttl = |at: Timestamp| at.saturating_duration_since(self.now()).max(TTL_MIN);
         match write {
-            Write::Put {
-                stored: held,
-                as_sibling: beside,
-            } => {
+            Write::Put { stored: held, as_sibling: beside } => {
                 let options = WriteOptions {
                     ttl: held.expires_at.map(ttl),
                     context: context(beside),
@@ -140,11 +119,7 @@ impl Store for PipelinedStore {
                 let put = self.pipeline.put_with(key, held.value, options);
                 put.await.map(drop)
             }
-            Write::Change {
-                change,
-                as_sibling: beside,
-                expires_at,
-            } => {
+            Write::Change { change, as_sibling: beside, expires_at } => {
                 let options = WriteOptions {
                     ttl: expires_at.map(ttl),
                     context: context(beside),
@@ -155,9 +130,7 @@ impl Store for PipelinedStore {
             Write::Delete => {
                 // A mixed keyspace deletes counters only in its log, which may lack amounts that the merged
                 // read saw. Its context covers them.
-                let read = self
-                    .pipeline
-                    .get_with(key.clone(), self.levels.merged.0.clone());
+                let read = self.pipeline.get_with(key.clone(), self.levels.merged.0.clone());
                 let options = WriteOptions {
                     context: Some(read.await?.receipt.context),
                     ..WriteOptions::default()
@@ -194,10 +167,7 @@ impl Store for PipelinedStore {
             return Vec::new();
         }
         // An import needs no permission on the metadata. Its writes report other errors.
-        self.pipeline
-            .config_prefixes(CONFIGURATIONS_MAX)
-            .await
-            .unwrap_or_default()
+        self.pipeline.config_prefixes(CONFIGURATIONS_MAX).await.unwrap_or_default()
     }
 
     fn now(&self) -> Timestamp {

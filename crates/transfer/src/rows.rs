@@ -81,9 +81,7 @@ pub async fn rows(
         let (incomplete, pipeline) = (Arc::clone(&incomplete), pipeline.clone());
         let read = ReadOptions { at, ..read.clone() };
         let rows = stream::iter(page.entries).map(move |entry| {
-            let get = incomplete
-                .contains(&entry)
-                .then(|| (pipeline.clone(), read.clone()));
+            let get = incomplete.contains(&entry).then(|| (pipeline.clone(), read.clone()));
             async move {
                 match get {
                     Some((pipeline, read)) => read_full_row(&pipeline, entry.key, read).await,
@@ -116,18 +114,11 @@ async fn find_keys_with_siblings(
     client: &Client,
     options: &ScanOptions,
 ) -> Result<IncompleteKeys, ClientError> {
-    let first = ScanOptions {
-        limit: 1,
-        keys_only: true,
-        ..options.clone()
-    };
+    let first = ScanOptions { limit: 1, keys_only: true, ..options.clone() };
     let since = client.scan(first).await?.at;
     let eventual = ScanOptions {
         keys_only: true,
-        read: ReadOptions {
-            ladder: Some(EVENTUAL_LEVEL.into()),
-            ..options.read.clone()
-        },
+        read: ReadOptions { ladder: Some(EVENTUAL_LEVEL.into()), ..options.read.clone() },
         ..options.clone()
     };
     let entries = client.scan_all(eventual);
@@ -145,10 +136,7 @@ fn row(entry: Entry) -> Row {
 }
 
 fn stored_value(entry: Entry) -> StoredValue {
-    StoredValue {
-        value: entry.value,
-        expires_at: entry.expires_at,
-    }
+    StoredValue { value: entry.value, expires_at: entry.expires_at }
 }
 
 async fn read_full_row(
@@ -178,11 +166,7 @@ pub fn content(response: Got) -> Option<Content> {
             Content::Expiring(parts)
         }
         None => Content::Values(
-            [first]
-                .into_iter()
-                .chain(response.siblings)
-                .map(stored_value)
-                .collect(),
+            [first].into_iter().chain(response.siblings).map(stored_value).collect(),
         ),
     })
 }

@@ -127,10 +127,7 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<SourceEvent>
     } else if !metadata.is_dir() {
         return Err(TransferError::NotImportable { path: options.path });
     } else if options.records.key_field.is_some() {
-        return Err(records::invalid(
-            &options.path,
-            "--key-field needs a file, not a directory",
-        ));
+        return Err(records::invalid(&options.path, "--key-field needs a file, not a directory"));
     } else {
         None
     };
@@ -256,10 +253,7 @@ impl SourceReader {
         );
         match error.io_error() {
             Some(cause) => self.fail(name, cause),
-            None => self.fail(
-                name,
-                "a symbolic link points to one of its parent directories",
-            ),
+            None => self.fail(name, "a symbolic link points to one of its parent directories"),
         }
     }
 
@@ -293,12 +287,9 @@ impl SourceReader {
         let permit = self.reserve_budget(size_bytes)?;
         match read_value(entry.path()) {
             Err(problem) => self.fail(name, problem),
-            Ok(value) => self.send(SourceEvent::Item(Item {
-                key,
-                content: value.into(),
-                name,
-                permit,
-            })),
+            Ok(value) => {
+                self.send(SourceEvent::Item(Item { key, content: value.into(), name, permit }))
+            }
         }
     }
 
@@ -313,20 +304,13 @@ impl SourceReader {
             match parsed {
                 Err(error) => self.fail(name, error)?,
                 Ok(parsed) => {
-                    let ParsedLine {
-                        key,
-                        content,
-                        left_out,
-                    } = parsed;
+                    let ParsedLine { key, content, left_out } = parsed;
                     let key = prefixed(&options.prefix, key);
                     let permit = self.reserve_budget(key.len() as u64 + content.size_bytes())?;
                     // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
                         let key = path::display_key(&key);
-                        self.fail(
-                            name,
-                            format!("key {key:?} already appears in an earlier line"),
-                        )?;
+                        self.fail(name, format!("key {key:?} already appears in an earlier line"))?;
                         continue;
                     }
                     if left_out > 0 {
@@ -337,12 +321,7 @@ impl SourceReader {
                         let name = name.clone();
                         self.send(SourceEvent::LeftOut { name, detail })?;
                     }
-                    self.send(SourceEvent::Item(Item {
-                        key,
-                        content,
-                        name,
-                        permit,
-                    }))?;
+                    self.send(SourceEvent::Item(Item { key, content, name, permit }))?;
                 }
             }
         }

@@ -36,10 +36,7 @@ pub struct Target {
 
 #[derive(Debug)]
 enum Output {
-    Dir {
-        last_created_dir: PathBuf,
-        prefix_bytes: usize,
-    },
+    Dir { last_created_dir: PathBuf, prefix_bytes: usize },
     Lines(BufWriter<File>),
 }
 
@@ -101,11 +98,7 @@ impl Target {
             // A new file, because another user may have opened the first one.
             Output::Lines(writer) => fs::remove_file(&self.partial)
                 .and_then(|()| {
-                    OpenOptions::new()
-                        .write(true)
-                        .create_new(true)
-                        .mode(0o600)
-                        .open(&self.partial)
+                    OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.partial)
                 })
                 .map(|file| *writer.get_mut() = file),
         };
@@ -152,10 +145,7 @@ impl Target {
                     .map(|()| Ok(None))
                     .map_err(|error| TransferError::file("write", &self.partial, error));
             }
-            Output::Dir {
-                last_created_dir,
-                prefix_bytes,
-            } => (last_created_dir, *prefix_bytes),
+            Output::Dir { last_created_dir, prefix_bytes } => (last_created_dir, *prefix_bytes),
         };
         let (value, left_out) = match content {
             Content::Values(values) => match &values[..] {
@@ -172,8 +162,7 @@ impl Target {
         if file == self.partial.join(marks::MARKS_FILE) {
             return Ok(Err(KeyPathError::Reserved));
         }
-        self.marks
-            .extend(marks::relative(&self.secrets, key, &key[..prefix_bytes]));
+        self.marks.extend(marks::relative(&self.secrets, key, &key[..prefix_bytes]));
         match write_file(&file, value, last_created_dir) {
             Ok(()) => Ok(Ok(left_out)),
             Err(error) if is_conflict(&error) => Ok(Err(KeyPathError::FileAndDir)),
@@ -244,26 +233,18 @@ fn check_free(final_path: &Path, lines: bool) -> Result<(), TransferError> {
     if !lines && metadata.is_dir() && is_empty() {
         return Ok(());
     }
-    Err(TransferError::TargetExists {
-        path: final_path.to_owned(),
-    })
+    Err(TransferError::TargetExists { path: final_path.to_owned() })
 }
 
 /// Writes a new file. The last argument caches a directory that is known to exist: keys arrive in order, so
 /// the next file usually has the same parent.
 fn write_file(file: &Path, value: &[u8], last_created_dir: &mut PathBuf) -> io::Result<()> {
-    let parent = file
-        .parent()
-        .expect("a file is inside the export directory");
+    let parent = file.parent().expect("a file is inside the export directory");
     if parent != last_created_dir {
         fs::create_dir_all(parent)?;
         parent.clone_into(last_created_dir);
     }
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(file)?
-        .write_all(value)
+    OpenOptions::new().write(true).create_new(true).open(file)?.write_all(value)
 }
 
 /// Keys are unique, so an existing path means a file where a directory is needed, or the reverse.
@@ -307,15 +288,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut target = Target::create(&dir.path().join("out"), b"").unwrap();
         target.put(b"a", b"1").unwrap().unwrap();
-        assert_eq!(
-            target.put(b"a/b", b"2").unwrap(),
-            Err(KeyPathError::FileAndDir)
-        );
+        assert_eq!(target.put(b"a/b", b"2").unwrap(), Err(KeyPathError::FileAndDir));
         target.put(b"c/d", b"1").unwrap().unwrap();
-        assert_eq!(
-            target.put(b"c", b"2").unwrap(),
-            Err(KeyPathError::FileAndDir)
-        );
+        assert_eq!(target.put(b"c", b"2").unwrap(), Err(KeyPathError::FileAndDir));
         assert_eq!(target.put(b"../x", b"2").unwrap(), Err(KeyPathError::Dots));
     }
 

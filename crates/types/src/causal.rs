@@ -85,33 +85,21 @@ impl Actor {
     /// The range's Raft log. Its counters are revisions.
     pub const LOG: Actor = Actor { disk: 0, start: 0 };
     /// The actor of eventual values written by a restore. No node has this ID.
-    pub const RESTORE: Actor = Actor {
-        disk: 1 << 32,
-        start: 1,
-    };
+    pub const RESTORE: Actor = Actor { disk: 1 << 32, start: 1 };
     /// Writes nothing. Its counter is the number of the last merge before which all link dots were repaired.
-    pub const MERGE: Actor = Actor {
-        disk: (1 << 32) + 1,
-        start: 1,
-    };
+    pub const MERGE: Actor = Actor { disk: (1 << 32) + 1, start: 1 };
     /// The lowest disk identity of a link's actor, and the number of such identities.
     const LINK_DISKS: u64 = 1 << 48;
 
     /// The actor of a link that the low 48 bits of `random` select. The link, not a node, assigns its
     /// dots. They are unique within the keyspace, and the actor is never closed.
     pub const fn for_link(random: u64) -> Actor {
-        Actor {
-            disk: Self::LINK_DISKS + random % Self::LINK_DISKS,
-            start: 1,
-        }
+        Actor { disk: Self::LINK_DISKS + random % Self::LINK_DISKS, start: 1 }
     }
 
     /// Like [`Actor::for_link`], for copies of values that have a lease in the other cluster.
     pub const fn for_leased_copies(random: u64) -> Actor {
-        Actor {
-            disk: 2 * Self::LINK_DISKS + random % Self::LINK_DISKS,
-            start: 1,
-        }
+        Actor { disk: 2 * Self::LINK_DISKS + random % Self::LINK_DISKS, start: 1 }
     }
 
     /// Whether [`Actor::for_leased_copies`] can return this actor. Its values must not outlive their link.
@@ -179,13 +167,7 @@ mod tests {
 
     #[test]
     fn dots_round_trip_through_text() {
-        let dot = Dot::new(
-            Actor {
-                disk: 0x1f,
-                start: 3,
-            },
-            12,
-        );
+        let dot = Dot::new(Actor { disk: 0x1f, start: 3 }, 12);
         assert_eq!(dot.to_string().parse::<Dot>().unwrap(), dot);
         for text in ["", "log:4", "1.2", "1:2", "1.2:x", "g.1:1", "1.2:3:4"] {
             assert!(text.parse::<Dot>().is_err(), "{text}");

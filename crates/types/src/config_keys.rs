@@ -65,9 +65,7 @@ pub fn config_folders(prefix: &[u8]) -> Vec<Bytes> {
     }
     // `app/` covers the directory `app`, and its subdirectories, whose names continue with an escaped slash.
     let below = format!("{CONFIG_FOLDERS}{}", escape(prefix));
-    let itself = prefix
-        .strip_suffix(b"/")
-        .filter(|name| !name.ends_with(b"/"));
+    let itself = prefix.strip_suffix(b"/").filter(|name| !name.ends_with(b"/"));
     let itself = itself.map(|name| format!("{CONFIG_FOLDERS}{}/", escape(name)));
     itself.into_iter().chain([below]).map(Bytes::from).collect()
 }
@@ -86,23 +84,15 @@ pub fn overlapping_directories(prefix: &str) -> Vec<Bytes> {
 
 /// Whether a key holds an earlier or staged value of a configuration.
 pub fn holds_history_value(key: &[u8]) -> bool {
-    let path = key
-        .strip_prefix(CONFIG_FOLDERS.as_bytes())
-        .unwrap_or_default();
-    matches!(
-        path.split(|byte| *byte == b'/').nth(1),
-        Some(b"content" | b"staged")
-    )
+    let path = key.strip_prefix(CONFIG_FOLDERS.as_bytes()).unwrap_or_default();
+    matches!(path.split(|byte| *byte == b'/').nth(1), Some(b"content" | b"staged"))
 }
 
 /// The quota of each of the [`config_folders`] of a prefix with this quota. A quota that limits only keys
 /// allows each of them a value of `value_max_bytes`.
 pub fn history_quota(quota: PrefixQuota, value_max_bytes: u32) -> PrefixQuota {
-    let scaled = |limit: u64, base: u64| {
-        limit
-            .saturating_mul(HISTORY_QUOTA_FACTOR)
-            .saturating_add(base)
-    };
+    let scaled =
+        |limit: u64, base: u64| limit.saturating_mul(HISTORY_QUOTA_FACTOR).saturating_add(base);
     let bytes = match quota.max_bytes {
         0 => quota.max_keys.saturating_mul(value_max_bytes.into()),
         bytes => bytes,
@@ -124,10 +114,8 @@ mod tests {
     fn prefix_covers_its_directory_and_subdirectories() {
         let check = |prefix: &str, expected: &[&str]| {
             let dirs = config_folders(prefix.as_bytes());
-            let expected: Vec<String> = expected
-                .iter()
-                .map(|name| format!("{CONFIG_FOLDERS}{name}"))
-                .collect();
+            let expected: Vec<String> =
+                expected.iter().map(|name| format!("{CONFIG_FOLDERS}{name}")).collect();
             assert_eq!(dirs, expected, "{prefix}");
         };
         check("app/", &["app/", "app%2F"]);

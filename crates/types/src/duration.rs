@@ -35,10 +35,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (amount, unit) = text.split_at(digits);
     let amount: u64 = amount.parse().map_err(|_| invalid())?;
-    let (_, unit_nanos) = UNITS
-        .into_iter()
-        .find(|(name, _)| *name == unit)
-        .ok_or_else(invalid)?;
+    let (_, unit_nanos) = UNITS.into_iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
     amount
         .checked_mul(unit_nanos)
         .map(Duration::from_nanos)

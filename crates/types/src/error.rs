@@ -209,11 +209,7 @@ pub struct ParseError {
 impl ParseError {
     /// An error about `input`, which is not a `what`.
     pub fn new(what: &'static str, input: &str, allowed: impl Into<String>) -> Self {
-        Self {
-            what,
-            input: truncate_input(input),
-            allowed: allowed.into(),
-        }
+        Self { what, input: truncate_input(input), allowed: allowed.into() }
     }
 }
 
@@ -239,9 +235,6 @@ pub struct FieldError {
 impl FieldError {
     /// An error about `field`.
     pub fn new(field: &'static str, problem: impl Into<String>) -> Self {
-        Self {
-            field,
-            problem: problem.into(),
-        }
+        Self { field, problem: problem.into() }
     }
 }

@@ -46,11 +46,7 @@ impl ExpiryClock {
 
     /// The clock as it was at an earlier revision time.
     pub fn rewound_to(self, now: Timestamp) -> ExpiryClock {
-        if now > self.wall() {
-            ExpiryClock { now, ..self }
-        } else {
-            now.into()
-        }
+        if now > self.wall() { ExpiryClock { now, ..self } } else { now.into() }
     }
 
     /// Whether any value can expire before the wall clock reaches its stored expiry.
@@ -71,25 +67,17 @@ impl ExpiryClock {
 
     /// The time to compare with a value's expiry.
     pub fn time_for(self, lifetime: Lifetime) -> Timestamp {
-        if self.is_in_revision_time(lifetime) {
-            self.now
-        } else {
-            self.wall()
-        }
+        if self.is_in_revision_time(lifetime) { self.now } else { self.wall() }
     }
 
     /// Whether a value has expired.
     pub fn has_expired(self, lifetime: Lifetime) -> bool {
-        lifetime
-            .expiry
-            .is_some_and(|at| at <= self.time_for(lifetime))
+        lifetime.expiry.is_some_and(|at| at <= self.time_for(lifetime))
     }
 
     /// The wall-clock time at which a value expires, as clients see it.
     pub fn wall_expiry(self, lifetime: Lifetime) -> Option<Timestamp> {
-        let lead = self
-            .time_for(lifetime)
-            .saturating_duration_since(self.wall());
+        let lead = self.time_for(lifetime).saturating_duration_since(self.wall());
         Some(lifetime.expiry?.saturating_sub(lead))
     }
 }
@@ -128,16 +116,11 @@ mod tests {
     fn no_value_expires_early_and_clients_see_the_true_expiry() {
         // At second 1,000, revisions leap to second 2,000.
         let clock = |wall| ExpiryClock::from_wall(second(wall), Duration::from_secs(1_000));
-        for (written, ttl, end) in [
-            (990, 60, 1_050),
-            (990, 5_000, 5_990),
-            (2_000, 60, 1_060),
-            (2_000, 5_000, 7_000),
-        ] {
-            let lifetime = Lifetime {
-                timestamp: second(written),
-                expiry: Some(second(written + ttl)),
-            };
+        for (written, ttl, end) in
+            [(990, 60, 1_050), (990, 5_000, 5_990), (2_000, 60, 1_060), (2_000, 5_000, 7_000)]
+        {
+            let lifetime =
+                Lifetime { timestamp: second(written), expiry: Some(second(written + ttl)) };
             let expired_at = (1_000..).find(|wall| clock(*wall).has_expired(lifetime));
             assert_eq!(expired_at, Some(end), "{lifetime:?}");
             assert_eq!(clock(1_000).wall_expiry(lifetime), Some(second(end)));

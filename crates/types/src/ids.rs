@@ -101,9 +101,7 @@ impl FromStr for ClientId {
         if text.len() > 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(invalid());
         }
-        u64::from_str_radix(text, 16)
-            .map(Self)
-            .map_err(|_| invalid())
+        u64::from_str_radix(text, 16).map(Self).map_err(|_| invalid())
     }
 }
 
@@ -121,10 +119,7 @@ impl LeaseId {
 
     /// Derives a lease ID from the ID of the grant request, so that every retry gets the same one.
     pub fn drawn(request: &RequestId) -> LeaseId {
-        let name = [
-            request.client.0.to_be_bytes(),
-            request.sequence.to_be_bytes(),
-        ];
+        let name = [request.client.0.to_be_bytes(), request.sequence.to_be_bytes()];
         let drawn = crate::stable_hash::stable_hash(&name.concat()) & LeaseId::MAX.0;
         LeaseId(drawn.max(1))
     }
@@ -153,11 +148,7 @@ impl FromStr for LeaseId {
             return Err(invalid());
         }
         let id = u64::from_str_radix(text, 16).map_err(|_| invalid())?;
-        if (1..=LeaseId::MAX.0).contains(&id) {
-            Ok(LeaseId(id))
-        } else {
-            Err(invalid())
-        }
+        if (1..=LeaseId::MAX.0).contains(&id) { Ok(LeaseId(id)) } else { Err(invalid()) }
     }
 }
 
@@ -182,13 +173,8 @@ impl FromStr for RequestId {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let invalid = || {
-            ParseError::new(
-                "request id",
-                text,
-                "CLIENT-SEQUENCE, as in 00c0ffee00000001-42",
-            )
-        };
+        let invalid =
+            || ParseError::new("request id", text, "CLIENT-SEQUENCE, as in 00c0ffee00000001-42");
         let (client, sequence) = text.split_once('-').ok_or_else(invalid)?;
         Ok(Self {
             client: client.parse().map_err(|_| invalid())?,
@@ -224,10 +210,8 @@ impl FromStr for RequestHandle {
                 "rRANGE-CLIENT-SEQUENCE, as in r7-00c0ffee00000001-42",
             )
         };
-        let (range, request) = text
-            .strip_prefix('r')
-            .and_then(|rest| rest.split_once('-'))
-            .ok_or_else(invalid)?;
+        let (range, request) =
+            text.strip_prefix('r').and_then(|rest| rest.split_once('-')).ok_or_else(invalid)?;
         Ok(Self {
             range: range.parse().map_err(|_| invalid())?,
             request: request.parse().map_err(|_| invalid())?,

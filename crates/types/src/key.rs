@@ -74,9 +74,8 @@ impl Partitioning {
     /// before it ends, the first begins and the last ends with the keyspace.
     pub fn intervals(&self, keyspace: KeyspaceId) -> Vec<KeyInterval> {
         let whole = keyspace_interval(keyspace);
-        let mut intervals: Vec<KeyInterval> = (0..self.buckets())
-            .map(|bucket| partition_interval(keyspace, bucket))
-            .collect();
+        let mut intervals: Vec<KeyInterval> =
+            (0..self.buckets()).map(|bucket| partition_interval(keyspace, bucket)).collect();
         if let Some(first) = intervals.first_mut() {
             first.start = whole.start;
         }
@@ -155,19 +154,7 @@ pub fn position_of(encoded: &Bytes) -> Bytes {
 /// Extracts the encoded key from the row key of an eventual store record. Returns `None` for other rows.
 pub fn key_of_record(row: &[u8]) -> Option<&[u8]> {
     match row {
-        [
-            EVENTUAL_ROWS,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            EVENTUAL_RECORD,
-            key @ ..,
-        ] => Some(key),
+        [EVENTUAL_ROWS, _, _, _, _, _, _, _, _, EVENTUAL_RECORD, key @ ..] => Some(key),
         _ => None,
     }
 }
@@ -259,11 +246,7 @@ impl KeyInterval {
 
 impl fmt::Display for KeyInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let end = if self.end.is_empty() {
-            "∞".to_owned()
-        } else {
-            hex::encode(&self.end)
-        };
+        let end = if self.end.is_empty() { "∞".to_owned() } else { hex::encode(&self.end) };
         write!(f, "[{}, {end})", hex::encode(&self.start))
     }
 }

@@ -38,10 +38,7 @@ impl Ladder {
 
 impl From<Level> for Ladder {
     fn from(level: Level) -> Self {
-        Self(vec![Rung {
-            level,
-            budget: None,
-        }])
+        Self(vec![Rung { level, budget: None }])
     }
 }
 
@@ -60,20 +57,14 @@ impl FromStr for Rung {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let Some((level, budget)) = text.split_once('@') else {
-            return Ok(Self {
-                level: text.parse()?,
-                budget: None,
-            });
+            return Ok(Self { level: text.parse()?, budget: None });
         };
         let budget = parse_duration(budget)?;
         if budget.is_zero() {
             let allowed = "LEVEL or LEVEL@BUDGET with a budget above 0";
             return Err(ParseError::new("rung of a ladder", text, allowed));
         }
-        Ok(Self {
-            level: level.parse()?,
-            budget: Some(budget),
-        })
+        Ok(Self { level: level.parse()?, budget: Some(budget) })
     }
 }
 
@@ -97,10 +88,7 @@ impl FromStr for Ladder {
             let allowed = format!("1 to {LADDER_RUNGS_MAX} rungs");
             return Err(ParseError::new("ladder", text, allowed));
         }
-        text.split('>')
-            .map(|rung| rung.trim().parse())
-            .collect::<Result<_, _>>()
-            .map(Self)
+        text.split('>').map(|rung| rung.trim().parse()).collect::<Result<_, _>>().map(Self)
     }
 }
 

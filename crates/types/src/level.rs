@@ -165,11 +165,7 @@ pub enum LevelError {
 impl Level {
     /// `eventual` with that many copies and the defaults: sloppy quorum, acknowledged on disk.
     pub const fn eventual(copies: Copies) -> Self {
-        Self::Eventual {
-            copies,
-            strict: false,
-            ack: Ack::Disk,
-        }
+        Self::Eventual { copies, strict: false, ack: Ack::Disk }
     }
 
     /// Whether the eventual path serves it.
@@ -199,16 +195,12 @@ impl Level {
             Self::Bounded(age) => Ok(ReadLevel::Bounded(age)),
             Self::Session => Ok(ReadLevel::Session),
             Self::Stale => Ok(ReadLevel::Stale),
-            Self::Eventual {
-                copies,
-                strict: false,
-                ack: Ack::Disk,
-            } => Ok(ReadLevel::Eventual(copies)),
-            Self::Eventual {
-                copies,
-                strict: true,
-                ack: Ack::Disk,
-            } => Ok(ReadLevel::StrictEventual(copies)),
+            Self::Eventual { copies, strict: false, ack: Ack::Disk } => {
+                Ok(ReadLevel::Eventual(copies))
+            }
+            Self::Eventual { copies, strict: true, ack: Ack::Disk } => {
+                Ok(ReadLevel::StrictEventual(copies))
+            }
             Self::Eventual { .. } => Err(LevelError::WriteSuffix { level: *self }),
         }
     }
@@ -221,15 +213,9 @@ impl Level {
     pub const fn write(&self) -> Result<WriteLevel, LevelError> {
         match *self {
             Self::Linearizable => Ok(WriteLevel::Linearizable),
-            Self::Eventual {
-                copies,
-                strict,
-                ack,
-            } => Ok(WriteLevel::Eventual {
-                w: copies,
-                strict,
-                ack,
-            }),
+            Self::Eventual { copies, strict, ack } => {
+                Ok(WriteLevel::Eventual { w: copies, strict, ack })
+            }
             Self::Bounded(_) | Self::Session | Self::Stale => {
                 Err(LevelError::ReadOnly { level: *self })
             }
@@ -245,11 +231,9 @@ impl From<ReadLevel> for Level {
             ReadLevel::Session => Self::Session,
             ReadLevel::Stale => Self::Stale,
             ReadLevel::Eventual(copies) => Self::eventual(copies),
-            ReadLevel::StrictEventual(copies) => Self::Eventual {
-                copies,
-                strict: true,
-                ack: Ack::Disk,
-            },
+            ReadLevel::StrictEventual(copies) => {
+                Self::Eventual { copies, strict: true, ack: Ack::Disk }
+            }
         }
     }
 }
@@ -258,11 +242,7 @@ impl From<WriteLevel> for Level {
     fn from(level: WriteLevel) -> Self {
         match level {
             WriteLevel::Linearizable => Self::Linearizable,
-            WriteLevel::Eventual { w, strict, ack } => Self::Eventual {
-                copies: w,
-                strict,
-                ack,
-            },
+            WriteLevel::Eventual { w, strict, ack } => Self::Eventual { copies: w, strict, ack },
         }
     }
 }
@@ -273,11 +253,7 @@ impl fmt::Display for Level {
         match self {
             Self::Linearizable | Self::Session | Self::Stale => Ok(()),
             Self::Bounded(age) => write!(f, ":{}", format_duration(*age)),
-            Self::Eventual {
-                copies,
-                strict,
-                ack,
-            } => {
+            Self::Eventual { copies, strict, ack } => {
                 write!(f, ":{copies}")?;
                 if *strict {
                     f.write_str(",strict")?;
@@ -342,11 +318,7 @@ fn parse_eventual(rest: &str) -> Option<Level> {
         }
     }
     let ack = if memory { Ack::Memory } else { Ack::Disk };
-    Some(Level::Eventual {
-        copies,
-        strict,
-        ack,
-    })
+    Some(Level::Eventual { copies, strict, ack })
 }
 
 impl From<Level> for String {

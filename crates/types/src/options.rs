@@ -66,13 +66,7 @@ pub enum Mode {
     Eventual,
 }
 
-words!(
-    Mode,
-    "mode",
-    Strong = "strong",
-    Mixed = "mixed",
-    Eventual = "eventual"
-);
+words!(Mode, "mode", Strong = "strong", Mixed = "mixed", Eventual = "eventual");
 
 /// Which clients a keyspace serves. Fixed at its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -100,13 +94,7 @@ pub enum Splitting {
     Never,
 }
 
-words!(
-    Splitting,
-    "split",
-    ByHand = "by-hand",
-    Auto = "auto",
-    Never = "never"
-);
+words!(Splitting, "split", ByHand = "by-hand", Auto = "auto", Never = "never");
 
 /// The failure domain that a keyspace can lose entirely without losing its majorities. Can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -270,16 +258,8 @@ impl KeyspaceOptions {
             }),
             u64::from(PARTITIONS_MAX),
         )?;
-        check_range(
-            "replication",
-            u64::from(self.replication),
-            u64::from(REPLICATION_MAX),
-        )?;
-        check_range(
-            "key_max_bytes",
-            u64::from(self.key_max_bytes),
-            KEY_MAX_BYTES as u64,
-        )?;
+        check_range("replication", u64::from(self.replication), u64::from(REPLICATION_MAX))?;
+        check_range("key_max_bytes", u64::from(self.key_max_bytes), KEY_MAX_BYTES as u64)?;
         check_range(
             "value_max_bytes",
             u64::from(self.value_max_bytes),
@@ -302,10 +282,7 @@ impl KeyspaceOptions {
         let count = self.schemas.len();
         let longest = self.schemas.values().map(String::len).max().unwrap_or(0);
         let problem = if self.conflict.is_typed() {
-            format!(
-                "schemas are not supported with conflict policy {}",
-                self.conflict
-            )
+            format!("schemas are not supported with conflict policy {}", self.conflict)
         } else if count > SCHEMAS_MAX {
             format!("{count} schemas exceed the limit of {SCHEMAS_MAX}")
         } else if longest > SCHEMA_MAX_BYTES {
@@ -331,10 +308,7 @@ impl KeyspaceOptions {
         } else if self.quotas.keys().any(String::is_empty) {
             "the prefix is empty; use `quota_bytes` to limit the whole keyspace".to_owned()
         } else if self.quotas.len() > PREFIX_QUOTAS_MAX {
-            format!(
-                "{} quotas exceed the limit of {PREFIX_QUOTAS_MAX}",
-                self.quotas.len()
-            )
+            format!("{} quotas exceed the limit of {PREFIX_QUOTAS_MAX}", self.quotas.len())
         } else {
             return Ok(());
         };
@@ -391,10 +365,7 @@ fn check_range(field: &'static str, value: u64, max: u64) -> Result<(), FieldErr
     if (1..=max).contains(&value) {
         return Ok(());
     }
-    Err(FieldError::new(
-        field,
-        format!("{value} is out of range; must be from 1 to {max}"),
-    ))
+    Err(FieldError::new(field, format!("{value} is out of range; must be from 1 to {max}")))
 }
 
 /// Checks a keyspace name: 1 to 128 characters of `a-z 0-9 . _ -`, not starting with a dot.
@@ -403,9 +374,7 @@ fn check_range(field: &'static str, value: u64, max: u64) -> Result<(), FieldErr
 ///
 /// [`FieldError`] on `keyspace` that describes the problem.
 pub fn validate_keyspace_name(name: &str) -> Result<(), FieldError> {
-    let invalid_char = name
-        .chars()
-        .find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
+    let invalid_char = name.chars().find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
     let problem = if name.is_empty() {
         "the name is empty".to_owned()
     } else if name.len() > KEYSPACE_NAME_MAX_BYTES {

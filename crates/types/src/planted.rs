@@ -360,9 +360,5 @@ pub const fn is_planted(_: Bug) -> bool {
 /// If `bugs` is not empty.
 #[cfg(not(any(debug_assertions, feature = "planted-faults")))]
 pub fn plant_in_thread(bugs: Bugs) {
-    assert_eq!(
-        bugs,
-        Bugs::default(),
-        "build with `--features planted-faults`"
-    );
+    assert_eq!(bugs, Bugs::default(), "build with `--features planted-faults`");
 }

@@ -72,11 +72,8 @@ impl Ring {
         let by_id: BTreeMap<NodeId, RingNode> =
             nodes.into_iter().map(|node| (node.id, node)).collect();
         let nodes: Vec<RingNode> = by_id.into_values().filter(|node| node.weight > 0).collect();
-        let mut tokens: Vec<Token> = nodes
-            .iter()
-            .enumerate()
-            .flat_map(|(index, node)| node_tokens(index, node))
-            .collect();
+        let mut tokens: Vec<Token> =
+            nodes.iter().enumerate().flat_map(|(index, node)| node_tokens(index, node)).collect();
         tokens.sort_unstable();
         Self { nodes, tokens }
     }
@@ -103,10 +100,7 @@ impl Ring {
         let more = others.len().min(wanted - primaries.len());
         primaries.extend(&others[..more]);
         let ids = |indexes: &[usize]| indexes.iter().map(|index| self.nodes[*index].id).collect();
-        Placement {
-            primaries: ids(&primaries),
-            stand_ins: ids(&others[more..]),
-        }
+        Placement { primaries: ids(&primaries), stand_ins: ids(&others[more..]) }
     }
 
     /// The fraction of walks that reach each node first, sorted by ID; the sum is 1. Estimated from a fixed
@@ -143,10 +137,7 @@ fn node_tokens(index: usize, node: &RingNode) -> impl Iterator<Item = Token> {
         let mut name = [0; 12];
         name[..8].copy_from_slice(&id);
         name[8..].copy_from_slice(&number.to_be_bytes());
-        Token {
-            position: stable_hash(&name),
-            node: index,
-        }
+        Token { position: stable_hash(&name), node: index }
     })
 }
 
@@ -179,12 +170,7 @@ impl<'a> Walk<'a> {
                 left: ring.tokens.len(),
             }
         });
-        Self {
-            ring,
-            probes,
-            seen: vec![false; ring.nodes.len()],
-            unseen: ring.nodes.len(),
-        }
+        Self { ring, probes, seen: vec![false; ring.nodes.len()], unseen: ring.nodes.len() }
     }
 
     /// Returns the token nearest ahead of any probe, and advances that probe past it. Ties go to the lower
@@ -192,11 +178,8 @@ impl<'a> Walk<'a> {
     fn step(&mut self) -> Option<Token> {
         let tokens = &self.ring.tokens;
         let ahead = |probe: &Probe| tokens[probe.next % tokens.len()];
-        let nearest = self
-            .probes
-            .iter_mut()
-            .filter(|probe| probe.left > 0)
-            .min_by_key(|probe| {
+        let nearest =
+            self.probes.iter_mut().filter(|probe| probe.left > 0).min_by_key(|probe| {
                 let token = ahead(probe);
                 (token.position.wrapping_sub(probe.point), token.node)
             })?;

@@ -21,11 +21,7 @@ impl SeededRng {
 
     /// A number below `bound`; 0 where `bound` is 0. The bias is below 2^-32 for bounds below 2^32.
     pub const fn below(&mut self, bound: u64) -> u64 {
-        if bound == 0 {
-            0
-        } else {
-            self.next_u64() % bound
-        }
+        if bound == 0 { 0 } else { self.next_u64() % bound }
     }
 
     /// Returns true with a probability of `percent` in 100.

@@ -28,13 +28,8 @@ pub enum Operation {
 
 impl Operation {
     /// All operations.
-    pub const ALL: &'static [Operation] = &[
-        Self::Read,
-        Self::Write,
-        Self::CompareAndSet,
-        Self::Transaction,
-        Self::Snapshot,
-    ];
+    pub const ALL: &'static [Operation] =
+        &[Self::Read, Self::Write, Self::CompareAndSet, Self::Transaction, Self::Snapshot];
 
     /// The name in error messages and metrics.
     pub const fn as_str(self) -> &'static str {
@@ -131,12 +126,7 @@ pub fn served(mode: Mode, operation: Operation, level: &Level) -> Result<(), Ref
     if serves_level(mode, operation, level) {
         return Ok(());
     }
-    Err(Refusal::Level {
-        mode,
-        operation,
-        level: *level,
-        allowed,
-    })
+    Err(Refusal::Level { mode, operation, level: *level, allowed })
 }
 
 /// Assumes that the mode supports the operation, and that the level is valid for its kind (read or write).
@@ -167,10 +157,7 @@ const fn serves_level(mode: Mode, operation: Operation, level: &Level) -> bool {
 ///
 /// The [`Refusal`] of the first rung that it does not serve.
 pub fn served_ladder(mode: Mode, operation: Operation, ladder: &Ladder) -> Result<(), Refusal> {
-    ladder
-        .rungs()
-        .iter()
-        .try_for_each(|rung| served(mode, operation, &rung.level))
+    ladder.rungs().iter().try_for_each(|rung| served(mode, operation, &rung.level))
 }
 
 /// The level of a request that specifies none. Operations that need consensus default to linearizable, even

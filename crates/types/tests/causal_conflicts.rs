@@ -25,10 +25,7 @@ struct Script {
 #[test]
 fn conflicts_doc_examples_pass() {
     let scripts: Vec<&str> = PAGE.split("```").skip(1).step_by(2).collect();
-    assert!(
-        scripts.len() >= 12,
-        "docs/reference/conflicts.md has too few examples"
-    );
+    assert!(scripts.len() >= 12, "docs/reference/conflicts.md has too few examples");
     for text in scripts {
         let mut script = Script::new();
         for line in text.lines().filter(|line| !line.is_empty()) {
@@ -61,9 +58,7 @@ impl Script {
         // Each line takes one microsecond, so a second outlasts any script.
         let micros = |text: &str| {
             let seconds = text.trim_end_matches('s').parse::<u64>();
-            seconds
-                .map(|value| value * 1_000_000)
-                .map_err(|_| "invalid duration")
+            seconds.map(|value| value * 1_000_000).map_err(|_| "invalid duration")
         };
         if let Some(ttl) = line.strip_prefix("ttl ") {
             self.ttl = Some(micros(ttl)?);
@@ -119,11 +114,7 @@ impl Script {
             self.reads.insert(read.to_owned(), state.context().clone());
         }
         let shown = format_reading(&reading, self.policy);
-        if shown == expected {
-            Ok(())
-        } else {
-            Err(format!("got {shown}"))
-        }
+        if shown == expected { Ok(()) } else { Err(format!("got {shown}")) }
     }
 
     fn write(&mut self, name: &str, text: &str) -> Result<(), String> {
@@ -139,19 +130,10 @@ impl Script {
         let words: Vec<&str> = text.split(' ').collect();
         let update = parse_update(&words)?;
         let store = self.replicas.get_mut(name).ok_or("unknown replica")?;
-        let seen = seen
-            .as_ref()
-            .map_or(WriteContext::Coordinator, WriteContext::Client);
+        let seen = seen.as_ref().map_or(WriteContext::Coordinator, WriteContext::Client);
         let (actor, now) = (store.actor(), Timestamp(timestamp));
-        let (view, source) = (
-            store.state(&KEY),
-            WriteSource {
-                seen,
-                actor,
-                lead: std::time::Duration::ZERO,
-                now,
-            },
-        );
+        let (view, source) =
+            (store.state(&KEY), WriteSource { seen, actor, lead: std::time::Duration::ZERO, now });
         let expiry = self.ttl.map(|ttl| Timestamp(timestamp + ttl));
         let planned = plan(self.policy, &Limits::default(), &view, source, &update)
             .map_err(|error| error.to_string())?;
@@ -169,10 +151,9 @@ fn parse_update(words: &[&str]) -> Result<Update, String> {
         ["put", value] => Ok(Update::Put(bytes(value))),
         ["latest", value] => Ok(Update::PutLatest(bytes(value))),
         ["delete"] => Ok(Update::Delete),
-        ["incr", amount] => amount
-            .parse()
-            .map(Update::Increment)
-            .map_err(|_| format!("invalid amount {amount}")),
+        ["incr", amount] => {
+            amount.parse().map(Update::Increment).map_err(|_| format!("invalid amount {amount}"))
+        }
         ["add", elements @ ..] => Ok(Update::Add(elements.iter().map(bytes).collect())),
         ["remove", elements @ ..] => Ok(Update::Remove(elements.iter().map(bytes).collect())),
         ["field", name, rest @ ..] => Ok(Update::Fields(vec![(bytes(name), parse_update(rest)?)])),
@@ -202,10 +183,7 @@ fn word(bytes: &Bytes) -> String {
 }
 
 fn registers(values: &[VisibleValue], separator: &str) -> String {
-    let quoted: Vec<_> = values
-        .iter()
-        .map(|shown| format!("{:?}", word(&shown.value)))
-        .collect();
+    let quoted: Vec<_> = values.iter().map(|shown| format!("{:?}", word(&shown.value))).collect();
     quoted.join(separator)
 }
 
@@ -228,9 +206,5 @@ fn field_text(field: &Field) -> String {
         (!field.set.is_empty()).then(|| set(&field.set)),
         (!field.map.is_empty()).then(|| map(&field.map)),
     ];
-    kinds
-        .into_iter()
-        .flatten()
-        .collect::<Vec<_>>()
-        .join(" and ")
+    kinds.into_iter().flatten().collect::<Vec<_>>().join(" and ")
 }

@@ -31,11 +31,7 @@ fn delta(dot: Dot, context: Dots, value: Option<&str>) -> Delta {
 
 /// A write at a replica that replaces what the replica sees.
 fn write(replica: &mut RangeStore, key_name: &Bytes, value: Option<&str>) -> Delta {
-    let delta = delta(
-        replica.next_dot(),
-        replica.state(key_name).context().clone(),
-        value,
-    );
+    let delta = delta(replica.next_dot(), replica.state(key_name).context().clone(), value);
     let _ = replica.accept(key_name, &delta);
     delta
 }
@@ -58,11 +54,7 @@ fn overhead_bytes(store: &RangeStore, key_name: &Bytes) -> usize {
     record.encode().len() - values
 }
 
-const BINDING: Binding<'_> = Binding {
-    cluster: b"cluster",
-    keyspace: b"keyspace",
-    key: b"hot",
-};
+const BINDING: Binding<'_> = Binding { cluster: b"cluster", keyspace: b"keyspace", key: b"hot" };
 
 /// Three writers, two live primaries, and a delayed delta for the second primary.
 struct HotKeyWorkload {
@@ -102,10 +94,7 @@ impl HotKeyWorkload {
 fn a_hot_key_stays_small_while_a_primary_is_away() {
     const OVERWRITES: usize = 1_000_000;
     let hot = key("hot");
-    let actor = |disk, start| Actor {
-        disk: DISK + disk,
-        start,
-    };
+    let actor = |disk, start| Actor { disk: DISK + disk, start };
     let mut range = HotKeyWorkload {
         primaries: [store(DISK), store(DISK + 1)],
         actors: [0, 1, 2].map(|disk| actor(disk, 1)),
@@ -131,9 +120,7 @@ fn a_hot_key_stays_small_while_a_primary_is_away() {
     for primary in &range.primaries {
         let (record, context) = (
             overhead_bytes(primary, &hot),
-            Context::seal(primary.state(&hot).context(), &BINDING)
-                .0
-                .len(),
+            Context::seal(primary.state(&hot).context(), &BINDING).0.len(),
         );
         println!("{record} bytes of metadata, {context} bytes of context");
         assert_eq!(primary.record(&hot).live().len(), 1);
@@ -154,10 +141,7 @@ fn deletes_leave_nothing_behind_while_a_primary_is_away() {
         hints.push((name, put));
     }
     // From here on, the third primary is offline, and the second gets all puts and deletes late.
-    let deletes: Vec<_> = names
-        .iter()
-        .map(|name| write(&mut stores[0], name, None))
-        .collect();
+    let deletes: Vec<_> = names.iter().map(|name| write(&mut stores[0], name, None)).collect();
     assert_eq!(stores[0].records().len(), 0);
     for (name, delete) in names.iter().zip(&deletes) {
         let _ = stores[1].accept(name, delete);
@@ -189,11 +173,7 @@ fn closing_a_gap_removes_its_tombstones() {
         let _ = b.accept(name, &put);
         let _ = b.accept(name, &delete);
     }
-    assert_eq!(
-        b.records().len(),
-        names.len(),
-        "each knows dots beyond the gap"
-    );
+    assert_eq!(b.records().len(), names.len(), "each knows dots beyond the gap");
     let _ = b.accept(&key("first"), &missing);
     assert_eq!(b.records().len(), 1);
     assert_eq!(b.image(), a.image());
@@ -238,10 +218,7 @@ fn a_comparison_after_a_gap_closed_brings_nothing_back() {
     whole.merge_clock(&copied);
     for (store, knows) in [(&b, true), (&whole, false)] {
         let holds = store.clock().contains(put.dot);
-        assert_eq!(
-            !holds || store.record(&name).knows(store.clock(), put.dot),
-            knows
-        );
+        assert_eq!(!holds || store.record(&name).knows(store.clock(), put.dot), knows);
     }
 }
 
@@ -249,10 +226,7 @@ fn a_comparison_after_a_gap_closed_brings_nothing_back() {
 fn an_expired_value_is_dead_everywhere_once_one_replica_killed_it() {
     let mut stores = [store(1), store(2)];
     let name = key("key");
-    let put = Delta {
-        expiry: Some(Timestamp(100)),
-        ..write(&mut store(3), &name, Some("value"))
-    };
+    let put = Delta { expiry: Some(Timestamp(100)), ..write(&mut store(3), &name, Some("value")) };
     for store in &mut stores {
         let _ = store.accept(&name, &put);
     }
@@ -283,11 +257,7 @@ fn closed_incarnation_has_no_gaps_and_ignores_late_copies() {
     assert!(a.record(&name).beyond().is_empty());
     assert_eq!(a.record(&name).live().len(), 1);
     let _ = a.accept(&name, &unsent);
-    assert_eq!(
-        a.record(&name).live().len(),
-        1,
-        "a late copy from a closed incarnation is ignored"
-    );
+    assert_eq!(a.record(&name).live().len(), 1, "a late copy from a closed incarnation is ignored");
     // A context from a replica that has closed the incarnation also replaces its value on one that has not.
     let replacing = write(&mut a, &name, Some("new"));
     let _ = b.accept(&name, &replacing);
@@ -302,11 +272,7 @@ fn closed_incarnation_has_no_gaps_and_ignores_late_copies() {
 #[test]
 fn write_of_a_closed_incarnation_stays_replaced_on_a_new_replica() {
     let (mut a, mut new, name) = (store(1), store(9), key("key"));
-    let old = delta(
-        Dot::new(Actor { disk: 3, start: 1 }, 7),
-        Dots::new(),
-        Some("old"),
-    );
+    let old = delta(Dot::new(Actor { disk: 3, start: 1 }, 7), Dots::new(), Some("old"));
     let _ = a.accept(&name, &old);
     assert!(a.close(3, 2));
     let replacing = write(&mut a, &name, Some("new"));
@@ -339,41 +305,17 @@ fn mismatched_or_corrupt_contexts_are_rejected() {
     let other = |binding| context.open(&binding);
     assert_eq!(context.open(&BINDING), Ok(seen));
     let cluster: &[u8] = b"another";
-    assert_eq!(
-        other(Binding { cluster, ..BINDING }),
-        Err(ContextError::OtherCluster)
-    );
-    assert_eq!(
-        other(Binding {
-            keyspace: cluster,
-            ..BINDING
-        }),
-        Err(ContextError::OtherKeyspace)
-    );
-    assert_eq!(
-        other(Binding {
-            key: cluster,
-            ..BINDING
-        }),
-        Err(ContextError::OtherKey)
-    );
+    assert_eq!(other(Binding { cluster, ..BINDING }), Err(ContextError::OtherCluster));
+    assert_eq!(other(Binding { keyspace: cluster, ..BINDING }), Err(ContextError::OtherKeyspace));
+    assert_eq!(other(Binding { key: cluster, ..BINDING }), Err(ContextError::OtherKey));
     let mut later = context.0.to_vec();
     later[0] = 2;
-    assert_eq!(
-        Context(later.into()).open(&BINDING),
-        Err(ContextError::Version { found: 2 })
-    );
+    assert_eq!(Context(later.into()).open(&BINDING), Err(ContextError::Version { found: 2 }));
     let mut flipped = context.0.to_vec();
     *flipped.last_mut().unwrap() ^= 1;
-    assert_eq!(
-        Context(flipped.into()).open(&BINDING),
-        Err(ContextError::Damaged)
-    );
+    assert_eq!(Context(flipped.into()).open(&BINDING), Err(ContextError::Damaged));
     let longer = [&context.0[..], &[0]].concat();
-    assert_eq!(
-        Context(longer.into()).open(&BINDING),
-        Err(ContextError::Damaged)
-    );
+    assert_eq!(Context(longer.into()).open(&BINDING), Err(ContextError::Damaged));
     let truncated = Context(context.0.slice(..context.0.len() - 1)).open(&BINDING);
     let (found, expected) = (context.0.len() - 1, context.0.len());
     assert_eq!(truncated, Err(ContextError::Truncated { found, expected }));
@@ -391,15 +333,8 @@ fn a_context_of_writes_that_were_never_made_is_refused() {
     };
     let check = |seen: &Dots| Context::refuse_unwritten(seen, actor, 5);
     assert_eq!(check(&seen(2, 5)), Ok(()));
-    assert_eq!(
-        check(&seen(1, 900)),
-        Ok(()),
-        "earlier incarnations cannot be checked"
-    );
-    assert_eq!(
-        check(&seen(2, 6)),
-        Err(ContextError::Unwritten(Dot::new(actor, 6)))
-    );
+    assert_eq!(check(&seen(1, 900)), Ok(()), "earlier incarnations cannot be checked");
+    assert_eq!(check(&seen(2, 6)), Err(ContextError::Unwritten(Dot::new(actor, 6))));
     let later = Dot::new(Actor { disk: 1, start: 3 }, 1);
     assert_eq!(check(&seen(3, 1)), Err(ContextError::Unwritten(later)));
 }

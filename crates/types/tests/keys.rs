@@ -10,10 +10,7 @@ use quorate_types::{
 };
 
 fn partitioning() -> impl Strategy<Value = Partitioning> {
-    prop_oneof![
-        Just(Partitioning::Ordered),
-        (1..=4096_u16).prop_map(Partitioning::Hash)
-    ]
+    prop_oneof![Just(Partitioning::Ordered), (1..=4096_u16).prop_map(Partitioning::Hash)]
 }
 
 /// Short keys over few bytes, so that prefixes and equal keys happen.
@@ -187,8 +184,5 @@ fn buckets_fill_evenly() {
         counts[usize::from(partitioning.bucket_of(key.as_bytes()).unwrap())] += 1;
     }
     // The expected count is 1000 per bucket, with a standard deviation of 31.
-    assert!(
-        counts.iter().all(|count| (840..1160).contains(count)),
-        "{counts:?}"
-    );
+    assert!(counts.iter().all(|count| (840..1160).contains(count)), "{counts:?}");
 }

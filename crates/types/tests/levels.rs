@@ -36,16 +36,8 @@ fn level() -> impl Strategy<Value = Level> {
         duration().prop_map(Level::Bounded),
         Just(Level::Session),
         Just(Level::Stale),
-        (
-            copies(),
-            any::<bool>(),
-            prop_oneof![Just(Ack::Disk), Just(Ack::Memory)]
-        )
-            .prop_map(|(copies, strict, ack)| Level::Eventual {
-                copies,
-                strict,
-                ack
-            }),
+        (copies(), any::<bool>(), prop_oneof![Just(Ack::Disk), Just(Ack::Memory)])
+            .prop_map(|(copies, strict, ack)| Level::Eventual { copies, strict, ack }),
     ]
 }
 
@@ -94,11 +86,7 @@ proptest! {
 
 #[test]
 fn command_line_levels_parse() {
-    let eventual = |copies, strict, ack| Level::Eventual {
-        copies,
-        strict,
-        ack,
-    };
+    let eventual = |copies, strict, ack| Level::Eventual { copies, strict, ack };
     let cases = [
         ("linearizable", Level::Linearizable),
         ("bounded:5s", Level::Bounded(Duration::from_secs(5))),
@@ -106,24 +94,12 @@ fn command_line_levels_parse() {
         ("stale", Level::Stale),
         ("eventual:one", Level::eventual(Copies::One)),
         ("eventual:quorum", Level::eventual(Copies::Quorum)),
-        (
-            "eventual:local_quorum",
-            Level::eventual(Copies::LocalQuorum),
-        ),
+        ("eventual:local_quorum", Level::eventual(Copies::LocalQuorum)),
         ("eventual:all", Level::eventual(Copies::All)),
         ("eventual:2", Level::eventual(Copies::Count(2))),
-        (
-            "eventual:quorum,strict,memory",
-            eventual(Copies::Quorum, true, Ack::Memory),
-        ),
-        (
-            "eventual:one,memory,strict",
-            eventual(Copies::One, true, Ack::Memory),
-        ),
-        (
-            "eventual:one,memory",
-            eventual(Copies::One, false, Ack::Memory),
-        ),
+        ("eventual:quorum,strict,memory", eventual(Copies::Quorum, true, Ack::Memory)),
+        ("eventual:one,memory,strict", eventual(Copies::One, true, Ack::Memory)),
+        ("eventual:one,memory", eventual(Copies::One, false, Ack::Memory)),
     ];
     for (text, expected) in cases {
         assert_eq!(text.parse::<Level>().unwrap(), expected, "{text}");
@@ -160,67 +136,36 @@ fn invalid_level_error_lists_valid_levels() {
 
 #[test]
 fn a_ladder_is_read_with_its_budgets() {
-    let ladder: Ladder = "linearizable@200ms > eventual:quorum@100ms>eventual:one"
-        .parse()
-        .unwrap();
+    let ladder: Ladder = "linearizable@200ms > eventual:quorum@100ms>eventual:one".parse().unwrap();
     let expected = [
-        Rung {
-            level: Level::Linearizable,
-            budget: Some(Duration::from_millis(200)),
-        },
-        Rung {
-            level: Level::eventual(Copies::Quorum),
-            budget: Some(Duration::from_millis(100)),
-        },
-        Rung {
-            level: Level::eventual(Copies::One),
-            budget: None,
-        },
+        Rung { level: Level::Linearizable, budget: Some(Duration::from_millis(200)) },
+        Rung { level: Level::eventual(Copies::Quorum), budget: Some(Duration::from_millis(100)) },
+        Rung { level: Level::eventual(Copies::One), budget: None },
     ];
     assert_eq!(ladder.rungs(), expected);
-    assert_eq!(
-        ladder.to_string(),
-        "linearizable@200ms > eventual:quorum@100ms > eventual:one"
-    );
+    assert_eq!(ladder.to_string(), "linearizable@200ms > eventual:quorum@100ms > eventual:one");
 }
 
 #[test]
 fn broken_ladders_are_refused() {
     let too_many = ["stale"; 9].join(">");
-    for text in [
-        "", ">", "stale >", "stale@", "stale@0", "stale@1", &too_many,
-    ] {
+    for text in ["", ">", "stale >", "stale@", "stale@0", "stale@1", &too_many] {
         assert!(text.parse::<Ladder>().is_err(), "{text}");
     }
 }
 
 #[test]
 fn read_and_write_levels_are_not_interchangeable() {
-    assert_eq!(
-        Level::Session.write(),
-        Err(LevelError::ReadOnly {
-            level: Level::Session
-        })
-    );
+    assert_eq!(Level::Session.write(), Err(LevelError::ReadOnly { level: Level::Session }));
     let strict: Level = "eventual:one,strict".parse().unwrap();
     assert_eq!(strict.read(), Ok(ReadLevel::StrictEventual(Copies::One)));
     let memory: Level = "eventual:one,memory".parse().unwrap();
     let error = memory.read().unwrap_err();
-    assert!(
-        error.to_string().contains("`eventual:one,memory`"),
-        "{error}"
-    );
-    assert_eq!(
-        Level::eventual(Copies::All).read(),
-        Ok(ReadLevel::Eventual(Copies::All))
-    );
+    assert!(error.to_string().contains("`eventual:one,memory`"), "{error}");
+    assert_eq!(Level::eventual(Copies::All).read(), Ok(ReadLevel::Eventual(Copies::All)));
     assert_eq!(
         strict.write(),
-        Ok(WriteLevel::Eventual {
-            w: Copies::One,
-            strict: true,
-            ack: Ack::Disk
-        })
+        Ok(WriteLevel::Eventual { w: Copies::One, strict: true, ack: Ack::Disk })
     );
 }
 
@@ -280,10 +225,7 @@ fn the_default_level_is_served_wherever_the_operation_is() {
             }
         }
     }
-    assert_eq!(
-        default_level(Mode::Eventual, Operation::Write).to_string(),
-        "eventual:quorum"
-    );
+    assert_eq!(default_level(Mode::Eventual, Operation::Write).to_string(), "eventual:quorum");
 }
 
 #[test]
@@ -304,10 +246,7 @@ fn errors_list_the_alternatives() {
 #[test]
 fn a_ladder_is_served_if_every_rung_is() {
     let ladder: Ladder = "linearizable@1s > eventual:one".parse().unwrap();
-    assert_eq!(
-        served_ladder(Mode::Mixed, Operation::Write, &ladder),
-        Ok(())
-    );
+    assert_eq!(served_ladder(Mode::Mixed, Operation::Write, &ladder), Ok(()));
     assert!(served_ladder(Mode::Mixed, Operation::CompareAndSet, &ladder).is_err());
     assert!(served_ladder(Mode::Strong, Operation::Write, &ladder).is_err());
     assert!(served_ladder(Mode::Eventual, Operation::Write, &ladder).is_err());

@@ -15,11 +15,7 @@ const SHARE_TOLERANCE: f64 = 0.15;
 const MOVEMENT_FACTOR_MAX: f64 = 1.2;
 
 fn node(id: u64, zone: &str, weight: u32) -> RingNode {
-    RingNode {
-        id: NodeId(id),
-        zone: zone.to_owned(),
-        weight,
-    }
+    RingNode { id: NodeId(id), zone: zone.to_owned(), weight }
 }
 
 fn one_zone(ids: &BTreeSet<u64>) -> Vec<RingNode> {
@@ -46,20 +42,14 @@ fn evenness(ring: &Ring) -> Vec<(NodeId, f64)> {
         .iter()
         .map(|node| {
             let expected_share = f64::from(node.weight) / f64::from(weight);
-            (
-                node.id,
-                counts[&node.id] as f64 / placed as f64 / expected_share,
-            )
+            (node.id, counts[&node.id] as f64 / placed as f64 / expected_share)
         })
         .collect()
 }
 
 fn check_even(nodes: Vec<RingNode>) {
     for (id, ratio) in evenness(&Ring::new(nodes)) {
-        assert!(
-            (ratio - 1.0).abs() <= SHARE_TOLERANCE,
-            "node {id} has {ratio:.3} of its share"
-        );
+        assert!((ratio - 1.0).abs() <= SHARE_TOLERANCE, "node {id} has {ratio:.3} of its share");
     }
 }
 
@@ -84,10 +74,7 @@ fn check_movement(ids: &BTreeSet<u64>, newcomer: u64) {
     }
     let share = moved as f64 / placed as f64;
     let max_share = MOVEMENT_FACTOR_MAX / (ids.len() as f64 + 1.0);
-    assert!(
-        share <= max_share,
-        "{share:.4} of the replicas moved, at most {max_share:.4}"
-    );
+    assert!(share <= max_share, "{share:.4} of the replicas moved, at most {max_share:.4}");
     assert!(share > 0.0, "the new node got nothing");
 }
 
@@ -158,20 +145,12 @@ proptest! {
 
 #[test]
 fn nodes_of_different_weight_share_by_weight() {
-    check_even(
-        (1..=10)
-            .map(|id| node(id, "a", 1 + (id % 2) as u32))
-            .collect(),
-    );
+    check_even((1..=10).map(|id| node(id, "a", 1 + (id % 2) as u32)).collect());
 }
 
 #[test]
 fn zones_of_equal_size_share_evenly() {
-    check_even(
-        (1..=10)
-            .map(|id| node(id, &format!("zone-{}", id % 5), 1))
-            .collect(),
-    );
+    check_even((1..=10).map(|id| node(id, &format!("zone-{}", id % 5), 1)).collect());
 }
 
 #[test]
@@ -179,10 +158,7 @@ fn shares_add_up_and_follow_the_weights() {
     let shares = Ring::new([node(1, "a", 1), node(2, "b", 3)]).shares();
     assert_eq!(shares.len(), 2);
     assert!((shares[0].1 + shares[1].1 - 1.0).abs() < 1e-9);
-    assert!(
-        (shares[0].1 - 0.25).abs() < 0.25 * SHARE_TOLERANCE,
-        "{shares:?}"
-    );
+    assert!((shares[0].1 - 0.25).abs() < 0.25 * SHARE_TOLERANCE, "{shares:?}");
 }
 
 #[test]

@@ -71,10 +71,7 @@ proptest! {
 fn a_request_handle_looks_as_documented() {
     let handle = RequestHandle {
         range: RangeId(7),
-        request: RequestId {
-            client: ClientId(0x00c0_ffee_0000_0001),
-            sequence: 42,
-        },
+        request: RequestId { client: ClientId(0x00c0_ffee_0000_0001), sequence: 42 },
     };
     assert_eq!(handle.to_string(), "r7-00c0ffee00000001-42");
     for text in [
@@ -152,9 +149,7 @@ fn timestamp_arithmetic_saturates() {
 fn a_clock_far_ahead_is_not_followed() {
     let mut clock = HybridClock::resume(Timestamp(100), limits::CLOCK_OFFSET_MAX);
     let now = Timestamp::from_millis(1_000);
-    let error = clock
-        .observe(Timestamp::from_millis(1_501), now)
-        .unwrap_err();
+    let error = clock.observe(Timestamp::from_millis(1_501), now).unwrap_err();
     assert_eq!(error.ahead, Duration::from_millis(501));
     assert_eq!(clock.last(), Timestamp(100));
     clock.observe(Timestamp::from_millis(1_500), now).unwrap();
@@ -211,29 +206,17 @@ fn options_are_validated_against_limits() {
     check_options(|_| {}, None);
     check_options(|o| o.replication = 0, Some("replication"));
     check_options(|o| o.replication = 10, Some("replication"));
-    check_options(
-        |o| o.partitioning = Partitioning::Hash(0),
-        Some("partitioning"),
-    );
-    check_options(
-        |o| o.partitioning = Partitioning::Hash(4097),
-        Some("partitioning"),
-    );
+    check_options(|o| o.partitioning = Partitioning::Hash(0), Some("partitioning"));
+    check_options(|o| o.partitioning = Partitioning::Hash(4097), Some("partitioning"));
     check_options(|o| o.partitioning = Partitioning::Hash(4096), None);
     check_options(|o| o.key_max_bytes = 4097, Some("key_max_bytes"));
     check_options(|o| o.value_max_bytes = 0, Some("value_max_bytes"));
     check_options(|o| o.value_max_bytes = 16 << 20, None);
-    check_options(
-        |o| o.value_max_bytes = (16 << 20) + 1,
-        Some("value_max_bytes"),
-    );
+    check_options(|o| o.value_max_bytes = (16 << 20) + 1, Some("value_max_bytes"));
     check_options(|o| o.quota_bytes = Some(0), Some("quota_bytes"));
     check_options(|o| o.history = Duration::ZERO, None);
     check_options(|o| o.history = Duration::MAX, Some("history"));
-    check_options(
-        |o| o.ttl_default = Some(Duration::ZERO),
-        Some("ttl_default"),
-    );
+    check_options(|o| o.ttl_default = Some(Duration::ZERO), Some("ttl_default"));
     check_options(|o| o.ttl_default = Some(Duration::from_secs(1)), None);
 }
 
@@ -250,10 +233,7 @@ fn options_are_read_from_a_file_with_defaults() {
     assert_eq!(options.history, Duration::from_secs(300));
     assert_eq!(options.replication, 3);
     let json = serde_json::to_string(&options).unwrap();
-    assert_eq!(
-        serde_json::from_str::<KeyspaceOptions>(&json).unwrap(),
-        options
-    );
+    assert_eq!(serde_json::from_str::<KeyspaceOptions>(&json).unwrap(), options);
     assert!(serde_json::from_str::<KeyspaceOptions>(r#"{"partitioning":"hash(0)"}"#).is_err());
     assert!(serde_json::from_str::<KeyspaceOptions>(r#"{"histroy":"5m"}"#).is_err());
 }
@@ -272,19 +252,11 @@ fn keyspace_names_are_checked() {
 #[test]
 fn enums_round_trip() {
     Mode::ALL.iter().copied().for_each(check_round_trip);
-    ConflictPolicy::ALL
-        .iter()
-        .copied()
-        .for_each(check_round_trip);
+    ConflictPolicy::ALL.iter().copied().for_each(check_round_trip);
     Reason::ALL.iter().copied().for_each(check_round_trip);
-    [Effect::None, Effect::Applied, Effect::Unknown]
-        .into_iter()
-        .for_each(check_round_trip);
+    [Effect::None, Effect::Applied, Effect::Unknown].into_iter().for_each(check_round_trip);
     let error = "stong".parse::<Mode>().unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "`stong` is not a valid mode; allowed: strong, mixed, eventual"
-    );
+    assert_eq!(error.to_string(), "`stong` is not a valid mode; allowed: strong, mixed, eventual");
 }
 
 #[test]

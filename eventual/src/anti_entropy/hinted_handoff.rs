@@ -124,10 +124,7 @@ impl<'a> HintedHandoff<'a> {
                 // A hint that was deleted meanwhile is already on enough primaries.
                 if let Some(hint) = replica.hint(dot)? {
                     bytes += hint.bytes();
-                    items.push(hand_over::Item {
-                        key: hint.key,
-                        delta: hint.delta,
-                    });
+                    items.push(hand_over::Item { key: hint.key, delta: hint.delta });
                     sent_dots.push(dot);
                 }
             }
@@ -135,21 +132,14 @@ impl<'a> HintedHandoff<'a> {
                 return Ok(());
             }
             let request = Request::HandOver(HandOver { items });
-            match self
-                .inner
-                .request(node, replica.range, request, HANDOFF_TIMEOUT)
-                .await?
-            {
+            match self.inner.request(node, replica.range, request, HANDOFF_TIMEOUT).await? {
                 Response::Stored(stored) if stored.primary => {}
                 _ => return Ok(()),
             }
             let count = sent_dots.len() as u64;
             metrics::counter!("quorate_hints_handed_over_total").increment(count);
             metrics::counter!("quorate_hint_bytes_handed_over_total").increment(bytes as u64);
-            self.inner
-                .counts
-                .hints_handed_over
-                .fetch_add(count, Ordering::Relaxed);
+            self.inner.counts.hints_handed_over.fetch_add(count, Ordering::Relaxed);
             let dots = sent_dots;
             replica.submit_step(&Step::HintsDelivered { node, dots })?;
             throttle(self.inner, node, bytes).await;
@@ -199,11 +189,7 @@ impl<'a> HintedHandoff<'a> {
     /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
     pub(crate) fn sweep_hints(&self, replica: &Replica, placement: &RangePlacement) {
         let primaries = &placement.holders.primaries;
-        let needed = if is_planted(Bug::AnyPrimary) {
-            1
-        } else {
-            primaries.len()
-        };
+        let needed = if is_planted(Bug::AnyPrimary) { 1 } else { primaries.len() };
         let (done, surplus) = replica.with_hints(|hints| {
             (
                 hints.deletable(primaries, needed, BATCH_HINTS_MAX),

@@ -131,11 +131,7 @@ impl<'a> Repairer<'a> {
                 let leader = self.inner.committed_state.leader(replica.range);
                 let has_leader = leader
                     .is_some_and(|it| it == self.inner.node || self.inner.peers.reachable(it));
-                let grace = if has_leader {
-                    with_backlog
-                } else {
-                    ABSORB_GRACE
-                };
+                let grace = if has_leader { with_backlog } else { ABSORB_GRACE };
                 if has_log && !replica.is_absorption_stalled(grace) {
                     continue;
                 }
@@ -191,11 +187,8 @@ impl<'a> Repairer<'a> {
         }
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
-        self.inner
-            .repair_history
-            .record_comparison(pair, equal.then_some(index));
-        self.inner
-            .record_task(Task::Repair(node), replica.range, &repaired);
+        self.inner.repair_history.record_comparison(pair, equal.then_some(index));
+        self.inner.record_task(Task::Repair(node), replica.range, &repaired);
         match repaired {
             Ok(_) => self.inner.repair_history.record_completed(pair),
             Err(error) => {
@@ -448,19 +441,11 @@ impl RepairSession<'_> {
         if sums.equal {
             self.result.equal = true;
             self.replica.record_equal();
-            let peer = PeerClock {
-                clock: None,
-                committed: 0,
-                epoch,
-                peer_state,
-            };
-            return Repairer::new(self.inner)
-                .merge_clock(self.replica, peer)
-                .await;
+            let peer = PeerClock { clock: None, committed: 0, epoch, peer_state };
+            return Repairer::new(self.inner).merge_clock(self.replica, peer).await;
         }
         let peer_clock = sums.clock.clone();
-        self.inner
-            .check_clock(self.replica, &Clock::decode(&peer_clock)?)?;
+        self.inner.check_clock(self.replica, &Clock::decode(&peer_clock)?)?;
         if is_planted(Bug::ClockFirst) {
             let peer = PeerClock {
                 clock: Some(peer_clock.clone()),
@@ -468,9 +453,7 @@ impl RepairSession<'_> {
                 epoch,
                 peer_state: None,
             };
-            Repairer::new(self.inner)
-                .merge_clock(self.replica, peer)
-                .await?;
+            Repairer::new(self.inner).merge_clock(self.replica, peer).await?;
         }
         let theirs = decode_sums(&sums.branches).ok_or_else(unexpected)?;
         let branches = differing(&self.replica.with_tree(|tree| tree.branches()), &theirs);
@@ -488,41 +471,21 @@ impl RepairSession<'_> {
         if let Some(error) = self.refused.take() {
             return Err(error);
         }
-        let clock = if is_planted(Bug::ClockNewer) {
-            self.replica.base()
-        } else {
-            clock
-        };
-        let (_, committed) = self
-            .inner
-            .committed_state
-            .applied_and_durable(self.replica.range);
-        let merge = ClockMerge {
-            clock,
-            filled,
-            committed,
-            epoch: sums.epoch,
-        };
+        let clock = if is_planted(Bug::ClockNewer) { self.replica.base() } else { clock };
+        let (_, committed) = self.inner.committed_state.applied_and_durable(self.replica.range);
+        let merge = ClockMerge { clock, filled, committed, epoch: sums.epoch };
         let Response::Joined(merged) = self.call(Request::ClockMerge(merge)).await? else {
             return Err(unexpected());
         };
-        let peer = PeerClock {
-            clock: Some(peer_clock),
-            committed: merged.committed,
-            epoch,
-            peer_state,
-        };
-        Repairer::new(self.inner)
-            .merge_clock(self.replica, peer)
-            .await
+        let peer =
+            PeerClock { clock: Some(peer_clock), committed: merged.committed, epoch, peer_state };
+        Repairer::new(self.inner).merge_clock(self.replica, peer).await
     }
 
     /// The leaves of some branches in which the trees differ.
     async fn differing_leaves(&mut self, branches: &[usize]) -> Result<Vec<u16>, EventualError> {
         let requested = branches.iter().filter_map(|at| u32::try_from(*at).ok());
-        let request = TreeLeaves {
-            branches: requested.collect(),
-        };
+        let request = TreeLeaves { branches: requested.collect() };
         let Response::TreeLeafSums(sums) = self.call(Request::TreeLeaves(request)).await? else {
             return Err(unexpected());
         };
@@ -596,11 +559,8 @@ impl RepairSession<'_> {
         while !keys.is_empty() && !self.result.is_paused {
             let states = self.next_states(&keys)?;
             let sent = states.len();
-            let request = Join {
-                states,
-                answer_states: true,
-                answer_max_bytes: RESPONSE_MAX_BYTES,
-            };
+            let request =
+                Join { states, answer_states: true, answer_max_bytes: RESPONSE_MAX_BYTES };
             let returned_states = match self.call(Request::Join(request)).await {
                 Ok(Response::Joined(joined)) if (1..=sent).contains(&joined.states.len()) => {
                     joined.states
@@ -682,12 +642,7 @@ pub(crate) fn serve_root(
     let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
     let sums = if equal {
         replica.record_equal();
-        TreeSums {
-            equal,
-            filled,
-            left,
-            ..TreeSums::default()
-        }
+        TreeSums { equal, filled, left, ..TreeSums::default() }
     } else {
         TreeSums {
             equal,
@@ -713,9 +668,7 @@ pub(crate) fn serve_leaves(
         let branch = usize::try_from(*branch).unwrap_or(LEAVES);
         encode_sums(&replica.with_tree(|tree| tree.leaves(branch))).into()
     });
-    Ok(Response::TreeLeafSums(TreeLeafSums {
-        branches: sums.collect(),
-    }))
+    Ok(Response::TreeLeafSums(TreeLeafSums { branches: sums.collect() }))
 }
 
 /// Responds with the key hashes of the requested leaves.
@@ -730,12 +683,9 @@ pub(crate) fn serve_keys(replica: &Replica, request: &TreeKeys) -> Result<Respon
         }
         let (keys, more) = replica.leaf_keys(leaf, after, capacity)?;
         let count_before = response.keys.len();
-        response
-            .keys
-            .extend(keys.into_iter().map(|(key, hash)| tree_key_hashes::Key {
-                key,
-                hash: sum_bytes(hash),
-            }));
+        response.keys.extend(
+            keys.into_iter().map(|(key, hash)| tree_key_hashes::Key { key, hash: sum_bytes(hash) }),
+        );
         if more {
             if response.keys.len() == count_before {
                 // All keys of the page were removed meanwhile, so there is no key to resume from.

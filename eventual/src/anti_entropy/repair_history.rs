@@ -41,31 +41,23 @@ pub(crate) struct RepairHistory {
 
 impl RepairHistory {
     pub(crate) fn new(node: NodeId, started: Instant) -> RepairHistory {
-        RepairHistory {
-            node,
-            started,
-            repair_history: Mutex::default(),
-        }
+        RepairHistory { node, started, repair_history: Mutex::default() }
     }
 
     /// Whether this node should start a comparison with `node` now. Call it once per round.
     /// `has_losses`: a recent write failed to reach that node.
     pub(crate) fn is_due(&self, replica: &Replica, node: NodeId, has_losses: bool) -> bool {
         let mut repair_history = self.repair_history.lock();
-        let last = repair_history
-            .entry((replica.range, node))
-            .or_insert_with(|| LastComparison {
-                at: Instant::now(),
-                ended: self.started,
-                equal_at: None,
-                round_index: None,
-            });
+        let last = repair_history.entry((replica.range, node)).or_insert_with(|| LastComparison {
+            at: Instant::now(),
+            ended: self.started,
+            equal_at: None,
+            round_index: None,
+        });
         let age = last.at.elapsed();
         let index = replica.index();
-        let is_busy = last
-            .round_index
-            .replace(index)
-            .is_some_and(|before| index >= before + BUSY_ENTRIES);
+        let is_busy =
+            last.round_index.replace(index).is_some_and(|before| index >= before + BUSY_ENTRIES);
         let can_wait = is_busy && !has_losses && last.ended.elapsed() < BUSY_INTERVAL;
         let is_fresh = last.equal_at == Some(index) && age < EQUAL_INTERVAL;
         // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,

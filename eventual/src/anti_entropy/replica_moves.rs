@@ -133,9 +133,8 @@ impl EventualNode {
         // leave the range without any filled replica.
         let has_no_replica = inner.replica(range).is_err() && !self.has_replica(range);
         // The rows of ranges that split while this node was dead may still arrive, and then set the flag again.
-        let is_absent = inner
-            .placement(range)
-            .is_ok_and(|it| it.change.absent.contains(&inner.node));
+        let is_absent =
+            inner.placement(range).is_ok_and(|it| it.change.absent.contains(&inner.node));
         if is_absent && inner.has_ended_replicas()
             || inner.replica(range).is_ok_and(|it| it.is_filled())
         {
@@ -194,28 +193,19 @@ impl Inner {
         let mut all = self.move_state.sources.lock();
         let sources = all.entry(range).or_default();
         if sources.others != others {
-            *sources = FillSources {
-                others,
-                ..FillSources::default()
-            };
+            *sources = FillSources { others, ..FillSources::default() };
         }
         if is_usable && sources.others.contains(&peer.node) {
             sources.compared.insert(peer.node, peer.is_filled);
         }
         debug_assert!(
-            sources
-                .compared
-                .keys()
-                .all(|node| sources.others.contains(node)),
+            sources.compared.keys().all(|node| sources.others.contains(node)),
             "a new primary serves no reads: only the range's other replicas count towards filling it"
         );
         // Release 2 could move all replicas of a `mixed` range without filling any. No other node has its writes.
         let has_all_sources = placement.has_log && sources.compared.len() == sources.others.len();
         let is_added = change.filling == Some(self.node);
-        let mut live = sources
-            .others
-            .iter()
-            .filter(|node| !change.dead.contains(node));
+        let mut live = sources.others.iter().filter(|node| !change.dead.contains(node));
         // A majority of an even number contains a majority of the others, so it overlaps all earlier ones. It also
         // needs the new primary as soon as another one fails.
         let grows_to_even =
@@ -283,9 +273,7 @@ impl Inner {
         let mut recipients = placement.holders.primaries.clone();
         recipients.retain(|node| !placement.change.dead.contains(node));
         if recipients.len() * 2 <= placement.holders.primaries.len() {
-            return Err(EventualError::Peer(
-                "too many primaries are dead".to_owned(),
-            ));
+            return Err(EventualError::Peer("too many primaries are dead".to_owned()));
         }
         for node in &recipients {
             let repaired = Repairer::new(self).repair_with(replica, *node).await?;
@@ -357,10 +345,7 @@ mod tests {
         let enough = |others: &[u64], compared: &[(u64, bool)], replicas| {
             let sources = FillSources {
                 others: others.iter().copied().map(NodeId).collect(),
-                compared: compared
-                    .iter()
-                    .map(|(id, all)| (NodeId(*id), *all))
-                    .collect(),
+                compared: compared.iter().map(|(id, all)| (NodeId(*id), *all)).collect(),
             };
             sources.is_enough(replicas, &[])
         };
@@ -375,10 +360,8 @@ mod tests {
         assert!(!enough(&[1, 2], &[(1, false), (2, false)], 3));
         // A former primary that was not compared may still acknowledge writes.
         let compared_peers = BTreeMap::from([(NodeId(1), true), (NodeId(2), true)]);
-        let sources = FillSources {
-            others: [1, 2, 3].map(NodeId).into(),
-            compared: compared_peers,
-        };
+        let sources =
+            FillSources { others: [1, 2, 3].map(NodeId).into(), compared: compared_peers };
         assert!(sources.is_enough(3, &[]) && !sources.is_enough(3, &[NodeId(3)]));
         // A range with a single replica.
         assert!(enough(&[1], &[(1, true)], 1));

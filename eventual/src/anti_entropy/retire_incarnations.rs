@@ -107,11 +107,7 @@ impl Inner {
         }
         let is_known = closed_dots.dots().is_subset(clock.dots());
         // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
-        if is_known
-            || !Repairer::new(self)
-                .wait_for_durable_log(replica, index)
-                .await
-        {
+        if is_known || !Repairer::new(self).wait_for_durable_log(replica, index).await {
             return Ok(());
         }
         replica.close_overlay_dots(&closed_dots)?.wait().await?;
@@ -123,9 +119,7 @@ impl Inner {
         replica: &Arc<Replica>,
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let reports = self
-            .query_incarnations(replica, placement, StartsAsked::default())
-            .await?;
+        let reports = self.query_incarnations(replica, placement, StartsAsked::default()).await?;
         self.compare_with_all(replica, placement).await?;
         let received_dots = self.received_dots(replica);
         let is_old = |(disk, start): &(u64, u32)| {
@@ -135,18 +129,13 @@ impl Inner {
         let open = open_incarnations(&reports, placement).into_iter();
         let incarnations: Vec<_> = open.filter(is_old).collect();
         if !incarnations.is_empty() {
-            self.counts
-                .incarnations_closed
-                .fetch_add(1, Ordering::Relaxed);
+            self.counts.incarnations_closed.fetch_add(1, Ordering::Relaxed);
         }
         if !replica.has_log() {
             if incarnations.is_empty() {
                 return Ok(());
             }
-            return replica
-                .submit_step(&Step::Close { incarnations })?
-                .wait()
-                .await;
+            return replica.submit_step(&Step::Close { incarnations })?.wait().await;
         }
         let mut closed_dots = Clock::from_dots(unused_dots(&reports, &received_dots));
         for (disk, start) in incarnations {
@@ -192,12 +181,10 @@ impl Inner {
             rows.clear();
         }
         for items in self.split_into_entries(replica.range, rows)? {
-            self.commit_proposal(replica, Proposal::Absorb { items, base: None })
-                .await?;
+            self.commit_proposal(replica, Proposal::Absorb { items, base: None }).await?;
         }
         let (items, base) = (Vec::new(), Some(closed_dots.to_bytes()));
-        self.commit_proposal(replica, Proposal::Absorb { items, base })
-            .await
+        self.commit_proposal(replica, Proposal::Absorb { items, base }).await
     }
 
     async fn commit_proposal(
@@ -206,9 +193,7 @@ impl Inner {
         proposal: Proposal,
     ) -> Result<(), EventualError> {
         let deadline = Instant::now() + COMMIT_TIMEOUT;
-        let committed = self
-            .committed_state
-            .decide(replica.range, proposal, deadline);
+        let committed = self.committed_state.decide(replica.range, proposal, deadline);
         committed.await.map(drop)
     }
 
@@ -220,9 +205,7 @@ impl Inner {
         request: StartsAsked,
     ) -> Result<Vec<(NodeId, StartsHeld)>, EventualError> {
         if let Some(node) = placement.change.absent.first() {
-            return Err(EventualError::Peer(format!(
-                "{node} has not finished its handoff"
-            )));
+            return Err(EventualError::Peer(format!("{node} has not finished its handoff")));
         }
         let holders = &placement.holders;
         let mut all = Vec::new();
@@ -231,10 +214,7 @@ impl Inner {
                 self.incarnation_report(replica, holders.is_primary(node), request)?
             } else {
                 let request = Request::StartsAsked(request);
-                match self
-                    .request(node, replica.range, request, QUERY_TIMEOUT)
-                    .await?
-                {
+                match self.request(node, replica.range, request, QUERY_TIMEOUT).await? {
                     Response::StartsHeld(report) => report,
                     _ => return Err(PeerFailure::NoResponse(node).into()),
                 }
@@ -243,9 +223,7 @@ impl Inner {
                 report.hinted.clear();
             }
             if report.is_leaving {
-                return Err(EventualError::Peer(format!(
-                    "{node} has not finished its handoff"
-                )));
+                return Err(EventualError::Peer(format!("{node} has not finished its handoff")));
             }
             all.push((node, report));
         }
@@ -293,9 +271,7 @@ fn open_incarnations(
     reports: &[(NodeId, StartsHeld)],
     placement: &RangePlacement,
 ) -> OpenIncarnations {
-    let own = reports
-        .iter()
-        .map(|(node, reports)| (node.0, reports.start));
+    let own = reports.iter().map(|(node, reports)| (node.0, reports.start));
     let hinted = hinted_dots(reports).map(|dot| (dot.actor.disk, dot.actor.start));
     let mut open = OpenIncarnations::new();
     for (disk, start) in hinted.chain(own) {
@@ -325,10 +301,7 @@ fn unused_dots(reports: &[(NodeId, StartsHeld)], received_dots: &Dots) -> Dots {
 
 /// Whether there may be anything to close: two incarnations of one disk, or one with gaps.
 fn has_closable_dots(received_dots: &Dots) -> bool {
-    let disks: Vec<u64> = received_dots
-        .actors()
-        .map(|(actor, _)| actor.disk)
-        .collect();
+    let disks: Vec<u64> = received_dots.actors().map(|(actor, _)| actor.disk).collect();
     let mut counters = received_dots.actors().map(|(_, counters)| counters);
     // Actors are sorted by disk.
     disks.windows(2).any(|pair| pair[0] == pair[1])

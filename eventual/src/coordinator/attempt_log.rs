@@ -72,11 +72,7 @@ impl AttemptLog {
             state.tail.extend_from_slice(&entry);
             state.tail_fingerprints.extend(load(entry)?);
         }
-        Ok(AttemptLog {
-            recent,
-            packed,
-            state: Mutex::new(state),
-        })
+        Ok(AttemptLog { recent, packed, state: Mutex::new(state) })
     }
 
     /// Adds an attempt, or a later version of one. It reaches the disk before whatever the WAL receives next.
@@ -167,9 +163,7 @@ impl AttemptLog {
         let block = Bytes::copy_from_slice(&state.tail);
         self.packed.append_deferred(TERM, block);
         let fingerprints = state.tail_fingerprints.drain(..).collect();
-        state
-            .blocks
-            .push_back((last_index(&self.packed), fingerprints));
+        state.blocks.push_back((last_index(&self.packed), fingerprints));
         state.tail.clear();
         purge_group(&self.recent, last_index(&self.recent));
         self.shrink_locked(state, PACKED_MAX_BYTES);
@@ -231,10 +225,7 @@ mod tests {
     const COUNT: u64 = 5_000;
 
     fn open(disk: &SimDisk) -> AttemptLog {
-        let identity = LogIdentity {
-            cluster: [1; 16],
-            node: 1,
-        };
+        let identity = LogIdentity { cluster: [1; 16], node: 1 };
         let options = LogOptions::small(256 << 10);
         let log = NodeLog::open(Arc::new(disk.clone()), "/log".as_ref(), identity, options);
         AttemptLog::open(&log.unwrap(), |_| {}).unwrap()
@@ -242,15 +233,8 @@ mod tests {
 
     fn attempt(sequence: u64) -> WriteAttempt {
         WriteAttempt {
-            identity: Some(WriteIdentity {
-                client: 1,
-                sequence,
-                digest: 1,
-            }),
-            values: vec![Value {
-                counter: sequence,
-                ..Value::default()
-            }],
+            identity: Some(WriteIdentity { client: 1, sequence, digest: 1 }),
+            values: vec![Value { counter: sequence, ..Value::default() }],
             ..WriteAttempt::default()
         }
     }
@@ -292,10 +276,7 @@ mod tests {
         }
         log.append(&attempt(COUNT + 1));
         log.expire(true);
-        assert_eq!(
-            [1, COUNT, COUNT + 1].map(|it| find(&log, it).len()),
-            [0, 0, 1]
-        );
+        assert_eq!([1, COUNT, COUNT + 1].map(|it| find(&log, it).len()), [0, 0, 1]);
         assert_eq!(log.recent.first_index(), None);
         assert_eq!(log.packed.first_index(), Some(last_index(&log.packed)));
     }
@@ -304,9 +285,6 @@ mod tests {
     async fn the_oldest_attempts_are_purged_first() {
         let log = filled(&SimDisk::new());
         log.shrink_to(5 * BLOCK_MAX_BYTES as u64 / 2);
-        assert_eq!(
-            [1, COUNT / 2, COUNT].map(|it| find(&log, it).len()),
-            [0, 1, 1]
-        );
+        assert_eq!([1, COUNT / 2, COUNT].map(|it| find(&log, it).len()), [0, 1, 1]);
     }
 }

@@ -65,10 +65,7 @@ pub(crate) fn set_applied(
 
 /// The dot of a value.
 pub(super) fn dot_of(value: &Value) -> Dot {
-    let actor = Actor {
-        disk: value.disk,
-        start: value.incarnation,
-    };
+    let actor = Actor { disk: value.disk, start: value.incarnation };
     Dot::new(actor, value.counter)
 }
 
@@ -236,9 +233,7 @@ mod tests {
     fn attempts(writes: &[Delta], known: [(usize, LogEffect); 2]) -> Attempts {
         let mut attempts = Attempts::default();
         for (at, effect) in known {
-            attempts
-                .add(&attempt(&writes[at], &writes[..at], effect))
-                .unwrap();
+            attempts.add(&attempt(&writes[at], &writes[..at], effect)).unwrap();
         }
         attempts
     }
@@ -246,9 +241,7 @@ mod tests {
     /// The nodes whose value is outdated.
     fn outdated(attempts: &Attempts, writes: &[Delta]) -> Vec<u64> {
         let outdated = attempts.outdated_values(&state(writes));
-        (1..=4)
-            .filter(|disk| outdated.contains(dot(*disk)))
-            .collect()
+        (1..=4).filter(|disk| outdated.contains(dot(*disk))).collect()
     }
 
     fn outdated_without_log(writes: &[Delta], known: [usize; 2]) -> Vec<u64> {
@@ -258,11 +251,7 @@ mod tests {
 
     /// Two attempts, and a write that replaces some of them.
     fn duplicates_then(value: Option<&'static str>, replaced: &[u64]) -> [Delta; 3] {
-        [
-            write(1, Some("v"), &[]),
-            write(2, Some("v"), &[]),
-            write(3, value, replaced),
-        ]
+        [write(1, Some("v"), &[]), write(2, Some("v"), &[]), write(3, value, replaced)]
     }
 
     #[test]
@@ -281,11 +270,7 @@ mod tests {
 
     #[test]
     fn a_retry_is_outdated_if_its_coordinator_already_had_the_delete() {
-        let writes = [
-            write(1, Some("v"), &[]),
-            write(2, None, &[1]),
-            write(3, Some("v"), &[1, 2]),
-        ];
+        let writes = [write(1, Some("v"), &[]), write(2, None, &[1]), write(3, Some("v"), &[1, 2])];
         assert_eq!(outdated_without_log(&writes, [0, 2]), [3]);
     }
 
@@ -303,11 +288,8 @@ mod tests {
 
     #[test]
     fn attempts_do_not_erase_each_other() {
-        let chain = [
-            write(1, Some("v"), &[]),
-            write(2, Some("v"), &[1]),
-            write(3, Some("v"), &[1, 2]),
-        ];
+        let chain =
+            [write(1, Some("v"), &[]), write(2, Some("v"), &[1]), write(3, Some("v"), &[1, 2])];
         assert!(outdated_without_log(&chain[..2], [0, 1]).is_empty());
         assert!(outdated_without_log(&chain, [0, 2]).is_empty());
         let replaced_by_unknown = duplicates_then(Some("v"), &[1]);
@@ -340,11 +322,7 @@ mod tests {
         ] {
             let mut attempts = attempts(&writes, [(0, first), (1, retry)]);
             attempts.observe(&state(observed));
-            assert_eq!(
-                outdated(&attempts, &writes),
-                expected,
-                "{first:?} {retry:?} {observed:?}"
-            );
+            assert_eq!(outdated(&attempts, &writes), expected, "{first:?} {retry:?} {observed:?}");
         }
     }
 
@@ -360,9 +338,7 @@ mod tests {
         set_applied(&mut late, &outcome).unwrap();
         let mut attempts = Attempts::default();
         attempts.add(&late).unwrap();
-        attempts
-            .add(&attempt(&writes[0], &[], LogEffect::Unspecified))
-            .unwrap();
+        attempts.add(&attempt(&writes[0], &[], LogEffect::Unspecified)).unwrap();
         assert!(outdated(&attempts, &writes).is_empty());
     }
 }

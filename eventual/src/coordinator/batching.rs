@@ -103,9 +103,7 @@ impl Lane {
         if has_pending_sender {
             return false;
         }
-        let is_slow = self
-            .sent
-            .is_some_and(|sent| sent.elapsed() >= PIPELINE_AFTER);
+        let is_slow = self.sent.is_some_and(|sent| sent.elapsed() >= PIPELINE_AFTER);
         let may_send = self.senders == usize::from(self.pending_sender.is_some())
             || self.has_full_batch()
             || is_slow;
@@ -166,11 +164,7 @@ impl Lanes {
 impl Inner {
     /// Queues a write for a node. The write is notified of the acknowledgement or the failure.
     pub(crate) fn send_store(self: &Arc<Self>, to: NodeId, write: Arc<Replication>) {
-        let lane_key = LaneKey {
-            to,
-            range: write.range,
-            memory: write.memory,
-        };
+        let lane_key = LaneKey { to, range: write.range, memory: write.memory };
         let mut lanes = self.lanes.0.lock();
         let lane = lanes.entry(lane_key).or_default();
         if !lane.has_capacity() {
@@ -178,11 +172,7 @@ impl Inner {
             return write.record_response(self, to, Err(&PeerFailure::NotSent(to)));
         }
         lane.bytes += write.bytes();
-        let timing = if write.is_awaited {
-            SendTiming::Now
-        } else {
-            SendTiming::Delayed
-        };
+        let timing = if write.is_awaited { SendTiming::Now } else { SendTiming::Delayed };
         let since = Instant::now();
         lane.waiting.push_back(QueuedWrite { write, since });
         let should_spawn = lane.try_add_sender(timing);
@@ -214,8 +204,7 @@ impl Inner {
             if let Some(queued) = batch.iter().map(|waiting| waiting.since).min() {
                 self.replication_stats.record_sent(lane_key.to, queued);
                 let result = self.send_batch(lane_key, &batch).await;
-                self.replication_stats
-                    .record_finished(lane_key.to, queued, result.is_ok());
+                self.replication_stats.record_finished(lane_key.to, queued, result.is_ok());
                 self.report_results(lane_key, batch, &result).await;
             }
             if is_busy && self.lanes.try_delay_sender(lane_key) {
@@ -230,10 +219,7 @@ impl Inner {
         batch: &[QueuedWrite],
     ) -> Result<StoresTaken, PeerFailure> {
         let stores = batch.iter().map(|waiting| waiting.write.store());
-        let request = Request::Stores(Stores {
-            stores: stores.collect(),
-            memory,
-        });
+        let request = Request::Stores(Stores { stores: stores.collect(), memory });
         match self.request(to, range, request, STORE_TIMEOUT).await? {
             Response::StoresTaken(result) => Ok(result),
             _ => Err(PeerFailure::NoResponse(to)),
@@ -257,10 +243,8 @@ impl Inner {
                 let mut refused = result.refused.iter();
                 refused.find(|refused| usize::try_from(refused.place) == Ok(index))
             });
-            let refused = refused.map(|refused| PeerFailure::Refused {
-                node: to,
-                problem: refused.problem.clone(),
-            });
+            let refused = refused
+                .map(|refused| PeerFailure::Refused { node: to, problem: refused.problem.clone() });
             let outcome = match (result, &refused) {
                 (Err(failure), _) | (Ok(_), Some(failure)) => Err(failure),
                 (Ok(result), None) => Ok(result.primary),

@@ -57,11 +57,7 @@ impl AppliedRecord {
     }
 
     fn bytes(&self) -> usize {
-        self.prerequisites
-            .iter()
-            .chain(&self.deltas)
-            .map(Bytes::len)
-            .sum()
+        self.prerequisites.iter().chain(&self.deltas).map(Bytes::len).sum()
     }
 
     /// Whether the write can be proposed together with its prerequisites.
@@ -126,10 +122,7 @@ impl DedupTable {
                 None => DedupLookup::InFlight,
             },
             Entry::Vacant(vacant) => {
-                vacant.insert(DedupEntry {
-                    digest,
-                    written: None,
-                });
+                vacant.insert(DedupEntry { digest, written: None });
                 DedupLookup::New
             }
         }
@@ -208,10 +201,7 @@ mod tests {
         };
         for sequence in 0..=capacity {
             assert!(table.is_in_window(Timestamp(sequence)));
-            let id = RequestId {
-                client: ClientId(1),
-                sequence,
-            };
+            let id = RequestId { client: ClientId(1), sequence };
             let key = (RangeId(1), id);
             assert!(matches!(table.begin(key.0, key.1, 0), DedupLookup::New));
             table.end(key, Timestamp(sequence), Some(record.clone()));

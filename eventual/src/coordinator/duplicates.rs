@@ -63,14 +63,7 @@ impl UnconfirmedRetries {
     pub(crate) fn new(node: NodeId) -> (Self, mpsc::UnboundedReceiver<UnconfirmedRetry>) {
         let (queue, receiver) = mpsc::unbounded_channel();
         let memory = Arc::new(Semaphore::new(RETRIES_MAX_BYTES));
-        (
-            Self {
-                node,
-                queue,
-                memory,
-            },
-            receiver,
-        )
+        (Self { node, queue, memory }, receiver)
     }
 
     /// Continues the search of an entry of the attempt log, if it has one.
@@ -183,10 +176,7 @@ impl UnconfirmedRetry {
         range: RangeId,
         others: Vec<NodeId>,
     ) -> (KeyState, Vec<KeyState>) {
-        let key_only = Fetch {
-            key: self.fetch.key.clone(),
-            ..Fetch::default()
-        };
+        let key_only = Fetch { key: self.fetch.key.clone(), ..Fetch::default() };
         let responses = futures::stream::select(
             inner.fetch_from(self.remaining.clone(), range, &self.fetch),
             inner.fetch_from(others, range, &key_only),

@@ -47,13 +47,7 @@ impl Estimates {
             all.clear();
         }
         let computed_at = now;
-        all.insert(
-            key,
-            Estimate {
-                computed_at,
-                visible_after,
-            },
-        );
+        all.insert(key, Estimate { computed_at, visible_after });
         visible_after
     }
 }
@@ -74,9 +68,7 @@ impl Inner {
             return None;
         }
         let compute = || from_latencies(self.node, &self.measurements(holders), reads);
-        let estimate = self
-            .estimates
-            .get_or_compute((range, reads), Instant::now(), compute)?;
+        let estimate = self.estimates.get_or_compute((range, reads), Instant::now(), compute)?;
         let primaries = holders.primaries.iter();
         with_unacknowledged(
             estimate,
@@ -100,11 +92,7 @@ mod tests {
         assert_eq!(get_or_compute(3), Some(Duration::from_millis(3)));
         assert_eq!(get_or_compute(4), Some(Duration::from_millis(3)), "cached");
         tokio::time::advance(AGE_MAX).await;
-        assert_eq!(
-            get_or_compute(5),
-            Some(Duration::from_millis(5)),
-            "recomputed"
-        );
+        assert_eq!(get_or_compute(5), Some(Duration::from_millis(5)), "recomputed");
     }
 
     #[test]

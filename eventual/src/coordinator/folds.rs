@@ -42,11 +42,7 @@ impl Folds {
 
     /// Records the amounts of a ladder, before they can become visible.
     pub(super) fn add_undecided(&self, key: &[u8], amounts: &Dots) {
-        self.undecided
-            .lock()
-            .entry(Bytes::copy_from_slice(key))
-            .or_default()
-            .union(amounts);
+        self.undecided.lock().entry(Bytes::copy_from_slice(key)).or_default().union(amounts);
     }
 
     /// The view without the amounts that must not be folded. Call it under the replica's lock.

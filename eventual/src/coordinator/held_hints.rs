@@ -15,11 +15,7 @@ pub(crate) struct HeldHints(Mutex<BTreeMap<(Dot, u64), usize>>);
 impl HeldHints {
     /// Starts a hold without dots.
     pub(crate) fn hold(&self, key: &[u8]) -> Hold<'_> {
-        Hold {
-            held: self,
-            key: stable_hash(key),
-            dots: Vec::new(),
-        }
+        Hold { held: self, key: stable_hash(key), dots: Vec::new() }
     }
 
     /// Removes the dots that are held for any key. Call it after reading them from the replica.

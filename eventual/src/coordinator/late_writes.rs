@@ -46,12 +46,7 @@ mod tests {
             KeyState::new(values, Dots::new())
         };
         let session = [Dot::new(Actor::LOG, 100)].into_iter().collect();
-        let later = written_since(
-            Timestamp(150),
-            &session,
-            &state([400, 410]),
-            &state([100, 160]),
-        );
+        let later = written_since(Timestamp(150), &session, &state([400, 410]), &state([100, 160]));
         assert_eq!(later, [dot(2)].into_iter().collect());
     }
 }

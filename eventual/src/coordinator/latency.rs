@@ -59,9 +59,7 @@ impl Latencies {
     pub fn hedge_delay(&self, node: NodeId) -> Duration {
         let peers = self.0.lock();
         let percentile = peers.get(&node).and_then(|recent| recent.percentile);
-        percentile
-            .unwrap_or(HEDGE_DEFAULT)
-            .clamp(HEDGE_MIN, HEDGE_MAX)
+        percentile.unwrap_or(HEDGE_DEFAULT).clamp(HEDGE_MIN, HEDGE_MAX)
     }
 }
 

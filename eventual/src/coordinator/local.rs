@@ -79,13 +79,7 @@ impl LocalWriter<'_> {
         let (inner, request) = (self.inner, self.request);
         if let Update::Assigned(deltas) = &request.update {
             let deltas = deltas.iter().map(Delta::encode).collect();
-            return self.store_again(
-                record_of(Store {
-                    deltas,
-                    ..Store::default()
-                })?,
-                None,
-            );
+            return self.store_again(record_of(Store { deltas, ..Store::default() })?, None);
         }
         let Some((id, first_tried)) = request.request_id else {
             return self.store_new(hold);
@@ -103,11 +97,8 @@ impl LocalWriter<'_> {
             DedupLookup::New | DedupLookup::Applied(_) => {}
         }
         let identity = request.identity(self.placement).filter(|_| reuses_dots);
-        let elsewhere = identity.and_then(|it| {
-            inner
-                .peer_writes
-                .find(request.range, self.placement, &request.key, it)
-        });
+        let elsewhere = identity
+            .and_then(|it| inner.peer_writes.find(request.range, self.placement, &request.key, it));
         let stored = match elsewhere {
             Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),
             None if request.update.is_repeatable() || inner.remembers_writes_since(first_tried) => {
@@ -115,40 +106,26 @@ impl LocalWriter<'_> {
             }
             None => Err(EventualError::RetryUnknown),
         };
-        let record = stored
-            .as_ref()
-            .ok()
-            .map(|(applied, _)| applied.record.clone());
+        let record = stored.as_ref().ok().map(|(applied, _)| applied.record.clone());
         inner.dedup.lock().end((range, id), first_tried, record);
         stored
     }
 
     fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
-        let LocalWriter {
-            inner,
-            request,
-            placement,
-            replica,
-            known,
-            ..
-        } = *self;
+        let LocalWriter { inner, request, placement, replica, known, .. } = *self;
         let is_ladder = hold.is_some();
         let is_in_view = self.is_primary && !is_ladder;
         let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
         let may_reach_log = !request.strong.is_empty()
-            || request
-                .rungs
-                .iter()
-                .any(|rung| placement.overlaps_log(rung.copies));
+            || request.rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
         let committed = if request.sent_at.is_some() && !request.session.awaited.dots.is_empty() {
             self.committed_key()?
         } else {
             KeyState::default()
         };
         // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
-        let own_view = (self.is_primary && is_ladder)
-            .then(|| replica.key_state(&request.key))
-            .transpose()?;
+        let own_view =
+            (self.is_primary && is_ladder).then(|| replica.key_state(&request.key)).transpose()?;
         let sees_log = !has_amounts || self.is_primary && replica.is_filled();
         let now = request.timestamp;
         // Only increments and deletes depend on which values have expired.
@@ -190,16 +167,12 @@ impl LocalWriter<'_> {
             let mut planned = planned(request, placement, &view, &later, actor, last, source)?;
             let is_self_contained = self.make_self_contained(&mut planned, &view)?;
             if let Some(hold) = hold {
-                let dots = (last + 1..)
-                    .map(|counter| Dot::new(actor, counter))
-                    .zip(&planned);
+                let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&planned);
                 hold.add(dots.clone().map(|(dot, _)| dot));
                 if has_amounts {
                     let amounts =
                         dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
-                    inner
-                        .folds
-                        .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
+                    inner.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
                 }
             }
             attempt = self.record_attempt(&planned, &view, Dot::new(actor, last + 1), is_ladder);
@@ -214,9 +187,7 @@ impl LocalWriter<'_> {
             timestamp: request.timestamp,
             expiry: request.expiry,
             author: request.author,
-            identity: request
-                .identity(placement)
-                .filter(|_| request.may_restore_value()),
+            identity: request.identity(placement).filter(|_| request.may_restore_value()),
         };
         let mut written = if is_in_view {
             replica.write(&request.key, plan_deltas, stamp)?
@@ -230,10 +201,7 @@ impl LocalWriter<'_> {
                 stamp,
             )?
         };
-        inner
-            .options
-            .witness
-            .observe(request.range, &request.key, &written.deltas);
+        inner.options.witness.observe(request.range, &request.key, &written.deltas);
         if !known.context().is_empty() {
             written.state.join(known);
         }
@@ -260,11 +228,7 @@ impl LocalWriter<'_> {
         };
         Ok((
             applied,
-            Durability {
-                folds: written.folds,
-                flush: written.flush,
-                synced: written.synced,
-            },
+            Durability { folds: written.folds, flush: written.flush, synced: written.synced },
         ))
     }
 
@@ -310,14 +274,7 @@ impl LocalWriter<'_> {
             attempt: None,
             is_discarded: false,
         };
-        Ok((
-            applied,
-            Durability {
-                folds: false,
-                flush: PendingFlush::default(),
-                synced,
-            },
-        ))
+        Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
     }
 
     /// The message that replicates the write.
@@ -338,10 +295,7 @@ impl LocalWriter<'_> {
         view: &KeyState,
     ) -> Result<bool, EventualError> {
         let update = &self.request.update;
-        let has_parts = matches!(
-            update,
-            Update::Add(_) | Update::Remove(_) | Update::Fields(_)
-        );
+        let has_parts = matches!(update, Update::Add(_) | Update::Remove(_) | Update::Fields(_));
         if !(has_parts && self.placement.supports_one_copy && narrow_contexts(planned, view)) {
             return Ok(false);
         }
@@ -382,11 +336,7 @@ impl LocalWriter<'_> {
     /// The committed state of the key. It is empty while the range has no open replica here: failing a
     /// stored write because its range just ended would cause a duplicate.
     pub(crate) fn committed_key(&self) -> Result<KeyState, EventualError> {
-        match self
-            .inner
-            .committed_state
-            .committed(self.request.range, &self.request.key)
-        {
+        match self.inner.committed_state.committed(self.request.range, &self.request.key) {
             Err(EventualError::NoRange(_) | EventualError::Filling(_)) => Ok(KeyState::default()),
             committed => Ok(committed?.unwrap_or_default().0),
         }
@@ -412,18 +362,12 @@ impl LocalWriter<'_> {
 
 /// Decodes the deltas of a write.
 pub(crate) fn decode_all(deltas: &[Bytes]) -> Result<Vec<Delta>, EventualError> {
-    deltas
-        .iter()
-        .map(|delta| Ok(Delta::decode(delta)?))
-        .collect()
+    deltas.iter().map(|delta| Ok(Delta::decode(delta)?)).collect()
 }
 
 /// The record of a write that was planned elsewhere.
 fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
-    let first = store
-        .deltas
-        .first()
-        .ok_or(WriteError::Empty("a replicated write"))?;
+    let first = store.deltas.first().ok_or(WriteError::Empty("a replicated write"))?;
     Ok(AppliedRecord {
         dot: Delta::decode(first)?.dot,
         deltas: store.deltas,
@@ -462,13 +406,7 @@ fn planned(
         }
     };
     let source = WriteSource { seen, ..source };
-    Ok(plan(
-        placement.policy,
-        &limits,
-        current_state,
-        source,
-        &request.update,
-    )?)
+    Ok(plan(placement.policy, &limits, current_state, source, &request.update)?)
 }
 
 /// The context of `state` without the live dots in `kept`.
@@ -490,12 +428,8 @@ mod tests {
     #[test]
     fn a_narrowed_context_covers_the_values_of_retired_incarnations() {
         let dots = [1, 2].map(|counter| Dot::new(Actor { disk: 1, start: 1 }, counter));
-        let value = Delta {
-            value: Some("v".into()),
-            ..Delta::no_op(dots[0])
-        }
-        .live_value()
-        .unwrap();
+        let value =
+            Delta { value: Some("v".into()), ..Delta::no_op(dots[0]) }.live_value().unwrap();
         let mut clock = Clock::default();
         clock.close(1, 2);
         assert!(clock.dots().is_closed(dots[0].actor));

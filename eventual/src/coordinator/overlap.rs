@@ -44,9 +44,7 @@ pub enum Fallback {
 impl Fallback {
     /// The inverse of [`Fallback::as_str`].
     pub(super) fn from_name(name: &str) -> Option<Fallback> {
-        [Self::Primaries, Self::Retry, Self::Leader]
-            .into_iter()
-            .find(|it| it.as_str() == name)
+        [Self::Primaries, Self::Retry, Self::Leader].into_iter().find(|it| it.as_str() == name)
     }
 
     /// Its name in receipts.
@@ -99,17 +97,12 @@ impl RangePlacement {
 impl Inner {
     /// How long one step may take. It leaves two thirds of the time until `deadline` to the later steps.
     pub(crate) fn step_timeout(&self, placement: &RangePlacement, deadline: Instant) -> Duration {
-        self.step_timeout_max(placement)
-            .min(deadline.saturating_duration_since(Instant::now()) / 3)
+        self.step_timeout_max(placement).min(deadline.saturating_duration_since(Instant::now()) / 3)
     }
 
     /// How long one step may take in a request with enough time.
     pub(super) fn step_timeout_max(&self, placement: &RangePlacement) -> Duration {
-        let distances = placement
-            .holders
-            .primaries
-            .iter()
-            .map(|node| self.peers.distance(*node));
+        let distances = placement.holders.primaries.iter().map(|node| self.peers.distance(*node));
         STEP_TIMEOUT + 2 * distances.max().unwrap_or_default()
     }
 
@@ -149,9 +142,7 @@ impl Inner {
         if timeout.is_zero() {
             return false;
         }
-        let step = self
-            .committed_state
-            .catch_up(range, key, Instant::now() + timeout);
+        let step = self.committed_state.catch_up(range, key, Instant::now() + timeout);
         self.while_log_reachable(range, step).await
     }
 
@@ -169,14 +160,10 @@ impl Inner {
                 // The prerequisites of a retry may be known only to its first coordinator.
                 if applied.replayed || !applied.record.fits_log_entry() {
                     let states = BTreeMap::from([(key, applied.state.clone())]);
-                    return Box::pin(self.commit_fence(range, states, deadline))
-                        .await
-                        .is_ok();
+                    return Box::pin(self.commit_fence(range, states, deadline)).await.is_ok();
                 }
                 let deltas = applied.record.log_deltas();
-                self.propose(range, &Proposal::Tentative { key, deltas }, deadline)
-                    .await
-                    .is_ok()
+                self.propose(range, &Proposal::Tentative { key, deltas }, deadline).await.is_ok()
             };
             if self.while_log_reachable(range, step).await {
                 return true;
@@ -249,9 +236,7 @@ impl EventualNode {
         let mut required = recount(rungs, &*inner.placement(range)?)?;
         while required > 1
             && !collected.has_primaries(required)
-            && inner
-                .await_takeover(range, started, request.first_deadline())
-                .await
+            && inner.await_takeover(range, started, request.first_deadline()).await
         {
             let placement = inner.placement(range)?;
             recount(rungs, &placement)?;
@@ -261,11 +246,7 @@ impl EventualNode {
         let responded = collected.primaries.unwrap_or_default();
         rungs.retain(|rung| !rung.strict || rung.required <= responded.max(1));
         if rungs.is_empty() && request.strong.is_empty() {
-            return Err(EventualError::TooFewResponses {
-                range,
-                required,
-                responded,
-            });
+            return Err(EventualError::TooFewResponses { range, required, responded });
         }
         Ok(collected)
     }
@@ -305,21 +286,14 @@ impl EventualNode {
         reading.write = request.identity(placement);
         let targets = inner.targets(&placement.holders);
         let is_sloppy = largest.is_some_and(|rung| !rung.strict && !rung.copies.is_local());
-        let optional = if is_sloppy {
-            targets.flapping.min(targets.stand_ins.len())
-        } else {
-            0
-        };
+        let optional = if is_sloppy { targets.flapping.min(targets.stand_ins.len()) } else { 0 };
         let reachable = reading.reachable();
         let steady = required.min(reachable.saturating_sub(optional));
-        let is_behind_log = reading
-            .query(steady, needs_log.then_some(timeout), read.deadline)
-            .await?;
+        let is_behind_log =
+            reading.query(steady, needs_log.then_some(timeout), read.deadline).await?;
         if optional > 0 {
             let deadline = read.deadline.min(Instant::now() + FLAPPING_TIMEOUT);
-            reading
-                .query(required.min(reachable), None, deadline)
-                .await?;
+            reading.query(required.min(reachable), None, deadline).await?;
         }
         let responded = reading.primaries();
         // This node has no replica, and does not know yet that the range has ended.

@@ -46,10 +46,7 @@ impl PeerWrites {
             while (table.order.len() > WRITES_MAX || table.bytes > BYTES_MAX)
                 && let Some(oldest) = table.order.pop_front()
             {
-                table.bytes -= table
-                    .writes
-                    .remove(&oldest)
-                    .map_or(0, |(_, store)| store.len());
+                table.bytes -= table.writes.remove(&oldest).map_or(0, |(_, store)| store.len());
             }
         }
     }
@@ -64,9 +61,7 @@ impl PeerWrites {
     ) -> Option<Store> {
         let (issuer, encoded) = self.0.lock().writes.get(&identity)?.clone();
         let is_valid = issuer == range || placement.ancestors.contains(&issuer);
-        Store::decode(encoded)
-            .ok()
-            .filter(|store| is_valid && store.key == key)
+        Store::decode(encoded).ok().filter(|store| is_valid && store.key == key)
     }
 }
 
@@ -79,11 +74,7 @@ mod tests {
         let writes = PeerWrites::default();
         for sequence in 1..=20 {
             let store = Store {
-                identity: Some(WriteIdentity {
-                    client: 1,
-                    sequence,
-                    digest: 1,
-                }),
+                identity: Some(WriteIdentity { client: 1, sequence, digest: 1 }),
                 deltas: vec![vec![0; 1 << 20].into()],
                 ..Store::default()
             };

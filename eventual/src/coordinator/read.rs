@@ -105,10 +105,7 @@ impl EventualNode {
             let may_wait =
                 lacks_primaries && !matches!(request.copies, Copies::One | Copies::Local);
             if !(may_wait
-                && self
-                    .inner
-                    .await_takeover(request.range, started, request.deadline)
-                    .await)
+                && self.inner.await_takeover(request.range, started, request.deadline).await)
             {
                 return result;
             }
@@ -155,12 +152,7 @@ impl EventualNode {
         } else {
             is_behind_log.then_some(Fallback::Leader)
         };
-        Ok(ReadResult {
-            fallback,
-            missing,
-            visible_after,
-            ..done
-        })
+        Ok(ReadResult { fallback, missing, visible_after, ..done })
     }
 
     /// The dots in `wanted` that this node's replica of a range has not received.
@@ -181,11 +173,7 @@ impl EventualNode {
         key: &[u8],
         wanted: &Dots,
     ) -> Result<Dots, EventualError> {
-        Ok(self
-            .inner
-            .replica(range)?
-            .fetch_with_missing(key, wanted)?
-            .missing)
+        Ok(self.inner.replica(range)?.fetch_with_missing(key, wanted)?.missing)
     }
 }
 
@@ -208,10 +196,7 @@ impl Inner {
         Ok(read.missing.is_empty().then(|| ReadResult {
             state: read.state,
             matches_log: !read.has_row,
-            tally: Acks {
-                primaries: vec![self.node],
-                stand_ins: Vec::new(),
-            },
+            tally: Acks { primaries: vec![self.node], stand_ins: Vec::new() },
             partial: false,
             fallback: None,
             missing: read.missing,
@@ -237,9 +222,8 @@ impl Inner {
     ) -> Result<Fetched, PeerFailure> {
         let started = Instant::now();
         let timeout = FETCH_TIMEOUT + Duration::from_millis(fetch.catch_up_ms.into());
-        let Response::Fetched(fetched) = self
-            .request(to, range, Request::Fetch(fetch), timeout)
-            .await?
+        let Response::Fetched(fetched) =
+            self.request(to, range, Request::Fetch(fetch), timeout).await?
         else {
             return Err(PeerFailure::NoResponse(to));
         };
@@ -351,13 +335,8 @@ impl ReadOperation {
         let placement = inner.placement(request.range)?;
         let (holders, me) = (&placement.holders, inner.node);
         let targets = inner.targets(holders);
-        let reachable_nodes: Vec<NodeId> = targets
-            .primaries
-            .iter()
-            .chain(&targets.stand_ins)
-            .rev()
-            .copied()
-            .collect();
+        let reachable_nodes: Vec<NodeId> =
+            targets.primaries.iter().chain(&targets.stand_ins).rev().copied().collect();
         let counts = |node: &NodeId| {
             holders.counts(request.copies, me, *node)
                 && (!request.strict || holders.is_primary(*node))
@@ -394,11 +373,7 @@ impl ReadOperation {
 
     /// How many responses count towards the level.
     fn counted(&self) -> usize {
-        if self.strict {
-            self.primaries()
-        } else {
-            self.responses.len()
-        }
+        if self.strict { self.primaries() } else { self.responses.len() }
     }
 
     /// How many nodes can count towards the level, before any is asked.
@@ -483,14 +458,11 @@ impl ReadOperation {
     ) -> bool {
         self.in_flight.retain(|in_flight| *in_flight != node);
         self.refusals += usize::from(matches!(response, Err(PeerFailure::Refused { .. })));
-        response
-            .map(|replica_response| self.record_response(replica_response))
-            .is_ok()
+        response.map(|replica_response| self.record_response(replica_response)).is_ok()
     }
 
     fn record_response(&mut self, replica_response: ReplicaResponse) {
-        self.responses
-            .retain(|known| known.node != replica_response.node);
+        self.responses.retain(|known| known.node != replica_response.node);
         self.responses.push(replica_response);
     }
 
@@ -509,10 +481,7 @@ impl ReadOperation {
         };
         self.pending.push(Box::pin(async move {
             let response = inner.fetch(to, range, fetch).await;
-            (
-                to,
-                response.and_then(|response| fetched(to, response, wanted)),
-            )
+            (to, response.and_then(|response| fetched(to, response, wanted)))
         }));
         Some(hedge_delay)
     }
@@ -542,11 +511,7 @@ impl ReadOperation {
             {
                 return;
             }
-            let usable = if self.awaits_primary() {
-                self.primaries()
-            } else {
-                self.counted()
-            };
+            let usable = if self.awaits_primary() { self.primaries() } else { self.counted() };
             while usable + self.pending.len() < copies
                 && let Some(hedge_delay) = self.query_next()
             {
@@ -636,9 +601,7 @@ impl ReadOperation {
             tally.add(replica_response.node, replica_response.is_primary);
         }
         let partial = tally.primaries.is_empty();
-        let visible = self
-            .joined()
-            .filter(|state| !partial || state.live().len() > 0);
+        let visible = self.joined().filter(|state| !partial || state.live().len() > 0);
         let Some(state) = visible else {
             return Err(EventualError::AbsenceUnknown { range: self.range });
         };
@@ -648,9 +611,7 @@ impl ReadOperation {
                 && known.is_some_and(|known| !has_same_live_dots(known, &state))
         };
         let lagging = self.responses.iter().filter(is_stale);
-        let lagging: Vec<NodeId> = lagging
-            .map(|replica_response| replica_response.node)
-            .collect();
+        let lagging: Vec<NodeId> = lagging.map(|replica_response| replica_response.node).collect();
         let matches_log = self.is_local_committed && !lagging.contains(&self.inner.node);
         if !lagging.is_empty() {
             self.repair(lagging, &state);
@@ -704,16 +665,12 @@ impl ReadOperation {
 }
 
 fn has_same_live_dots(one: &KeyState, other: &KeyState) -> bool {
-    one.live()
-        .map(|(dot, _)| dot)
-        .eq(other.live().map(|(dot, _)| dot))
+    one.live().map(|(dot, _)| dot).eq(other.live().map(|(dot, _)| dot))
 }
 
 fn fetched(node: NodeId, fetched: Fetched, wanted: Dots) -> Result<ReplicaResponse, PeerFailure> {
-    let refused = |error: &dyn std::fmt::Display| PeerFailure::Refused {
-        node,
-        problem: error.to_string(),
-    };
+    let refused =
+        |error: &dyn std::fmt::Display| PeerFailure::Refused { node, problem: error.to_string() };
 
     let state = if fetched.state.is_empty() {
         None

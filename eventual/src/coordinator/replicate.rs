@@ -133,10 +133,7 @@ impl Replication {
         if let Some(sync) = stored.pending_sync {
             write.count_after(inner, sync, stored.counts_as_primary);
         }
-        Waiter {
-            inner: inner.clone(),
-            write,
-        }
+        Waiter { inner: inner.clone(), write }
     }
 
     /// Counts the coordinator's own copy once `sync` completes, like a response from another holder.
@@ -205,9 +202,7 @@ impl Replication {
         let hints_elsewhere = !state.acks.stand_ins.is_empty();
         drop(state);
         if is_lacking && self.is_local_primary && !hints_elsewhere {
-            let stored = self
-                .replica
-                .store_hints(&self.store.key, &self.store.deltas, 0);
+            let stored = self.replica.store_hints(&self.store.key, &self.store.deltas, 0);
             if let Err(error) = stored {
                 tracing::debug!(range = %self.range, %error, "failed to store hint");
             }
@@ -248,21 +243,13 @@ impl Waiter {
         // Count only current primaries. Some may have acknowledged before the range moved, and a mix of old
         // and new primaries would be a majority of neither set.
         let Ok(placement) = self.inner.placement(self.write.range) else {
-            return if strict {
-                0
-            } else {
-                self.write.state.lock().acks.count(false)
-            };
+            return if strict { 0 } else { self.write.state.lock().acks.count(false) };
         };
         let (holders, state) = (&placement.holders, self.write.state.lock());
-        let primaries = state
-            .acks
-            .primaries
-            .iter()
-            .filter(|node| !strict || holders.is_primary(**node));
+        let primaries =
+            state.acks.primaries.iter().filter(|node| !strict || holders.is_primary(**node));
         let all = primaries.chain(state.acks.stand_ins.iter().filter(|_| !strict));
-        all.filter(|node| holders.counts(copies, self.inner.node, **node))
-            .count()
+        all.filter(|node| holders.counts(copies, self.inner.node, **node)).count()
     }
 
     /// Whether `required` nodes have acknowledged for a level, and whether more responses may come.

@@ -92,9 +92,7 @@ impl ReplicationStats {
         };
         let oldest = peer.in_flight.iter().min();
         Unacknowledged {
-            has_losses: peer
-                .last_loss
-                .is_some_and(|at| at.elapsed() < SAMPLE_AGE_MAX),
+            has_losses: peer.last_loss.is_some_and(|at| at.elapsed() < SAMPLE_AGE_MAX),
             oldest_in_flight: oldest.map_or(Duration::ZERO, Instant::elapsed),
         }
     }

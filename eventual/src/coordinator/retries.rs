@@ -45,10 +45,7 @@ impl AttemptSearch {
     pub(super) fn fallback(&self, inner: &Inner, placement: &RangePlacement) -> Option<Fallback> {
         let is_missed =
             |node: &NodeId| placement.holders.is_primary(*node) || !inner.peers.reachable(*node);
-        self.remaining
-            .iter()
-            .any(is_missed)
-            .then_some(Fallback::Retry)
+        self.remaining.iter().any(is_missed).then_some(Fallback::Retry)
     }
 }
 
@@ -121,16 +118,11 @@ impl Inner {
         placement: &RangePlacement,
     ) -> Result<Option<AttemptSearch>, EventualError> {
         let (range, key, holders) = (request.range, &request.key, &placement.holders);
-        let identity = request
-            .identity(placement)
-            .filter(|_| request.may_restore_value());
+        let identity = request.identity(placement).filter(|_| request.may_restore_value());
         let Some((identity, (_, first_tried))) = identity.zip(request.request_id) else {
             return Ok(None);
         };
-        if self
-            .known_attempt(range, placement, key, identity)
-            .is_some()
-        {
+        if self.known_attempt(range, placement, key, identity).is_some() {
             return Ok(None);
         }
         let fetch = Fetch {
@@ -183,11 +175,7 @@ impl Inner {
         if (is_removed || is_forgotten && has_all_primaries) && !request.has_value_in(&state) {
             return Err(EventualError::RetryUnknown);
         }
-        Ok(Some(AttemptSearch {
-            fetch,
-            remaining,
-            coordinators,
-        }))
+        Ok(Some(AttemptSearch { fetch, remaining, coordinators }))
     }
 
     /// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each
@@ -201,20 +189,14 @@ impl Inner {
         let fetch_at = move |node| async move {
             let fetched = if node == self.node {
                 let (replica, placement) = (self.replica(range).ok()?, self.placement(range).ok()?);
-                self.handle_fetch(&replica, &placement, fetch.clone())
-                    .await
-                    .ok()?
+                self.handle_fetch(&replica, &placement, fetch.clone()).await.ok()?
             } else {
                 self.fetch(node, range, fetch.clone()).await.ok()?
             };
             Some((node, fetched))
         };
         let is_reachable = |node: &NodeId| self.can_reach(*node);
-        nodes
-            .into_iter()
-            .filter(is_reachable)
-            .map(fetch_at)
-            .collect()
+        nodes.into_iter().filter(is_reachable).map(fetch_at).collect()
     }
 
     /// The attempts of a write in this node's attempt log whose dots are valid in `range`. `None` while one of them
@@ -261,17 +243,11 @@ impl Inner {
         key: &Bytes,
         identity: WriteIdentity,
     ) -> Option<Store> {
-        let id = RequestId {
-            client: ClientId(identity.client),
-            sequence: identity.sequence,
-        };
+        let id = RequestId { client: ClientId(identity.client), sequence: identity.sequence };
         // Locked first, because a ladder discards its deltas before it releases them.
         let dedup = self.dedup.lock();
-        let record = dedup.get(
-            dedup.range_of(range, &placement.ancestors, id),
-            id,
-            identity.digest,
-        )?;
+        let record =
+            dedup.get(dedup.range_of(range, &placement.ancestors, id), id, identity.digest)?;
         let is_released = self.held_hints.is_released(key, record.dot);
         is_released.then(|| record.to_store(key.clone(), Some(identity)))
     }

@@ -131,19 +131,12 @@ impl EventualNode {
         index: u64,
         (from, end_term): (&IndexPlace, &Bytes),
     ) -> Result<(IndexPage, Option<Fallback>), EventualError> {
-        let only = Only::Entries(page::Entries {
-            index,
-            from: from.encode(),
-            end_term: end_term.clone(),
-        });
+        let only =
+            Only::Entries(page::Entries { index, from: from.encode(), end_term: end_term.clone() });
         let (parts, done) = self.gather(request, Some(&only)).await?;
         let pages = parts.iter().map(|part| {
             Ok(IndexPage {
-                entries: part
-                    .entries
-                    .iter()
-                    .map(decode_position)
-                    .collect::<Result<_, _>>()?,
+                entries: part.entries.iter().map(decode_position).collect::<Result<_, _>>()?,
                 resume: part.resume.as_ref().map(decode_position).transpose()?,
             })
         });
@@ -205,9 +198,8 @@ impl EventualNode {
         let mut pause = SESSION_BACKOFF;
         loop {
             let parts = parts(inner, (request, only), candidates, required).await?;
-            let missing_dots = parts
-                .iter()
-                .fold(request.wanted.dots.clone(), |missing_dots, part| {
+            let missing_dots =
+                parts.iter().fold(request.wanted.dots.clone(), |missing_dots, part| {
                     missing_dots.intersection(&part.missing)
                 });
             let retry_at = Instant::now() + pause;
@@ -340,10 +332,7 @@ async fn part(
         serve_page(inner, &*inner.replica(request.range)?, &page).await?
     } else {
         let page_request = Request::Page(page);
-        match inner
-            .request(node, request.range, page_request, PAGE_TIMEOUT)
-            .await?
-        {
+        match inner.request(node, request.range, page_request, PAGE_TIMEOUT).await? {
             Response::PageOf(response) => response,
             _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
         }
@@ -372,9 +361,7 @@ fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
     let bounds = parts.iter().filter_map(|part| part.resume.clone());
     let resume = if reverse { bounds.max() } else { bounds.min() };
     let within = |key: &Bytes| {
-        resume
-            .as_ref()
-            .is_none_or(|bound| if reverse { key >= bound } else { key < bound })
+        resume.as_ref().is_none_or(|bound| if reverse { key >= bound } else { key < bound })
     };
     let mut rows: BTreeMap<Bytes, KeyState> = BTreeMap::new();
     for part in &mut parts {
@@ -447,18 +434,11 @@ pub(crate) async fn serve_page(
         None => {
             let (start, end, reverse) = interval;
             let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
-            ViewPage {
-                states,
-                base,
-                resume,
-                tentative: false,
-            }
+            ViewPage { states, base, resume, tentative: false }
         }
     };
-    let states = page.states.into_iter().map(|(key, state)| WireState {
-        key,
-        state: state.encode(),
-    });
+    let states =
+        page.states.into_iter().map(|(key, state)| WireState { key, state: state.encode() });
     Ok(PageOf {
         states: states.collect(),
         base: KeyState::new([], page.base).encode(),

@@ -102,10 +102,8 @@ pub(crate) fn from_latencies(
     holders: &[ReplicaMeasurements],
     reads: usize,
 ) -> Option<Duration> {
-    let primaries: Vec<&ReplicaMeasurements> = holders
-        .iter()
-        .filter(|replica| replica.is_primary)
-        .collect();
+    let primaries: Vec<&ReplicaMeasurements> =
+        holders.iter().filter(|replica| replica.is_primary).collect();
     if primaries.iter().any(|replica| !replica.reachable) || reads == 0 {
         return None;
     }
@@ -113,11 +111,8 @@ pub(crate) fn from_latencies(
         return Some(Duration::ZERO);
     }
     // Assume that latencies between other nodes resemble those measured from this one.
-    let copies: Vec<Duration> = primaries
-        .iter()
-        .flat_map(|replica| &replica.copies)
-        .copied()
-        .collect();
+    let copies: Vec<Duration> =
+        primaries.iter().flat_map(|replica| &replica.copies).copied().collect();
     let mut others = primaries.iter().filter(|replica| replica.node != me);
     let is_known = others.all(|replica| {
         replica.copies.len() >= SAMPLES_MIN && (replica.reads.len() >= SAMPLES_MIN || reads == 1)
@@ -126,9 +121,8 @@ pub(crate) fn from_latencies(
         return None;
     }
     let mut rng = Xorshift(0x9e37_79b9_7f4a_7c15);
-    let mut waits: Vec<Duration> = (0..TRIALS)
-        .map(|_| simulate_write(me, &primaries, &copies, reads, &mut rng))
-        .collect();
+    let mut waits: Vec<Duration> =
+        (0..TRIALS).map(|_| simulate_write(me, &primaries, &copies, reads, &mut rng)).collect();
     waits.sort_unstable();
     waits.get(waits.len() * 999 / 1_000).copied()
 }
@@ -148,11 +142,8 @@ fn simulate_write(
         .iter()
         .enumerate()
         .map(|(at, replica)| {
-            let arrived_at = if at == writer {
-                Duration::ZERO
-            } else {
-                copies[rng.below(copies.len())]
-            };
+            let arrived_at =
+                if at == writer { Duration::ZERO } else { copies[rng.below(copies.len())] };
             let responded_at = if replica.node == me {
                 Duration::ZERO
             } else if replica.reads.is_empty() {
@@ -166,9 +157,7 @@ fn simulate_write(
     // By response time alone: a read does not prefer the replica that has the write.
     responses.sort_by_key(|(responded_at, _)| *responded_at);
     let seen = responses.iter().take(reads);
-    seen.map(|(_, arrived_at)| *arrived_at)
-        .min()
-        .unwrap_or_default()
+    seen.map(|(_, arrived_at)| *arrived_at).min().unwrap_or_default()
 }
 
 /// A deterministic RNG (xorshift, Marsaglia 2003).
@@ -221,10 +210,7 @@ mod tests {
         for holder in &mut unread {
             holder.reads.clear();
         }
-        assert_eq!(
-            visible_after(ME, &unread, 1),
-            Some(Duration::from_millis(40))
-        );
+        assert_eq!(visible_after(ME, &unread, 1), Some(Duration::from_millis(40)));
     }
 
     #[test]

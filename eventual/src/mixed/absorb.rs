@@ -69,11 +69,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
                 })
                 .await;
             let is_busy = keys_max.load(Ordering::Relaxed) >= BUSY_KEYS_MIN;
-            pause = if is_busy {
-                BUSY_ABSORB_INTERVAL
-            } else {
-                ABSORB_INTERVAL
-            };
+            pause = if is_busy { BUSY_ABSORB_INTERVAL } else { ABSORB_INTERVAL };
         }
     });
     task.abort_handle()
@@ -220,9 +216,7 @@ impl Inner {
             let base = base.take_if(|_| entries.peek().is_none());
             let proposal = Proposal::Absorb { items, base };
             let deadline = Instant::now() + ABSORB_TIMEOUT;
-            self.committed_state
-                .decide(range, proposal, deadline)
-                .await?;
+            self.committed_state.decide(range, proposal, deadline).await?;
             metrics::counter!("quorate_absorptions_total").increment(1);
         }
         Ok(())

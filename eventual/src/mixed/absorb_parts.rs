@@ -101,15 +101,13 @@ fn parts(state: &KeyState, known: &Dots, max_bytes: usize) -> Vec<KeyState> {
         last_bytes -= std::mem::take(&mut value.payload).len();
     }
     debug_assert!(
-        last.iter()
-            .zip(state.live())
-            .all(|((dot, sent), (_, whole))| {
-                let is_in =
-                    |part: &Vec<(Dot, Value)>| part.binary_search_by_key(dot, |it| it.0).is_ok();
-                sent.payload.len() == whole.payload.len()
-                    || known.contains(*dot)
-                    || earlier.iter().any(is_in)
-            }),
+        last.iter().zip(state.live()).all(|((dot, sent), (_, whole))| {
+            let is_in =
+                |part: &Vec<(Dot, Value)>| part.binary_search_by_key(dot, |it| it.0).is_ok();
+            sent.payload.len() == whole.payload.len()
+                || known.contains(*dot)
+                || earlier.iter().any(is_in)
+        }),
         "an absorbed state omits only payloads that the log knows"
     );
     let earlier = earlier.into_iter().map(|it| KeyState::new(it, Dots::new()));

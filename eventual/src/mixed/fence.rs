@@ -84,10 +84,7 @@ impl Fences {
     /// Closes the lane if no fence waits, and returns whether it is closed.
     fn close(&self, lane_key: &LaneKey) -> bool {
         let mut lanes = self.0.lock();
-        if lanes
-            .get(lane_key)
-            .is_some_and(|lane| lane.waiting.is_empty())
-        {
+        if lanes.get(lane_key).is_some_and(|lane| lane.waiting.is_empty()) {
             lanes.remove(lane_key);
         }
         !lanes.contains_key(lane_key)
@@ -156,10 +153,7 @@ impl EventualNode {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
-        let mut lane = LaneKey {
-            range,
-            large_key: None,
-        };
+        let mut lane = LaneKey { range, large_key: None };
         let started = Instant::now();
         loop {
             match self.inner.wait_for_round(&lane, key, deadline).await {
@@ -184,18 +178,11 @@ impl Inner {
         deadline: Instant,
     ) -> Outcome {
         let (result_sender, outcome) = oneshot::channel();
-        let fence = Fence {
-            key: key.clone(),
-            deadline,
-            result_sender,
-        };
+        let fence = Fence { key: key.clone(), deadline, result_sender };
         if self.fences.enqueue(lane, fence) {
             // Run the first round inline to save a task wakeup. The guard takes over if this future is
             // dropped, and serves the fences that have arrived since.
-            let guard = RoundGuard {
-                inner: self.clone(),
-                lane: lane.clone(),
-            };
+            let guard = RoundGuard { inner: self.clone(), lane: lane.clone() };
             let _ = tokio::time::timeout_at(deadline, self.run_fence_round(lane)).await;
             drop(guard);
         }
@@ -219,29 +206,18 @@ impl Inner {
             return false;
         };
         let (deadline, max_bytes) = match lane.large_key {
-            None => (
-                deadline.min(Instant::now() + ROUND_TIMEOUT),
-                SHARED_MAX_BYTES,
-            ),
+            None => (deadline.min(Instant::now() + ROUND_TIMEOUT), SHARED_MAX_BYTES),
             Some(_) => (deadline, 0),
         };
         let keys: BTreeSet<Bytes> = fences.iter().map(|fence| fence.key.clone()).collect();
-        let collect = Collect {
-            keys: keys.into_iter().collect(),
-            states_max_bytes: max_bytes,
-        };
+        let collect = Collect { keys: keys.into_iter().collect(), states_max_bytes: max_bytes };
         let outcome = match self.collect(lane.range, &collect, deadline).await {
-            Ok(CollectedStates {
-                mut states,
-                omitted,
-            }) => {
+            Ok(CollectedStates { mut states, omitted }) => {
                 states.retain(|key, _| !omitted.contains(key));
                 for fence in fences.extract_if(.., |fence| omitted.contains(&fence.key)) {
                     let _ = fence.result_sender.send(Ok(None));
                 }
-                self.commit_fence(lane.range, states, deadline)
-                    .await
-                    .map(Some)
+                self.commit_fence(lane.range, states, deadline).await.map(Some)
             }
             Err(error) => Err(error),
         };
@@ -292,11 +268,7 @@ impl Inner {
     ) -> Result<CollectedStates, EventualError> {
         let placement = self.placement(range)?;
         let primaries = &placement.holders.primaries;
-        let required = if is_planted(Bug::FenceOfOne) {
-            1
-        } else {
-            primaries.len() / 2 + 1
-        };
+        let required = if is_planted(Bug::FenceOfOne) { 1 } else { primaries.len() / 2 + 1 };
         let (mut collected_states, mut responded) = (CollectedStates::default(), 0);
         let mut pending = FuturesUnordered::new();
         for node in primaries.iter().filter(|node| **node != self.node) {
@@ -319,10 +291,7 @@ impl Inner {
             let Ok(Some((node, response))) = next else {
                 break;
             };
-            match response
-                .map_err(EventualError::from)
-                .and_then(decode_collected)
-            {
+            match response.map_err(EventualError::from).and_then(decode_collected) {
                 Ok(states) => {
                     collected_states.join(states);
                     responded += 1;
@@ -331,11 +300,7 @@ impl Inner {
             }
         }
         if responded < required {
-            return Err(EventualError::TooFewResponses {
-                range,
-                required,
-                responded,
-            });
+            return Err(EventualError::TooFewResponses { range, required, responded });
         }
         Ok(collected_states)
     }
@@ -355,10 +320,7 @@ impl Inner {
         let states = collected_states
             .states
             .into_iter()
-            .map(|(key, state)| WireState {
-                key,
-                state: state.encode(),
-            });
+            .map(|(key, state)| WireState { key, state: state.encode() });
         Ok(Response::Collected(Collected {
             primary,
             states: states.collect(),
@@ -395,9 +357,7 @@ fn decode_collected(response: Response) -> Result<CollectedStates, EventualError
         return Err(EventualError::Peer("unexpected response type".to_owned()));
     };
     if !collected.primary {
-        return Err(EventualError::Peer(
-            "the node is no longer a primary".to_owned(),
-        ));
+        return Err(EventualError::Peer("the node is no longer a primary".to_owned()));
     }
     let states = collected.states.into_iter();
     let states = states.map(|known| Ok((known.key, KeyState::decode(&known.state)?)));

@@ -113,11 +113,7 @@ impl LocalWriter<'_> {
             && differs(self.known, &self.committed_key()?)
         {
             let states = BTreeMap::from([(request.key.clone(), self.known.clone())]);
-            if inner
-                .commit_fence(request.range, states, *deadline)
-                .await
-                .is_err()
-            {
+            if inner.commit_fence(request.range, states, *deadline).await.is_err() {
                 return Ok(Some(ProposeError::TimedOut.reason()));
             }
         }
@@ -166,18 +162,12 @@ impl LocalWriter<'_> {
     fn command(&self, record: &AppliedRecord) -> Command {
         let request = self.request;
         let is_put = matches!(request.update, Update::Put(_));
-        let change = if is_put {
-            Update::Delete
-        } else {
-            request.update.clone()
-        };
+        let change = if is_put { Update::Delete } else { request.update.clone() };
         let update = wire::Update {
             key: request.key.clone(),
             conflict: self.placement.policy.to_string(),
             change: Some(changes::to_wire(change)),
-            ttl: request
-                .expiry
-                .map_or(0, |at| at.0.saturating_sub(request.timestamp.0)),
+            ttl: request.expiry.map_or(0, |at| at.0.saturating_sub(request.timestamp.0)),
             seen: request.seen.as_ref().map(Dots::to_bytes),
             deltas: record.deltas.clone(),
             prerequisites: record.prerequisites.clone(),
@@ -222,9 +212,7 @@ impl LocalWriter<'_> {
     /// Stores held deltas like those of any eventual write, or empty ones in their place.
     fn publish(&self, held: &AppliedWrite, dots: &[Dot], is_discarded: bool) -> Stored {
         let mut record = held.record.clone();
-        let delete_hints = Step::DeleteHints {
-            dots: dots.to_vec(),
-        };
+        let delete_hints = Step::DeleteHints { dots: dots.to_vec() };
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
             self.forget_request_id();
@@ -257,17 +245,12 @@ impl LocalWriter<'_> {
             applied.state = KeyState::decode(&outcome.state)?;
         } else if self.request.seen.is_none() {
             applied.state = KeyState::default();
-            applied
-                .state
-                .join_deltas(&decode_all(&applied.record.deltas)?);
+            applied.state.join_deltas(&decode_all(&applied.record.deltas)?);
         }
         if self.request.update == Update::Delete && self.request.seen.is_none() {
             let none = Removal::NoValue(Dots::new());
-            applied.record.removal = Some(if outcome.has_deleted_key {
-                Removal::All
-            } else {
-                none
-            });
+            applied.record.removal =
+                Some(if outcome.has_deleted_key { Removal::All } else { none });
         }
         Ok(())
     }

@@ -33,10 +33,7 @@ pub(crate) struct LeaderClocks {
 
 impl LeaderClocks {
     pub(crate) fn new() -> LeaderClocks {
-        LeaderClocks {
-            started: Instant::now(),
-            readings: Mutex::default(),
-        }
+        LeaderClocks { started: Instant::now(), readings: Mutex::default() }
     }
 
     /// A time that a peer's clock will have reached at `deadline`; `None` without a recent reading.
@@ -58,10 +55,7 @@ impl Inner {
         deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
         if to == self.node {
-            return self
-                .committed_state
-                .decide_ladder(range, command.clone(), deadline)
-                .await;
+            return self.committed_state.decide_ladder(range, command.clone(), deadline).await;
         }
         // The first request may only return a reading.
         for _ in 0..2 {
@@ -79,9 +73,7 @@ impl Inner {
                 return Ok(outcome);
             }
         }
-        Err(EventualError::Peer(
-            "the attempt expired in transit".to_owned(),
-        ))
+        Err(EventualError::Peer("the attempt expired in transit".to_owned()))
     }
 
     /// Proposes a peer's attempt, unless it has expired or was meant for an earlier process.
@@ -97,17 +89,10 @@ impl Inner {
         if let (Some(command), Some(deadline)) = (attempt.command, deadline)
             && (Instant::now() < deadline || is_planted(Bug::TentativeAsPut))
         {
-            outcome = Some(
-                self.committed_state
-                    .decide_ladder(range, *command, deadline)
-                    .await?,
-            );
+            outcome = Some(self.committed_state.decide_ladder(range, *command, deadline).await?);
         }
         let micros = started.elapsed().as_micros() as u64;
-        let now = Some(Uptime {
-            incarnation,
-            micros,
-        });
+        let now = Some(Uptime { incarnation, micros });
         Ok(Response::Ladder(LadderResponse { now, outcome }))
     }
 }

@@ -36,10 +36,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The request that prepares a node for a merge.
 fn merge_request(merge: &Merge) -> StartsAsked {
-    StartsAsked {
-        merge: merge.number,
-        wants_dots: false,
-    }
+    StartsAsked { merge: merge.number, wants_dots: false }
 }
 
 impl Inner {
@@ -67,9 +64,8 @@ impl Inner {
         {
             // A primary that has just failed still counts as reachable.
             self.compare_with_all(&replica, &placement).await?;
-            let reports = self
-                .query_incarnations(&replica, &placement, merge_request(merge))
-                .await?;
+            let reports =
+                self.query_incarnations(&replica, &placement, merge_request(merge)).await?;
             self.compare_with_all(&replica, &placement).await?;
             let mut dots = issued_dots(&reports);
             let received = self.received_dots(&replica);
@@ -99,9 +95,7 @@ impl Inner {
         if committed.is_none_or(|(committed, _)| dots.is_subset(&committed)) {
             return Ok(());
         }
-        let reports = self
-            .query_incarnations(replica, placement, merge_request(merge))
-            .await?;
+        let reports = self.query_incarnations(replica, placement, merge_request(merge)).await?;
         // All dots of a node that has left the cluster are old.
         let is_old =
             |dot: Dot| dots.contains(dot) || !placement.holders.is_member(NodeId(dot.actor.disk));
@@ -172,11 +166,8 @@ fn issued_dots(reports: &[(NodeId, StartsHeld)]) -> Dots {
 
 /// The lowest hinted dot of each disk, from every node's response.
 pub(crate) fn hinted_dots(reports: &[(NodeId, StartsHeld)]) -> impl Iterator<Item = Dot> {
-    reports
-        .iter()
-        .flat_map(|(_, reports)| &reports.hinted)
-        .map(|one| {
-            let (disk, start) = (one.disk, one.start);
-            Dot::new(Actor { disk, start }, one.count)
-        })
+    reports.iter().flat_map(|(_, reports)| &reports.hinted).map(|one| {
+        let (disk, start) = (one.disk, one.start);
+        Dot::new(Actor { disk, start }, one.count)
+    })
 }

@@ -53,10 +53,7 @@ impl Inner {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Revision, ProposeError> {
-        self.ask_leader(range, deadline, |to| {
-            self.propose_at(to, range, proposal, deadline)
-        })
-        .await
+        self.ask_leader(range, deadline, |to| self.propose_at(to, range, proposal, deadline)).await
     }
 
     /// Calls `ask` with the presumed leader until it succeeds, or until `deadline`.
@@ -121,9 +118,7 @@ impl Inner {
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
         if to == self.node {
-            let committed = self
-                .committed_state
-                .decide(range, proposal.clone(), deadline);
+            let committed = self.committed_state.decide(range, proposal.clone(), deadline);
             return committed.await;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -143,10 +138,7 @@ impl Inner {
     ) -> Result<Response, EventualError> {
         let deadline = Instant::now() + Duration::from_millis(u64::from(decide.timeout_ms));
         let proposal = Proposal::from_wire(decide);
-        let revision = self
-            .committed_state
-            .decide(range, proposal, deadline)
-            .await?;
+        let revision = self.committed_state.decide(range, proposal, deadline).await?;
         let revision = revision.0;
         Ok(Response::Committed(Committed { revision }))
     }
@@ -186,12 +178,10 @@ impl EventualNode {
 /// Whether a view has a value that the log does not know, or has replaced a value that is live in the log.
 pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
     // A dot issued by the log is committed, even if it has not been applied here yet.
-    let uncommitted = view
-        .live()
-        .any(|(dot, _)| dot.actor != Actor::LOG && !committed.context().contains(*dot));
-    let replaced = committed
-        .live()
-        .any(|(dot, _)| view.context().contains(*dot) && !view.is_live(*dot));
+    let uncommitted =
+        view.live().any(|(dot, _)| dot.actor != Actor::LOG && !committed.context().contains(*dot));
+    let replaced =
+        committed.live().any(|(dot, _)| view.context().contains(*dot) && !view.is_live(*dot));
     uncommitted || replaced
 }
 
@@ -199,12 +189,9 @@ pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
 impl Proposal {
     fn to_wire(&self, timeout_ms: u32) -> Decide {
         match self.clone() {
-            Proposal::Tentative { key, deltas } => Decide {
-                key,
-                deltas,
-                timeout_ms,
-                states: Vec::new(),
-            },
+            Proposal::Tentative { key, deltas } => {
+                Decide { key, deltas, timeout_ms, states: Vec::new() }
+            }
             // The base is not sent: only the leader proposes one, from its own clock.
             Proposal::Absorb { items, .. } => Decide {
                 states: items
@@ -219,10 +206,7 @@ impl Proposal {
 
     fn from_wire(decide: Decide) -> Proposal {
         if decide.states.is_empty() {
-            return Proposal::Tentative {
-                key: decide.key,
-                deltas: decide.deltas,
-            };
+            return Proposal::Tentative { key: decide.key, deltas: decide.deltas };
         }
         let items = decide.states.into_iter();
         Proposal::Absorb {
@@ -245,10 +229,8 @@ impl EventualNode {
             strong.fail_rest(request, TOO_LARGE);
             return strong;
         }
-        let proposal = Proposal::Tentative {
-            key: request.key.clone(),
-            deltas: record.log_deltas(),
-        };
+        let proposal =
+            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
         for (index, deadline) in request.strong.iter().enumerate() {
             // Boxed, to keep the future of a write without strong rungs small.
             match Box::pin(self.inner.propose(request.range, &proposal, *deadline)).await {

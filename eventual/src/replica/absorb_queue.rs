@@ -67,9 +67,7 @@ impl AbsorbQueue {
 
     /// When the oldest key was queued.
     pub(super) fn oldest(&self) -> Option<Instant> {
-        self.by_position
-            .first_key_value()
-            .map(|((since, _), _)| *since)
+        self.by_position.first_key_value().map(|((since, _), _)| *since)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -91,9 +91,7 @@ impl AppendBuffer {
         if buffered.callbacks.is_empty() {
             return;
         }
-        let BufferedWrites {
-            entries, callbacks, ..
-        } = std::mem::take(buffered);
+        let BufferedWrites { entries, callbacks, .. } = std::mem::take(buffered);
         let done: Done = Box::new(move |result| {
             for callback in callbacks {
                 callback(result.clone());

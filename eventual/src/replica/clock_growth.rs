@@ -51,8 +51,7 @@ impl Replica {
     ) -> SyncHandle {
         if !entries.is_empty() {
             state.overlay.proposed_base = None;
-            keys.into_iter()
-                .for_each(|key| state.overlay.absorb_queue.insert(key));
+            keys.into_iter().for_each(|key| state.overlay.absorb_queue.insert(key));
         }
         let (done, synced) = SyncHandle::pair();
         self.appends.append(entries, done);

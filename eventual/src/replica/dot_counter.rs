@@ -23,10 +23,7 @@ pub(super) struct DotCounter {
 
 impl DotCounter {
     pub(super) const fn new(last: u64) -> DotCounter {
-        DotCounter {
-            own: last,
-            shared: None,
-        }
+        DotCounter { own: last, shared: None }
     }
 
     pub(super) fn last(&self) -> u64 {
@@ -55,10 +52,7 @@ impl DotCounter {
     }
 
     fn shared_with(&self, neighbour: RangeId) -> Option<SharedCounter> {
-        let shared = self
-            .shared
-            .as_ref()
-            .filter(|(range, _)| *range == neighbour);
+        let shared = self.shared.as_ref().filter(|(range, _)| *range == neighbour);
         shared.map(|(_, shared)| shared.clone())
     }
 }
@@ -93,9 +87,7 @@ impl Replica {
         let theirs = neighbour_replica.and_then(|neighbour_replica| {
             neighbour_replica.state.lock().count.shared_with(self.range)
         });
-        let floor = neighbour_replica
-            .map_or(0, Replica::counter)
-            .max(removed_counter);
+        let floor = neighbour_replica.map_or(0, Replica::counter).max(removed_counter);
         let count = &mut self.state.lock().count;
         let last = count.last().max(floor);
         let shared = theirs.or_else(|| count.shared_with(neighbour));

@@ -25,10 +25,7 @@ pub(super) struct Drain {
 impl Drain {
     pub(super) fn begin() -> Drain {
         let now = Instant::now();
-        Drain {
-            started: now,
-            last_progress: now,
-        }
+        Drain { started: now, last_progress: now }
     }
 
     pub(super) fn record_progress(&mut self) {
@@ -37,11 +34,7 @@ impl Drain {
 
     /// Whether to keep trimming eagerly and throttling writes. False once the drain has timed out or stalled.
     pub(super) fn is_active(self, rows: usize) -> bool {
-        let since = if rows > INHERITED_ROWS_MAX {
-            self.last_progress
-        } else {
-            self.started
-        };
+        let since = if rows > INHERITED_ROWS_MAX { self.last_progress } else { self.started };
         since.elapsed() < DRAIN_TIMEOUT
     }
 

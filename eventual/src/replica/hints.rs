@@ -30,10 +30,7 @@ impl HintEntry {
     }
 
     fn copies_on(&self, primaries: &[NodeId]) -> usize {
-        primaries
-            .iter()
-            .filter(|node| self.holders.contains(node))
-            .count()
+        primaries.iter().filter(|node| self.holders.contains(node)).count()
     }
 }
 
@@ -145,29 +142,20 @@ impl Hints {
 
     /// Up to `max` hints that a primary does not have yet, lowest dots first.
     pub fn missing_on(&self, node: NodeId, max: usize) -> Vec<Dot> {
-        let missing = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| !entry.holders.contains(&node));
+        let missing = self.entries.iter().filter(|(_, entry)| !entry.holders.contains(&node));
         missing.map(|(dot, _)| *dot).take(max).collect()
     }
 
     /// Primaries that lack some hint.
     pub fn targets(&self, primaries: &[NodeId]) -> BTreeSet<NodeId> {
-        let lacks = |node: &&NodeId| {
-            self.entries
-                .values()
-                .any(|entry| !entry.holders.contains(node))
-        };
+        let lacks =
+            |node: &&NodeId| self.entries.values().any(|entry| !entry.holders.contains(node));
         primaries.iter().filter(lacks).copied().collect()
     }
 
     /// Up to `max` hints that at least `needed` of the current primaries have.
     pub fn deletable(&self, primaries: &[NodeId], needed: usize, max: usize) -> Vec<Dot> {
-        let done = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.copies_on(primaries) >= needed);
+        let done = self.entries.iter().filter(|(_, entry)| entry.copies_on(primaries) >= needed);
         done.map(|(dot, _)| *dot).take(max).collect()
     }
 
@@ -182,11 +170,8 @@ impl Hints {
 
     /// The best-effort hints to drop, lowest dots first, so that the rest take at most `bytes_max`.
     pub fn surplus(&self, primaries: &[NodeId], bytes_max: usize) -> Vec<Dot> {
-        let best_effort: Vec<_> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| !entry.is_counted(primaries))
-            .collect();
+        let best_effort: Vec<_> =
+            self.entries.iter().filter(|(_, entry)| !entry.is_counted(primaries)).collect();
         let mut bytes: usize = best_effort.iter().map(|(_, entry)| entry.bytes).sum();
         let mut surplus = Vec::new();
         for (dot, entry) in best_effort {
@@ -197,9 +182,7 @@ impl Hints {
             surplus.push(*dot);
         }
         debug_assert!(
-            surplus
-                .iter()
-                .all(|dot| !self.entries[dot].is_counted(primaries)),
+            surplus.iter().all(|dot| !self.entries[dot].is_counted(primaries)),
             "a hint that counted towards a quorum is data: it must not be dropped for space"
         );
         surplus

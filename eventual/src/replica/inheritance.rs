@@ -41,9 +41,7 @@ impl Replica {
 
     /// Whether the range has a Raft log of which this node has no replica.
     pub(crate) fn lacks_log(&self) -> bool {
-        self.committed_state
-            .as_ref()
-            .is_some_and(|it| it.taken_in(self.range).is_none())
+        self.committed_state.as_ref().is_some_and(|it| it.taken_in(self.range).is_none())
     }
 
     /// Whether this replica, whose clock has the dots `known`, has already held a parent's row and trimmed it.
@@ -94,9 +92,8 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         state.count.skip_to(parent.count.last());
-        let mut steps = Vec::from_iter(inherits_clock.then(|| Step::Inherit {
-            clock: parent.clock.encode(),
-        }));
+        let mut steps =
+            Vec::from_iter(inherits_clock.then(|| Step::Inherit { clock: parent.clock.encode() }));
         if state.is_copy {
             state.visible.continue_from(&parent.visible);
         }

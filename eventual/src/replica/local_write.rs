@@ -61,11 +61,8 @@ impl Replica {
             self.write_seed(state, key.clone(), &before.record, &changes, &mut entries);
         }
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
-        let step = Step::Accept {
-            key: key.clone(),
-            deltas: encoded.clone(),
-            identity: stamp.identity,
-        };
+        let step =
+            Step::Accept { key: key.clone(), deltas: encoded.clone(), identity: stamp.identity };
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
         Ok(LocalWrite {
@@ -74,11 +71,7 @@ impl Replica {
             dots: deltas.iter().map(|delta| delta.dot).collect(),
             deltas: encoded,
             folds,
-            state: self.view_of(
-                state,
-                &Row::stored(after.unwrap_or(before.record)),
-                committed,
-            ),
+            state: self.view_of(state, &Row::stored(after.unwrap_or(before.record)), committed),
             synced,
         })
     }
@@ -97,15 +90,10 @@ impl Replica {
         let state = &mut *guard;
         self.check_not_ended(state)?;
         let mut hinted_state = self.join_hints(state, key, is_visible)?.unwrap_or_default();
-        let (deltas, folds) = self.assign_dots(
-            state,
-            |last| plan_deltas(&hinted_state, self.actor, last),
-            stamp,
-        )?;
-        let encoded: Vec<(Dot, Bytes)> = deltas
-            .iter()
-            .map(|delta| (delta.dot, delta.encode()))
-            .collect();
+        let (deltas, folds) =
+            self.assign_dots(state, |last| plan_deltas(&hinted_state, self.actor, last), stamp)?;
+        let encoded: Vec<(Dot, Bytes)> =
+            deltas.iter().map(|delta| (delta.dot, delta.encode())).collect();
         let mut hints = hints_of(key, &encoded, required_copies);
         if is_planted(Bug::HintsNotStored) {
             hints.clear();
@@ -137,10 +125,7 @@ impl Replica {
             let deltas = planned.into_iter().map(|planned| {
                 *last += 1;
                 let dot = Dot::new(self.actor, *last);
-                Delta {
-                    author: stamp.author,
-                    ..planned.delta(dot, stamp.timestamp, stamp.expiry)
-                }
+                Delta { author: stamp.author, ..planned.delta(dot, stamp.timestamp, stamp.expiry) }
             });
             Ok((deltas.collect(), folds))
         })

@@ -200,12 +200,7 @@ impl Hint {
         let count = from.try_get_u8().ok()?;
         let holders = (0..count).map(|_| from.try_get_u64().ok().map(NodeId));
         let holders = holders.collect::<Option<_>>()?;
-        Some(Hint {
-            key,
-            delta,
-            required_copies,
-            holders,
-        })
+        Some(Hint { key, delta, required_copies, holders })
     }
 
     /// Encodes the hint as the value of a row.
@@ -268,11 +263,7 @@ impl Reassembly {
 impl Step {
     /// A step that applies a write without its identity.
     pub const fn accept(key: Bytes, deltas: Vec<Bytes>) -> Step {
-        Step::Accept {
-            key,
-            deltas,
-            identity: None,
-        }
+        Step::Accept { key, deltas, identity: None }
     }
 
     /// Steps that accept these pairs of a key and a delta. Consecutive deltas of one key share a
@@ -281,9 +272,7 @@ impl Step {
         let mut steps = Vec::new();
         for (key, delta) in writes {
             match steps.last_mut() {
-                Some(Step::Accept {
-                    key: last, deltas, ..
-                }) if *last == key => deltas.push(delta),
+                Some(Step::Accept { key: last, deltas, .. }) if *last == key => deltas.push(delta),
                 _ => steps.push(Step::accept(key, vec![delta])),
             }
         }
@@ -294,11 +283,7 @@ impl Step {
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
         match self {
-            Step::Accept {
-                key,
-                deltas,
-                identity,
-            } => {
+            Step::Accept { key, deltas, identity } => {
                 let bytes: usize = deltas.iter().map(|delta| 4 + delta.len()).sum();
                 to.reserve(9 + IDENTITY_BYTES + key.len() + bytes);
                 if let Some(identity) = identity {
@@ -368,16 +353,8 @@ impl Step {
                     to.put_u32(*start);
                 }
             }
-            Step::Expire {
-                deadline,
-                keys,
-                whole_counters,
-            } => {
-                to.put_u8(if *whole_counters {
-                    EXPIRE_WHOLE_COUNTERS
-                } else {
-                    EXPIRE
-                });
+            Step::Expire { deadline, keys, whole_counters } => {
+                to.put_u8(if *whole_counters { EXPIRE_WHOLE_COUNTERS } else { EXPIRE });
                 to.put_u64(deadline.0);
                 put_count(&mut to, keys.len());
                 for key in keys {
@@ -397,16 +374,9 @@ impl Step {
                 key: take_bytes(&mut from)?,
                 deltas: take_list(&mut from, take_bytes)?,
             },
-            JOIN => Step::Join {
-                key: take_bytes(&mut from)?,
-                state: take_bytes(&mut from)?,
-            },
-            MERGE => Step::Merge {
-                clock: take_bytes(&mut from)?,
-            },
-            INHERIT => Step::Inherit {
-                clock: take_bytes(&mut from)?,
-            },
+            JOIN => Step::Join { key: take_bytes(&mut from)?, state: take_bytes(&mut from)? },
+            MERGE => Step::Merge { clock: take_bytes(&mut from)? },
+            INHERIT => Step::Inherit { clock: take_bytes(&mut from)? },
             STORE_HINTS => Step::StoreHints {
                 hints: take_list(&mut from, |from| Some((take_dot(from)?, Hint::take(from)?)))?,
             },
@@ -414,18 +384,11 @@ impl Step {
                 node: NodeId(from.try_get_u64().ok()?),
                 dots: take_list(&mut from, take_dot)?,
             },
-            DELETE_HINTS => Step::DeleteHints {
-                dots: take_list(&mut from, take_dot)?,
-            },
+            DELETE_HINTS => Step::DeleteHints { dots: take_list(&mut from, take_dot)? },
             BEGIN_COPY => Step::BeginCopy,
             FILLED => Step::Filled,
-            SEED => Step::Seed {
-                key: take_bytes(&mut from)?,
-                record: take_bytes(&mut from)?,
-            },
-            TRIM => Step::Trim {
-                keys: take_list(&mut from, take_bytes)?,
-            },
+            SEED => Step::Seed { key: take_bytes(&mut from)?, record: take_bytes(&mut from)? },
+            TRIM => Step::Trim { keys: take_list(&mut from, take_bytes)? },
             LEFT => Step::Left,
             CLOSE => Step::Close {
                 incarnations: take_list(&mut from, |from| {
@@ -452,18 +415,9 @@ mod tests {
         let (large, small) = (Bytes::from(vec![JOIN; 100]), Step::Filled.encode());
         let whole: Vec<Bytes> = fragments(&large, 40).collect();
         assert!(whole.iter().all(|payload| payload.len() <= 40));
-        let log = [
-            &whole[..2],
-            std::slice::from_ref(&small),
-            &whole[..1],
-            &whole,
-        ]
-        .concat();
+        let log = [&whole[..2], std::slice::from_ref(&small), &whole[..1], &whole].concat();
         let mut reassembly = Reassembly::default();
-        let steps: Vec<_> = log
-            .into_iter()
-            .filter_map(|it| reassembly.push(it))
-            .collect();
+        let steps: Vec<_> = log.into_iter().filter_map(|it| reassembly.push(it)).collect();
         assert_eq!(steps, [small, large]);
     }
 
@@ -483,40 +437,19 @@ mod tests {
             Step::Accept {
                 key: key.clone(),
                 deltas: vec![other.clone()],
-                identity: Some(WriteIdentity {
-                    client: 1,
-                    sequence: 2,
-                    digest: 3,
-                }),
+                identity: Some(WriteIdentity { client: 1, sequence: 2, digest: 3 }),
             },
-            Step::Join {
-                key: key.clone(),
-                state: other.clone(),
-            },
-            Step::Seed {
-                key: key.clone(),
-                record: other.clone(),
-            },
-            Step::Trim {
-                keys: vec![key, other.clone()],
-            },
-            Step::Merge {
-                clock: other.clone(),
-            },
+            Step::Join { key: key.clone(), state: other.clone() },
+            Step::Seed { key: key.clone(), record: other.clone() },
+            Step::Trim { keys: vec![key, other.clone()] },
+            Step::Merge { clock: other.clone() },
             Step::Inherit { clock: other },
-            Step::StoreHints {
-                hints: vec![(dot, hint.clone())],
-            },
-            Step::HintsDelivered {
-                node: NodeId(1),
-                dots: vec![dot, dot],
-            },
+            Step::StoreHints { hints: vec![(dot, hint.clone())] },
+            Step::HintsDelivered { node: NodeId(1), dots: vec![dot, dot] },
             Step::DeleteHints { dots: vec![dot] },
             Step::Filled,
             Step::Left,
-            Step::Close {
-                incarnations: vec![(7, 2)],
-            },
+            Step::Close { incarnations: vec![(7, 2)] },
             Step::Expire {
                 deadline: Timestamp(9),
                 keys: vec![hint.key.clone()],

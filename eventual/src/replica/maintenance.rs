@@ -111,9 +111,7 @@ impl Replica {
             return Ok(false);
         };
         let rows = self.expired_from(from, clock.now)?;
-        let next = rows
-            .last()
-            .map(|row| Bytes::from([&row[..], &[0]].concat()));
+        let next = rows.last().map(|row| Bytes::from([&row[..], &[0]].concat()));
         state.expiry_sweep.end_round(next);
         let mut keys = Vec::new();
         for key in rows.iter().map(RowKeys::key_of_expiry) {
@@ -133,11 +131,7 @@ impl Replica {
     ) -> Result<bool, EventualError> {
         let index = state.index;
         metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
-        let step = Step::Expire {
-            deadline,
-            keys,
-            whole_counters,
-        };
+        let step = Step::Expire { deadline, keys, whole_counters };
         drop(self.commit(state, &step)?);
         Ok(state.index > index)
     }
@@ -167,10 +161,7 @@ impl Replica {
             self.table.freeze(vec![
                 (Bytes::from_static(META_CLOCK), Some(state.clock.encode())),
                 (Bytes::from_static(META_FILLED), Some(filled)),
-                (
-                    Bytes::from_static(META_COPY),
-                    state.is_copy.then(Bytes::new),
-                ),
+                (Bytes::from_static(META_COPY), state.is_copy.then(Bytes::new)),
             ]);
         }
     }
@@ -179,11 +170,8 @@ impl Replica {
     pub(crate) fn purge_wal(&self) {
         let state = self.state.lock();
         let durable = self.table.durable().map_or(0, |position| position.index);
-        let bytes_max = if self.log.node().is_compact() {
-            COMPACT_PURGE_BYTES
-        } else {
-            PURGE_BYTES
-        };
+        let bytes_max =
+            if self.log.node().is_compact() { COMPACT_PURGE_BYTES } else { PURGE_BYTES };
         if (durable >= state.purged + PURGE_ENTRIES
             || self.log.bytes_between(0, durable) >= bytes_max)
             && let Some(id) = self.log.log_id(durable)

@@ -50,13 +50,7 @@ impl Replica {
         engine: &Engine,
         on_write: &dyn Fn(Store),
     ) -> Result<Replica, EventualError> {
-        let OpenParams {
-            range,
-            actor,
-            is_initial_member,
-            counter,
-            committed_state,
-        } = params;
+        let OpenParams { range, actor, is_initial_member, counter, committed_state } = params;
         let rows = RowKeys::new(range);
         let id = store_id(range);
         let table = engine.open_range(id, rows.interval())?;
@@ -121,17 +115,12 @@ impl Replica {
         let durable = state.index;
         if durable == 0 && self.log.purged().is_some() {
             // Leftover WAL of a replica whose table was dropped before a power failure.
-            self.log
-                .node()
-                .remove_group(self.log.id(), Box::new(|_| {}));
+            self.log.node().remove_group(self.log.id(), Box::new(|_| {}));
             return Ok(());
         }
         let last = self.log.last().map_or(0, |last| last.index);
         if last < durable {
-            let id = LogId {
-                term: u64::from(self.actor.start),
-                index: durable,
-            };
+            let id = LogId { term: u64::from(self.actor.start), index: durable };
             self.log.purge(id, Box::new(|_| {}));
             return Ok(());
         }
@@ -146,17 +135,9 @@ impl Replica {
                 let step = Step::decode(step).ok_or(EventualError::CorruptRow("entry"))?;
                 let mut changes = Vec::new();
                 self.apply_step(&mut state, &step, None, entry.index, &mut changes)?;
-                let position = Position {
-                    term: entry.term,
-                    index: entry.index,
-                };
+                let position = Position { term: entry.term, index: entry.index };
                 self.table.apply(position, changes);
-                if let Step::Accept {
-                    key,
-                    deltas,
-                    identity: identity @ Some(_),
-                } = step
-                {
+                if let Step::Accept { key, deltas, identity: identity @ Some(_) } = step {
                     on_write(Store {
                         key,
                         deltas,

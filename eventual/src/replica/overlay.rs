@@ -56,10 +56,7 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn stored(record: Record) -> Row {
-        Row {
-            record,
-            is_stored: true,
-        }
+        Row { record, is_stored: true }
     }
 
     /// Whether this is a new row seeded from the committed state.
@@ -80,11 +77,7 @@ impl Row {
 
     /// The stored record; empty for a new row.
     pub(super) fn stored_record(&self) -> Cow<'_, Record> {
-        if self.is_stored {
-            Cow::Borrowed(&self.record)
-        } else {
-            Cow::default()
-        }
+        if self.is_stored { Cow::Borrowed(&self.record) } else { Cow::default() }
     }
 }
 
@@ -124,11 +117,7 @@ struct TrimScheduler {
 impl Default for TrimScheduler {
     fn default() -> TrimScheduler {
         let now = Instant::now();
-        TrimScheduler {
-            changes: 0,
-            changed: now,
-            passed: (now, 0),
-        }
+        TrimScheduler { changes: 0, changed: now, passed: (now, 0) }
     }
 }
 
@@ -202,8 +191,7 @@ impl Overlay {
     pub(super) fn record_write(&mut self, key: &Bytes, is_new: bool) {
         self.rows += usize::from(is_new);
         self.trim_scheduler.changed();
-        self.absorb_queue
-            .insert_since(key, self.trim_scheduler.changed);
+        self.absorb_queue.insert_since(key, self.trim_scheduler.changed);
     }
 
     /// Records that a row was removed.
@@ -338,11 +326,7 @@ impl Replica {
         if self.committed_state.is_none() {
             return row.record.state(&state.clock);
         }
-        overlay::view(
-            &state.clock,
-            row.is_stored.then_some(&row.record),
-            committed,
-        )
+        overlay::view(&state.clock, row.is_stored.then_some(&row.record), committed)
     }
 
     /// Whether the range has a Raft log, that is, whether it is `mixed`.
@@ -368,11 +352,8 @@ impl Replica {
             Some(snapshot) if snapshot.since.elapsed() < within => return false,
             Some(_) | None => {}
         }
-        let now = ProgressSnapshot {
-            since: Instant::now(),
-            index: state.index,
-            gaps: gaps.clone(),
-        };
+        let now =
+            ProgressSnapshot { since: Instant::now(), index: state.index, gaps: gaps.clone() };
         let Some(before) = snapshot.replace(now) else {
             return false;
         };
@@ -461,11 +442,7 @@ impl Replica {
             }
             Change::Put { .. } | Change::Delete { .. } => false,
         });
-        let record = if is_deleted {
-            record.without_values().encode()
-        } else {
-            record.encode()
-        };
+        let record = if is_deleted { record.without_values().encode() } else { record.encode() };
         self.write_step(state, &Step::Seed { key, record }, Vec::new(), entries);
     }
 }
@@ -482,11 +459,7 @@ impl Replica {
 
     /// Records that a comparison found no differences.
     pub(crate) fn record_equal(&self) {
-        self.state
-            .lock()
-            .overlay
-            .trim_pause
-            .on_comparison_end(false);
+        self.state.lock().overlay.trim_pause.on_comparison_end(false);
     }
 
     fn epoch_of(&self, state: &State) -> u64 {
@@ -508,10 +481,7 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let were_rows_trimmed = self.epoch_of(state) != epoch;
-        state
-            .overlay
-            .trim_pause
-            .on_comparison_end(were_rows_trimmed);
+        state.overlay.trim_pause.on_comparison_end(were_rows_trimmed);
         if were_rows_trimmed || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
@@ -537,9 +507,7 @@ impl Replica {
         };
         let (mut items, mut since) = (Vec::new(), Vec::new());
         let log = self.committed_state.as_ref();
-        let (in_log, _) = log
-            .and_then(|log| log.taken_in(self.range))
-            .unwrap_or_default();
+        let (in_log, _) = log.and_then(|log| log.taken_in(self.range)).unwrap_or_default();
         let mut bytes = 0;
         while items.len() < keys_max && bytes < ABSORB_BYTES_MAX {
             let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
@@ -575,12 +543,7 @@ impl Replica {
             state.overlay.round = Some(Round { until, base });
         }
         let base = (is_last || is_planted(Bug::BaseWhileFresh)).then_some(base);
-        Ok(Some(Absorption {
-            items,
-            since,
-            base,
-            is_last,
-        }))
+        Ok(Some(Absorption { items, since, base, is_last }))
     }
 
     /// Empties the payloads that the log already has, such as those of quorum writes; its join ignores them.
@@ -638,14 +601,8 @@ impl Replica {
                     let is_flush_pending = awaiting_flush
                         .flush_requested_at
                         .is_some_and(|at| at.elapsed() < FLUSH_RETRY_INTERVAL);
-                    awaiting_flush
-                        .flush_requested_at
-                        .get_or_insert_with(Instant::now);
-                    return Ok(if is_flush_pending {
-                        TrimAction::Done
-                    } else {
-                        TrimAction::Flush
-                    });
+                    awaiting_flush.flush_requested_at.get_or_insert_with(Instant::now);
+                    return Ok(if is_flush_pending { TrimAction::Done } else { TrimAction::Flush });
                 }
                 let remaining = awaiting_flush.rows.len().saturating_sub(TRIM_ROWS_MAX);
                 let rows = awaiting_flush.rows.split_off(remaining);
@@ -661,11 +618,7 @@ impl Replica {
                     return Ok(TrimAction::Done);
                 }
                 let (base, index, passes) = (state.clock.base(), state.index, 0);
-                state.overlay.mark = Some(TrimMark {
-                    base,
-                    index,
-                    passes,
-                });
+                state.overlay.mark = Some(TrimMark { base, index, passes });
             }
         }
         self.find_trimmable()

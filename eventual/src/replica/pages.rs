@@ -104,35 +104,17 @@ impl Replica {
         };
         // Read the base before both pages, so that it does not run ahead of them.
         let empty_request = request(start.clone(), start.clone());
-        let before = committed_state
-            .keys(self.range, &empty_request)?
-            .unwrap_or_default();
+        let before = committed_state.keys(self.range, &empty_request)?.unwrap_or_default();
         let (first, records_end) = self.rows.records_from(start);
-        let last = if end.is_empty() {
-            records_end
-        } else {
-            self.rows.record(end)
-        };
+        let last = if end.is_empty() { records_end } else { self.rows.record(end) };
         let rows = self.table.scan(&request(first, last))?;
         let committed = request(start.clone(), end.clone());
-        let committed = committed_state
-            .keys(self.range, &committed)?
-            .unwrap_or_default();
-        let row_keys: BTreeSet<Bytes> = rows
-            .rows
-            .iter()
-            .map(|(row, _)| RowKeys::key_of(row))
-            .collect();
-        let resumes = [
-            committed.resume,
-            rows.resume.map(|row| RowKeys::key_of(&row)),
-        ];
+        let committed = committed_state.keys(self.range, &committed)?.unwrap_or_default();
+        let row_keys: BTreeSet<Bytes> =
+            rows.rows.iter().map(|(row, _)| RowKeys::key_of(row)).collect();
+        let resumes = [committed.resume, rows.resume.map(|row| RowKeys::key_of(&row))];
         let resumes = resumes.into_iter().flatten();
-        let resume = if reverse {
-            resumes.max()
-        } else {
-            resumes.min()
-        };
+        let resume = if reverse { resumes.max() } else { resumes.min() };
         let within = |key: &Bytes| {
             let bound = resume.as_ref();
             bound.is_none_or(|bound| if reverse { key >= bound } else { key < bound })
@@ -149,11 +131,6 @@ impl Replica {
         if reverse {
             states.reverse();
         }
-        Ok(ViewPage {
-            states,
-            base: before.base,
-            resume,
-            tentative,
-        })
+        Ok(ViewPage { states, base: before.base, resume, tentative })
     }
 }

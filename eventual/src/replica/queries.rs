@@ -77,11 +77,7 @@ impl Replica {
     /// # Errors
     /// As [`Replica::fetch`].
     pub(crate) fn check_filled(&self) -> Result<(), EventualError> {
-        if self.state.lock().filled {
-            Ok(())
-        } else {
-            Err(EventualError::Filling(self.range))
-        }
+        if self.state.lock().filled { Ok(()) } else { Err(EventualError::Filling(self.range)) }
     }
 
     /// The dots in `wanted` that this primary has not received.
@@ -126,12 +122,7 @@ impl Replica {
         is_visible: impl Fn(Dot) -> bool,
     ) -> Result<Option<KeyState>, EventualError> {
         let mut deltas = Vec::new();
-        for dot in state
-            .hints
-            .by_key(key)
-            .into_iter()
-            .filter(|dot| is_visible(*dot))
-        {
+        for dot in state.hints.by_key(key).into_iter().filter(|dot| is_visible(*dot)) {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
             deltas.extend(delta.transpose()?);
         }
@@ -145,9 +136,7 @@ impl Replica {
         let Some(stored) = self.table.get(&self.rows.hint(dot))? else {
             return Ok(None);
         };
-        Hint::decode(stored.value)
-            .map(Some)
-            .ok_or(EventualError::CorruptRow("hint"))
+        Hint::decode(stored.value).map(Some).ok_or(EventualError::CorruptRow("hint"))
     }
 
     /// A page of rows of any kind.
@@ -218,11 +207,7 @@ impl Replica {
             (state.clock.clone(), state.index)
         };
         let (first, last) = self.rows.records_from(start);
-        let last = if end.is_empty() {
-            last
-        } else {
-            self.rows.record(end)
-        };
+        let last = if end.is_empty() { last } else { self.rows.record(end) };
         let page = self.table.scan(&ScanRequest {
             start: first,
             end: last,
@@ -292,10 +277,7 @@ impl Replica {
         } else {
             hash_of(&Clock::from_dots(state.clock.base()).encode())
         };
-        state
-            .tree_build_cursor
-            .is_none()
-            .then(|| state.tree.root().wrapping_add(clock))
+        state.tree_build_cursor.is_none().then(|| state.tree.root().wrapping_add(clock))
     }
 
     /// The hashes of a leaf's keys after `after`, at most `keys_max`, and whether there are more.

@@ -160,10 +160,7 @@ impl RowKeys {
         let (disk, rest) = rest.split_first_chunk::<8>()?;
         let (start, rest) = rest.split_first_chunk::<4>()?;
         let counter: &[u8; 8] = rest.try_into().ok()?;
-        let actor = Actor {
-            disk: u64::from_be_bytes(*disk),
-            start: u32::from_be_bytes(*start),
-        };
+        let actor = Actor { disk: u64::from_be_bytes(*disk), start: u32::from_be_bytes(*start) };
         Some(Dot::new(actor, u64::from_be_bytes(*counter)))
     }
 }

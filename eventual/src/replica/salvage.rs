@@ -48,11 +48,7 @@ impl SalvagedRange {
     pub fn keys(&self, from: &[u8]) -> Result<(Vec<Bytes>, Option<Bytes>), EventualError> {
         let (start, end) = self.0.rows.records_from(from);
         let page = self.0.page(start, end)?;
-        let mut keys: Vec<Bytes> = page
-            .rows
-            .iter()
-            .map(|(row, _)| RowKeys::key_of(row))
-            .collect();
+        let mut keys: Vec<Bytes> = page.rows.iter().map(|(row, _)| RowKeys::key_of(row)).collect();
         if page.resume.is_none() {
             for key in self.0.state.lock().hints.keys() {
                 if !self.0.row(key)?.is_stored {

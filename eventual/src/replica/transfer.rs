@@ -193,13 +193,8 @@ impl Replica {
         }
         let transfers = &mut state.transfers;
         transfers.retain(|transfer| transfer.successor.range != successor.range);
-        let mut transfer = Transfer {
-            successor,
-            keys,
-            terms,
-            phase: Phase::Ready,
-            has_rows: false,
-        };
+        let mut transfer =
+            Transfer { successor, keys, terms, phase: Phase::Ready, has_rows: false };
         transfer.phase = transfer.first_phase();
         transfers.push(transfer);
         Ok(())

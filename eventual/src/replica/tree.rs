@@ -79,20 +79,14 @@ impl HashTree {
 
     /// The sums of all branches.
     pub fn branches(&self) -> Vec<Sum> {
-        let sum = |branch| {
-            self.branches
-                .get(branch)
-                .map_or(0, |branch: &Branch| branch.sum)
-        };
+        let sum = |branch| self.branches.get(branch).map_or(0, |branch: &Branch| branch.sum);
         (0..FANOUT).map(sum).collect()
     }
 
     /// The sums of a branch's leaves; zeros where there is no such branch.
     pub fn leaves(&self, branch: usize) -> [Sum; FANOUT] {
         let branch = self.branches.get(branch);
-        branch
-            .and_then(|branch| branch.leaves.as_deref().copied())
-            .unwrap_or([0; FANOUT])
+        branch.and_then(|branch| branch.leaves.as_deref().copied()).unwrap_or([0; FANOUT])
     }
 }
 
@@ -111,10 +105,7 @@ pub fn decode_sums(bytes: &[u8]) -> Option<Vec<Sum>> {
 /// The indexes at which two lists differ.
 pub fn differing(ours: &[Sum], theirs: &[Sum]) -> Vec<usize> {
     let pairs = ours.iter().zip(theirs).enumerate();
-    pairs
-        .filter(|(_, (our, their))| our != their)
-        .map(|(at, _)| at)
-        .collect()
+    pairs.filter(|(_, (our, their))| our != their).map(|(at, _)| at).collect()
 }
 
 #[cfg(test)]

@@ -27,15 +27,9 @@ impl TrimPause {
 
     /// `was_wasted`: rows were trimmed during the comparison.
     pub(super) fn on_comparison_end(&mut self, was_wasted: bool) {
-        let took = self
-            .started
-            .take()
-            .map_or(Duration::ZERO, |at| at.elapsed());
-        self.duration = if was_wasted {
-            (self.duration.max(took) * 2).min(PAUSE_MAX)
-        } else {
-            Duration::ZERO
-        };
+        let took = self.started.take().map_or(Duration::ZERO, |at| at.elapsed());
+        self.duration =
+            if was_wasted { (self.duration.max(took) * 2).min(PAUSE_MAX) } else { Duration::ZERO };
     }
 
     /// Whether trimming is paused now.

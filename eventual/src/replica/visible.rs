@@ -194,10 +194,7 @@ impl VisibleSubscriber {
 
     /// The position after all writes that are visible now.
     pub fn current_position(&self) -> VisiblePosition {
-        VisiblePosition {
-            actor: self.replica.actor,
-            number: self.replica.state.lock().visible.end,
-        }
+        VisiblePosition { actor: self.replica.actor, number: self.replica.state.lock().visible.end }
     }
 
     /// Reads the writes after `from`. `limits` limits their number and their bytes; the write that reaches the
@@ -211,23 +208,13 @@ impl VisibleSubscriber {
         self.changed.mark_unchanged();
         let is_same_incarnation = from.actor == self.replica.actor;
         let state = self.replica.state.lock();
-        let (writes, number, missed) = state.visible.read(
-            if is_same_incarnation { from.number } else { 0 },
-            interval,
-            limits,
-        );
-        let position = VisiblePosition {
-            actor: self.replica.actor,
-            number,
-        };
+        let (writes, number, missed) =
+            state.visible.read(if is_same_incarnation { from.number } else { 0 }, interval, limits);
+        let position = VisiblePosition { actor: self.replica.actor, number };
         if number < state.visible.end {
             self.changed.mark_changed();
         }
-        VisibleBatch {
-            writes,
-            position,
-            missed: if is_same_incarnation { missed } else { 0 },
-        }
+        VisibleBatch { writes, position, missed: if is_same_incarnation { missed } else { 0 } }
     }
 
     /// Returns once there are writes that the last read did not examine, or the range has ended.
@@ -292,17 +279,11 @@ mod tests {
     }
 
     fn window(count: u64) -> VisibleWindow {
-        let mut visible = VisibleWindow {
-            is_enabled: true,
-            subscribers: 1,
-            ..VisibleWindow::default()
-        };
+        let mut visible =
+            VisibleWindow { is_enabled: true, subscribers: 1, ..VisibleWindow::default() };
         for counter in 1..=count {
             assert!(visible.should_record());
-            visible.push(write(
-                counter,
-                if counter % 2 == 0 { "even" } else { "odd" },
-            ));
+            visible.push(write(counter, if counter % 2 == 0 { "even" } else { "odd" }));
         }
         visible
     }

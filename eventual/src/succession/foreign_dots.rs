@@ -54,9 +54,7 @@ impl Inner {
         replica: &Arc<Replica>,
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let reports = self
-            .query_incarnations(replica, placement, StartsAsked::default())
-            .await?;
+        let reports = self.query_incarnations(replica, placement, StartsAsked::default()).await?;
         if hinted_dots(&reports).next().is_some() {
             return Ok(());
         }

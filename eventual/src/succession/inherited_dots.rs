@@ -15,12 +15,7 @@ impl EventualNode {
     /// A superset of the dots that a range has inherited or will inherit, all of which it receives eventually.
     /// `None` until [`EventualNode::learn_inherited_dots`] has succeeded.
     pub fn inherited_dots(&self, range: RangeId) -> Option<Dots> {
-        self.inner
-            .copying
-            .inherited_dots
-            .lock()
-            .get(&range)
-            .cloned()
+        self.inner.copying.inherited_dots.lock().get(&range).cloned()
     }
 
     /// Asks all nodes for the dots that they have in a range, unless that was done before.
@@ -39,16 +34,10 @@ impl EventualNode {
             return Err(EventualError::Peer(format!("{node} is unreachable")));
         }
         let replica = inner.replica(range)?;
-        let request = StartsAsked {
-            merge: 0,
-            wants_dots: true,
-        };
+        let request = StartsAsked { merge: 0, wants_dots: true };
         let mut dots = Dots::new();
         for _ in 0..ROUNDS {
-            for (node, report) in inner
-                .query_incarnations(&replica, &placement, request)
-                .await?
-            {
+            for (node, report) in inner.query_incarnations(&replica, &placement, request).await? {
                 let too_old = || EventualError::Peer(format!("{node} runs an earlier version"));
                 dots.union(&Dots::from_bytes(&report.dots.ok_or_else(too_old)?)?);
             }

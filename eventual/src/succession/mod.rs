@@ -48,9 +48,7 @@ impl Inner {
     pub(crate) fn complete_inheritances(&self) {
         let replicas = self.replicas_including_ended().into_iter();
         let waiting = replicas.filter(|replica| !replica.has_inherited() && !replica.has_ended());
-        let ranges = waiting
-            .map(|replica| replica.range)
-            .chain(self.placements.begun());
+        let ranges = waiting.map(|replica| replica.range).chain(self.placements.begun());
         for range in ranges.filter(|range| self.placements.place(*range).is_some()) {
             if let Err(error) = self.replica(range) {
                 tracing::debug!(%range, %error, "range is not ready on this node yet");
@@ -263,10 +261,7 @@ impl Inner {
         }
         match self.committed_state.leader(range) {
             Some(leader) if leader == self.node => Ok(()),
-            Some(leader) => Repairer::new(self)
-                .repair_with(&successor, leader)
-                .await
-                .map(drop),
+            Some(leader) => Repairer::new(self).repair_with(&successor, leader).await.map(drop),
             None => Err(EventualError::NoRange(range)),
         }
     }

@@ -47,12 +47,7 @@ pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung
 }
 
 pub fn rung(copies: Copies, timeout: Duration) -> WriteRung {
-    WriteRung {
-        copies,
-        strict: false,
-        ack: Ack::Disk,
-        deadline: Instant::now() + timeout,
-    }
+    WriteRung { copies, strict: false, ack: Ack::Disk, deadline: Instant::now() + timeout }
 }
 
 pub async fn read(
@@ -92,10 +87,7 @@ impl Clients {
             };
             tokio::spawn(client.run(stop.clone()))
         });
-        Clients {
-            tasks: tasks.collect(),
-            stop,
-        }
+        Clients { tasks: tasks.collect(), stop }
     }
 
     pub async fn stop(self) {
@@ -132,8 +124,7 @@ impl Client {
                 _ => {
                     self.sequence += 1;
                     let value = format!("{}-{}", self.number, self.sequence);
-                    self.write(index, key, Update::Put(Bytes::from(value)))
-                        .await;
+                    self.write(index, key, Update::Put(Bytes::from(value))).await;
                 }
             }
         }
@@ -168,16 +159,9 @@ impl Client {
 
     async fn write(&mut self, index: usize, key: Bytes, update: Update) {
         self.sequence += 1;
-        let ack = if self.world.percent(20) {
-            Ack::Memory
-        } else {
-            Ack::Disk
-        };
+        let ack = if self.world.percent(20) { Ack::Memory } else { Ack::Disk };
         let (copies, strict) = (self.copies(), self.world.percent(20));
-        let id = RequestId {
-            client: ClientId(self.number),
-            sequence: self.sequence,
-        };
+        let id = RequestId { client: ClientId(self.number), sequence: self.sequence };
         let seen = self.seen(&key);
         let timeout = Duration::from_millis(50 + self.world.random_below(1_200));
         for _ in 0..ATTEMPTS_MAX {
@@ -192,12 +176,7 @@ impl Client {
                     SIBLINGS,
                     key.clone(),
                     update.clone(),
-                    WriteRung {
-                        copies,
-                        strict,
-                        ack,
-                        deadline,
-                    },
+                    WriteRung { copies, strict, ack, deadline },
                 )
             };
             match node.write(&request).await {
@@ -210,10 +189,8 @@ impl Client {
 
     fn record_ack(&mut self, key: &Bytes, strict: bool, ack: Ack, done: &WriteResult) {
         self.world.responses.fetch_add(1, Ordering::Relaxed);
-        let promise = Acknowledgement {
-            holders: done.tally.count(strict),
-            durable: ack == Ack::Disk,
-        };
+        let promise =
+            Acknowledgement { holders: done.tally.count(strict), durable: ack == Ack::Disk };
         let mut oracle = self.world.oracle.lock();
         oracle.record_ack(done.dot, promise);
         if let Some(problem) = oracle.check_read(key, &done.state) {

@@ -114,10 +114,7 @@ async fn write_while_isolated(world: SharedWorld) {
         tokio::time::sleep(Duration::from_millis(world.random_below(2_500))).await;
     }
     world.converge(SIBLINGS).await;
-    for (key, at) in acknowledged
-        .iter()
-        .flat_map(|key| (0..PRIMARIES).map(move |at| (key, at)))
-    {
+    for (key, at) in acknowledged.iter().flat_map(|key| (0..PRIMARIES).map(move |at| (key, at))) {
         let node = world.node(at).unwrap();
         let found = read(&node, SIBLINGS, key.clone(), Copies::One).await;
         if !found.is_ok_and(|found| found.state.live().len() == 1) {

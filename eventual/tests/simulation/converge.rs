@@ -60,13 +60,9 @@ fn run_partition(settings: Settings, wait_for_hints: bool) -> (Duration, Backgro
     let outcome = run(5, settings, |world: SharedWorld| async move {
         let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();
         // One side has one primary, the other has two. Each has a stand-in.
-        world
-            .network
-            .partition(&[ids[0], ids[3]], &[ids[1], ids[2], ids[4]]);
+        world.network.partition(&[ids[0], ids[3]], &[ids[1], ids[2], ids[4]]);
         let until = Instant::now() + PARTITION;
-        let writers = world
-            .all()
-            .map(|at| tokio::spawn(put_through(world.clone(), at, until)));
+        let writers = world.all().map(|at| tokio::spawn(put_through(world.clone(), at, until)));
         for writer in writers.collect::<Vec<_>>() {
             acknowledged.fetch_add(writer.await.unwrap(), Ordering::Relaxed);
         }
@@ -90,10 +86,7 @@ fn run_partition(settings: Settings, wait_for_hints: bool) -> (Duration, Backgro
             repair_bytes: after.repair_bytes - before.repair_bytes,
             incarnations_closed: after.incarnations_closed - before.incarnations_closed,
         };
-        println!(
-            "{acknowledged:?} writes; equal {:?} after the heal; {work:?}",
-            started.elapsed()
-        );
+        println!("{acknowledged:?} writes; equal {:?} after the heal; {work:?}", started.elapsed());
         *took_inside.lock() = Some((started.elapsed(), work));
     });
     assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);

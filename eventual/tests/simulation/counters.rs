@@ -58,10 +58,8 @@ async fn write(world: &SharedWorld, request: WriteRequest, at: usize) -> Option<
             continue;
         };
         let mut request = request.clone();
-        request.rungs = vec![rung(
-            Copies::Quorum,
-            Duration::from_millis(20 + world.random_below(200)),
-        )];
+        request.rungs =
+            vec![rung(Copies::Quorum, Duration::from_millis(20 + world.random_below(200)))];
         match node.write(&request).await {
             Ok(_) => return Some(true),
             Err(EventualError::RetryUnknown) => return None,
@@ -81,24 +79,12 @@ async fn client(world: SharedWorld, outcomes: Arc<Outcomes>, number: u64) {
         tokio::time::sleep(Duration::from_millis(world.random_below(pause_max))).await;
         let at = world.random_index();
         let Some(node) = world.node(at) else { continue };
-        let id = RequestId {
-            client: ClientId(number),
-            sequence,
-        };
+        let id = RequestId { client: ClientId(number), sequence };
         let request_id = Some((id, node.now()));
         let first = rung(Copies::One, Duration::ZERO);
         if outcomes.only_increments || number.is_multiple_of(2) {
             let request = write_request(COUNTERS, key(), Update::Increment(1), first);
-            match write(
-                &world,
-                WriteRequest {
-                    request_id,
-                    ..request
-                },
-                at,
-            )
-            .await
-            {
+            match write(&world, WriteRequest { request_id, ..request }, at).await {
                 Some(true) => outcomes.acknowledged.fetch_add(1, Ordering::Relaxed),
                 Some(false) => 0,
                 None => outcomes.unknown.fetch_add(1, Ordering::Relaxed),
@@ -107,17 +93,7 @@ async fn client(world: SharedWorld, outcomes: Arc<Outcomes>, number: u64) {
             let element = Bytes::from(format!("{number}-{sequence}"));
             let update = Update::Add(vec![element.clone()]);
             let request = write_request(SETS, key(), update, first);
-            if write(
-                &world,
-                WriteRequest {
-                    request_id,
-                    ..request
-                },
-                at,
-            )
-            .await
-                == Some(true)
-            {
+            if write(&world, WriteRequest { request_id, ..request }, at).await == Some(true) {
                 outcomes.added.lock().push(element);
             }
         }
@@ -187,10 +163,7 @@ async fn count(world: SharedWorld) {
 /// Like `count`, but runs until the target number of increments is acknowledged or indeterminate.
 async fn count_many(world: SharedWorld) {
     let wanted = number_from("QUORATE_INCREMENTS").unwrap_or(MANY_DEFAULT);
-    let outcomes = Arc::new(Outcomes {
-        only_increments: true,
-        ..Outcomes::default()
-    });
+    let outcomes = Arc::new(Outcomes { only_increments: true, ..Outcomes::default() });
     let clients = start_clients(&world, &outcomes);
     for round in 1..=MANY_ROUNDS {
         inject_faults(&world).await;
@@ -226,22 +199,12 @@ async fn converge_and_check(world: SharedWorld, clients: Vec<JoinHandle<()>>, ou
 
 #[test]
 fn increments_count_once_and_additions_are_all_there() {
-    run_all(
-        "increments_count_once_and_additions_are_all_there",
-        40,
-        &Settings::default(),
-        count,
-    );
+    run_all("increments_count_once_and_additions_are_all_there", 40, &Settings::default(), count);
 }
 
 #[test]
 fn many_increments_give_exactly_their_number() {
-    run_all(
-        "many_increments_give_exactly_their_number",
-        1,
-        &Settings::default(),
-        count_many,
-    );
+    run_all("many_increments_give_exactly_their_number", 1, &Settings::default(), count_many);
 }
 
 #[test]

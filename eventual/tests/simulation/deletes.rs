@@ -56,18 +56,13 @@ async fn update_all_keys(world: &SharedWorld, update: impl Fn(u64) -> Update) {
 }
 
 async fn write_and_delete(world: &SharedWorld) {
-    update_all_keys(world, |number| {
-        Update::Put(Bytes::from(format!("value {number}")))
-    })
-    .await;
+    update_all_keys(world, |number| Update::Put(Bytes::from(format!("value {number}")))).await;
     assert!(record_bytes(world, 0) > keys() * 20);
     update_all_keys(world, |_| Update::Delete).await;
 }
 
 fn record_bytes(world: &SharedWorld, at: usize) -> u64 {
-    world
-        .report(at, SIBLINGS)
-        .map_or(0, |report| report.record_bytes)
+    world.report(at, SIBLINGS).map_or(0, |report| report.record_bytes)
 }
 
 /// Waits until no running primary holds a record.
@@ -75,10 +70,7 @@ async fn wait_for_no_records(world: &SharedWorld) {
     let started = Instant::now();
     while (0..PRIMARIES).any(|at| record_bytes(world, at) > 0) {
         let left: Vec<_> = (0..PRIMARIES).map(|at| record_bytes(world, at)).collect();
-        assert!(
-            started.elapsed() < REMOVAL_TIMEOUT,
-            "left after {REMOVAL_TIMEOUT:?}: {left:?}"
-        );
+        assert!(started.elapsed() < REMOVAL_TIMEOUT, "left after {REMOVAL_TIMEOUT:?}: {left:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     println!("no record of {} keys after {:?}", keys(), started.elapsed());
@@ -123,29 +115,19 @@ fn stand_ins_alone_never_show_absence() {
             let node = world.node(at).unwrap();
             let value = Update::Put(Bytes::from_static(value.as_bytes()));
             let rung = rung(Copies::One, Duration::from_secs(1));
-            async move {
-                node.write(&write_request(SIBLINGS, key(number), value, rung))
-                    .await
-            }
+            async move { node.write(&write_request(SIBLINGS, key(number), value, rung)).await }
         };
         put(1, "of a primary", 0).await.unwrap();
         put(2, "of a primary too", 0).await.unwrap();
-        world
-            .network
-            .partition(&ids[..PRIMARIES], &ids[PRIMARIES..]);
+        world.network.partition(&ids[..PRIMARIES], &ids[PRIMARIES..]);
         tokio::time::sleep(Duration::from_secs(1)).await;
         let stand_in = world.node(3).unwrap();
         let assert_unknown = |result: Result<_, EventualError>| {
-            assert!(
-                matches!(result, Err(EventualError::AbsenceUnknown { .. })),
-                "{result:?}"
-            );
+            assert!(matches!(result, Err(EventualError::AbsenceUnknown { .. })), "{result:?}");
         };
         assert_unknown(read(&stand_in, SIBLINGS, key(1), Copies::One).await);
         put(3, "of a stand-in", 3).await.unwrap();
-        let outcome = read(&stand_in, SIBLINGS, key(3), Copies::One)
-            .await
-            .unwrap();
+        let outcome = read(&stand_in, SIBLINGS, key(3), Copies::One).await.unwrap();
         assert!(outcome.partial);
         assert_eq!(outcome.state.live().len(), 1);
         // A delete known only to a stand-in does not prove absence: the stand-in has not seen the

@@ -90,19 +90,14 @@ async fn expire(world: SharedWorld) {
     let remaining_bytes = || {
         let report = |at| world.report(at, SIBLINGS);
         let reports = (0..PRIMARIES).map(report);
-        reports
-            .map(|report| report.map_or(0, |report| report.record_bytes))
-            .sum::<u64>()
+        reports.map(|report| report.map_or(0, |report| report.record_bytes)).sum::<u64>()
     };
     let started = Instant::now();
     while remaining_bytes() > 0 && started.elapsed() < REMOVAL_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if remaining_bytes() > 0 {
-        world.report_violation(format!(
-            "{} bytes of expired keys are left",
-            remaining_bytes()
-        ));
+        world.report_violation(format!("{} bytes of expired keys are left", remaining_bytes()));
     }
     world.converge(SIBLINGS).await;
     for at in 0..PRIMARIES {
@@ -113,44 +108,25 @@ async fn expire(world: SharedWorld) {
 }
 
 fn settings() -> Settings {
-    Settings {
-        quality: FaultRates::GOOD,
-        ..Settings::default()
-    }
+    Settings { quality: FaultRates::GOOD, ..Settings::default() }
 }
 
 #[test]
 fn values_are_removed_only_after_expiry() {
-    run_all(
-        "values_are_removed_only_after_expiry",
-        30,
-        &settings(),
-        expire,
-    );
+    run_all("values_are_removed_only_after_expiry", 30, &settings(), expire);
 }
 
 /// A primary whose clock is ten minutes ahead expires nothing itself, and learns of removals from
 /// the others.
 #[test]
 fn a_clock_that_is_far_ahead_removes_nothing() {
-    let settings = Settings {
-        clock_ahead: Some((1, Duration::from_secs(600))),
-        ..settings()
-    };
-    run_all(
-        "a_clock_that_is_far_ahead_removes_nothing",
-        20,
-        &settings,
-        expire,
-    );
+    let settings = Settings { clock_ahead: Some((1, Duration::from_secs(600))), ..settings() };
+    run_all("a_clock_that_is_far_ahead_removes_nothing", 20, &settings, expire);
 }
 
 #[test]
 fn detects_trusting_a_skewed_clock() {
-    let mut settings = Settings {
-        clock_ahead: Some((1, Duration::from_secs(600))),
-        ..settings()
-    };
+    let mut settings = Settings { clock_ahead: Some((1, Duration::from_secs(600))), ..settings() };
     settings.planted = Bug::TrustAnyClock.into();
     assert_bug_detected(100, &settings, |v| v.contains("before it expired"), expire);
 }

@@ -35,10 +35,7 @@ async fn put(world: &SharedWorld, number: u64) -> Duration {
 
 #[test]
 fn flapping_primary_delays_only_the_first_write() {
-    let settings = Settings {
-        quality: FaultRates::GOOD,
-        ..Settings::default()
-    };
+    let settings = Settings { quality: FaultRates::GOOD, ..Settings::default() };
     let outcome = run(3, settings, |world: SharedWorld| async move {
         let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();
         let others = [ids[0], ids[1], ids[3], ids[4]];

@@ -37,16 +37,8 @@ pub struct FaultRates {
 }
 
 impl FaultRates {
-    pub const GOOD: FaultRates = FaultRates {
-        lost: 0,
-        late: 0,
-        duplicated: 0,
-    };
-    pub const BAD: FaultRates = FaultRates {
-        lost: 3,
-        late: 3,
-        duplicated: 5,
-    };
+    pub const GOOD: FaultRates = FaultRates { lost: 0, late: 0, duplicated: 0 };
+    pub const BAD: FaultRates = FaultRates { lost: 3, late: 3, duplicated: 5 };
 }
 
 struct State {
@@ -94,11 +86,7 @@ impl Network {
     }
 
     pub fn link(&self, from: NodeId, clock_offset_micros: u64) -> Arc<dyn Peers> {
-        Arc::new(Link {
-            network: self.clone(),
-            from,
-            clock_offset_micros,
-        })
+        Arc::new(Link { network: self.clone(), from, clock_offset_micros })
     }
 
     /// The true time, without clock skew.
@@ -158,9 +146,7 @@ impl Network {
         change(&mut state);
         let ids: Vec<NodeId> = state.nodes.keys().copied().collect();
         let known: BTreeSet<(NodeId, NodeId)> = state.detector_states.keys().copied().collect();
-        let pairs = ids
-            .iter()
-            .flat_map(|one| ids.iter().map(move |other| (*one, *other)));
+        let pairs = ids.iter().flat_map(|one| ids.iter().map(move |other| (*one, *other)));
         let now = Instant::now();
         for pair in pairs.chain(known).collect::<BTreeSet<_>>() {
             // A node is reachable for those that receive its messages.

@@ -51,14 +51,9 @@ impl Oracle {
             if delta.value.is_none() {
                 past.insert(delta.dot);
             }
-            let written = WriteRecord {
-                key: key.clone(),
-                value: delta.value,
-                past,
-            };
+            let written = WriteRecord { key: key.clone(), value: delta.value, past };
             if self.written.insert(delta.dot, written).is_some() {
-                self.problems
-                    .push(format!("dot {} was issued twice", delta.dot));
+                self.problems.push(format!("dot {} was issued twice", delta.dot));
             }
         }
     }
@@ -114,17 +109,10 @@ impl Oracle {
         let live: BTreeSet<Dot> = state.live().map(|(dot, _)| *dot).collect();
         let of_key = self.written.iter().filter(|(_, w)| w.key == *key);
         // A write whose dot no replica knows was lost before it could replace anything.
-        let survivors = of_key
-            .clone()
-            .filter(|(dot, _)| state.context().contains(**dot));
+        let survivors = of_key.clone().filter(|(dot, _)| state.context().contains(**dot));
         // A context covers all writes of a closed incarnation, including lost ones. Such a write
         // has certainly replaced its past only if it is live, or had to survive.
-        let is_kept = |dot: &Dot| {
-            self.acknowledged
-                .get(dot)
-                .copied()
-                .is_some_and(&must_be_kept)
-        };
+        let is_kept = |dot: &Dot| self.acknowledged.get(dot).copied().is_some_and(&must_be_kept);
         let is_certain =
             |dot: &Dot| !state.context().is_closed(dot.actor) || live.contains(dot) || is_kept(dot);
         let mut replaced = BTreeSet::new();
@@ -143,11 +131,7 @@ impl Oracle {
             {
                 return Some(format!("{key:?}: {dot} came back, which {by} had replaced"));
             }
-            let kept = self
-                .acknowledged
-                .get(dot)
-                .copied()
-                .filter(|p| must_be_kept(*p));
+            let kept = self.acknowledged.get(dot).copied().filter(|p| must_be_kept(*p));
             let is_accounted_for = live.contains(dot) || replaced.contains(dot);
             if let Some(ack) = kept
                 && !is_accounted_for

@@ -42,10 +42,7 @@ fn detects_a_clock_newer_than_its_records() {
 
 #[test]
 fn detects_an_empty_primary_rejoining_with_its_old_id() {
-    let settings = Settings {
-        rejoin_empty: true,
-        ..Settings::default()
-    };
+    let settings = Settings { rejoin_empty: true, ..Settings::default() };
     assert_detected(Storm::LOST_DISKS, &settings, |violation| {
         is_wrong(violation) || violation.contains("issued twice")
     });

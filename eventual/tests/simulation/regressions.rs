@@ -22,10 +22,7 @@ const OTHER: NodeId = NodeId(2);
 
 /// A cluster without repair or hinted handoff.
 fn quiet() -> Settings {
-    let mut settings = Settings {
-        quality: FaultRates::GOOD,
-        ..Settings::default()
-    };
+    let mut settings = Settings { quality: FaultRates::GOOD, ..Settings::default() };
     settings.options.repair = false;
     settings.options.hinted_handoff = false;
     settings
@@ -54,23 +51,12 @@ fn delta(counter: u64, value: Option<&'static str>) -> Bytes {
 }
 
 fn store(number: u64, deltas: Vec<Bytes>, memory: bool) -> Request {
-    let store = Store {
-        key: key(number),
-        deltas,
-        holders_wanted: 1,
-        ..Default::default()
-    };
-    Request::Stores(Stores {
-        stores: vec![store],
-        memory,
-    })
+    let store = Store { key: key(number), deltas, holders_wanted: 1, ..Default::default() };
+    Request::Stores(Stores { stores: vec![store], memory })
 }
 
 async fn call(node: &EventualNode, request: Request) -> Response {
-    let request = EventualRequest {
-        generation: None,
-        request: Some(request),
-    };
+    let request = EventualRequest { generation: None, request: Some(request) };
     let response = node.handle(OTHER, SIBLINGS, request).await;
     response.response.unwrap()
 }
@@ -114,10 +100,7 @@ fn records_settled_by_a_duplicate_are_persisted() {
 /// of a peer that had found them equal then deleted them everywhere.
 #[test]
 fn records_reported_to_repair_survive_a_power_cut() {
-    let settings = Settings {
-        sync_latency: Duration::from_millis(500),
-        ..quiet()
-    };
+    let settings = Settings { sync_latency: Duration::from_millis(500), ..quiet() };
     let outcome = run(1, settings, |world: SharedWorld| async move {
         let node = node_with_tree(&world, 0).await;
         let stored = call(&node, store(1, vec![delta(1, Some("told"))], true)).await;
@@ -175,10 +158,7 @@ fn a_primary_that_leaves_hands_over() {
         };
         let is_everywhere = async || {
             for at in 0..PRIMARIES {
-                if !found(at)
-                    .await
-                    .is_ok_and(|found| found.state.live().len() == 1)
-                {
+                if !found(at).await.is_ok_and(|found| found.state.live().len() == 1) {
                     return false;
                 }
             }
@@ -254,9 +234,7 @@ fn unissued_dot_reveals_a_stale_disk() {
         assert!(matches!(refused, Response::Problem(_)), "{refused:?}");
         let rung = rung(Copies::One, Duration::from_secs(1));
         let update = Update::Put(Bytes::from_static(b"value"));
-        let written = node
-            .write(&write_request(SIBLINGS, key(1), update, rung))
-            .await;
+        let written = node.write(&write_request(SIBLINGS, key(1), update, rung)).await;
         assert!(written.is_err());
     });
 }
@@ -267,12 +245,7 @@ fn a_forwarded_delete_removes_the_value_of_its_session_despite_clock_skew() {
     run(1, quiet(), |world: SharedWorld| async move {
         let node = node_with_tree(&world, 0).await;
         let request = |update| {
-            write_request(
-                SIBLINGS,
-                key(0),
-                update,
-                rung(Copies::One, Duration::from_secs(1)),
-            )
+            write_request(SIBLINGS, key(0), update, rung(Copies::One, Duration::from_secs(1)))
         };
         let put = request(Update::Put(Bytes::from_static(b"value")));
         let mut delete = request(Update::Delete);

@@ -18,10 +18,7 @@ use crate::world::{
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 fn with_world(test: impl AsyncFnOnce(&SharedWorld)) {
-    let settings = Settings {
-        quality: FaultRates::GOOD,
-        ..Settings::default()
-    };
+    let settings = Settings { quality: FaultRates::GOOD, ..Settings::default() };
     let outcome = run(1, settings, async |world| {
         sleep(TIMEOUT).await;
         test(&world).await;
@@ -30,10 +27,7 @@ fn with_world(test: impl AsyncFnOnce(&SharedWorld)) {
 }
 
 fn put_request(first_tried: Timestamp, is_retry: bool) -> WriteRequest {
-    let id = RequestId {
-        client: ClientId(7),
-        sequence: 1,
-    };
+    let id = RequestId { client: ClientId(7), sequence: 1 };
     WriteRequest {
         request_id: Some((id, first_tried)),
         is_retry,
@@ -58,12 +52,8 @@ async fn put(
 }
 
 async fn delete(world: &World, at: usize) {
-    let request = write_request(
-        SIBLINGS,
-        RETRIED_KEY.into(),
-        Update::Delete,
-        rung(Copies::Quorum, TIMEOUT),
-    );
+    let request =
+        write_request(SIBLINGS, RETRIED_KEY.into(), Update::Delete, rung(Copies::Quorum, TIMEOUT));
     world.node(at).unwrap().write(&request).await.unwrap();
 }
 
@@ -88,10 +78,7 @@ fn a_first_attempt_that_was_never_replicated_stays_deleted() {
             put(world, 0, first_tried, false).await.unwrap();
             world.kill(0);
             let retry = put(world, 1, first_tried, true).await.unwrap();
-            assert_eq!(
-                (retry.replayed, retry.fallback),
-                (false, Some(Fallback::Retry))
-            );
+            assert_eq!((retry.replayed, retry.fallback), (false, Some(Fallback::Retry)));
             for _ in 0..restarts {
                 world.cut_power(1);
                 world.restart(1).await;
@@ -151,11 +138,7 @@ fn duplicates_are_deleted_together_after_a_long_partition_and_restarts() {
                     if is_deleted {
                         delete(world, 2).await;
                     }
-                    assert_eq!(
-                        settled_values(world).await,
-                        expected,
-                        "{first}, then {second}"
-                    );
+                    assert_eq!(settled_values(world).await, expected, "{first}, then {second}");
                 });
             }
         }
@@ -175,11 +158,7 @@ fn a_retry_after_a_delete_and_a_restart_restores_nothing_during_a_partition() {
             flush_and_restart(world, TIMEOUT).await;
             let retry = put(world, 1, first_tried, true).await;
             assert_eq!(retry.is_ok(), is_stored, "{retry:?}");
-            assert_eq!(
-                settled_values(world).await,
-                0,
-                "node {isolated} is isolated"
-            );
+            assert_eq!(settled_values(world).await, 0, "node {isolated} is isolated");
         });
     }
 }
@@ -198,10 +177,7 @@ async fn forgotten_put(world: &SharedWorld) -> Timestamp {
 async fn assert_outcome_unknown(world: &SharedWorld, nodes: Range<usize>, retry: WriteRequest) {
     for at in nodes {
         let result = world.node(at).unwrap().write(&retry).await;
-        assert!(
-            matches!(result, Err(EventualError::RetryUnknown)),
-            "{result:?}"
-        );
+        assert!(matches!(result, Err(EventualError::RetryUnknown)), "{result:?}");
     }
     assert_eq!(settled_values(world).await, 0);
 }

@@ -53,11 +53,7 @@ pub fn run_all<Test>(
     let arguments = format!("--workspace --test simulation {name}");
     let responses = run_seeds(selected, &arguments, |seed| {
         let outcome = run(seed, settings.clone(), &test);
-        assert!(
-            outcome.violations.is_empty(),
-            "seed {seed}: {:#?}",
-            outcome.violations
-        );
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
         outcome.responses
     });
     println!("{seeds} seeds, {responses} responses");

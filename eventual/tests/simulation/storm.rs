@@ -26,24 +26,11 @@ pub struct Storm {
 }
 
 impl Storm {
-    pub const ALL: Storm = Storm {
-        keys: 3,
-        clients: 3,
-        faults: 8,
-        pause_max_millis: 120,
-        lost_disks_percent: 8,
-    };
+    pub const ALL: Storm =
+        Storm { keys: 3, clients: 3, faults: 8, pause_max_millis: 120, lost_disks_percent: 8 };
     /// Many writes concurrent with repair.
-    pub const BUSY: Storm = Storm {
-        keys: 8,
-        clients: 8,
-        pause_max_millis: 20,
-        ..Storm::ALL
-    };
-    pub const LOST_DISKS: Storm = Storm {
-        lost_disks_percent: 25,
-        ..Storm::ALL
-    };
+    pub const BUSY: Storm = Storm { keys: 8, clients: 8, pause_max_millis: 20, ..Storm::ALL };
+    pub const LOST_DISKS: Storm = Storm { lost_disks_percent: 25, ..Storm::ALL };
 }
 
 /// A scheduled power cut happens within this many mutating disk operations.
@@ -54,12 +41,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(4);
 fn partition(world: &SharedWorld) {
     let side = 1 + world.random_below(30);
     let (left, right): (Vec<usize>, Vec<usize>) = world.all().partition(|at| side & (1 << at) != 0);
-    let ids = |indexes: &[usize]| {
-        indexes
-            .iter()
-            .map(|at| world.id(*at))
-            .collect::<Vec<NodeId>>()
-    };
+    let ids = |indexes: &[usize]| indexes.iter().map(|at| world.id(*at)).collect::<Vec<NodeId>>();
     let (left, right) = (ids(&left), ids(&right));
     if world.percent(70) {
         return world.network.partition(&left, &right);
@@ -88,11 +70,7 @@ async fn inject_fault(world: &SharedWorld, storm: Storm, down_node: Option<usize
             planned = Some(at);
         }
     }
-    let millis = if world.percent(30) {
-        0
-    } else {
-        world.random_below(700)
-    };
+    let millis = if world.percent(30) { 0 } else { world.random_below(700) };
     tokio::time::sleep(Duration::from_millis(millis)).await;
     if let Some(at) = planned {
         world.cut_power(at);
@@ -157,9 +135,7 @@ async fn delete_all(world: &SharedWorld, storm: Storm) {
 }
 
 pub async fn storm(world: SharedWorld, storm: Storm) {
-    let down_node = world
-        .percent(20)
-        .then(|| world.random_below(PRIMARIES as u64) as usize);
+    let down_node = world.percent(20).then(|| world.random_below(PRIMARIES as u64) as usize);
     if let Some(at) = down_node {
         world.kill(at);
     }
@@ -176,34 +152,20 @@ pub async fn storm(world: SharedWorld, storm: Storm) {
 }
 
 fn run_storm(name: &str, seeds: u64, config: Storm) {
-    run_all(name, seeds, &Settings::default(), |world| {
-        storm(world, config)
-    });
+    run_all(name, seeds, &Settings::default(), |world| storm(world, config));
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_replaced_comes_back() {
-    run_storm(
-        "nothing_acknowledged_is_lost_and_nothing_replaced_comes_back",
-        200,
-        Storm::ALL,
-    );
+    run_storm("nothing_acknowledged_is_lost_and_nothing_replaced_comes_back", 200, Storm::ALL);
 }
 
 #[test]
 fn nothing_is_lost_while_repair_meets_many_writes() {
-    run_storm(
-        "nothing_is_lost_while_repair_meets_many_writes",
-        50,
-        Storm::BUSY,
-    );
+    run_storm("nothing_is_lost_while_repair_meets_many_writes", 50, Storm::BUSY);
 }
 
 #[test]
 fn a_lost_disk_loses_nothing_that_two_holders_have() {
-    run_storm(
-        "a_lost_disk_loses_nothing_that_two_holders_have",
-        100,
-        Storm::LOST_DISKS,
-    );
+    run_storm("a_lost_disk_loses_nothing_that_two_holders_have", 100, Storm::LOST_DISKS);
 }

@@ -74,10 +74,7 @@ impl Default for Settings {
 
 impl Settings {
     pub fn with_planted(planted: Bugs) -> Settings {
-        Settings {
-            planted,
-            ..Settings::default()
-        }
+        Settings { planted, ..Settings::default() }
     }
 }
 
@@ -307,10 +304,7 @@ impl World {
         };
         let dir = PathBuf::from(format!("/node{}", id.0));
         disk.create_dir_all(&dir).map_err(|e| e.to_string())?;
-        let identity = LogIdentity {
-            cluster: [7; 16],
-            node: id.0,
-        };
+        let identity = LogIdentity { cluster: [7; 16], node: id.0 };
         let log_options = LogOptions::small(self.settings.segment_bytes);
         let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, log_options)
             .map_err(|e| format!("{e:?}"))?;
@@ -325,13 +319,12 @@ impl World {
             .map_err(|e| format!("{e:?}"))?;
         let oracle = self.oracle.clone();
         let mut options = self.settings.options.clone();
-        options.witness = WriteObserver(Some(Arc::new(
-            move |range: RangeId, key: &Bytes, deltas: &[Bytes]| {
+        options.witness =
+            WriteObserver(Some(Arc::new(move |range: RangeId, key: &Bytes, deltas: &[Bytes]| {
                 if range == SIBLINGS {
                     oracle.lock().record_write(key, deltas);
                 }
-            },
-        )));
+            })));
         let ahead = match self.settings.clock_ahead {
             Some((which, ahead)) if which == index => u64::try_from(ahead.as_micros()).unwrap(),
             Some(_) | None => self.random_below(CLOCK_AHEAD_MAX_MICROSECONDS),
@@ -344,9 +337,7 @@ impl World {
             placements: catalog,
             committed_state: Arc::new(NoLogs),
         };
-        EventualNode::start(id, dependencies, options)
-            .await
-            .map_err(|e| format!("{e:?}"))
+        EventualNode::start(id, dependencies, options).await.map_err(|e| format!("{e:?}"))
     }
 
     /// Restarts all stopped nodes and removes all network faults.

@@ -87,8 +87,7 @@ impl Drop for AuditedCall {
         let mut details = details.lock();
         if !std::mem::replace(&mut details.is_logged, true) {
             let code = details.refusal.unwrap_or(self.code);
-            self.authorizer
-                .write_audit_line(&self.principal, &details, code);
+            self.authorizer.write_audit_line(&self.principal, &details, code);
         }
     }
 }
@@ -167,10 +166,7 @@ impl Authorizer {
         if !is_refused && !needs.iter().any(|need| audit.policy.should_log(need)) {
             return;
         }
-        let permissions = needs
-            .iter()
-            .take(LOGGED_PERMISSIONS_MAX)
-            .map(format_permission);
+        let permissions = needs.iter().take(LOGGED_PERMISSIONS_MAX).map(format_permission);
         let line = json!({
             "at": self.node.wall_clock().to_rfc3339(),
             "user": details.user,
@@ -189,9 +185,7 @@ impl Authorizer {
 
 /// Returns the gRPC status code of a result.
 pub(crate) fn code_of<T>(result: &Result<T, GatewayError>) -> Code {
-    result
-        .as_ref()
-        .map_or_else(GatewayError::code, |_| Code::Ok)
+    result.as_ref().map_or_else(GatewayError::code, |_| Code::Ok)
 }
 
 fn format_permission(need: &Requirement<'_>) -> String {

@@ -75,10 +75,7 @@ impl Authorizer {
         self.authorize_revoke(principal, lease)?;
         let catalog = self.node.catalog();
         let access = catalog.access();
-        let Some(owner) = access
-            .author_name(lease.owner)
-            .and_then(|name| access.user(name))
-        else {
+        let Some(owner) = access.author_name(lease.owner).and_then(|name| access.user(name)) else {
             return Ok(());
         };
         let is_allowed = |key: &Bytes| {
@@ -169,10 +166,9 @@ impl Authorizer {
         let has_successors =
             |keyspace: &&KeyspaceView| keyspace.successors_of(handle.range).next().is_some();
         match current.or_else(|| keyspaces.find(has_successors)) {
-            Some(keyspace) => self.authorize_one(
-                principal,
-                &Requirement::Any((&*keyspace.name).into(), Write),
-            ),
+            Some(keyspace) => {
+                self.authorize_one(principal, &Requirement::Any((&*keyspace.name).into(), Write))
+            }
             None => Ok(()),
         }
     }

@@ -32,11 +32,7 @@ fn metered_body(
     body: Body,
     on_data: impl Fn(usize) -> Option<Duration> + Send + Unpin + 'static,
 ) -> Body {
-    Body::new(MeteredBody {
-        body,
-        on_data,
-        pause: None,
-    })
+    Body::new(MeteredBody { body, on_data, pause: None })
 }
 
 impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for MeteredBody<F> {
@@ -77,8 +73,7 @@ pub(super) async fn serve_user(
     let charge = move |bytes| meter.charge(bytes).filter(|_| is_long_running);
     let response = if is_long_running {
         drop(in_flight);
-        next.run(call.map(|body| metered_body(body, charge.clone())))
-            .await
+        next.run(call.map(|body| metered_body(body, charge.clone()))).await
     } else {
         let in_flight = Arc::new(Mutex::new(in_flight));
         let shared = Arc::clone(&in_flight);
@@ -86,8 +81,7 @@ pub(super) async fn serve_user(
             shared.lock().add_request_bytes(bytes);
             None
         };
-        next.run(call.map(|body| metered_body(body, charge_request)))
-            .await
+        next.run(call.map(|body| metered_body(body, charge_request))).await
     };
     response.map(|body| metered_body(body, charge))
 }
@@ -108,10 +102,7 @@ pub(super) async fn serve_unauthenticated(
         let _guard = &in_flight;
         None
     };
-    Ok(next
-        .run(call)
-        .await
-        .map(|body| metered_body(body, keep_in_flight)))
+    Ok(next.run(call).await.map(|body| metered_body(body, keep_in_flight)))
 }
 
 /// Reads the whole body of a call that needs no authentication.
@@ -120,11 +111,8 @@ pub(super) async fn serve_unauthenticated(
 ///
 /// `FIELD_INVALID` if the body is too large or arrives too slowly.
 pub(super) async fn read_small_body(body: Body) -> Result<Body, GatewayError> {
-    match timeout(
-        UNAUTHENTICATED_BODY_TIMEOUT,
-        to_bytes(body, UNAUTHENTICATED_BODY_MAX_BYTES),
-    )
-    .await
+    match timeout(UNAUTHENTICATED_BODY_TIMEOUT, to_bytes(body, UNAUTHENTICATED_BODY_MAX_BYTES))
+        .await
     {
         Ok(Ok(bytes)) => Ok(Body::from(bytes)),
         Ok(Err(_)) | Err(_) => {

@@ -86,9 +86,7 @@ impl AuthMiddleware {
         call.extensions_mut().insert(principal.clone());
         let accounts = &self.authorizer.accounts;
         if rule == Rule::Open {
-            let admitted = principal
-                .address
-                .map(|from| accounts.admit_unauthenticated(from.ip()));
+            let admitted = principal.address.map(|from| accounts.admit_unauthenticated(from.ip()));
             let in_flight = admitted.transpose()?;
             let (auth, principal, next) = (self.clone(), principal.clone(), next.clone());
             return Ok(Box::pin(async move {
@@ -96,10 +94,9 @@ impl AuthMiddleware {
                 result.unwrap_or_else(|error| auth.refuse(&principal, error))
             }));
         }
-        let admitted = rpc.filter(|rpc| is_metered(*rpc)).and_then(|_| {
-            self.authorizer
-                .with_user(principal, |user| accounts.admit(user, 1))
-        });
+        let admitted = rpc
+            .filter(|rpc| is_metered(*rpc))
+            .and_then(|_| self.authorizer.with_user(principal, |user| accounts.admit(user, 1)));
         let Some(in_flight) = admitted.transpose()?.flatten() else {
             return Ok(next.run(call));
         };
@@ -128,14 +125,10 @@ impl AuthMiddleware {
                 .is_ok()
                 .then_some(body));
         }
-        let in_flight = principal
-            .address
-            .map(|from| self.authorizer.accounts.admit_unauthenticated(from.ip()));
+        let in_flight =
+            principal.address.map(|from| self.authorizer.accounts.admit_unauthenticated(from.ip()));
         let _in_flight = in_flight.transpose().map_err(self.to_status)?;
-        read_small_body(body)
-            .await
-            .map(Some)
-            .map_err(self.to_status)
+        read_small_body(body).await.map(Some).map_err(self.to_status)
     }
 
     fn refuse(&self, principal: &Principal, error: GatewayError) -> Response {
@@ -156,9 +149,7 @@ fn start_call(auth: &AuthMiddleware, call: Request, next: &Handler) -> ResponseF
     };
     let mut principal =
         Principal::from_connection(call.extensions().get::<Caller>(), call.headers());
-    let audit = auth
-        .authorizer
-        .audit_call(&mut principal, path.trim_start_matches('/'));
+    let audit = auth.authorizer.audit_call(&mut principal, path.trim_start_matches('/'));
     let response = match origin::api_rejection_reason(&auth.authorizer.node, &call) {
         Some(reason) => ready(Status::permission_denied(reason).into_http()).boxed(),
         None => {
@@ -228,12 +219,8 @@ async fn run_long_running(
         Ok(response) => response,
         Err(error) => return auth.refuse(&principal, error),
     };
-    let mut permission_lost = permission_lost(
-        Arc::downgrade(&auth.authorizer),
-        principal.clone(),
-        catalogs,
-    )
-    .boxed();
+    let mut permission_lost =
+        permission_lost(Arc::downgrade(&auth.authorizer), principal.clone(), catalogs).boxed();
     tokio::select! {
         biased;
         response = response => {

@@ -95,27 +95,22 @@ impl Principal {
         traceparent: None,
         audit_details: None,
     };
-    const ANONYMOUS: Principal = Principal {
-        credential: Credential::Anonymous,
-        ..Principal::PROCESS
-    };
+    const ANONYMOUS: Principal =
+        Principal { credential: Credential::Anonymous, ..Principal::PROCESS };
 
     /// A caller inside this process with the current permissions of `user`, or of an anonymous caller. The name
     /// must be one that the cluster has authenticated, never one taken from a request.
     pub fn delegated(user: Option<String>) -> Principal {
         Principal {
-            credential: user.map_or(Credential::Anonymous, |name| {
-                Credential::Delegated(name.into())
-            }),
+            credential: user
+                .map_or(Credential::Anonymous, |name| Credential::Delegated(name.into())),
             ..Principal::ANONYMOUS
         }
     }
 
     /// Returns the header value that carries a token, if any.
     pub fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
-        headers
-            .get(AUTHORIZATION)
-            .or_else(|| headers.get(ETCD_TOKEN))
+        headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN))
     }
 
     /// Builds the caller from its connection and headers. A token takes precedence over a certificate.
@@ -125,11 +120,7 @@ impl Principal {
                 let text = text.to_str().unwrap_or_default();
                 let is_bearer = text.get(..BEARER.len());
                 let is_bearer = is_bearer.is_some_and(|prefix| prefix.eq_ignore_ascii_case(BEARER));
-                let secret = if is_bearer {
-                    &text[BEARER.len()..]
-                } else {
-                    text
-                };
+                let secret = if is_bearer { &text[BEARER.len()..] } else { text };
                 Credential::Secret(secret.trim().into())
             }
             // A node's certificate does not identify a user.
@@ -151,17 +142,12 @@ impl Principal {
 
     /// Returns the caller that the auth middleware attached to a call.
     pub fn from_extensions(call: &tonic::Extensions) -> Principal {
-        call.get::<Principal>()
-            .cloned()
-            .unwrap_or(Principal::ANONYMOUS)
+        call.get::<Principal>().cloned().unwrap_or(Principal::ANONYMOUS)
     }
 
     /// Returns this caller for a call whose requests are authorized and audited individually.
     pub fn per_request(self) -> Principal {
-        Principal {
-            stream_permissions: None,
-            ..self.audited_per_message()
-        }
+        Principal { stream_permissions: None, ..self.audited_per_message() }
     }
 
     /// Returns this caller for a stream whose messages are audited individually. The stream still ends if it
@@ -378,10 +364,7 @@ impl Authorizer {
 
     /// Applies `f` to the caller's user. Returns `None` if the caller is not a known user.
     pub fn with_user<T>(&self, principal: &Principal, f: impl FnOnce(&User) -> T) -> Option<T> {
-        if matches!(
-            principal.credential,
-            Credential::Process | Credential::Anonymous
-        ) {
+        if matches!(principal.credential, Credential::Process | Credential::Anonymous) {
             return None;
         }
         let catalog = self.node.catalog();
@@ -419,10 +402,7 @@ impl Authorizer {
 
     /// Checks again the permissions that a stream depends on.
     fn reauthorize(&self, principal: &Principal) -> Result<(), GatewayError> {
-        let stream_permissions = principal
-            .stream_permissions
-            .as_ref()
-            .map(StreamPermissions::all);
+        let stream_permissions = principal.stream_permissions.as_ref().map(StreamPermissions::all);
         let stream_permissions = stream_permissions.unwrap_or_default();
         self.check_permissions(principal, |user| {
             user(&Requirement::User)?;

@@ -41,20 +41,12 @@ pub fn console_rejection_reason(
 /// a load balancer.
 pub fn api_rejection_reason<B>(node: &RaftNode, request: &Request<B>) -> Option<String> {
     let headers = request.headers();
-    let (origin, site) = (
-        header(headers, ORIGIN.as_str()),
-        header(headers, FETCH_SITE_HEADER),
-    );
+    let (origin, site) = (header(headers, ORIGIN.as_str()), header(headers, FETCH_SITE_HEADER));
     if (origin.is_none() && site.is_none()) || request.method() == Method::GET {
         return None;
     }
-    let authority = request
-        .uri()
-        .authority()
-        .map(|authority| authority.as_str());
-    let host = authority
-        .or(header(headers, HOST.as_str()))
-        .unwrap_or_default();
+    let authority = request.uri().authority().map(|authority| authority.as_str());
+    let host = authority.or(header(headers, HOST.as_str())).unwrap_or_default();
     // Across sites, this content type needs a CORS preflight, which only a gRPC-Web proxy can have granted.
     let is_grpc = header(headers, CONTENT_TYPE.as_str())
         .is_some_and(|kind| kind.starts_with("application/grpc"));
@@ -64,10 +56,7 @@ pub fn api_rejection_reason<B>(node: &RaftNode, request: &Request<B>) -> Option<
     let catalog = node.catalog();
     // Browsers use HTTP/2 only with TLS.
     let is_guarded = request.version() == Version::HTTP_2
-        || request
-            .extensions()
-            .get::<Caller>()
-            .is_some_and(|caller| caller.is_secure)
+        || request.extensions().get::<Caller>().is_some_and(|caller| caller.is_secure)
         || catalog.access().is_enabled();
     if is_guarded {
         return None;
@@ -115,9 +104,7 @@ fn is_cross_site(headers: &HeaderMap, host: &str) -> bool {
 
 /// Returns a header's value, which is empty if it is not text.
 fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers
-        .get(name)
-        .map(|value| value.to_str().unwrap_or_default())
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 fn is_other_site(fetch_site: &str) -> bool {
@@ -148,10 +135,7 @@ fn is_address(host: &str) -> bool {
 }
 
 fn is_node_host(host: &str, catalog: &CatalogView) -> bool {
-    let names = catalog
-        .nodes()
-        .iter()
-        .flat_map(|node| [&node.endpoint, &node.http]);
+    let names = catalog.nodes().iter().flat_map(|node| [&node.endpoint, &node.http]);
     let mut names = names.map(|address| host_of(address));
     names.any(|name| !name.is_empty() && name.eq_ignore_ascii_case(host))
 }

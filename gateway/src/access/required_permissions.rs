@@ -82,11 +82,9 @@ impl RequiresPermissions for Request {
             Request::AwaitConverged(request) if request.key.is_empty() => {
                 check_need(Requirement::Any((&*request.keyspace).into(), Read))
             }
-            Request::AwaitConverged(request) => check_need(keys(
-                &request.keyspace,
-                Keys::One(request.key.clone()),
-                Read,
-            )),
+            Request::AwaitConverged(request) => {
+                check_need(keys(&request.keyspace, Keys::One(request.key.clone()), Read))
+            }
             // A handle names no keys, and only the catalog maps it to a keyspace: see `leases`.
             Request::Outcome(_) => check_need(Requirement::User),
             Request::LeaseGrant(v1::LeaseGrantRequest { keyspace, .. })
@@ -123,9 +121,8 @@ fn operations(
 
 impl RequiresPermissions for v1::WatchRequest {
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
-        let has_interval = [&self.prefix, &self.start, &self.end]
-            .into_iter()
-            .any(|bound| !bound.is_empty());
+        let has_interval =
+            [&self.prefix, &self.start, &self.end].into_iter().any(|bound| !bound.is_empty());
         if !self.key.is_empty() {
             check_need(keys(&self.keyspace, Keys::One(self.key.clone()), Read))?;
         }
@@ -160,18 +157,11 @@ impl RequiresPermissions for v1::AlterKeyspaceRequest {
     /// Changing the schema, quota or secret mark of a prefix needs admin permission only on that prefix.
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
         let options = self.options.clone().unwrap_or_default();
-        let others = v1::KeyspaceOptions {
-            schemas: Vec::new(),
-            quotas: Vec::new(),
-            ..options.clone()
-        };
-        let schema_prefixes = options
-            .schemas
-            .iter()
-            .map(|schema| affected_prefix(&schema.prefix));
-        let mut prefixes = schema_prefixes
-            .chain(options.quotas.iter().map(|quota| &*quota.prefix))
-            .peekable();
+        let others =
+            v1::KeyspaceOptions { schemas: Vec::new(), quotas: Vec::new(), ..options.clone() };
+        let schema_prefixes = options.schemas.iter().map(|schema| affected_prefix(&schema.prefix));
+        let mut prefixes =
+            schema_prefixes.chain(options.quotas.iter().map(|quota| &*quota.prefix)).peekable();
         let affects_keyspace = others != v1::KeyspaceOptions::default()
             || !self.split.is_empty()
             || self.together.is_some()
@@ -285,32 +275,21 @@ mod tests {
             });
             Ok(())
         });
-        assert_eq!(
-            (result, needs),
-            (Ok(()), expected.iter().map(ToString::to_string).collect())
-        );
+        assert_eq!((result, needs), (Ok(()), expected.iter().map(ToString::to_string).collect()));
     }
 
     fn operation(operation: operation::Operation) -> v1::Operation {
-        v1::Operation {
-            operation: Some(operation),
-        }
+        v1::Operation { operation: Some(operation) }
     }
 
     #[test]
     fn transaction_needs_permission_for_each_key() {
         let get = operation::Get { key: "g".into() };
         let delete = operation::Delete { key: "d".into() };
-        let put = operation::Put {
-            key: "p".into(),
-            ..operation::Put::default()
-        };
+        let put = operation::Put { key: "p".into(), ..operation::Put::default() };
         let txn = v1::TxnRequest {
             keyspace: "k".to_owned(),
-            compare: vec![v1::Compare {
-                key: "c".into(),
-                expect: None,
-            }],
+            compare: vec![v1::Compare { key: "c".into(), expect: None }],
             then: vec![operation(operation::Operation::Put(put))],
             otherwise: vec![
                 operation(operation::Operation::Get(get)),
@@ -318,12 +297,7 @@ mod tests {
             ],
             ..v1::TxnRequest::default()
         };
-        let needs = [
-            "read k: key `c`",
-            "write k: key `p`",
-            "read k: key `g`",
-            "write k: key `d`",
-        ];
+        let needs = ["read k: key `c`", "write k: key `p`", "read k: key `g`", "write k: key `d`"];
         check(&Request::Txn(txn), &needs);
     }
 
@@ -358,27 +332,14 @@ mod tests {
             prefix: true,
             ..v1::DeleteRequest::default()
         };
-        check(
-            &Request::Delete(delete.clone()),
-            &["write k: keys with prefix `a`"],
-        );
-        let conditional = v1::DeleteRequest {
-            prefix: false,
-            if_revision: 7,
-            ..delete
-        };
-        check(
-            &Request::Delete(conditional),
-            &["read k: key `a`", "write k: key `a`"],
-        );
+        check(&Request::Delete(delete.clone()), &["write k: keys with prefix `a`"]);
+        let conditional = v1::DeleteRequest { prefix: false, if_revision: 7, ..delete };
+        check(&Request::Delete(conditional), &["read k: key `a`", "write k: key `a`"]);
     }
 
     #[test]
     fn prefix_options_need_admin_only_on_the_prefix() {
-        let schema = v1::PrefixSchema {
-            prefix: "app/".to_owned(),
-            schema: String::new(),
-        };
+        let schema = v1::PrefixSchema { prefix: "app/".to_owned(), schema: String::new() };
         let mut alter = v1::AlterKeyspaceRequest {
             geography: None,
             name: "k".to_owned(),

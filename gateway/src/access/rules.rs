@@ -146,9 +146,7 @@ pub(crate) const fn is_long_running(rpc: Rpc) -> bool {
 /// individually instead. Keep-alives are exempt, and so is the call that can lift a limit.
 pub(crate) fn is_metered(rpc: Rpc) -> bool {
     let metered_per_request = ["/quorate.v1.Kv/", "/quorate.v1.Lease/"];
-    !metered_per_request
-        .iter()
-        .any(|service| rpc.path().starts_with(service))
+    !metered_per_request.iter().any(|service| rpc.path().starts_with(service))
         && !matches!(rpc, Rpc::EtcdLeaseLeaseKeepAlive | Rpc::AccessChangeAccess)
 }
 

@@ -82,10 +82,7 @@ impl Authorizer {
         let catalog = self.node.catalog();
         let account = catalog.access().user(user);
         // Do not log an unknown name: it may be a password typed into the wrong field.
-        principal.record_change(format!(
-            "login as {}",
-            account.map_or("unknown user", |_| user)
-        ));
+        principal.record_change(format!("login as {}", account.map_or("unknown user", |_| user)));
         let hash = account.map(|account| account.password().to_owned());
         let address = principal.address.map(|from| from.ip());
         let is_valid = self.passwords.verify(address, user, password, hash).await?;
@@ -95,11 +92,7 @@ impl Authorizer {
             return Err(error);
         };
         let expires_at = expiry_after(self.node.wall_clock(), SESSION_LIFETIME);
-        let session = Session {
-            user,
-            generation: account.generation(),
-            expires_at,
-        };
+        let session = Session { user, generation: account.generation(), expires_at };
         Ok(v1::LoginResponse {
             secret: session.sign(catalog.access().session_key()),
             ends_at_ms: millis(expires_at),
@@ -136,24 +129,15 @@ impl Authorizer {
         Ok(match requested {
             Asked::Enable(true) => Change::Enable {
                 // Fall back to the certificate's name, so that the error can name the missing user.
-                caller: self
-                    .user_name(principal)
-                    .or_else(|| principal.certificate_name()),
+                caller: self.user_name(principal).or_else(|| principal.certificate_name()),
             },
             Asked::Enable(false) => Change::Disable,
-            Asked::AddUser(add) => Change::AddUser {
-                name: add.name,
-                roles: add.roles,
-            },
+            Asked::AddUser(add) => Change::AddUser { name: add.name, roles: add.roles },
             Asked::RemoveUser(name) => Change::RemoveUser(name),
             Asked::SetPassword(set) => {
                 let hash = match set.password {
                     none if none.is_empty() => String::new(),
-                    password => {
-                        self.passwords
-                            .hash(password, random_bytes(&self.node))
-                            .await?
-                    }
+                    password => self.passwords.hash(password, random_bytes(&self.node)).await?,
                 };
                 Change::SetPassword {
                     user: set.user,
@@ -163,20 +147,17 @@ impl Authorizer {
             }
             Asked::GrantRole(UserRole { user, role }) => Change::GrantRole { user, role },
             Asked::RevokeRole(UserRole { user, role }) => Change::RevokeRole { user, role },
-            Asked::SetLimits(set) => Change::SetLimits {
-                user: set.user,
-                limits: set.limits.unwrap_or_default(),
-            },
+            Asked::SetLimits(set) => {
+                Change::SetLimits { user: set.user, limits: set.limits.unwrap_or_default() }
+            }
             Asked::AddRole(name) => Change::AddRole(name),
             Asked::RemoveRole(name) => Change::RemoveRole(name),
-            Asked::Grant(RoleGrant { role, grant }) => Change::Grant {
-                role,
-                grant: grant.ok_or_else(no_grant)?,
-            },
-            Asked::Revoke(RoleGrant { role, grant }) => Change::Revoke {
-                role,
-                grant: grant.ok_or_else(no_grant)?,
-            },
+            Asked::Grant(RoleGrant { role, grant }) => {
+                Change::Grant { role, grant: grant.ok_or_else(no_grant)? }
+            }
+            Asked::Revoke(RoleGrant { role, grant }) => {
+                Change::Revoke { role, grant: grant.ok_or_else(no_grant)? }
+            }
             Asked::RevokeToken(id) => {
                 let is_admin = self.authorize_one(principal, &ADMIN).is_ok();
                 let owner = (!is_admin).then(|| self.user_name(principal)).flatten();
@@ -192,11 +173,7 @@ fn user_to_wire(user: &CatalogUser) -> v1::AccessUser {
         roles: user.roles.clone(),
         has_password: !user.password.is_empty(),
         limits: user.limits,
-        tokens: user
-            .tokens
-            .iter()
-            .filter_map(|stored| stored.token.clone())
-            .collect(),
+        tokens: user.tokens.iter().filter_map(|stored| stored.token.clone()).collect(),
     }
 }
 
@@ -218,12 +195,8 @@ impl Principal {
     pub fn record_change(&self, description: String) {
         self.record_permission(ADMIN);
         if let Some(noted) = &self.audit_details {
-            noted.lock().description = Some(
-                description
-                    .chars()
-                    .take(DESCRIPTION_MAX_CHARACTERS)
-                    .collect(),
-            );
+            noted.lock().description =
+                Some(description.chars().take(DESCRIPTION_MAX_CHARACTERS).collect());
         }
     }
 }
@@ -247,14 +220,12 @@ pub fn describe_change(requested: &Asked) -> String {
         Asked::SetLimits(set) => format!("set limits of user {}", set.user),
         Asked::AddRole(role) => format!("add role {role}"),
         Asked::RemoveRole(role) => format!("remove role {role}"),
-        Asked::Grant(change) => format!(
-            "grant to role {}",
-            describe_grant(&change.role, &change.grant)
-        ),
-        Asked::Revoke(change) => format!(
-            "revoke from role {}",
-            describe_grant(&change.role, &change.grant)
-        ),
+        Asked::Grant(change) => {
+            format!("grant to role {}", describe_grant(&change.role, &change.grant))
+        }
+        Asked::Revoke(change) => {
+            format!("revoke from role {}", describe_grant(&change.role, &change.grant))
+        }
         Asked::RevokeToken(id) => format!("revoke token {id}"),
     }
 }
@@ -271,20 +242,12 @@ impl Access for AccessService {
         let catalog = self.0.node.catalog();
         let none = CatalogAccess::default();
         let access = catalog.wire().access.as_ref().unwrap_or(&none);
-        let users = access
-            .users
-            .iter()
-            .filter(|user| is_admin || user.name == name);
+        let users = access.users.iter().filter(|user| is_admin || user.name == name);
         let users: Vec<_> = users.map(user_to_wire).collect();
         let is_visible = |role: &v1::AccessRole| {
             is_admin || users.iter().any(|it| it.roles.contains(&role.name))
         };
-        let roles = access
-            .roles
-            .iter()
-            .cloned()
-            .chain([root_role()])
-            .filter(is_visible);
+        let roles = access.roles.iter().cloned().chain([root_role()]).filter(is_visible);
         Ok(Response::new(v1::ShowAccessResponse {
             enabled: access.enabled,
             user: name,
@@ -374,9 +337,7 @@ impl Access for AccessService {
     ) -> Result<Response<v1::LoginResponse>, Status> {
         let principal = Principal::from_extensions(request.extensions());
         let v1::LoginRequest { user, password } = request.into_inner();
-        Ok(Response::new(
-            self.0.login(&principal, &user, password).await?,
-        ))
+        Ok(Response::new(self.0.login(&principal, &user, password).await?))
     }
 }
 

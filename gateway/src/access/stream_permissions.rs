@@ -33,10 +33,7 @@ impl StreamPermissions {
         let id = groups.next_id;
         groups.next_id += 1;
         groups.needs.insert(id, needs);
-        PermissionGuard {
-            stream: Some(self.clone()),
-            id,
-        }
+        PermissionGuard { stream: Some(self.clone()), id }
     }
 
     /// Returns all permissions that are registered now.

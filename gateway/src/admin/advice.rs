@@ -52,17 +52,11 @@ pub(crate) struct Remedy {
 
 impl Remedy {
     pub(super) fn new(description: &str, command: String) -> Remedy {
-        Remedy {
-            description: description.to_owned(),
-            command,
-        }
+        Remedy { description: description.to_owned(), command }
     }
 
     fn to_wire(&self) -> v1::Remedy {
-        v1::Remedy {
-            what: self.description.clone(),
-            command: self.command.clone(),
-        }
+        v1::Remedy { what: self.description.clone(), command: self.command.clone() }
     }
 }
 
@@ -78,11 +72,7 @@ impl Notice {
     fn new(urgency: Urgency, text: String, remedies: &[(&str, String)]) -> Notice {
         let remedy =
             |(description, command): &(&str, String)| Remedy::new(description, command.clone());
-        Notice {
-            urgency,
-            text,
-            remedies: remedies.iter().map(remedy).collect(),
-        }
+        Notice { urgency, text, remedies: remedies.iter().map(remedy).collect() }
     }
 
     fn to_wire(&self) -> v1::Notice {
@@ -110,16 +100,9 @@ impl Advice {
         catalog: &CatalogView,
         is_visible: impl Fn(&str) -> bool,
     ) -> Advice {
-        let cluster = Remedies {
-            catalog,
-            nodes: &status.nodes,
-        };
-        let mut notices = Vec::from_iter(
-            status
-                .nodes
-                .iter()
-                .flat_map(|node| node_notices(node, cluster)),
-        );
+        let cluster = Remedies { catalog, nodes: &status.nodes };
+        let mut notices =
+            Vec::from_iter(status.nodes.iter().flat_map(|node| node_notices(node, cluster)));
         let keyspaces = catalog.keyspaces().iter().filter(|it| is_visible(&it.name));
         notices.extend(keyspaces.filter_map(|it| replication_notice(it, catalog)));
         let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
@@ -129,11 +112,7 @@ impl Advice {
         // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
         let (urgency, headline) = headline(availability);
-        Advice {
-            headline,
-            urgency,
-            notices,
-        }
+        Advice { headline, urgency, notices }
     }
 
     /// Builds the response, adding the advice on the number of nodes.
@@ -180,11 +159,7 @@ impl Admin {
         let capacity = self.capacity(&status);
         let advice = Advice::new(&status, &availability, &self.node.catalog(), is_visible)
             .to_wire(self.node.node_id(), &capacity);
-        Overview {
-            status,
-            availability,
-            advice,
-        }
+        Overview { status, availability, advice }
     }
 
     /// Estimates how many nodes the cluster needs.
@@ -192,10 +167,7 @@ impl Admin {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
         let catalog = self.node.catalog();
-        let cluster = Remedies {
-            catalog: &catalog,
-            nodes: &nodes,
-        };
+        let cluster = Remedies { catalog: &catalog, nodes: &nodes };
         Capacity::new(&nodes, &Layout::new(&catalog, &status.cluster), |id| {
             cluster.can_drain(NodeId(id))
         })
@@ -231,12 +203,7 @@ pub(super) fn format_list(names: &[String]) -> String {
 }
 
 fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
-    let key_levels = || {
-        availability
-            .levels
-            .iter()
-            .filter(|level| level.operation != "change")
-    };
+    let key_levels = || availability.levels.iter().filter(|level| level.operation != "change");
     let refused = key_levels().find(|level| level.is_lost());
     let critical_nodes = availability.critical_nodes();
     let first = critical_nodes.first();
@@ -264,11 +231,7 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
         );
         return (Urgency::Now, text);
     }
-    let urgency = if critical_nodes.is_empty() {
-        Urgency::Note
-    } else {
-        Urgency::Soon
-    };
+    let urgency = if critical_nodes.is_empty() { Urgency::Note } else { Urgency::Soon };
     (urgency, format!("All ranges are served. {next}"))
 }
 
@@ -277,10 +240,7 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     if is_scaled_down(node) {
         let text = format!("Node {id} is drained and stopped.");
         let remedies = [
-            (
-                "To use it again, start it and run:",
-                format!("quorate node drain {id} --cancel"),
-            ),
+            ("To use it again, start it and run:", format!("quorate node drain {id} --cancel")),
             (
                 "If its ID will never be needed again, remove it:",
                 format!("quorate node remove {id} --force"),
@@ -289,10 +249,7 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         return vec![Notice::new(Urgency::Note, text, &remedies)];
     }
     if !node.reachable {
-        let text = format!(
-            "Node {id} ({}, zone {}) is unreachable.",
-            node.endpoint, node.zone
-        );
+        let text = format!("Node {id} ({}, zone {}) is unreachable.", node.endpoint, node.zone);
         let remedies = [
             (
                 "Restart it on its machine with the same options:",
@@ -313,10 +270,7 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
     if node.apply_lag > LAG_MAX_ENTRIES {
-        let text = format!(
-            "Node {id} is lagging by {} committed entries.",
-            node.apply_lag
-        );
+        let text = format!("Node {id} is lagging by {} committed entries.", node.apply_lag);
         let remedies = [("Find the lagging replica:", "quorate ranges".to_owned())];
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
@@ -350,10 +304,7 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         notices.push(Notice::new(Urgency::Note, text, &remedies));
     }
     if node.hints > 0 {
-        let hints = pluralize(
-            usize::try_from(node.hints).unwrap_or(usize::MAX),
-            "eventual write",
-        );
+        let hints = pluralize(usize::try_from(node.hints).unwrap_or(usize::MAX), "eventual write");
         let text = format!(
             "Node {id} holds {hints} for unreachable nodes and will hand off automatically."
         );
@@ -395,10 +346,8 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
 
 /// Returns a notice for each peer that the responding node sees flapping.
 fn flapping_notices(node: &NodeStatus) -> Vec<Notice> {
-    let flapping = node
-        .peers
-        .iter()
-        .filter(|peer| peer.reachable && !peer.steady && peer.returns > 1);
+    let flapping =
+        node.peers.iter().filter(|peer| peer.reachable && !peer.steady && peer.returns > 1);
     let notice = |peer: &v1::PeerView| {
         let text = format!(
             "Node {} is flapping: node {} lost and regained contact with it {} times within a minute. Check \
@@ -421,11 +370,7 @@ fn replication_notice(keyspace: &KeyspaceView, catalog: &CatalogView) -> Option<
     let replicas = pluralize(replicas.into(), "replica");
     let text = format!("Keyspace `{name}` has {replicas}, so one failure costs it its majority.");
     let command = format!("quorate keyspace alter {name} --replication {REPLICATION_DEFAULT}");
-    Some(Notice::new(
-        Urgency::Note,
-        text,
-        &[("Add replicas:", command)],
-    ))
+    Some(Notice::new(Urgency::Note, text, &[("Add replicas:", command)]))
 }
 
 /// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
@@ -467,33 +412,19 @@ mod tests {
     use super::*;
 
     fn healthy(id: u64) -> NodeStatus {
-        NodeStatus {
-            id,
-            reachable: true,
-            ..NodeStatus::default()
-        }
+        NodeStatus { id, reachable: true, ..NodeStatus::default() }
     }
 
     /// The commands suggested for the first of `count` nodes, of which the first `affected` have a problem.
     fn commands(count: u64, affected: usize, problem: impl Fn(&mut NodeStatus)) -> Vec<String> {
-        let members = (1..=count).map(|id| CatalogNode {
-            id,
-            weight: 1,
-            ..CatalogNode::default()
-        });
+        let members = (1..=count).map(|id| CatalogNode { id, weight: 1, ..CatalogNode::default() });
         let voters = Vec::from_iter((1..=count.min(3)).map(NodeId));
         let first = first_catalog("c", members.collect(), &voters).unwrap();
         let upgraded = with_version_raised(&first, |_| Some(REPLICATION_VERSION)).unwrap();
         let catalog = CatalogView::new(upgraded).unwrap();
         let mut nodes = Vec::from_iter((1..=count).map(healthy));
         nodes.iter_mut().take(affected).for_each(problem);
-        let notices = node_notices(
-            &nodes[0],
-            Remedies {
-                catalog: &catalog,
-                nodes: &nodes,
-            },
-        );
+        let notices = node_notices(&nodes[0], Remedies { catalog: &catalog, nodes: &nodes });
         let remedies = notices.into_iter().flat_map(|notice| notice.remedies);
         remedies.map(|remedy| remedy.command).collect()
     }
@@ -506,10 +437,7 @@ mod tests {
         assert_eq!(commands(3, 1, down)[1], "quorate node replace 1");
         assert_eq!(commands(3, 2, down)[1], "quorate salvage --help");
         let scaled_down = |node: &mut NodeStatus| (node.reachable, node.draining) = (false, true);
-        assert_eq!(
-            commands(4, 1, scaled_down)[0],
-            "quorate node drain 1 --cancel"
-        );
+        assert_eq!(commands(4, 1, scaled_down)[0], "quorate node drain 1 --cancel");
 
         let full = |node: &mut NodeStatus| (node.disk_free_bytes, node.disk_total_bytes) = (5, 100);
         assert_eq!(commands(4, 1, full)[1], "quorate node drain 1");
@@ -530,12 +458,7 @@ mod tests {
     fn upgrade_notice_appears_once_all_nodes_are_upgraded() {
         let status = |cluster_version, versions: [u32; 2]| StatusResponse {
             cluster_version,
-            nodes: versions
-                .map(|knows_version| NodeStatus {
-                    knows_version,
-                    ..healthy(1)
-                })
-                .into(),
+            nodes: versions.map(|knows_version| NodeStatus { knows_version, ..healthy(1) }).into(),
             ..StatusResponse::default()
         };
         assert_eq!(upgrade_notice(&status(5, [5, 5])), None);

@@ -56,9 +56,8 @@ struct RangeClass {
 impl RangeClass {
     fn new(mode: Mode, state: &RangeState) -> RangeClass {
         let holders = state.holders.iter();
-        let holders: Vec<_> = holders
-            .map(|one| (one.node, one.is_primary, one.reachable))
-            .collect();
+        let holders: Vec<_> =
+            holders.map(|one| (one.node, one.is_primary, one.reachable)).collect();
         let is_lost = |leader: &NodeId| !holders.contains(&(*leader, true, true));
         RangeClass {
             mode,
@@ -123,11 +122,7 @@ impl LevelAvailability {
             }
         }
         for node in nodes {
-            let lost = if problem_of(Some(*node)).is_some() {
-                ranges
-            } else {
-                0
-            };
+            let lost = if problem_of(Some(*node)).is_some() { ranges } else { 0 };
             *self.refused_without.entry(*node).or_default() += lost;
         }
     }
@@ -149,18 +144,12 @@ impl ClusterAvailability {
     /// every replica. Empty if any single node may fail.
     pub(crate) fn critical_nodes(&self) -> Vec<NodeId> {
         let relevant = || self.levels.iter().filter(|level| !level.needs_all_replicas);
-        let nodes: BTreeSet<NodeId> = relevant()
-            .flat_map(|level| level.refused_without.keys().copied())
-            .collect();
-        let loss = |node: NodeId| {
-            relevant()
-                .map(|level| level.newly_refused_without(node))
-                .sum::<usize>()
-        };
+        let nodes: BTreeSet<NodeId> =
+            relevant().flat_map(|level| level.refused_without.keys().copied()).collect();
+        let loss =
+            |node: NodeId| relevant().map(|level| level.newly_refused_without(node)).sum::<usize>();
         let max_loss = nodes.iter().map(|node| loss(*node)).max().unwrap_or(0);
-        let nodes = nodes
-            .into_iter()
-            .filter(|node| max_loss > 0 && loss(*node) == max_loss);
+        let nodes = nodes.into_iter().filter(|node| max_loss > 0 && loss(*node) == max_loss);
         nodes.collect()
     }
 
@@ -209,10 +198,8 @@ impl Admin {
         let keyspaces = catalog.keyspaces().iter();
         let with_log = keyspaces.filter(|keyspace| keyspace.options.mode != Mode::Eventual);
         for range in with_log.flat_map(|keyspace| &keyspace.ranges) {
-            if let Some(problem) = self
-                .range_state(range.id, &range.replicas)
-                .commit_availability()
-                .problem
+            if let Some(problem) =
+                self.range_state(range.id, &range.replicas).commit_availability().problem
             {
                 return Err(format!("range {}: {problem}", range.id));
             }
@@ -225,11 +212,7 @@ impl Admin {
         let catalog = self.node.catalog();
         let mut classes: HashMap<RangeClass, (usize, RangeState)> = HashMap::new();
         let mut ranges = 0;
-        for keyspace in catalog
-            .keyspaces()
-            .iter()
-            .filter(|one| is_visible(&one.name))
-        {
+        for keyspace in catalog.keyspaces().iter().filter(|one| is_visible(&one.name)) {
             for range in &keyspace.ranges {
                 let state = self.range_state(range.id, &range.replicas);
                 let class = RangeClass::new(keyspace.options.mode, &state);
@@ -241,9 +224,7 @@ impl Admin {
         let mut levels: Vec<LevelAvailability> = Vec::new();
         for query in all_levels() {
             let mut summary = LevelAvailability::new(&query);
-            let served = classes
-                .iter()
-                .filter(|(class, _)| query.is_served_by(class.mode));
+            let served = classes.iter().filter(|(class, _)| query.is_served_by(class.mode));
             for (_, (count, state)) in served {
                 summary.add(*count, |without| state.problem(&query, without), &nodes);
             }
@@ -263,14 +244,8 @@ impl Admin {
             return None;
         }
         let meta = catalog.meta_voters();
-        let replicas = if range == RangeId::META {
-            &meta[..]
-        } else {
-            catalog.replicas(range)
-        };
-        self.range_state(range, replicas)
-            .commit_availability()
-            .problem
+        let replicas = if range == RangeId::META { &meta[..] } else { catalog.replicas(range) };
+        self.range_state(range, replicas).commit_availability().problem
     }
 
     /// Evaluates whether the catalog (keyspaces, nodes, users and range placement) can be changed.
@@ -328,10 +303,7 @@ mod tests {
             summary.add(ranges, |without| state.problem(&query, without), &nodes);
             summary
         };
-        ClusterAvailability {
-            levels: all_levels().into_iter().map(level).collect(),
-            ranges,
-        }
+        ClusterAvailability { levels: all_levels().into_iter().map(level).collect(), ranges }
     }
 
     #[test]
@@ -342,11 +314,7 @@ mod tests {
         assert_eq!(two.critical_nodes(), [NodeId(1), NodeId(3)]);
         let (level, ranges) = two.first_level_lost_without(NodeId(3)).unwrap();
         assert_eq!((&*level.level, ranges), ("linearizable", 4));
-        let put_all = two
-            .levels
-            .iter()
-            .find(|level| level.needs_all_replicas)
-            .unwrap();
+        let put_all = two.levels.iter().find(|level| level.needs_all_replicas).unwrap();
         assert_eq!(put_all.refused, 4);
     }
 

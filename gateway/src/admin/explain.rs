@@ -30,12 +30,7 @@ pub(super) struct LevelQuery {
 
 /// Returns the rows of the table, gets first.
 pub(super) fn all_levels() -> Vec<LevelQuery> {
-    let query = |is_put, level, copies, strict| LevelQuery {
-        is_put,
-        level,
-        copies,
-        strict,
-    };
+    let query = |is_put, level, copies, strict| LevelQuery { is_put, level, copies, strict };
     let strong = |is_put, level| query(is_put, level, v1::Copies::Unspecified, false);
     let eventual = |is_put, copies, strict| query(is_put, v1::Level::Eventual, copies, strict);
     vec![
@@ -182,9 +177,7 @@ impl RangeState {
         let peers = self.health.peer_connections.iter();
         let views = peers.map(|(_, nodes)| self.eligible(nodes, stand_ins));
         let views = views.chain([self.reachable(stand_ins)]);
-        views
-            .max_by_key(|nodes| (self.durable_count(nodes), nodes.len()))
-            .unwrap_or_default()
+        views.max_by_key(|nodes| (self.durable_count(nodes), nodes.len())).unwrap_or_default()
     }
 
     /// The outlook for a level that needs `required` of the `reachable` nodes to have working disks.
@@ -212,10 +205,7 @@ impl RangeState {
         let peers = self.health.peer_connections.iter();
         let mut views: Vec<_> = peers
             .map(|(peer, nodes)| {
-                (
-                    self.health.stalled_peers.contains(peer),
-                    self.eligible(nodes, false),
-                )
+                (self.health.stalled_peers.contains(peer), self.eligible(nodes, false))
             })
             .collect();
         if self.health.is_primary {
@@ -225,10 +215,8 @@ impl RangeState {
         let may_commit = views
             .iter()
             .any(|(is_stalled, nodes)| !is_stalled && self.durable_count(nodes) >= majority);
-        let replicas = views
-            .into_iter()
-            .map(|(_, nodes)| nodes)
-            .max_by_key(|it| self.durable_count(it));
+        let replicas =
+            views.into_iter().map(|(_, nodes)| nodes).max_by_key(|it| self.durable_count(it));
         let mut availability =
             self.durable_availability(replicas.unwrap_or_default(), majority, "replicas");
         // The leader may be a primary that is reached through a relay. The local replica then lags, and
@@ -237,10 +225,7 @@ impl RangeState {
         if availability.problem.is_some() || has_relay && may_commit {
             return availability;
         }
-        if let Some(leader) = self
-            .leader
-            .filter(|it| !has_relay && !reachable.contains(it))
-        {
+        if let Some(leader) = self.leader.filter(|it| !has_relay && !reachable.contains(it)) {
             availability.problem = Some(format!(
                 "the leader, node {leader}, is unreachable: a new leader is being elected"
             ));
@@ -324,9 +309,7 @@ impl Admin {
             Some(key) => vec![keyspace.route(key).0],
             None => keyspace.ranges.iter().collect(),
         };
-        let explained = ranges
-            .into_iter()
-            .map(|range| self.explain_range(keyspace, range));
+        let explained = ranges.into_iter().map(|range| self.explain_range(keyspace, range));
         let refused_count = |response: &v1::ExplainResponse| {
             let levels = response.levels.iter();
             levels.filter(|level| !level.servable).count()
@@ -339,18 +322,11 @@ impl Admin {
     fn explain_range(&self, keyspace: &KeyspaceView, range: &RangeView) -> v1::ExplainResponse {
         let state = self.range_state(range.id, &range.replicas);
         let mode = keyspace.options.mode;
-        let levels = all_levels()
-            .into_iter()
-            .filter(|query| query.is_served_by(mode));
-        let mut levels: Vec<_> = levels
-            .map(|query| self.level_outlook(&query, &state))
-            .collect();
+        let levels = all_levels().into_iter().filter(|query| query.is_served_by(mode));
+        let mut levels: Vec<_> = levels.map(|query| self.level_outlook(&query, &state)).collect();
         levels.extend(self.local_levels(mode, &state));
         levels.sort_by_key(|level| level.operation == "put");
-        let holders = state
-            .holders
-            .iter()
-            .map(|holder| self.holder_outlook(holder, &state));
+        let holders = state.holders.iter().map(|holder| self.holder_outlook(holder, &state));
         v1::ExplainResponse {
             answered_by: self.node.node_id().0,
             mode: mode.to_string(),
@@ -367,20 +343,14 @@ impl Admin {
     fn local_levels(&self, mode: Mode, state: &RangeState) -> Vec<v1::LevelOutlook> {
         let distances = self.node.distances();
         let mut regional = state.clone();
-        regional
-            .holders
-            .retain(|holder| distances.round_trip_to(holder.node).is_zero());
+        regional.holders.retain(|holder| distances.round_trip_to(holder.node).is_zero());
         if !distances.has_regions() || mode == Mode::Strong || regional.primaries() == 0 {
             return Vec::new();
         }
         let levels_for = |is_put| {
             [v1::Copies::Local, v1::Copies::LocalQuorum].map(|copies| {
-                let query = LevelQuery {
-                    is_put,
-                    level: v1::Level::Eventual,
-                    copies,
-                    strict: false,
-                };
+                let query =
+                    LevelQuery { is_put, level: v1::Level::Eventual, copies, strict: false };
                 v1::LevelOutlook {
                     // No estimate: writes from other regions must reach this one first.
                     visible_after_us: None,
@@ -437,12 +407,7 @@ impl Admin {
             is_stalled: !is_bypassed && group.is_some_and(|it| it.is_stalled()),
             slow_disks,
         };
-        RangeState {
-            holders,
-            leader,
-            age,
-            health,
-        }
+        RangeState { holders, leader, age, health }
     }
 
     fn holder_outlook(

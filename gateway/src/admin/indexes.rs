@@ -63,12 +63,9 @@ impl Admin {
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
         let catalog = self.router.newest_or_local_catalog(deadline).await;
-        let id = index(&catalog, &request.keyspace, &request.name)?
-            .engine_index
-            .id;
-        let changed = self.change_catalog(deadline, &request.keyspace, |base| {
-            Ok(without_index(base, id))
-        });
+        let id = index(&catalog, &request.keyspace, &request.name)?.engine_index.id;
+        let changed =
+            self.change_catalog(deadline, &request.keyspace, |base| Ok(without_index(base, id)));
         let epoch = changed.await?.epoch();
         // Otherwise the index could still make another node refuse the client's next write.
         self.node.await_catalog_everywhere(epoch, deadline).await;
@@ -92,19 +89,13 @@ impl Admin {
         } else {
             Vec::new()
         };
-        let indexes = all
-            .iter()
-            .map(|view| with_progress(view, &reports))
-            .collect();
+        let indexes = all.iter().map(|view| with_progress(view, &reports)).collect();
         Ok(v1::ListIndexesResponse { indexes })
     }
 
     /// Collects each reachable node's report on the unfinished indexes.
     pub(crate) async fn index_reports(&self) -> Vec<Vec<IndexReport>> {
-        let request = StatusRequest {
-            keyspace: META_NAME.to_owned(),
-            ..StatusRequest::default()
-        };
+        let request = StatusRequest { keyspace: META_NAME.to_owned(), ..StatusRequest::default() };
         let reports = self.node.reports(&request).await.into_iter();
         let index_reports = reports.filter_map(|(node, report)| match report {
             Some(report) => Some(report.indexes),
@@ -120,11 +111,7 @@ pub(crate) fn with_progress(index: &IndexView, reports: &[Vec<IndexReport>]) -> 
     let mut info = index.descriptor.clone();
     if info.state() == State::Building {
         info.nodes = u32::try_from(reports.len()).unwrap_or(u32::MAX);
-        for report in reports
-            .iter()
-            .flatten()
-            .filter(|it| it.id == index.engine_index.id)
-        {
+        for report in reports.iter().flatten().filter(|it| it.id == index.engine_index.id) {
             info.rows_read += report.rows;
             info.nodes_done += u32::from(report.is_built);
         }

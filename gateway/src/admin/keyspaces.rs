@@ -42,10 +42,8 @@ impl Admin {
         validate_keyspace_name(&request.name)?;
         let catalog = self.node.catalog();
         let wire = request.options.unwrap_or_default();
-        let survive = request
-            .geography
-            .as_ref()
-            .and_then(|geography| geography.survive().parse().ok());
+        let survive =
+            request.geography.as_ref().and_then(|geography| geography.survive().parse().ok());
         let options =
             from_wire(&wire, default_options(&catalog, survive)).map_err(options_error)?;
         self.schemas.check_new(&options, None, deadline).await?;
@@ -63,11 +61,8 @@ impl Admin {
             })
             .await?;
         let created = any_keyspace(&catalog, name)?;
-        self.await_leaders(created, deadline.min(Instant::now() + LEADERS_WAIT_MAX))
-            .await;
-        Ok(v1::CreateKeyspaceResponse {
-            keyspace: Some(keyspace_to_wire(created)),
-        })
+        self.await_leaders(created, deadline.min(Instant::now() + LEADERS_WAIT_MAX)).await;
+        Ok(v1::CreateKeyspaceResponse { keyspace: Some(keyspace_to_wire(created)) })
     }
 
     /// Changes the mutable options of a keyspace.
@@ -91,9 +86,7 @@ impl Admin {
         if marks(&next).count() > marks(&current.options).count() {
             self.keyring.check_has_key()?;
         }
-        self.schemas
-            .check_new(&next, Some(&current.options), deadline)
-            .await?;
+        self.schemas.check_new(&next, Some(&current.options), deadline).await?;
         let name = request.name.as_str();
         let settings = Settings {
             geography: request.geography.as_ref(),
@@ -114,14 +107,10 @@ impl Admin {
             .await?;
         if changes_marks {
             // The client may send its next write to any node.
-            self.node
-                .await_catalog_everywhere(catalog.epoch(), deadline)
-                .await;
+            self.node.await_catalog_everywhere(catalog.epoch(), deadline).await;
         }
         let keyspace = any_keyspace(&catalog, name)?;
-        Ok(v1::AlterKeyspaceResponse {
-            keyspace: Some(keyspace_to_wire(keyspace)),
-        })
+        Ok(v1::AlterKeyspaceResponse { keyspace: Some(keyspace_to_wire(keyspace)) })
     }
 
     /// Drops a keyspace with all its keys.
@@ -187,17 +176,13 @@ impl Admin {
             let name = &keyspace.name;
             if let Some(options) = &mut keyspace.options {
                 let is_visible = |prefix: &str| {
-                    self.authorizer
-                        .has_any_grant(principal, name, prefix.as_bytes())
+                    self.authorizer.has_any_grant(principal, name, prefix.as_bytes())
                 };
-                options
-                    .schemas
-                    .retain(|schema| is_visible(affected_prefix(&schema.prefix)));
+                options.schemas.retain(|schema| is_visible(affected_prefix(&schema.prefix)));
                 options.quotas.retain(|quota| is_visible(&quota.prefix));
             }
             let is_visible = |index: &v1::Index| {
-                self.authorizer
-                    .has_any_grant(principal, name, index.prefix.as_bytes())
+                self.authorizer.has_any_grant(principal, name, index.prefix.as_bytes())
             };
             keyspace.indexes.retain(is_visible);
             self.authorizer.has_any_grant(principal, name, &[])
@@ -217,8 +202,7 @@ impl Admin {
         deadline: Instant,
     ) -> Result<v1::SecretKeysResponse, GatewayError> {
         let mut keys = self.keyring.survey(deadline).await?;
-        keys.keyspaces
-            .retain(|it| self.authorizer.has_any_grant(principal, &it.keyspace, &[]));
+        keys.keyspaces.retain(|it| self.authorizer.has_any_grant(principal, &it.keyspace, &[]));
         Ok(keys)
     }
 
@@ -232,15 +216,10 @@ impl Admin {
         + Send
         + Sync,
     ) -> Result<std::sync::Arc<CatalogView>, GatewayError> {
-        self.node
-            .update_catalog(deadline, change)
-            .await
-            .map_err(|error| match error {
-                UpdateError::Refused(refused) => catalog_error(refused),
-                UpdateError::TimedOut => GatewayError::ChangeUnknown {
-                    name: name.to_owned(),
-                },
-            })
+        self.node.update_catalog(deadline, change).await.map_err(|error| match error {
+            UpdateError::Refused(refused) => catalog_error(refused),
+            UpdateError::TimedOut => GatewayError::ChangeUnknown { name: name.to_owned() },
+        })
     }
 
     async fn await_leaders(&self, keyspace: &KeyspaceView, until: Instant) {
@@ -268,10 +247,7 @@ pub fn default_options(catalog: &CatalogView, survive: Option<Survive>) -> Keysp
         Some(survive) => survive.replication(current().map(|node| node.region.as_str())),
         None => nodes.clamp(1, options.replication),
     };
-    KeyspaceOptions {
-        replication,
-        ..options
-    }
+    KeyspaceOptions { replication, ..options }
 }
 
 /// Parses the `split` option of a request. Returns `None` if it is empty.
@@ -309,10 +285,9 @@ pub fn catalog_error(error: CatalogError) -> GatewayError {
         }
         CatalogError::Refused(_) => GatewayError::field("name", error.to_string()),
         CatalogError::Field { field, reason: why } => GatewayError::field(field, why),
-        CatalogError::Corrupt(_) => GatewayError::Internal {
-            what: error.to_string(),
-            effect: Effect::None,
-        },
+        CatalogError::Corrupt(_) => {
+            GatewayError::Internal { what: error.to_string(), effect: Effect::None }
+        }
     }
 }
 
@@ -338,10 +313,8 @@ fn check_immutable_options(
 
 fn keyspace_to_wire(keyspace: &KeyspaceView) -> v1::Keyspace {
     // Omit the problem text, because it contains keys.
-    let without_problem = |index: &IndexView| v1::Index {
-        problem: String::new(),
-        ..index.descriptor.clone()
-    };
+    let without_problem =
+        |index: &IndexView| v1::Index { problem: String::new(), ..index.descriptor.clone() };
     v1::Keyspace {
         name: keyspace.name.clone(),
         id: keyspace.id.0,
@@ -363,16 +336,10 @@ mod tests {
     #[test]
     fn changing_an_immutable_option_names_it() {
         let current = KeyspaceOptions::default();
-        let other = KeyspaceOptions {
-            mode: Mode::Strong,
-            ..current.clone()
-        };
+        let other = KeyspaceOptions { mode: Mode::Strong, ..current.clone() };
         let error = check_immutable_options(&current, &other).map_err(|error| error.to_string());
         assert!(error.is_err_and(|error| error.starts_with("options.mode")));
-        let shorter = KeyspaceOptions {
-            history: Duration::ZERO,
-            ..current.clone()
-        };
+        let shorter = KeyspaceOptions { history: Duration::ZERO, ..current.clone() };
         assert!(check_immutable_options(&current, &shorter).is_ok());
     }
 }

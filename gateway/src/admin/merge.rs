@@ -41,16 +41,14 @@ impl Admin {
         }
         let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &merge_key);
         if change(catalog.wire()).is_ok() {
-            self.check_merge_nodes(&catalog, keyspace, &merge_key, deadline)
-                .await?;
+            self.check_merge_nodes(&catalog, keyspace, &merge_key, deadline).await?;
         }
         let progress = |view: &CatalogView| {
             let keyspace = any_keyspace(view, &request.keyspace).ok()?;
             merge_progress(view, keyspace, &merge_key)
         };
-        let changed = self
-            .start_operation(deadline, "key", change, |view| progress(view).is_some())
-            .await?;
+        let changed =
+            self.start_operation(deadline, "key", change, |view| progress(view).is_some()).await?;
         progress(&changed).ok_or_else(|| GatewayError::internal("ranges to merge not found"))
     }
 
@@ -64,10 +62,7 @@ impl Admin {
         deadline: Instant,
     ) -> Result<(), GatewayError> {
         // The right range moves to the left one's nodes. Any node may hold eventual writes.
-        let left = keyspace
-            .ranges
-            .iter()
-            .find(|range| range.interval.end == merge_key);
+        let left = keyspace.ranges.iter().find(|range| range.interval.end == merge_key);
         let is_needed = |node: &NodeId| {
             keyspace.options.mode == Mode::Mixed
                 || left.is_some_and(|it| it.replicas.contains(node))
@@ -115,9 +110,7 @@ fn merge_progress(
         };
     }
     let mut served = keyspace.ranges.iter();
-    let right = served
-        .clone()
-        .find(|range| range.interval.start == merge_key)?;
+    let right = served.clone().find(|range| range.interval.start == merge_key)?;
     let left = served.find(|range| range.interval.end == merge_key)?;
     let merge = right.lineage.merge.as_ref()?;
     let is_collecting_dots = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();

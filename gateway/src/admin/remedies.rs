@@ -24,28 +24,20 @@ impl Remedies<'_> {
     /// Whether a majority of a range's replicas is reachable, not counting the one on `without`.
     fn has_majority(self, range: RangeId, without: NodeId) -> bool {
         let replicas = self.catalog.replicas(range);
-        let reachable = self
-            .nodes
-            .iter()
-            .filter(|node| node.reachable)
-            .map(|node| NodeId(node.id));
+        let reachable = self.nodes.iter().filter(|node| node.reachable).map(|node| NodeId(node.id));
         let live = reachable.filter(|node| *node != without && replicas.contains(node));
         live.count() * 2 > replicas.len()
     }
 
     /// Whether the catalog and all ranges of a node have a majority without it.
     fn can_rebuild(self, node: NodeId) -> bool {
-        let mut ranges = ranges_on_node(self.catalog, node)
-            .into_iter()
-            .chain([RangeId::META]);
+        let mut ranges = ranges_on_node(self.catalog, node).into_iter().chain([RangeId::META]);
         ranges.all(|range| self.has_majority(range, node))
     }
 
     /// Whether every node that should be running is reachable.
     pub(super) fn are_all_reachable(self) -> bool {
-        self.nodes
-            .iter()
-            .all(|node| node.reachable || is_scaled_down(node))
+        self.nodes.iter().all(|node| node.reachable || is_scaled_down(node))
     }
 
     /// Whether `quorate node drain` would be accepted, and would not wait for another node.
@@ -78,10 +70,7 @@ impl Remedies<'_> {
         }
         let description =
             "If this node's data is lost or outdated, restart it with an empty data directory:";
-        (
-            description,
-            format!("quorate server --id {node} --dir EMPTY-DIR …"),
-        )
+        (description, format!("quorate server --id {node} --dir EMPTY-DIR …"))
     }
 
     /// What to do if a node's disk is almost full.
@@ -89,10 +78,7 @@ impl Remedies<'_> {
         let description = "Enlarge the disk, or delete keys or keyspaces. To see their sizes:";
         let mut remedies = vec![(description, "quorate ranges".to_owned())];
         // Replicas tend to fill together, and any other node may receive all of the data.
-        let mut others = self
-            .nodes
-            .iter()
-            .filter(|other| other.id != node.id && !other.draining);
+        let mut others = self.nodes.iter().filter(|other| other.id != node.id && !other.draining);
         let has_space = |other: &NodeStatus| !is_almost_full(other, node.data_bytes);
         if others.all(has_space) && self.can_drain(NodeId(node.id)) {
             remedies.push((

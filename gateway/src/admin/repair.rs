@@ -39,9 +39,7 @@ impl Admin {
         });
         let ranges = keyspaces.flat_map(|one| &one.ranges);
         Ok(Repair {
-            ranges: ranges
-                .map(|range| (range.id, range.replicas.clone()))
-                .collect(),
+            ranges: ranges.map(|range| (range.id, range.replicas.clone())).collect(),
             done: 0,
         })
     }

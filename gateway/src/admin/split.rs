@@ -39,9 +39,8 @@ impl Admin {
             let keyspace = any_keyspace(view, &request.keyspace).ok()?;
             halves(keyspace, &split_key).map(|halves| split_progress(keyspace, halves))
         };
-        let changed = self
-            .start_operation(deadline, "key", change, |view| progress(view).is_some())
-            .await?;
+        let changed =
+            self.start_operation(deadline, "key", change, |view| progress(view).is_some()).await?;
         progress(&changed)
             .ok_or_else(|| GatewayError::internal("split produced no successor ranges"))
     }
@@ -52,16 +51,8 @@ fn halves<'a>(keyspace: &'a KeyspaceView, split_key: &[u8]) -> Option<[&'a Range
     // If several ranges match, the newest is the one that will serve.
     let newest = |found: Vec<&'a RangeView>| found.into_iter().max_by_key(|range| range.id);
     let all = || keyspace.all_ranges();
-    let left = newest(
-        all()
-            .filter(|range| range.interval.end == split_key)
-            .collect(),
-    )?;
-    let right = newest(
-        all()
-            .filter(|range| range.interval.start == split_key)
-            .collect(),
-    )?;
+    let left = newest(all().filter(|range| range.interval.end == split_key).collect())?;
+    let right = newest(all().filter(|range| range.interval.start == split_key).collect())?;
     Some([left, right])
 }
 

@@ -54,21 +54,14 @@ impl Admin {
     /// Returns the status with all hot keys. The caller must remove those that the user may not read.
     async fn status_with_keys(&self) -> v1::StatusResponse {
         let catalog = self.node.catalog();
-        let request = StatusRequest {
-            keyspace: META_NAME.to_owned(),
-            ..StatusRequest::default()
-        };
+        let request = StatusRequest { keyspace: META_NAME.to_owned(), ..StatusRequest::default() };
         let reports = self.node.reports(&request).await;
         let hot_keys = hot_keys(&reports);
-        let mut reported: HashMap<NodeId, v1::NodeStatus> = reports
-            .into_iter()
-            .filter_map(|(node, report)| Some((node, report?.node?)))
-            .collect();
+        let mut reported: HashMap<NodeId, v1::NodeStatus> =
+            reports.into_iter().filter_map(|(node, report)| Some((node, report?.node?))).collect();
         let members = catalog.nodes().iter().filter(|node| !node.removed);
         let nodes = members.map(|node| {
-            let mut status = reported
-                .remove(&node.id)
-                .unwrap_or_else(|| unreachable_status(node));
+            let mut status = reported.remove(&node.id).unwrap_or_else(|| unreachable_status(node));
             status.clock_offset_ms = self.node.peer_clock_offset_ms(node.id).unwrap_or(0);
             status.draining = node.draining;
             if node.draining && !status.reachable {
@@ -142,10 +135,7 @@ impl Admin {
             };
             ranges.push(with_replicas(status, &catalog.meta_voters(), meta));
         }
-        let selected = catalog
-            .keyspaces()
-            .iter()
-            .filter(|one| all || one.name == request.keyspace);
+        let selected = catalog.keyspaces().iter().filter(|one| all || one.name == request.keyspace);
         for keyspace in selected {
             for range in &keyspace.ranges {
                 let reports = by_range.remove(&range.id).unwrap_or_default();
@@ -161,11 +151,7 @@ impl Admin {
     pub fn ring(&self) -> v1::RingResponse {
         let catalog = self.node.catalog();
         let mut replicas: HashMap<NodeId, u32> = HashMap::new();
-        for range in catalog
-            .keyspaces()
-            .iter()
-            .flat_map(|keyspace| &keyspace.ranges)
-        {
+        for range in catalog.keyspaces().iter().flat_map(|keyspace| &keyspace.ranges) {
             for node in &range.replicas {
                 *replicas.entry(*node).or_default() += 1;
             }
@@ -180,9 +166,7 @@ impl Admin {
                 replicas: replicas.get(&id).copied().unwrap_or(0),
             }
         });
-        v1::RingResponse {
-            shares: shares.collect(),
-        }
+        v1::RingResponse { shares: shares.collect() }
     }
 
     /// Whether a partial partition hides the leaders from this node, although its requests reach them.
@@ -245,9 +229,7 @@ pub fn is_scaled_down(node: &v1::NodeStatus) -> bool {
 /// Collects the hot keys that leaders report, busiest range first.
 fn hot_keys(reports: &Reports) -> Vec<v1::HotKey> {
     let reported = reports.iter().filter_map(|(_, report)| report.as_ref());
-    let mut hot: Vec<v1::HotKey> = reported
-        .flat_map(|report| report.hot_keys.clone())
-        .collect();
+    let mut hot: Vec<v1::HotKey> = reported.flat_map(|report| report.hot_keys.clone()).collect();
     hot.sort_by_key(|hot| Reverse(hot.range_requests_per_second));
     hot
 }
@@ -256,10 +238,7 @@ fn by_range(reports: Reports) -> HashMap<RangeId, Vec<ReplicaReport>> {
     let mut by_range: HashMap<RangeId, Vec<ReplicaReport>> = HashMap::new();
     for report in reports.into_iter().filter_map(|(_, report)| report) {
         for replica in report.replicas {
-            by_range
-                .entry(RangeId(replica.range))
-                .or_default()
-                .push(replica);
+            by_range.entry(RangeId(replica.range)).or_default().push(replica);
         }
     }
     by_range
@@ -273,10 +252,7 @@ fn with_replicas(
 ) -> v1::RangeStatus {
     // If replicas disagree about the leader, trust the one with the highest term.
     let term = |report: &&ReplicaReport| report.replica.as_ref().map_or(0, |replica| replica.term);
-    let newest = reports
-        .iter()
-        .filter(|report| report.leader > 0)
-        .max_by_key(term);
+    let newest = reports.iter().filter(|report| report.leader > 0).max_by_key(term);
     status.leader = newest.map_or(0, |report| report.leader);
     let is_from_leader = |report: &&ReplicaReport| {
         let replica = report.replica.as_ref();
@@ -284,20 +260,9 @@ fn with_replicas(
     };
     let leader_report = reports.iter().find(is_from_leader);
     status.quotas = leader_report.map_or(Vec::new(), |report| report.quotas.clone());
-    status.revision = reports
-        .iter()
-        .map(|report| report.revision)
-        .max()
-        .unwrap_or(0);
-    status.closed = reports
-        .iter()
-        .map(|report| report.closed)
-        .max()
-        .unwrap_or(0);
-    status.replicas = reports
-        .into_iter()
-        .filter_map(|report| report.replica)
-        .collect();
+    status.revision = reports.iter().map(|report| report.revision).max().unwrap_or(0);
+    status.closed = reports.iter().map(|report| report.closed).max().unwrap_or(0);
+    status.replicas = reports.into_iter().filter_map(|report| report.replica).collect();
     for node in expected {
         if status.replicas.iter().all(|replica| replica.node != node.0) {
             status.replicas.push(v1::ReplicaStatus {
@@ -323,11 +288,7 @@ fn status_with_bounds(keyspace: &KeyspaceView, range: &RangeView) -> v1::RangeSt
         id: range.id.0,
         keyspace: keyspace.name.clone(),
         start: user_key(&range.interval.start),
-        end: if ends_inside {
-            user_key(&range.interval.end)
-        } else {
-            Bytes::new()
-        },
+        end: if ends_inside { user_key(&range.interval.end) } else { Bytes::new() },
         bucket: range.bucket,
         ..v1::RangeStatus::default()
     }
@@ -338,16 +299,8 @@ mod tests {
     use super::*;
 
     fn report(node: u64, term: u64, leader: u64) -> ReplicaReport {
-        let replica = v1::ReplicaStatus {
-            node,
-            term,
-            ..v1::ReplicaStatus::default()
-        };
-        ReplicaReport {
-            leader,
-            replica: Some(replica),
-            ..ReplicaReport::default()
-        }
+        let replica = v1::ReplicaStatus { node, term, ..v1::ReplicaStatus::default() };
+        ReplicaReport { leader, replica: Some(replica), ..ReplicaReport::default() }
     }
 
     #[test]
@@ -356,11 +309,7 @@ mod tests {
         let reports = vec![report(3, 5, 3), report(1, 4, 1)];
         let status = with_replicas(v1::RangeStatus::default(), &expected, reports);
         assert_eq!(status.leader, 3);
-        let roles: Vec<_> = status
-            .replicas
-            .iter()
-            .map(|r| (r.node, r.role.as_str()))
-            .collect();
+        let roles: Vec<_> = status.replicas.iter().map(|r| (r.node, r.role.as_str())).collect();
         assert_eq!(roles, [(1, ""), (2, "unreachable"), (3, "")]);
     }
 }

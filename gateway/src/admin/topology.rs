@@ -53,11 +53,7 @@ impl Admin {
             (0, None) => self.choose_target(&view, range, from, until).await?,
             (to, _) => NodeId(to),
         };
-        let response = |done, step: String| v1::MoveRangeResponse {
-            to: to.0,
-            done,
-            step,
-        };
+        let response = |done, step: String| v1::MoveRangeResponse { to: to.0, done, step };
         if in_flight.is_some_and(|current| current.to == to.0) {
             return Ok(response(false, self.catch_up_progress(range, to).await));
         }
@@ -84,8 +80,7 @@ impl Admin {
             let current = view.moves(range).current;
             current.is_some_and(|current| (current.from, current.to) == (from.0, to.0))
         };
-        self.start_operation(deadline, "range", change, has_started)
-            .await?;
+        self.start_operation(deadline, "range", change, has_started).await?;
         Ok(response(false, format!("adding a replica on node {to}")))
     }
 
@@ -117,9 +112,7 @@ impl Admin {
         let staying = holders.iter().copied().filter(|node| *node != from);
         let next: Vec<NodeId> = staying.chain([to]).collect();
         let unreachable = self.unreachable_majority(&next)?;
-        Some(format!(
-            "would be left without a majority: node {unreachable} is unreachable"
-        ))
+        Some(format!("would be left without a majority: node {unreachable} is unreachable"))
     }
 
     /// Lists the unreachable nodes, if the reachable ones are not a majority.
@@ -134,10 +127,8 @@ impl Admin {
     async fn catch_up_progress(&self, range: RangeId, to: NodeId) -> String {
         let view = self.node.catalog();
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
-        let request = wire::StatusRequest {
-            keyspace: keyspace.to_owned(),
-            ..wire::StatusRequest::default()
-        };
+        let request =
+            wire::StatusRequest { keyspace: keyspace.to_owned(), ..wire::StatusRequest::default() };
         let reports = self.node.reports(&request).await;
         let applied = |report: &wire::StatusResponse| {
             let mut replicas = report.replicas.iter().filter(|one| one.range == range.0);
@@ -148,11 +139,7 @@ impl Admin {
             Some((*node, applied))
         });
         let applied_by_node: Vec<(NodeId, u64)> = applied_by_node.collect();
-        let max_applied = applied_by_node
-            .iter()
-            .map(|(_, applied)| *applied)
-            .max()
-            .unwrap_or(0);
+        let max_applied = applied_by_node.iter().map(|(_, applied)| *applied).max().unwrap_or(0);
         match applied_by_node.iter().find(|(node, _)| *node == to) {
             Some((_, target_applied)) if *target_applied > 0 => {
                 format!("node {to} has applied {target_applied} of {max_applied} entries")
@@ -243,9 +230,7 @@ impl Admin {
         let reason = |range: &RangeId| {
             let holders = view.replicas(*range);
             if let Some(unreachable) = self.unreachable_majority(holders) {
-                return Some(format!(
-                    "range {range} has no majority without node {unreachable}"
-                ));
+                return Some(format!("range {range} has no majority without node {unreachable}"));
             }
             let is_usable =
                 |node: NodeId| self.node.peer_reachable(node) && !self.node.is_disk_full(node);
@@ -257,11 +242,7 @@ impl Admin {
             (needs_target && to.is_none())
                 .then(|| format!("no reachable node can take range {range}"))
         };
-        held_ranges
-            .iter()
-            .filter_map(reason)
-            .take(BLOCKED_REASONS_MAX)
-            .collect()
+        held_ranges.iter().filter_map(reason).take(BLOCKED_REASONS_MAX).collect()
     }
 
     /// Removes an empty node from the cluster. With `force`, first starts to rebuild the replicas of an
@@ -328,8 +309,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
             if let Some(reason) = self.rebuild_obstacle(&view, node, &held_ranges) {
                 return Err(GatewayError::field("node", reason));
             }
-            self.change_topology(deadline, "node", |base| with_lost(base, node))
-                .await?;
+            self.change_topology(deadline, "node", |base| with_lost(base, node)).await?;
         }
         let mut progress = format!("rebuilding {left} range(s) of node {node} on other nodes");
         let is_down = |other: &NodeId| {

@@ -52,10 +52,7 @@ type Measurements = BTreeMap<RangeId, Measurement>;
 
 /// What each range must evict. Empty if the ranges are within `max_bytes` together.
 fn cutoffs(measured: &Measurements, max_bytes: u64) -> BTreeMap<RangeId, Cutoff> {
-    let total: u64 = measured
-        .values()
-        .flat_map(|it| it.bytes_by_age.values())
-        .sum();
+    let total: u64 = measured.values().flat_map(|it| it.bytes_by_age.values()).sum();
     let mut cutoffs = BTreeMap::new();
     if total <= max_bytes {
         return cutoffs;
@@ -101,15 +98,9 @@ pub(crate) async fn run(evictor: Weak<Evictor>) {
             }
             // Older nodes measure only for themselves, so each range then has an equal share of the limit.
             let count = keyspace.ranges.len().max(1);
-            let shares = if catalog.cluster_version() >= ONE_COPY_VERSION {
-                1
-            } else {
-                count
-            };
+            let shares = if catalog.cluster_version() >= ONE_COPY_VERSION { 1 } else { count };
             for ranges in keyspace.ranges.chunks(count / shares) {
-                let coordinator = ranges
-                    .iter()
-                    .find_map(|range| evictor.first_reachable(range));
+                let coordinator = ranges.iter().find_map(|range| evictor.first_reachable(range));
                 if coordinator != Some(evictor.node.node_id()) {
                     continue;
                 }
@@ -118,13 +109,7 @@ pub(crate) async fn run(evictor: Weak<Evictor>) {
                 // Any further time was spent waiting for a failed node, which is no reason to pause.
                 let work: Duration = measured.values().map(|it| it.work).sum();
                 scan_time += started.elapsed().min(work);
-                evictor
-                    .evict(
-                        ranges,
-                        &measured,
-                        keyspace.evict_above_bytes / shares as u64,
-                    )
-                    .await;
+                evictor.evict(ranges, &measured, keyspace.evict_above_bytes / shares as u64).await;
                 latest.extend(measured);
             }
         }
@@ -146,11 +131,7 @@ impl Evictor {
         cache_scanner: Arc<CacheScanner>,
         strong: Arc<StrongPath>,
     ) -> Evictor {
-        Evictor {
-            node,
-            cache_scanner,
-            strong,
-        }
+        Evictor { node, cache_scanner, strong }
     }
 
     fn first_reachable(&self, range: &RangeView) -> Option<NodeId> {
@@ -172,9 +153,7 @@ impl Evictor {
         while let Some((range, result)) = scans.next().await {
             match result {
                 Ok(measurement) => _ = measured.insert(range, measurement),
-                Err(error) => self
-                    .node
-                    .record_task(Task::Eviction, range, Some(error.to_string())),
+                Err(error) => self.node.record_task(Task::Eviction, range, Some(error.to_string())),
             }
         }
         measured
@@ -200,13 +179,7 @@ impl Evictor {
         let (now, bytes_by_age) =
             unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
         let work = started.elapsed().min(SCAN_DURATION * steps);
-        Ok(Measurement {
-            node,
-            changes,
-            now,
-            bytes_by_age,
-            work,
-        })
+        Ok(Measurement { node, changes, now, bytes_by_age, work })
     }
 
     /// Evicts keys if the measured ranges exceed `max_bytes` together.
@@ -226,19 +199,12 @@ impl Evictor {
             scans.push(async move {
                 let mut error = None;
                 if scan.cutoff.is_some() {
-                    error = self
-                        .scan_to_end(measurement.node, range.id, scan)
-                        .await
-                        .err();
+                    error = self.scan_to_end(measurement.node, range.id, scan).await.err();
                 }
-                self.node
-                    .record_task(Task::Eviction, range.id, error.map(|it| it.to_string()));
+                self.node.record_task(Task::Eviction, range.id, error.map(|it| it.to_string()));
             });
         }
-        stream::iter(scans)
-            .buffer_unordered(CONCURRENT_SCANS_MAX)
-            .collect::<()>()
-            .await;
+        stream::iter(scans).buffer_unordered(CONCURRENT_SCANS_MAX).collect::<()>().await;
     }
 
     /// Runs all steps of a scan on one node. Returns the sum of their results, and their number.
@@ -270,15 +236,10 @@ impl Evictor {
             return self.cache_scanner.scan_cache(range, scan).await;
         }
         let (step, now) = (Step::CacheScan(scan), Instant::now());
-        match self
-            .strong
-            .run_remote_step(node, range, &step, now, now + REMOTE_STEP_TIMEOUT)
-            .await
+        match self.strong.run_remote_step(node, range, &step, now, now + REMOTE_STEP_TIMEOUT).await
         {
             Ok(Answer::CacheScanned(result)) => Ok(result),
-            Ok(_) => Err(GatewayError::internal(
-                "unexpected response to a cache scan",
-            )),
+            Ok(_) => Err(GatewayError::internal("unexpected response to a cache scan")),
             Err(AttemptError::Rejected(error)) => Err(error),
             Err(_) => Err(GatewayError::TimedOut),
         }

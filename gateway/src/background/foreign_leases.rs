@@ -94,12 +94,7 @@ fn collect_queries<'a>(
 }
 
 async fn run_query(strong: &StrongPath, query: LeaseQuery<'_>) {
-    let LeaseQuery {
-        keyspace,
-        home,
-        group,
-        leases,
-    } = query;
+    let LeaseQuery { keyspace, home, group, leases } = query;
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let deleted = strong.delete_keys_if_ended(keyspace, home, &group, &leases, deadline);
     if let Err(error) = deleted.await {

@@ -43,9 +43,7 @@ fn advance(router: &Router, keyspace: &KeyspaceView) {
     let last_change = groups().map(|group| group.applied().last_change).max();
     let ranges = u32::try_from(keyspace.ranges.len()).unwrap_or(u32::MAX);
     let oldest_allowed = node.now().saturating_sub(LAG_PER_RANGE * ranges);
-    let due = last_change
-        .unwrap_or_default()
-        .min(Revision(oldest_allowed.0));
+    let due = last_change.unwrap_or_default().min(Revision(oldest_allowed.0));
     let lagging = groups().filter(|group| {
         let at = group.applied();
         // No entry can advance a range past a prepared transaction.

@@ -54,14 +54,10 @@ pub(crate) async fn run(index_builder: Weak<IndexBuilder>) {
         };
         let meta = index_builder.node.group(RangeId::META);
         if meta.is_some_and(|meta| meta.is_leader()) {
-            let open: Vec<_> = catalog
-                .indexes()
-                .filter(|(it, _)| !it.is_closed())
-                .collect();
+            let open: Vec<_> = catalog.indexes().filter(|(it, _)| !it.is_closed()).collect();
             for (keyspace, index) in open {
-                if let Err(error) = index_builder
-                    .advance_index(keyspace, index, &mut progress)
-                    .await
+                if let Err(error) =
+                    index_builder.advance_index(keyspace, index, &mut progress).await
                 {
                     tracing::debug!(index = index.descriptor.name, %error, "failed to advance index; will retry");
                 }
@@ -87,12 +83,7 @@ impl IndexBuilder {
         operations: Arc<Operations>,
         admin: Arc<Admin>,
     ) -> IndexBuilder {
-        IndexBuilder {
-            node,
-            strong,
-            operations,
-            admin,
-        }
+        IndexBuilder { node, strong, operations, admin }
     }
 
     /// Makes all ranges of a restored keyspace check writes against its unique indexes, before the keyspace
@@ -146,17 +137,14 @@ impl IndexBuilder {
                     self.find_duplicate(keyspace, index, progress).await?
                 };
                 progress.remove(&index.engine_index.id);
-                found.map_or((State::Ready, String::new()), |problem| {
-                    (State::Failed, problem)
-                })
+                found.map_or((State::Ready, String::new()), |problem| (State::Failed, problem))
             }
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
         let changed =
-            self.admin
-                .change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
-                    with_state(base, &index.descriptor, state, &problem)
-                });
+            self.admin.change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
+                with_state(base, &index.descriptor, state, &problem)
+            });
         changed.await.map(drop)
     }
 
@@ -165,9 +153,7 @@ impl IndexBuilder {
         for range in &keyspace.ranges {
             let step = &step;
             requests.push(async move {
-                self.strong
-                    .run_step(range, step, Instant::now() + STEP_TIMEOUT)
-                    .await
+                self.strong.run_step(range, step, Instant::now() + STEP_TIMEOUT).await
             });
         }
         let responses = stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX);
@@ -186,9 +172,7 @@ impl IndexBuilder {
         let texts = matches!(from, Some(Term::Integer(_) | Term::Real(_))).then(|| Term::text(""));
         let spans = [from].into_iter().chain(texts.map(Some));
         let mut request = v1::QueryRequest {
-            terms: spans
-                .map(|from| span_to_wire(TermSpan { from, to: None }))
-                .collect(),
+            terms: spans.map(|from| span_to_wire(TermSpan { from, to: None })).collect(),
             keys_only: true,
             limit: PAGE_ENTRIES,
             ..v1::QueryRequest::default()
@@ -197,10 +181,7 @@ impl IndexBuilder {
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
             let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
-            let page = self
-                .operations
-                .query_index(keyspace, index, &request, context)
-                .await?;
+            let page = self.operations.query_index(keyspace, index, &request, context).await?;
             for (row, term) in page.entries.into_iter().zip(page.terms) {
                 let Some(term) = term_from_wire(Some(term))? else {
                     continue;
@@ -210,11 +191,8 @@ impl IndexBuilder {
                     progress.insert(index.engine_index.id, lowest_equivalent_term(&term));
                 }
                 if let Some(other) = keys.insert(term.encode(), row.key.clone()) {
-                    let (one, other, term) = (
-                        other.escape_ascii(),
-                        row.key.escape_ascii(),
-                        format_term(&term),
-                    );
+                    let (one, other, term) =
+                        (other.escape_ascii(), row.key.escape_ascii(), format_term(&term));
                     return Ok(Some(format!("keys `{one}` and `{other}` both have {term}")));
                 }
             }

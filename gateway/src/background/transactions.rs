@@ -42,10 +42,7 @@ pub(crate) async fn run(strong: Weak<StrongPath>) {
 
 async fn recover(strong: &StrongPath) {
     let catalog = strong.node().catalog();
-    let multi_range = catalog
-        .keyspaces()
-        .iter()
-        .filter(|one| one.ranges.len() > 1);
+    let multi_range = catalog.keyspaces().iter().filter(|one| one.ranges.len() > 1);
     let ranges = multi_range.flat_map(|keyspace| &keyspace.ranges);
     let led_groups: Vec<Arc<Group>> = ranges
         .filter_map(|range| strong.node().group(range.id))
@@ -56,10 +53,7 @@ async fn recover(strong: &StrongPath) {
     let mut oldest = Duration::ZERO;
     for group in &led_groups {
         let cutoff = Revision(now.saturating_sub(RESERVATION_AGE_MAX).0);
-        let reserved = group
-            .reserved()
-            .into_iter()
-            .filter(|one| one.since < cutoff);
+        let reserved = group.reserved().into_iter().filter(|one| one.since < cutoff);
         for one in reserved {
             let age = now.saturating_duration_since(Timestamp(one.since.0));
             oldest = oldest.max(age);
@@ -67,10 +61,7 @@ async fn recover(strong: &StrongPath) {
         }
     }
     metrics::gauge!("quorate_reserved_seconds").set(oldest.as_secs_f64());
-    stream::iter(queries)
-        .buffer_unordered(CONCURRENT_QUERIES_MAX)
-        .collect::<()>()
-        .await;
+    stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX).collect::<()>().await;
     for group in &led_groups {
         discard_decisions(strong, group, now).await;
     }
@@ -80,10 +71,7 @@ async fn recover(strong: &StrongPath) {
 async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: ReservationInfo) {
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let query = Step::Ask(reserved.attempt.into());
-    let verdict = match strong
-        .run_step_for_key(&reserved.home, &query, deadline)
-        .await
-    {
+    let verdict = match strong.run_step_for_key(&reserved.home, &query, deadline).await {
         Ok(Answer::Verdict(verdict)) => verdict,
         Ok(_) | Err(_) => Verdict::default(),
     };
@@ -109,34 +97,20 @@ async fn discard_decisions(strong: &StrongPath, group: &Group, now: Timestamp) {
         queries.push(Box::pin(async move {
             let decided = Some((Revision(one.revision), one.succeeded));
             let is_done = strong.attempts().has_finished(attempt)
-                || strong
-                    .finish(&one.elsewhere, attempt, decided, deadline)
-                    .await;
+                || strong.finish(&one.elsewhere, attempt, decided, deadline).await;
             is_done.then(|| attempt.into())
         }));
     }
-    let done: Vec<Option<wire::Attempt>> = stream::iter(queries)
-        .buffer_unordered(CONCURRENT_QUERIES_MAX)
-        .collect()
-        .await;
+    let done: Vec<Option<wire::Attempt>> =
+        stream::iter(queries).buffer_unordered(CONCURRENT_QUERIES_MAX).collect().await;
     let attempts: Vec<wire::Attempt> = done.into_iter().flatten().collect();
     if !attempts.is_empty() {
-        propose(
-            strong,
-            group,
-            command::Operation::Forget(Forget { attempts }),
-        )
-        .await;
+        propose(strong, group, command::Operation::Forget(Forget { attempts })).await;
     }
 }
 
 async fn propose(strong: &StrongPath, group: &Group, operation: command::Operation) {
-    let proposed = group.propose(
-        command_without_id(operation),
-        Instant::now() + QUERY_TIMEOUT,
-    );
+    let proposed = group.propose(command_without_id(operation), Instant::now() + QUERY_TIMEOUT);
     let error = proposed.await.err().map(|error| error.to_string());
-    strong
-        .node()
-        .record_task(Task::TransactionRecovery, group.range_id(), error);
+    strong.node().record_task(Task::TransactionRecovery, group.range_id(), error);
 }

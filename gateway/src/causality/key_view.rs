@@ -114,8 +114,7 @@ impl Causality {
             return Ok(false);
         }
         let differs =
-            self.eventual_store
-                .differs_from_log(key_ref.range.id, &key_ref.key, state)?;
+            self.eventual_store.differs_from_log(key_ref.range.id, &key_ref.key, state)?;
         Ok(differs.unwrap_or(state.live().len() > 0))
     }
 
@@ -136,11 +135,7 @@ impl Causality {
             return Ok(());
         };
         let is_strong = |rung: &v1::Rung| {
-            [
-                v1::Level::Linearizable as i32,
-                v1::Level::Unspecified as i32,
-            ]
-            .contains(&rung.level)
+            [v1::Level::Linearizable as i32, v1::Level::Unspecified as i32].contains(&rung.level)
         };
         if keyspace.options.mode != Mode::Mixed || !consistency.rungs.iter().all(is_strong) {
             let problem = "a fence requires level linearizable and a keyspace in mixed mode";
@@ -152,11 +147,7 @@ impl Causality {
             Ok(_) => Ok(()),
             // Even if the fence was committed, the request itself has not started.
             Err(EventualError::NotCommitted { range, .. }) => {
-                let error = EventualError::TooFewResponses {
-                    range,
-                    required: 1,
-                    responded: 0,
-                };
+                let error = EventualError::TooFewResponses { range, required: 1, responded: 0 };
                 Err(self.router.convert_read_error(error, range))
             }
             Err(error) => Err(self.router.convert_read_error(error, range.id)),
@@ -190,10 +181,7 @@ impl Causality {
     ) -> ContextSource {
         let now = LazyCell::new(|| self.node.expiry_clock());
         let visible = live.find(|(_, value)| value.expiry.is_none() || value.is_visible(*now));
-        ContextSource {
-            range,
-            shown: visible.map(|(dot, _)| *dot),
-        }
+        ContextSource { range, shown: visible.map(|(dot, _)| *dot) }
     }
 
     /// The context of a key for a client. It records its source once all nodes can decode that.
@@ -230,10 +218,7 @@ impl Causality {
         };
         if version.causal.is_none() {
             let entry = crate::request::response::key_value(key_ref.user_key.clone(), version);
-            return Ok(KeyView {
-                entry: Some(entry),
-                ..KeyView::default()
-            });
+            return Ok(KeyView { entry: Some(entry), ..KeyView::default() });
         }
         let revision = version.revision;
         let live = live_values(&key_ref.key, Some(version))
@@ -270,10 +255,9 @@ impl Causality {
         let expiries = part_expiries(policy, &state, &reading, now).into_iter();
         let mut values = typed::values(key_ref.user_key, &reading).into_iter();
         let entry = values.next().or_else(|| {
-            typed.is_some().then(|| v1::KeyValue {
-                key: key_ref.user_key.clone(),
-                ..v1::KeyValue::default()
-            })
+            typed
+                .is_some()
+                .then(|| v1::KeyValue { key: key_ref.user_key.clone(), ..v1::KeyValue::default() })
         });
         Ok(KeyView {
             entry,
@@ -298,9 +282,8 @@ impl Causality {
         if sealed.is_empty() {
             return Ok(Some(Dots::new()));
         }
-        let seen = key_ref.with_binding(self.node.cluster(), |binding| {
-            Seen(sealed.clone()).open(binding)
-        });
+        let seen =
+            key_ref.with_binding(self.node.cluster(), |binding| Seen(sealed.clone()).open(binding));
         Ok(Some(seen.map_err(EventualError::from)?))
     }
 

@@ -31,13 +31,7 @@ impl Causality {
         request_ids: RequestIds,
         router: Arc<Router>,
     ) -> Causality {
-        Causality {
-            node,
-            eventual_store,
-            cluster,
-            request_ids,
-            router,
-        }
+        Causality { node, eventual_store, cluster, request_ids, router }
     }
 
     /// The source of IDs for writes that have none.

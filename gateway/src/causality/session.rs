@@ -219,19 +219,13 @@ impl Session {
     ) -> SessionRequirement {
         SessionRequirement {
             dots: self.required(range).to_dots(),
-            best_effort_after: self
-                .best_available
-                .then(|| self.catch_up_deadline(deadline)),
+            best_effort_after: self.best_available.then(|| self.catch_up_deadline(deadline)),
         }
     }
 
     /// The dots of `seen` that a write of `key` lists as replaced.
     fn replaced_by(&self, key: &[u8], seen: &SeenWrites) -> Dots {
-        if self.has_old_readers {
-            seen.to_dots()
-        } else {
-            seen.keys.replaced_by(key)
-        }
+        if self.has_old_readers { seen.to_dots() } else { seen.keys.replaced_by(key) }
     }
 
     /// The writes that an eventual write must causally follow.
@@ -251,11 +245,7 @@ impl Session {
             replaced = self.replaced_by(&key_ref.key, &seen);
             awaited.dots = seen.unattributed().without(&replaced);
         }
-        SessionDots {
-            dots: seen.to_dots(),
-            replaced,
-            awaited,
-        }
+        SessionDots { dots: seen.to_dots(), replaced, awaited }
     }
 
     /// The dots that a strong write of `key` lists as seen, and whether it must first wait until the log has the
@@ -287,11 +277,7 @@ impl Session {
         let now = Instant::now();
         let remaining = deadline.saturating_duration_since(now);
         // With `best_available`, leave time to serve the read anyway.
-        let allowed = if self.best_available {
-            remaining / 2
-        } else {
-            remaining
-        };
+        let allowed = if self.best_available { remaining / 2 } else { remaining };
         now + allowed.min(CATCH_UP_TIMEOUT)
     }
 
@@ -309,10 +295,7 @@ impl Session {
         let seen = match observed {
             Observed::Write(_) => SeenWrites::default(),
             Observed::Key(_, context) => SeenWrites::from_context(context),
-            Observed::Values => SeenWrites {
-                is_coarse: self.is_mixed,
-                ..SeenWrites::default()
-            },
+            Observed::Values => SeenWrites { is_coarse: self.is_mixed, ..SeenWrites::default() },
         };
         // A write of a cross-range transaction has the revision of the decision, but the dot of a later
         // entry.
@@ -320,10 +303,7 @@ impl Session {
             Observed::Values if self.is_mixed => group.last_committed(),
             _ => Revision::ZERO,
         };
-        let seen = SeenWrites {
-            revision: seen.revision.max(revision).max(newest),
-            ..seen
-        };
+        let seen = SeenWrites { revision: seen.revision.max(revision).max(newest), ..seen };
         let seen = match observed {
             Observed::Write(key) | Observed::Key(key, _) if self.is_mixed => seen.for_key(key),
             Observed::Write(_) | Observed::Key(..) | Observed::Values => seen,
@@ -368,11 +348,7 @@ impl Session {
 
     /// Encodes a token for the client, within its size limits.
     fn seal(&self, mut token: SessionToken) -> Bytes {
-        token.limit_intervals(if self.is_mixed {
-            MIXED_INTERVALS_MAX
-        } else {
-            0
-        });
+        token.limit_intervals(if self.is_mixed { MIXED_INTERVALS_MAX } else { 0 });
         token.limit_keys();
         if self.has_old_readers {
             token.downgrade();
@@ -391,11 +367,7 @@ fn drop_committed_dots(token: &mut SessionToken, group: &Group) {
 
 /// Describes missing writes, for a receipt or an error.
 pub(crate) fn describe_missing(missing: &Dots) -> String {
-    if missing.is_empty() {
-        String::new()
-    } else {
-        truncate_message(&format!("writes {missing}"))
-    }
+    if missing.is_empty() { String::new() } else { truncate_message(&format!("writes {missing}")) }
 }
 
 impl Causality {
@@ -413,10 +385,7 @@ impl Causality {
         if is_planted(Bug::IgnoreTokens) {
             return Ok(Session::none(self.binding(keyspace)));
         }
-        let mut session = Session {
-            is_mixed: keyspace.options.mode == Mode::Mixed,
-            ..session
-        };
+        let mut session = Session { is_mixed: keyspace.options.mode == Mode::Mixed, ..session };
         if let Some(token) = &mut session.token {
             let catalog = self.node.catalog();
             session.unproven = session_lineage::translate(token, &catalog, keyspace);
@@ -457,10 +426,7 @@ impl Causality {
         };
         let learned = futures::stream::iter(possible).for_each_concurrent(LEARN_CONCURRENCY, learn);
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout = self
-            .node
-            .scaled_timeout(CATCH_UP_TIMEOUT)
-            .min(remaining / 2);
+        let timeout = self.node.scaled_timeout(CATCH_UP_TIMEOUT).min(remaining / 2);
         let _ = tokio::time::timeout(timeout, learned).await;
     }
 
@@ -491,10 +457,7 @@ impl Causality {
 
     /// The cluster and keyspace identity that the keyspace's tokens are bound to.
     pub(crate) fn binding(&self, keyspace: &KeyspaceView) -> Binding {
-        (
-            self.cluster,
-            KeyspaceTag::from_identity(&identity_of(keyspace)),
-        )
+        (self.cluster, KeyspaceTag::from_identity(&identity_of(keyspace)))
     }
 
     /// Waits until the locally applied log has the writes that the session has seen, for `key` or for the

@@ -60,9 +60,9 @@ pub fn value(reading: &Reading) -> Option<v1::TypedValue> {
         Reading::Set(elements) => typed_value::Value::Set(typed_value::Set {
             elements: elements.iter().cloned().collect(),
         }),
-        Reading::Map(fields) => typed_value::Value::Map(typed_value::Map {
-            fields: fields.iter().map(field).collect(),
-        }),
+        Reading::Map(fields) => {
+            typed_value::Value::Map(typed_value::Map { fields: fields.iter().map(field).collect() })
+        }
     };
     Some(v1::TypedValue { value: Some(value) })
 }

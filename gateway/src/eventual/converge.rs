@@ -70,9 +70,7 @@ impl EventualPath {
             }
             let writes = awaited.ranges.iter();
             let writes = writes.filter(|writes| writes.range.id == forwarded.range);
-            let revision = self
-                .await_all_local(&awaited, writes, context.deadline)
-                .await?;
+            let revision = self.await_all_local(&awaited, writes, context.deadline).await?;
             return Ok(self.converged_response(&awaited, &[(forwarded.range, revision)], &[]));
         }
         let mut polls = Vec::new();
@@ -81,10 +79,8 @@ impl EventualPath {
                 polls.push(self.poll_replica(&awaited, writes, *node, &request, context.deadline));
             }
         }
-        let results: Vec<_> = futures::stream::iter(polls)
-            .buffer_unordered(CONCURRENT_POLLS_MAX)
-            .collect()
-            .await;
+        let results: Vec<_> =
+            futures::stream::iter(polls).buffer_unordered(CONCURRENT_POLLS_MAX).collect().await;
         let (mut confirmed, mut lacking) = (Vec::new(), Vec::new());
         for result in results {
             match result {
@@ -93,10 +89,7 @@ impl EventualPath {
             }
         }
         let catalog = self.node.catalog();
-        if let Some(missing) = lacking
-            .iter()
-            .find(|missing| catalog.has_ended(missing.range))
-        {
+        if let Some(missing) = lacking.iter().find(|missing| catalog.has_ended(missing.range)) {
             let (range, handle) = (missing.range, None);
             return Err(GatewayError::RangeEnded { range, handle });
         }
@@ -105,10 +98,8 @@ impl EventualPath {
             return Err(GatewayError::NotConverged { lacking });
         }
         let nodes: Vec<NodeId> = confirmed.iter().map(|(node, _, _)| *node).collect();
-        let ranges: Vec<_> = confirmed
-            .iter()
-            .map(|(_, range, revision)| (*range, *revision))
-            .collect();
+        let ranges: Vec<_> =
+            confirmed.iter().map(|(_, range, revision)| (*range, *revision)).collect();
         Ok(self.converged_response(&awaited, &ranges, &nodes))
     }
 
@@ -140,11 +131,7 @@ impl EventualPath {
                 return Err(GatewayError::field("session_token", problem));
             }
         };
-        Ok(AwaitedWrites {
-            keyspace,
-            session,
-            ranges: range_writes,
-        })
+        Ok(AwaitedWrites { keyspace, session, ranges: range_writes })
     }
 
     fn writes_of_context<'a>(
@@ -154,21 +141,12 @@ impl EventualPath {
     ) -> Result<RangeWrites<'a>, GatewayError> {
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, key) = keyspace.route(&request.key);
-        let key_ref = KeyRef {
-            keyspace,
-            range,
-            user_key: &request.key,
-            key: key.clone(),
-        };
+        let key_ref = KeyRef { keyspace, range, user_key: &request.key, key: key.clone() };
         let dots = key_ref.with_binding(self.node.cluster(), |binding| {
             Sealed(request.context.clone()).open(binding)
         });
         let dots = dots.map_err(EventualError::from)?;
-        Ok(RangeWrites {
-            range,
-            seen: SeenWrites::from_context(&dots),
-            key: Some(key),
-        })
+        Ok(RangeWrites { range, seen: SeenWrites::from_context(&dots), key: Some(key) })
     }
 
     fn converged_response(
@@ -221,11 +199,7 @@ impl EventualPath {
             match result {
                 Ok(revision) => return Ok((node, range, revision)),
                 Err(reason) if retry_at >= deadline || self.node.catalog().has_ended(range) => {
-                    return Err(MissingWrites {
-                        node,
-                        range,
-                        description: reason,
-                    });
+                    return Err(MissingWrites { node, range, description: reason });
                 }
                 Err(_) => tokio::time::sleep_until(retry_at).await,
             }
@@ -242,10 +216,7 @@ impl EventualPath {
         let request = Request::AwaitConverged(request.clone());
         let left = until.saturating_duration_since(Instant::now());
         let context = Context::new(Instant::now(), until);
-        let response = self
-            .router
-            .forward(node, range, request, &context, left)
-            .await;
+        let response = self.router.forward(node, range, request, &context, left).await;
         let response = response.map_err(|error| match error {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),
@@ -283,8 +254,7 @@ impl EventualPath {
         writes: &RangeWrites<'_>,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        self.causality
-            .advance_for_session(&awaited.session, writes.range.id);
+        self.causality.advance_for_session(&awaited.session, writes.range.id);
         loop {
             let (missing, revision) = self.missing_writes(awaited.keyspace, writes)?;
             if missing.is_empty() {
@@ -313,9 +283,7 @@ impl EventualPath {
         let (range, seen, key) = (writes.range.id, &writes.seen, writes.key.as_deref());
         if keyspace.options.mode == Mode::Eventual {
             let missing = match key {
-                Some(key) => self
-                    .eventual_store
-                    .missing_dots_of_key(range, key, &seen.dots)?,
+                Some(key) => self.eventual_store.missing_dots_of_key(range, key, &seen.dots)?,
                 None => self.eventual_store.missing_dots(range, &seen.dots)?,
             };
             return Ok((describe_missing(&missing), Revision::ZERO));
@@ -326,10 +294,7 @@ impl EventualPath {
         let missing: Dots = group.uncommitted(key, &seen.dots);
         let revision = group.last_committed();
         if !missing.is_empty() {
-            return Ok((
-                format!("uncommitted {}", describe_missing(&missing)),
-                revision,
-            ));
+            return Ok((format!("uncommitted {}", describe_missing(&missing)), revision));
         }
         if group.closed().max(revision) < seen.revision {
             return Ok((format!("the log up to {}", seen.revision), revision));

@@ -105,12 +105,7 @@ impl EventualPath {
         router: Arc<Router>,
         causality: Arc<Causality>,
     ) -> EventualPath {
-        EventualPath {
-            node,
-            eventual_store,
-            router,
-            causality,
-        }
+        EventualPath { node, eventual_store, router, causality }
     }
 
     fn eventual_receipt(
@@ -121,11 +116,8 @@ impl EventualPath {
         context: &Context,
     ) -> v1::Receipt {
         let local_id = self.node.node_id();
-        let role = if range.replicas.contains(&local_id) {
-            v1::Role::Primary
-        } else {
-            v1::Role::StandIn
-        };
+        let role =
+            if range.replicas.contains(&local_id) { v1::Role::Primary } else { v1::Role::StandIn };
         v1::Receipt {
             level: Some(rung),
             node: local_id.0,
@@ -172,13 +164,8 @@ impl EventualPath {
         };
         // After a lost response, the next coordinator gets a retry.
         let write_id = || {
-            let own_retry = lost
-                .load(Ordering::Relaxed)
-                .then(|| context.arrived.elapsed());
-            WriteId {
-                retry_age: write.request_id.retry_age.or(own_retry),
-                ..write.request_id
-            }
+            let own_retry = lost.load(Ordering::Relaxed).then(|| context.arrived.elapsed());
+            WriteId { retry_age: write.request_id.retry_age.or(own_retry), ..write.request_id }
         };
         let request = || request(request_id_to_wire(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
@@ -197,11 +184,8 @@ impl EventualPath {
             return Ok(done);
         }
         let seen = self.causality.decode_context(key_ref, write.context)?;
-        let shown = write
-            .context
-            .and_then(|sealed| self.causality.shown_dot_of_context(sealed));
-        self.causality
-            .advance_for_session(&write.session, key_ref.range.id);
+        let shown = write.context.and_then(|sealed| self.causality.shown_dot_of_context(sealed));
+        self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
         let mut deadline = context.arrived;
@@ -230,9 +214,7 @@ impl EventualPath {
             key: key_ref.key.clone(),
             update: write.update.clone(),
             seen,
-            session: write
-                .session
-                .before_eventual_write(key_ref, context.deadline),
+            session: write.session.before_eventual_write(key_ref, context.deadline),
             sent_at,
             is_retry,
             expiry,
@@ -263,13 +245,10 @@ impl EventualPath {
     /// The earliest and the latest time that the slowest clock can have shown when this node's showed `time`.
     fn on_slowest_clock(&self, time: Timestamp) -> (Timestamp, Timestamp) {
         let catalog = self.node.catalog();
-        let offsets = catalog
-            .nodes()
-            .iter()
-            .filter_map(|node| self.node.peer_clock_offset(node.id));
-        let (lower, upper) = offsets.fold((0, 0), |(lower, upper), it| {
-            (it.lower.min(lower), it.upper.min(upper))
-        });
+        let offsets =
+            catalog.nodes().iter().filter_map(|node| self.node.peer_clock_offset(node.id));
+        let (lower, upper) =
+            offsets.fold((0, 0), |(lower, upper), it| (it.lower.min(lower), it.upper.min(upper)));
         let behind = |lag: i64| {
             time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
         };
@@ -293,9 +272,7 @@ impl EventualPath {
                 && request.update != Update::Delete
         };
         if quorate_raft::update_adds_data(&request.update) || seeds_overlay() {
-            self.node
-                .admit_data(request.range, bytes, context.deadline)
-                .await?;
+            self.node.admit_data(request.range, bytes, context.deadline).await?;
         }
         if !request.strong.is_empty() {
             return Ok(());
@@ -322,11 +299,7 @@ impl EventualPath {
         // After a split or merge this is a successor of `key_ref.range`, with dots of its own.
         receipt.range = done.range.0;
         receipt.revision = done.committed.map_or(0, |revision| revision.0);
-        receipt.failed = done
-            .failed
-            .iter()
-            .map(|reason| (*reason).to_owned())
-            .collect();
+        receipt.failed = done.failed.iter().map(|reason| (*reason).to_owned()).collect();
         receipt.rung = u32::try_from(done.rung).unwrap_or(u32::MAX);
         receipt.replayed = done.replayed;
         receipt.tentative = done.is_tentative;
@@ -338,17 +311,14 @@ impl EventualPath {
         }
         let source = self.causality.context_source(done.range, done.state.live());
         receipt.context =
-            self.causality
-                .seal_context(key_ref, &planted_bugs::context(&done.state), source);
+            self.causality.seal_context(key_ref, &planted_bugs::context(&done.state), source);
         let group = self.node.group(done.range);
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));
         }
         receipt.session_missing = describe_missing(&done.session_missing);
         let seen = || seen_by_writer(write, &done);
-        receipt.session_token = write
-            .session
-            .token_after(done.range, seen, group.as_deref());
+        receipt.session_token = write.session.token_after(done.range, seen, group.as_deref());
         if let Some(micros) = &mut receipt.micros {
             micros.disk = as_micros(done.stored_after);
         }
@@ -367,12 +337,7 @@ impl EventualPath {
         context: &Context,
     ) -> Result<KeyRef<'a>, GatewayError> {
         let (range, key) = range_of(keyspace, user_key, context)?;
-        Ok(KeyRef {
-            keyspace,
-            range,
-            user_key,
-            key,
-        })
+        Ok(KeyRef { keyspace, range, user_key, key })
     }
 
     /// Puts a key in the eventual store.
@@ -386,24 +351,15 @@ impl EventualPath {
     ) -> Result<v1::PutResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self
-                .causality
-                .session(keyspace, request.consistency.as_ref())?,
+            session: self.causality.session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
             ttl,
-            request_id: self
-                .causality
-                .resolve_write_id(request.request_id.as_ref())?,
+            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let resend = |request_id| {
-            Request::Put(v1::PutRequest {
-                request_id,
-                ..request.clone()
-            })
-        };
+        let resend = |request_id| Request::Put(v1::PutRequest { request_id, ..request.clone() });
         let respond = |written: EventualWriteResult| {
             Ok(v1::PutResponse {
                 revision: written.receipt.revision,
@@ -424,24 +380,16 @@ impl EventualPath {
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self
-                .causality
-                .session(keyspace, request.consistency.as_ref())?,
+            session: self.causality.session(keyspace, request.consistency.as_ref())?,
             plan,
             update: Update::Delete,
             context: request.context.as_ref(),
             ttl: 0,
-            request_id: self
-                .causality
-                .resolve_write_id(request.request_id.as_ref())?,
+            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let resend = |request_id| {
-            Request::Delete(v1::DeleteRequest {
-                request_id,
-                ..request.clone()
-            })
-        };
+        let resend =
+            |request_id| Request::Delete(v1::DeleteRequest { request_id, ..request.clone() });
         let respond = |written: EventualWriteResult| {
             Ok(v1::DeleteResponse {
                 deleted: u64::from(written.has_deleted_key),
@@ -466,29 +414,19 @@ impl EventualPath {
     ) -> Result<v1::UpdateResponse, GatewayError> {
         let write = EventualWrite {
             key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
-            session: self
-                .causality
-                .session(keyspace, request.consistency.as_ref())?,
+            session: self.causality.session(keyspace, request.consistency.as_ref())?,
             plan,
             update,
             context: request.context.as_ref(),
             ttl,
-            request_id: self
-                .causality
-                .resolve_write_id(request.request_id.as_ref())?,
+            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let resend = |request_id| {
-            Request::Update(v1::UpdateRequest {
-                request_id,
-                ..request.clone()
-            })
-        };
+        let resend =
+            |request_id| Request::Update(v1::UpdateRequest { request_id, ..request.clone() });
         let respond = |written: EventualWriteResult| {
             Ok(v1::UpdateResponse {
-                typed: self
-                    .causality
-                    .resulting_typed_value(keyspace, &written.state)?,
+                typed: self.causality.resulting_typed_value(keyspace, &written.state)?,
                 receipt: Some(written.receipt),
                 dot: written.dot,
             })
@@ -505,28 +443,19 @@ impl EventualPath {
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
         let strict = matches!(read.level, ReadLevel::StrictEventual(_));
-        let quorum = Quorum {
-            copies: read.copies,
-            strict,
-            is_write: false,
-        };
-        if let Some(response) = self
-            .router
-            .forward_read(key_ref.range, context, quorum, request)
-            .await?
+        let quorum = Quorum { copies: read.copies, strict, is_write: false };
+        if let Some(response) =
+            self.router.forward_read(key_ref.range, context, quorum, request).await?
         {
             return Ok(response);
         }
-        self.causality
-            .advance_for_session(read.session, key_ref.range.id);
+        self.causality.advance_for_session(read.session, key_ref.range.id);
         let request = ReadRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
             copies: read.copies,
             strict,
-            wanted: read
-                .session
-                .eventual_requirement(key_ref.range.id, context.deadline),
+            wanted: read.session.eventual_requirement(key_ref.range.id, context.deadline),
             deadline: context.deadline,
         };
         let done = self.eventual_store.read(request).await;
@@ -542,12 +471,9 @@ impl EventualPath {
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
         let mut view = self.causality.key_view(key_ref, &done.state)?;
-        let source = self
-            .causality
-            .context_source(key_ref.range.id, done.state.live());
+        let source = self.causality.context_source(key_ref.range.id, done.state.live());
         view.context =
-            self.causality
-                .seal_context(key_ref, &planted_bugs::context(&done.state), source);
+            self.causality.seal_context(key_ref, &planted_bugs::context(&done.state), source);
         let rung = consistency::read_rung_to_wire(read.level);
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
@@ -556,20 +482,14 @@ impl EventualPath {
             group.count_request(Some(&key_ref.key));
         }
         let seen = || SessionSeen::from_context(done.state.context()).for_key(&key_ref.key);
-        receipt.session_token = read
-            .session
-            .token_after(key_ref.range.id, seen, group.as_deref());
+        receipt.session_token = read.session.token_after(key_ref.range.id, seen, group.as_deref());
         receipt.fallback = fallback_name(done.fallback);
         receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
         receipt.tentative =
             !done.matches_log && self.causality.is_tentative(key_ref, &done.state)?;
         let mut response = view.into_get_response(receipt)?;
-        if response
-            .receipt
-            .as_ref()
-            .is_some_and(|receipt| receipt.siblings > 0)
-        {
+        if response.receipt.as_ref().is_some_and(|receipt| receipt.siblings > 0) {
             metrics::record_conflict_seen(key_ref.keyspace);
         }
         response.partial = done.partial;

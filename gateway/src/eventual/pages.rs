@@ -57,11 +57,7 @@ impl EventualPath {
             receipt.siblings = entries.iter().map(|row| row.siblings).sum();
             return Ok(v1::ScanResponse {
                 entries,
-                next_page_token: if has_more {
-                    Bytes::from_static(MORE)
-                } else {
-                    Bytes::new()
-                },
+                next_page_token: if has_more { Bytes::from_static(MORE) } else { Bytes::new() },
                 at_revision: 0,
                 receipt: Some(receipt),
                 ..v1::ScanResponse::default()

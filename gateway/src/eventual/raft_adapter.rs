@@ -110,10 +110,7 @@ impl Peers for RaftPeers {
             CallError::ConnectionLost | CallError::TimedOut => PeerFailure::NoResponse(to),
             CallError::Refused(problem) => PeerFailure::Refused { node: to, problem },
             CallError::TooLarge { .. } | CallError::ResponseTooLarge { .. } => {
-                PeerFailure::Refused {
-                    node: to,
-                    problem: error.to_string(),
-                }
+                PeerFailure::Refused { node: to, problem: error.to_string() }
             }
         })
     }
@@ -166,9 +163,8 @@ impl Peers for RaftPeers {
             *node == self.0.node_id()
                 || is_reachable && offset.is_some_and(|offset| !exceeds_max_offset(offset.lower))
         };
-        let (near, all) = present.fold((0, 0), |(near, all), node| {
-            (near + usize::from(is_near(&node.id)), all + 1)
-        });
+        let (near, all) = present
+            .fold((0, 0), |(near, all), node| (near + usize::from(is_near(&node.id)), all + 1));
         near * 2 > all
     }
 
@@ -199,10 +195,7 @@ impl RaftCommittedState {
         }
         match group.propose(command, deadline).await {
             Ok(proposed) => Ok((group, proposed.applied)),
-            Err(error) => Err(EventualError::NotCommitted {
-                range,
-                reason: error.to_string(),
-            }),
+            Err(error) => Err(EventualError::NotCommitted { range, reason: error.to_string() }),
         }
     }
 
@@ -245,11 +238,7 @@ impl CommittedState for RaftCommittedState {
         let is_replica = catalog
             .range(range)
             .is_some_and(|(_, range)| range.replicas.contains(&self.0.node_id()));
-        if is_replica {
-            Err(EventualError::Filling(range))
-        } else {
-            Ok(None)
-        }
+        if is_replica { Err(EventualError::Filling(range)) } else { Ok(None) }
     }
 
     fn keys(
@@ -301,16 +290,11 @@ impl CommittedState for RaftCommittedState {
         deadline: Instant,
     ) -> Result<(), EventualError> {
         let dots = dots.to_bytes();
-        let update = self
-            .0
-            .update_catalog(deadline, |base| with_old_dots(base, merge, &dots));
+        let update = self.0.update_catalog(deadline, |base| with_old_dots(base, merge, &dots));
         update
             .await
             .map(drop)
-            .map_err(|error| EventualError::NotCommitted {
-                range,
-                reason: error.to_string(),
-            })
+            .map_err(|error| EventualError::NotCommitted { range, reason: error.to_string() })
     }
 
     fn leader(&self, range: RangeId) -> Option<NodeId> {
@@ -357,24 +341,18 @@ impl CommittedState for RaftCommittedState {
         deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
         let Some(command::Operation::Update(update)) = &command.operation else {
-            return Err(EventualError::Peer(
-                "the attempt is not an update".to_owned(),
-            ));
+            return Err(EventualError::Peer("the attempt is not an update".to_owned()));
         };
         let (key, first_delta) = (update.key.clone(), update.deltas.first().cloned());
         let is_typed = update.conflict.parse().is_ok_and(ConflictPolicy::is_typed);
         let (group, applied) = self.propose(range, command, deadline).await?;
         let (is_linearizable, has_deleted_key) = match &applied.outcome {
-            ApplyOutcome::Updated {
-                is_linearizable,
-                has_deleted_key,
-                ..
-            } => (*is_linearizable, *has_deleted_key),
-            ApplyOutcome::Deduplicated {
-                closed: false,
-                succeeded,
-                deleted,
-            } => (*succeeded, *deleted > 0),
+            ApplyOutcome::Updated { is_linearizable, has_deleted_key, .. } => {
+                (*is_linearizable, *has_deleted_key)
+            }
+            ApplyOutcome::Deduplicated { closed: false, succeeded, deleted } => {
+                (*succeeded, *deleted > 0)
+            }
             rejected => {
                 return Ok(LadderOutcome {
                     is_reused: *rejected == ApplyOutcome::Refused(ApplyRefusal::RequestIdReused),
@@ -389,12 +367,7 @@ impl CommittedState for RaftCommittedState {
             has_deleted_key,
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated {
-            replaced,
-            newest_replaced,
-            ..
-        } = &applied.outcome
-        {
+        if let ApplyOutcome::Updated { replaced, newest_replaced, .. } = &applied.outcome {
             outcome.replaced = replaced.to_bytes();
             outcome.newest_replaced = newest_replaced.0;
         }
@@ -416,19 +389,14 @@ impl CommittedState for RaftCommittedState {
     ) -> Result<Revision, EventualError> {
         let operation = match proposal {
             Proposal::Absorb { items, base } => command::Operation::Absorb(Absorb {
-                items: items
-                    .into_iter()
-                    .map(|(key, state)| absorb::Item { key, state })
-                    .collect(),
+                items: items.into_iter().map(|(key, state)| absorb::Item { key, state }).collect(),
                 base: base.unwrap_or_default(),
             }),
             Proposal::Tentative { key, deltas } => {
                 command::Operation::Tentative(Tentative { key, deltas })
             }
         };
-        let (_, applied) = self
-            .propose(range, command_without_id(operation), deadline)
-            .await?;
+        let (_, applied) = self.propose(range, command_without_id(operation), deadline).await?;
         match applied.outcome {
             ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
                 range,
@@ -461,10 +429,7 @@ struct CatalogPlacements {
 
 impl CatalogPlacements {
     fn new(raft: RaftNode) -> CatalogPlacements {
-        CatalogPlacements {
-            raft,
-            cache: RwLock::default(),
-        }
+        CatalogPlacements { raft, cache: RwLock::default() }
     }
 
     fn with_cache<T>(&self, read: impl FnOnce(&PlacementCache) -> T) -> T {
@@ -529,13 +494,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
     let regions: Arc<BTreeMap<_, _>> =
         Arc::new(regions.map(|node| (node.id, node.region.clone())).collect());
     let locality_of = |node: NodeId| {
-        catalog.node(node).map(|node| {
-            if has_regions {
-                &node.region
-            } else {
-                &node.zone
-            }
-        })
+        catalog.node(node).map(|node| if has_regions { &node.region } else { &node.zone })
     };
     let mut cache = PlacementCache::default();
     for keyspace in catalog.keyspaces() {
@@ -544,13 +503,9 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
         }
         for range in keyspace.all_ranges() {
             let local = range.replicas.iter();
-            let local = local
-                .filter(|node| locality_of(**node) == locality_of(local_id))
-                .count();
+            let local = local.filter(|node| locality_of(**node) == locality_of(local_id)).count();
             let is_initial_member = |node: &NodeId| {
-                range
-                    .initial_replica_ids
-                    .contains(&catalog.replica_id(range.id, *node))
+                range.initial_replica_ids.contains(&catalog.replica_id(range.id, *node))
             };
             let holders = Holders {
                 primaries: range.replicas.clone(),
@@ -589,18 +544,12 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 successors: range.lineage.successors.clone(),
                 merge: merge_progress(catalog, range),
             };
-            cache
-                .merging
-                .extend(range.lineage.merge.is_some().then_some(range.id));
+            cache.merging.extend(range.lineage.merge.is_some().then_some(range.id));
             let serves = catalog.serves(range.id);
             if serves && !range.lineage.parents.is_empty() && range.replicas.contains(&local_id) {
                 cache.early_successors.push(range.id);
             }
-            let placements = if serves {
-                &mut cache.serving
-            } else {
-                &mut cache.inactive
-            };
+            let placements = if serves { &mut cache.serving } else { &mut cache.inactive };
             placements.insert(range.id, Arc::new(placement));
         }
     }
@@ -650,14 +599,12 @@ impl PeerRequestHandler {
     /// Whether the sender of a request and this node agree closely enough on the range's primaries.
     fn accepts(&self, from: NodeId, range: RangeId, request: &EventualRequest) -> bool {
         let catalog = self.1.borrow();
-        request
-            .generation
-            .is_none_or(|generation| match request.request {
-                // The log orders these, regardless of the primaries.
-                Some(Request::Decide(_) | Request::Ladder(_)) => true,
-                Some(Request::TreeRoot(_)) => generation == catalog.moves(range).generation,
-                Some(_) | None => catalog.accepts_generation(range, from, generation),
-            })
+        request.generation.is_none_or(|generation| match request.request {
+            // The log orders these, regardless of the primaries.
+            Some(Request::Decide(_) | Request::Ladder(_)) => true,
+            Some(Request::TreeRoot(_)) => generation == catalog.moves(range).generation,
+            Some(_) | None => catalog.accepts_generation(range, from, generation),
+        })
     }
 }
 
@@ -688,9 +635,7 @@ impl EventualHandler for PeerRequestHandler {
         }
         match eventual.report(range) {
             Ok(report) => Some(EventualStatus {
-                hash: report
-                    .hash
-                    .map_or(String::new(), |hash| format!("{hash:032x}")),
+                hash: report.hash.map_or(String::new(), |hash| format!("{hash:032x}")),
                 filled: report.filled,
                 record_bytes: report.record_bytes,
                 hints: report.hints,
@@ -708,15 +653,11 @@ impl EventualHandler for PeerRequestHandler {
     }
 
     fn is_filled(&self, range: RangeId) -> bool {
-        self.0
-            .upgrade()
-            .is_none_or(|eventual| eventual.is_filled(range))
+        self.0.upgrade().is_none_or(|eventual| eventual.is_filled(range))
     }
 
     fn has_copied(&self, range: RangeId) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|eventual| eventual.has_copied(range))
+        self.0.upgrade().is_some_and(|eventual| eventual.has_copied(range))
     }
 
     fn has_inherited(&self, range: RangeId) -> bool {

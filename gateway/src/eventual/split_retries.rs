@@ -35,10 +35,9 @@ impl EventualPath {
         let remaining = context.deadline.saturating_duration_since(Instant::now());
         let again = Box::pin(self.write_with_retries(request, context));
         match tokio::time::timeout(REPEAT_TIMEOUT.min(remaining / 2), again).await {
-            Ok(Ok(again)) if again.fallback != Some(Fallback::Primaries) => Ok(WriteResult {
-                replayed: done.replayed,
-                ..again
-            }),
+            Ok(Ok(again)) if again.fallback != Some(Fallback::Primaries) => {
+                Ok(WriteResult { replayed: done.replayed, ..again })
+            }
             _ => Ok(done),
         }
     }

@@ -56,12 +56,9 @@ impl<'a> Boxed<'a> {
         mut request: Request,
         context: Context,
     ) -> BoxFuture<'a, Result<Response, GatewayError>> {
-        Box::pin(async move {
-            Ok(*self
-                .0
-                .authorize_and_serve(principal, &mut request, context)
-                .await?)
-        })
+        Box::pin(
+            async move { Ok(*self.0.authorize_and_serve(principal, &mut request, context).await?) },
+        )
     }
 
     /// Executes a request without admission control, and retries it if its range is split or merged.
@@ -71,11 +68,7 @@ impl<'a> Boxed<'a> {
         context: Context,
     ) -> BoxFuture<'a, Result<Response, GatewayError>> {
         Box::pin(async move {
-            Ok(*self
-                .0
-                .operations()
-                .execute_through_splits(&mut request, context)
-                .await?)
+            Ok(*self.0.operations().execute_through_splits(&mut request, context).await?)
         })
     }
 
@@ -85,12 +78,9 @@ impl<'a> Boxed<'a> {
         mut request: WriteRequest,
         context: &'a Context,
     ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
-        Box::pin(async move {
-            self.0
-                .eventual_path()
-                .write_through_splits(&mut request, context)
-                .await
-        })
+        Box::pin(
+            async move { self.0.eventual_path().write_through_splits(&mut request, context).await },
+        )
     }
 }
 

@@ -43,16 +43,13 @@ impl Gateway {
     pub(crate) async fn dispatch(&self, request: &mut Request, context: Context) -> BoxedResult {
         let operation = OperationLabel::for_request(request);
         let is_read_only_batch = is_read_only_batch(request);
-        let mut result = self
-            .admit_and_execute(request, context)
-            .await
-            .and_then(|mut response| {
-                if context.forwarded.is_none() {
-                    self.shared.secrets.open_response(&mut response)?;
-                }
-                self.reserve_response_memory(&mut response, is_read_only_batch)?;
-                Ok(response)
-            });
+        let mut result = self.admit_and_execute(request, context).await.and_then(|mut response| {
+            if context.forwarded.is_none() {
+                self.shared.secrets.open_response(&mut response)?;
+            }
+            self.reserve_response_memory(&mut response, is_read_only_batch)?;
+            Ok(response)
+        });
         if context.forwarded.is_some() {
             // The node that the client is connected to counts it as a request.
             self.meters().forwarded();
@@ -73,10 +70,7 @@ impl Gateway {
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
         let _admitted = self.admit(request, &context)?;
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
-            self.shared
-                .router
-                .learn_keyspace_until(name, context.deadline)
-                .await;
+            self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }
         self.check_writable(request, &context)?;
         let _sealing_key =
@@ -86,10 +80,7 @@ impl Gateway {
                 None
             };
         let context = self.with_digest(request, context);
-        self.shared
-            .operations
-            .execute_with_known_ranges(request, context)
-            .await
+        self.shared.operations.execute_with_known_ranges(request, context).await
     }
 
     /// Adds the digest of a client's request to its context. A forwarded request brings its own.
@@ -141,12 +132,7 @@ impl Gateway {
         let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
         match keyspace.and_then(|keyspace| keyspace.copied_by()) {
             None => Ok(()),
-            Some(v1::Link {
-                name,
-                keyspace,
-                endpoints,
-                ..
-            }) => Err(GatewayError::field(
+            Some(v1::Link { name, keyspace, endpoints, .. }) => Err(GatewayError::field(
                 "keyspace",
                 format!(
                     "`{keyspace}` is a read-only copy; write to {}, or run `quorate link promote {name}` if \

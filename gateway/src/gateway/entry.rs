@@ -34,23 +34,13 @@ impl Gateway {
     ) -> BoxedResult {
         fields::fill_defaults(request, &mut context, |name| {
             let catalog = self.node().catalog();
-            catalog
-                .keyspace(name)
-                .is_some_and(|keyspace| keyspace.options.mode == Mode::Eventual)
+            catalog.keyspace(name).is_some_and(|keyspace| keyspace.options.mode == Mode::Eventual)
         });
         let call = OperationLabel::for_request(request).name();
-        let audit = self
-            .shared
-            .authorizer
-            .audit_request(principal, call, request);
+        let audit = self.shared.authorizer.audit_request(principal, call, request);
         let traceparent = principal.traceparent.as_deref();
-        let timed = self
-            .shared
-            .slow_requests
-            .time(request, context.arrived, traceparent);
-        let mut result = self
-            .serve_with_limits(principal, timed.request, context)
-            .await;
+        let timed = self.shared.slow_requests.time(request, context.arrived, traceparent);
+        let mut result = self.serve_with_limits(principal, timed.request, context).await;
         timed.finish(&mut result);
         audit.finish(code_of(&result));
         if let Ok(response) = &mut result
@@ -76,20 +66,13 @@ impl Gateway {
             };
             Ok::<_, GatewayError>((user.author(), in_flight))
         };
-        let (author, mut in_flight) = self
-            .shared
-            .authorizer
-            .with_user(principal, admit)
-            .transpose()?
-            .unwrap_or_default();
+        let (author, mut in_flight) =
+            self.shared.authorizer.with_user(principal, admit).transpose()?.unwrap_or_default();
         if let Some(in_flight) = &mut in_flight {
             in_flight.add_request_bytes(request_bytes(request));
         }
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
-            self.shared
-                .router
-                .learn_keyspace_until(name, context.deadline)
-                .await;
+            self.shared.router.learn_keyspace_until(name, context.deadline).await;
             // Check again, against the catalog that will serve the request.
             self.shared.authorizer.authorize(principal, request)?;
         }
@@ -99,30 +82,23 @@ impl Gateway {
                     self.authorize_lease_revoke(principal, &revoke.keyspace, revoke.id, context);
                 authorization.await?;
             }
-            Request::Outcome(outcome) => self
-                .shared
-                .authorizer
-                .authorize_outcome(principal, &outcome.handle)?,
+            Request::Outcome(outcome) => {
+                self.shared.authorizer.authorize_outcome(principal, &outcome.handle)?
+            }
             _ => {}
         }
         let leased = leased_keys(request);
         if !leased.is_empty()
             && let Some(keyspace) = keyspace_of(request)
-            && !self
-                .shared
-                .authorizer
-                .may_use_any_lease(principal, keyspace)
+            && !self.shared.authorizer.may_use_any_lease(principal, keyspace)
         {
-            self.authorize_leased_keys(principal, keyspace, leased, context)
-                .await?;
+            self.authorize_leased_keys(principal, keyspace, leased, context).await?;
         }
         let keyspace = match request {
             Request::LeaseShow(show) => Some(show.keyspace.clone()),
             _ => None,
         };
-        let response = self
-            .dispatch(request, Context { author, ..context })
-            .await?;
+        let response = self.dispatch(request, Context { author, ..context }).await?;
         if let Some(in_flight) = in_flight {
             in_flight.meter.charge(payload_bytes(&response));
         }

@@ -21,17 +21,11 @@ impl Gateway {
         id: u64,
         context: Context,
     ) -> Result<(), GatewayError> {
-        if self
-            .shared
-            .authorizer
-            .may_use_any_lease(principal, keyspace)
-        {
+        if self.shared.authorizer.may_use_any_lease(principal, keyspace) {
             return Ok(());
         }
         let shown = self.look_up_lease(keyspace, id, true, context).await?;
-        self.shared
-            .authorizer
-            .authorize_revoke(principal, lease_access(keyspace, &shown))
+        self.shared.authorizer.authorize_revoke(principal, lease_access(keyspace, &shown))
     }
 
     /// Checks that the caller may attach keys to leases.
@@ -48,10 +42,7 @@ impl Gateway {
             checks.push(async move {
                 let shown = match self.look_up_lease(keyspace, id, false, context).await {
                     Ok(shown)
-                        if self
-                            .shared
-                            .authorizer
-                            .owns_lease(principal, Author(shown.owner)) =>
+                        if self.shared.authorizer.owns_lease(principal, Author(shown.owner)) =>
                     {
                         return Ok(());
                     }
@@ -96,10 +87,5 @@ impl Gateway {
 }
 
 fn lease_access<'a>(keyspace: &'a str, shown: &'a v1::LeaseShowResponse) -> LeaseAccess<'a> {
-    LeaseAccess {
-        keyspace,
-        id: shown.id,
-        owner: Author(shown.owner),
-        attached: &shown.keys,
-    }
+    LeaseAccess { keyspace, id: shown.id, owner: Author(shown.owner), attached: &shown.keys }
 }

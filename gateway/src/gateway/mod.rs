@@ -87,9 +87,7 @@ struct Shared {
 
 impl std::fmt::Debug for Gateway {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Gateway")
-            .field("node", &self.node_id())
-            .finish_non_exhaustive()
+        f.debug_struct("Gateway").field("node", &self.node_id()).finish_non_exhaustive()
     }
 }
 
@@ -106,9 +104,7 @@ impl Gateway {
 
     /// A handle that does not keep the gateway alive.
     pub fn downgrade(&self) -> WeakGateway {
-        WeakGateway {
-            shared: Arc::downgrade(&self.shared),
-        }
+        WeakGateway { shared: Arc::downgrade(&self.shared) }
     }
 
     /// This node's Raft groups and catalog.

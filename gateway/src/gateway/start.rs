@@ -68,11 +68,8 @@ impl Gateway {
             router.clone(),
         ));
         let cache_scanner = Arc::new(CacheScanner::new(node.clone(), eventual_store.clone()));
-        let read_points = Arc::new(ReadPoints::new(
-            node.clone(),
-            router.clone(),
-            causality.clone(),
-        ));
+        let read_points =
+            Arc::new(ReadPoints::new(node.clone(), router.clone(), causality.clone()));
         let strong = Arc::new(StrongPath {
             node: node.clone(),
             eventual_store: eventual_store.clone(),
@@ -150,11 +147,7 @@ impl Gateway {
             operations.clone(),
             admin.clone(),
         ));
-        let evictor = Arc::new(Evictor::new(
-            node.clone(),
-            cache_scanner.clone(),
-            strong.clone(),
-        ));
+        let evictor = Arc::new(Evictor::new(node.clone(), cache_scanner.clone(), strong.clone()));
         let watches = Arc::new(Watches {
             node: node.clone(),
             eventual_store: eventual_store.clone(),

@@ -145,8 +145,7 @@ impl Keyring {
             set_needed_keys(next, keyspace, &ids);
         };
         self.change(&active, deadline, &record).await?;
-        self.recorded_key(keyspace)
-            .ok_or(GatewayError::CatalogUnknown)
+        self.recorded_key(keyspace).ok_or(GatewayError::CatalogUnknown)
     }
 
     /// The ID of the active key in this node's catalog; empty if none has been chosen.
@@ -161,9 +160,7 @@ impl Keyring {
         let catalog = self.node.catalog();
         let active = needed_keys(catalog.wire(), keyspace).take(active_key(catalog.wire()))?;
         loaded.contains(&active).then(|| {
-            let handle = in_flight
-                .entry(active)
-                .or_insert_with_key(|id| id.as_str().into());
+            let handle = in_flight.entry(active).or_insert_with_key(|id| id.as_str().into());
             SealingKey(Arc::clone(handle))
         })
     }
@@ -231,10 +228,7 @@ impl Keyring {
     /// This node's keys.
     pub(crate) async fn report(&self) -> v1::NodeSecretKeys {
         let in_file = match self.file.get().cloned() {
-            Some(read) => tokio::task::spawn_blocking(move || read())
-                .await
-                .ok()
-                .flatten(),
+            Some(read) => tokio::task::spawn_blocking(move || read()).await.ok().flatten(),
             None => Some(self.loaded()),
         };
         let loaded = self.loaded();
@@ -255,45 +249,30 @@ impl Keyring {
     /// agree on.
     #[boxed_future]
     async fn agree(&self, deadline: Instant) -> Result<Vec<v1::NodeSecretKeys>, GatewayError> {
-        let catalog = self
-            .node
-            .confirmed_catalog(deadline)
-            .await
-            .ok_or(GatewayError::CatalogUnknown)?;
+        let catalog =
+            self.node.confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
         self.check_version()?;
-        let request = StatusRequest {
-            secret_keys: true,
-            ..StatusRequest::default()
-        };
+        let request = StatusRequest { secret_keys: true, ..StatusRequest::default() };
         let mut reports = BTreeMap::from_iter(self.node.reports(&request).await);
         let mut nodes = Vec::new();
         for node in catalog.nodes().iter().filter(|node| !node.removed) {
-            match reports
-                .remove(&node.id)
-                .flatten()
-                .and_then(|it| it.secret_keys)
-            {
+            match reports.remove(&node.id).flatten().and_then(|it| it.secret_keys) {
                 None if catalog.is_drained(node.id) => {}
-                report => nodes.push(v1::NodeSecretKeys {
-                    node: node.id.0,
-                    ..report.unwrap_or_default()
-                }),
+                report => {
+                    nodes.push(v1::NodeSecretKeys { node: node.id.0, ..report.unwrap_or_default() })
+                }
             }
         }
         let active = active_key(catalog.wire());
         if let Some(id) = next_active(active, &nodes) {
             let activate = |next: &mut Catalog| {
-                next.settings
-                    .insert(settings::ACTIVE.to_owned(), id.clone());
+                next.settings.insert(settings::ACTIVE.to_owned(), id.clone());
             };
             if self.change(active, deadline, &activate).await.is_ok() {
                 tracing::info!(%id, "activated a secret key");
             } else {
                 // Usually another node was faster.
-                self.node
-                    .confirmed_catalog(deadline)
-                    .await
-                    .ok_or(GatewayError::CatalogUnknown)?;
+                self.node.confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
             }
         }
         Ok(nodes)
@@ -308,9 +287,7 @@ impl Keyring {
     ) -> Result<(), GatewayError> {
         let change = |base: &Catalog| {
             if active_key(base) != active {
-                return Err(CatalogError::Refused(
-                    "the active key has changed".to_owned(),
-                ));
+                return Err(CatalogError::Refused("the active key has changed".to_owned()));
             }
             let mut next = next_epoch(base);
             edit(&mut next);
@@ -366,9 +343,8 @@ impl Keyring {
     fn listed_keys(&self) -> BTreeSet<String> {
         let catalog = self.node.catalog();
         let keyspaces = catalog.keyspaces().iter();
-        let mut ids: BTreeSet<String> = keyspaces
-            .flat_map(|it| needed_keys(catalog.wire(), it))
-            .collect();
+        let mut ids: BTreeSet<String> =
+            keyspaces.flat_map(|it| needed_keys(catalog.wire(), it)).collect();
         if !ids.is_empty() {
             ids.extend(Some(self.active()).filter(|id| !id.is_empty()));
         }
@@ -380,12 +356,7 @@ impl Keyring {
     #[boxed_future]
     pub async fn maintain(&self, deadline: Instant) {
         self.node.set_secret_key_alarm(self.problem());
-        let Some(first) = self
-            .loaded()
-            .into_iter()
-            .next()
-            .filter(|_| self.has_agreement())
-        else {
+        let Some(first) = self.loaded().into_iter().next().filter(|_| self.has_agreement()) else {
             return;
         };
         let catalog = self.node.catalog();
@@ -409,9 +380,7 @@ impl Keyring {
         let (loaded, mut missing) = (self.loaded(), self.listed_keys());
         let failed_read = self.failed_read.lock().clone();
         missing.extend(
-            failed_read
-                .filter(|(_, at)| at.elapsed() < FAILED_READ_ALARM)
-                .map(|(id, _)| id),
+            failed_read.filter(|(_, at)| at.elapsed() < FAILED_READ_ALARM).map(|(id, _)| id),
         );
         missing.retain(|id| !loaded.contains(id));
         if !missing.is_empty() {
@@ -437,10 +406,7 @@ fn key_missing_error(code: Code, message: &str, id: Option<String>) -> GatewayEr
         message: truncate_message(message),
         reason: KEY_MISSING_REASON.to_owned(),
         effect: Effect::None.as_str().to_owned(),
-        metadata: id
-            .map(|id| (MISSING_KEY_METADATA.to_owned(), id))
-            .into_iter()
-            .collect(),
+        metadata: id.map(|id| (MISSING_KEY_METADATA.to_owned(), id)).into_iter().collect(),
         ..v1::Error::default()
     }))
 }

@@ -35,24 +35,13 @@ pub fn set_needed_keys(catalog: &mut Catalog, keyspace: &KeyspaceView, ids: &[St
         id.len() == 2 * quorate_types::sealed::KEY_ID_BYTES
             && id.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
-    let ids: BTreeSet<&str> = ids
-        .iter()
-        .map(String::as_str)
-        .filter(is_valid)
-        .take(NEEDED_KEYS_MAX)
-        .collect();
-    let others = catalog
-        .keyspaces
-        .iter()
-        .filter(|other| other.id != keyspace.id.0);
+    let ids: BTreeSet<&str> =
+        ids.iter().map(String::as_str).filter(is_valid).take(NEEDED_KEYS_MAX).collect();
+    let others = catalog.keyspaces.iter().filter(|other| other.id != keyspace.id.0);
     let others: BTreeSet<String> = others.map(|other| needed_setting(other.id)).collect();
-    catalog
-        .settings
-        .retain(|name, _| !name.starts_with(NEEDED) || others.contains(name));
+    catalog.settings.retain(|name, _| !name.starts_with(NEEDED) || others.contains(name));
     if !ids.is_empty() {
-        catalog
-            .settings
-            .insert(needed_setting(keyspace.id.0), Vec::from_iter(ids).join(","));
+        catalog.settings.insert(needed_setting(keyspace.id.0), Vec::from_iter(ids).join(","));
     }
 }
 

@@ -15,11 +15,7 @@ const fn panel(
     unit: &'static str,
     series: &'static [(&'static str, &'static str)],
 ) -> Panel {
-    Panel {
-        title,
-        unit,
-        series,
-    }
+    Panel { title, unit, series }
 }
 
 const PANELS: &[Panel] = &[
@@ -77,11 +73,7 @@ const PANELS: &[Panel] = &[
             ),
         ],
     ),
-    panel(
-        "Alarms",
-        "short",
-        &[("{{instance}}, {{kind}}", "quorate_alarms > 0")],
-    ),
+    panel("Alarms", "short", &[("{{instance}}, {{kind}}", "quorate_alarms > 0")]),
     panel(
         "Ranges at risk",
         "short",
@@ -93,23 +85,13 @@ const PANELS: &[Panel] = &[
     panel(
         "Leader changes",
         "short",
-        &[(
-            "{{instance}}",
-            "increase(quorate_leader_changes_total[$__rate_interval])",
-        )],
+        &[("{{instance}}", "increase(quorate_leader_changes_total[$__rate_interval])")],
     ),
-    panel(
-        "Free disk space",
-        "bytes",
-        &[("{{instance}}", "quorate_disk_free_bytes")],
-    ),
+    panel("Free disk space", "bytes", &[("{{instance}}", "quorate_disk_free_bytes")]),
     panel(
         "Connections in use",
         "percentunit",
-        &[(
-            "{{instance}}, {{port}}",
-            "quorate_connections / quorate_connections_max",
-        )],
+        &[("{{instance}}, {{port}}", "quorate_connections / quorate_connections_max")],
     ),
     panel(
         "Peer suspicion level (phi)",
@@ -127,39 +109,17 @@ const PANELS: &[Panel] = &[
     panel(
         "Log write throughput",
         "Bps",
-        &[(
-            "{{instance}}",
-            "rate(quorate_log_bytes_total[$__rate_interval])",
-        )],
+        &[("{{instance}}", "rate(quorate_log_bytes_total[$__rate_interval])")],
     ),
-    panel(
-        "Memtable size",
-        "bytes",
-        &[("{{instance}}", "quorate_engine_memory_bytes")],
-    ),
-    panel(
-        "Requests in flight",
-        "short",
-        &[("{{instance}}", "quorate_gateway_requests_in_flight")],
-    ),
+    panel("Memtable size", "bytes", &[("{{instance}}", "quorate_engine_memory_bytes")]),
+    panel("Requests in flight", "short", &[("{{instance}}", "quorate_gateway_requests_in_flight")]),
     panel(
         "Peer round-trip time",
         "s",
-        &[(
-            "{{instance}} to {{peer}}",
-            "quorate_peer_round_trip_seconds",
-        )],
+        &[("{{instance}} to {{peer}}", "quorate_peer_round_trip_seconds")],
     ),
-    panel(
-        "Pending hints",
-        "bytes",
-        &[("{{instance}}", "quorate_hint_bytes")],
-    ),
-    panel(
-        "Anti-entropy repair lag",
-        "s",
-        &[("{{instance}}", "quorate_repair_lag_seconds")],
-    ),
+    panel("Pending hints", "bytes", &[("{{instance}}", "quorate_hint_bytes")]),
+    panel("Anti-entropy repair lag", "s", &[("{{instance}}", "quorate_repair_lag_seconds")]),
     panel("Watches", "short", &[("{{instance}}", "quorate_watches")]),
 ];
 

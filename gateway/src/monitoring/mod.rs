@@ -92,10 +92,7 @@ mod tests {
         // Names with this prefix are not metrics: log filters use them to refer to the crate.
         emitted.retain(|name| !name.starts_with("quorate_raft"));
         let unknown: Vec<_> = emitted.difference(&described()).cloned().collect();
-        assert!(
-            unknown.is_empty(),
-            "describe these metrics in described.rs: {unknown:?}"
-        );
+        assert!(unknown.is_empty(), "describe these metrics in described.rs: {unknown:?}");
         assert!(emitted.len() > 40, "{emitted:?}");
     }
 }

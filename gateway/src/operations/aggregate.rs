@@ -51,12 +51,10 @@ impl Operations {
         }
         let fingerprint = fingerprint_of(&request, keyspace);
         let (spans, earlier) =
-            self.queries
-                .remaining_spans(keyspace, &request.page_token, fingerprint)?;
+            self.queries.remaining_spans(keyspace, &request.page_token, fingerprint)?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner
-                .plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, spans) = (&session, &spans);
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {
@@ -73,10 +71,8 @@ impl Operations {
                     .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
                     .await;
             }
-            let (mut page, left) = self
-                .queries
-                .aggregate_page(&scan, aggregation, (bounds, spans), at)
-                .await?;
+            let (mut page, left) =
+                self.queries.aggregate_page(&scan, aggregation, (bounds, spans), at).await?;
             let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
             if !spans.is_empty() {
                 let token = PageToken {

@@ -63,18 +63,13 @@ impl Operations {
         request: &v1::BatchRequest,
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        let session = self
-            .causality
-            .session(keyspace, request.consistency.as_ref())?;
+        let session = self.causality.session(keyspace, request.consistency.as_ref())?;
         let mut budget = ResponseBudget::new(&self.admission);
         let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());
         let mut key_locks: HashMap<_, Arc<Mutex<()>>> = HashMap::new();
         for (index, operation) in request.operations.iter().enumerate() {
-            let key_lock = key_locks
-                .entry(operation_key(operation))
-                .or_default()
-                .clone();
+            let key_lock = key_locks.entry(operation_key(operation)).or_default().clone();
             let request_id = request.request_id.map(|id| v1::RequestId {
                 // Each operation is a separate write with its own request ID.
                 client: id.client ^ BATCH_CLIENT_MASK,
@@ -90,8 +85,7 @@ impl Operations {
                 if is_get(operation) && is_full.load(Ordering::Relaxed) {
                     return Ok((omitted_result(), None));
                 }
-                self.execute_batch_operation(request, operation, request_id, context)
-                    .await
+                self.execute_batch_operation(request, operation, request_id, context).await
             });
         }
         let has_gets = request.operations.iter().any(is_get);
@@ -118,10 +112,9 @@ impl Operations {
                 receipts.extend(receipt);
                 result
             }
-            Err(error) => v1::OperationResult {
-                error: Some(error.into()),
-                ..v1::OperationResult::default()
-            },
+            Err(error) => {
+                v1::OperationResult { error: Some(error.into()), ..v1::OperationResult::default() }
+            }
         });
         let results: Vec<_> = results.collect();
         let is_read_only = request.operations.iter().all(is_get);
@@ -131,10 +124,7 @@ impl Operations {
         let receipt = receipts
             .into_iter()
             .reduce(receipt::merge)
-            .map(|receipt| v1::Receipt {
-                session_token: token,
-                ..receipt
-            });
+            .map(|receipt| v1::Receipt { session_token: token, ..receipt });
         Ok(v1::BatchResponse { results, receipt })
     }
 
@@ -196,12 +186,7 @@ impl Operations {
                 Ok((result, done.receipt))
             }
             Some(Op::Get(get)) => {
-                let get = v1::GetRequest {
-                    keyspace,
-                    key: get.key,
-                    consistency,
-                    at_revision: 0,
-                };
+                let get = v1::GetRequest { keyspace, key: get.key, consistency, at_revision: 0 };
                 let mut response: v1::GetResponse =
                     self.execute_as_request(Request::Get(get), context).await?;
                 if !response.siblings.is_empty() || response.typed.is_some() {
@@ -217,10 +202,7 @@ impl Operations {
                 };
                 Ok((result, response.receipt))
             }
-            None => Err(GatewayError::field(
-                "operations",
-                "specify one of put, delete, get",
-            )),
+            None => Err(GatewayError::field("operations", "specify one of put, delete, get")),
         }
     }
 }

@@ -25,9 +25,7 @@ impl Operations {
     ) -> Result<v1::CompareAndSetResponse, GatewayError> {
         let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let relaxed = context
-            .is_rewrite
-            .then(|| validate::for_rewrite(&keyspace.options));
+        let relaxed = context.is_rewrite.then(|| validate::for_rewrite(&keyspace.options));
         let options = relaxed.as_ref().unwrap_or(&keyspace.options);
         let (value, siblings) = if context.is_rewrite {
             rewritten_values(&request.value)?
@@ -43,21 +41,12 @@ impl Operations {
             })
             .await?;
         validate::expect("expect", request.expect.as_ref())?;
-        let ttl = validate::put_ttl(
-            "ttl_ms",
-            request.ttl_ms,
-            &request.key,
-            request.lease,
-            options,
-        )?;
+        let ttl =
+            validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
         let consistency = request.consistency.as_ref();
-        self.causality
-            .fence(keyspace, &request.key, consistency, &context)
-            .await?;
+        self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
-        self.strong
-            .compare_and_set(keyspace, ttl, &request, value, siblings, context)
-            .await
+        self.strong.compare_and_set(keyspace, ttl, &request, value, siblings, context).await
     }
 }
 

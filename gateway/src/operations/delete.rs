@@ -37,9 +37,7 @@ impl Operations {
             ));
         }
         let consistency = request.consistency.as_ref();
-        self.causality
-            .fence(keyspace, &request.key, consistency, &context)
-            .await?;
+        self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         // Only the log can evaluate a condition.
         if request.if_revision != 0 {
             let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
@@ -48,14 +46,10 @@ impl Operations {
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {
             WritePlan::Strong(budget) => {
-                self.strong
-                    .delete(keyspace, &request, context.within(budget))
-                    .await
+                self.strong.delete(keyspace, &request, context.within(budget)).await
             }
             WritePlan::Eventual(plan) => {
-                self.eventual
-                    .delete(keyspace, &plan, &request, context)
-                    .await
+                self.eventual.delete(keyspace, &plan, &request, context).await
             }
         }
     }

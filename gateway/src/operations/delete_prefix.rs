@@ -56,20 +56,14 @@ impl ListedPage {
 
     fn encode(&self) -> Bytes {
         let [count, start_len] = [self.count, self.start.len() as u64].map(u64::to_be_bytes);
-        [&count[..], &start_len[..], &self.start[..], &self.end[..]]
-            .concat()
-            .into()
+        [&count[..], &start_len[..], &self.start[..], &self.end[..]].concat().into()
     }
 
     fn decode(mut bytes: Bytes) -> Option<ListedPage> {
         let count = bytes.try_get_u64().ok()?;
         let start_len = usize::try_from(bytes.try_get_u64().ok()?).ok()?;
         let start = (start_len < bytes.len()).then(|| bytes.split_to(start_len))?;
-        Some(ListedPage {
-            start,
-            end: bytes,
-            count,
-        })
+        Some(ListedPage { start, end: bytes, count })
     }
 }
 
@@ -87,16 +81,11 @@ impl Operations {
             return Err(GatewayError::field("if_revision", problem));
         }
         let consistency = request.consistency.as_ref();
-        if let WritePlan::Eventual(plan) = write_plan(
-            &keyspace.name,
-            keyspace.options.mode,
-            Operation::Write,
-            consistency,
-        )? && plan.strong.is_empty()
+        if let WritePlan::Eventual(plan) =
+            write_plan(&keyspace.name, keyspace.options.mode, Operation::Write, consistency)?
+            && plan.strong.is_empty()
         {
-            return self
-                .eventual_delete_prefix(keyspace, &plan, request, context)
-                .await;
+            return self.eventual_delete_prefix(keyspace, &plan, request, context).await;
         }
         let context = write_context(keyspace, Operation::Write, consistency, context)?;
         self.strong.delete_prefix(keyspace, &request, context).await
@@ -111,24 +100,14 @@ impl Operations {
         request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let step = Step {
-            operations: self,
-            keyspace,
-            plan,
-            request,
-            context,
-        };
+        let step = Step { operations: self, keyspace, plan, request, context };
         let Some(page) = step.decode_token().await? else {
-            return step
-                .continue_at(Bytes::new(), v1::DeleteResponse::default())
-                .await;
+            return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;
         };
         let found = step.list(page.start.clone(), page.end.clone()).await?;
-        step.delete(page, found)
-            .await
-            .map_err(|error| GatewayError::Interrupted {
-                what: format!("some keys may have been deleted; repeat the request: {error}"),
-            })
+        step.delete(page, found).await.map_err(|error| GatewayError::Interrupted {
+            what: format!("some keys may have been deleted; repeat the request: {error}"),
+        })
     }
 }
 
@@ -183,10 +162,7 @@ impl Step<'_> {
                 consistency: self.request.consistency.clone(),
                 request_id: None,
             };
-            let done = self
-                .operations
-                .eventual_batch(self.keyspace, &batch, self.context)
-                .await?;
+            let done = self.operations.eventual_batch(self.keyspace, &batch, self.context).await?;
             response.deleted = done.results.iter().filter(|it| it.found).count() as u64;
             response.receipt = done.receipt;
             let rest = match done.results.iter().position(|it| it.error.is_some()) {
@@ -195,13 +171,8 @@ impl Step<'_> {
             };
             if let Some(start) = rest.filter(|start| *start < page.end) {
                 let count = page.count.saturating_sub(response.deleted);
-                response.next_page_token = self
-                    .encode_token(ListedPage {
-                        start,
-                        count,
-                        ..page
-                    })
-                    .await?;
+                response.next_page_token =
+                    self.encode_token(ListedPage { start, count, ..page }).await?;
                 return Ok(response);
             }
         }
@@ -220,19 +191,15 @@ impl Step<'_> {
             response.next_page_token = self.encode_token(page).await?;
         }
         if response.receipt.is_none() {
-            response.receipt = next.receipt.map(|it| v1::Receipt {
-                level: self.plan.rung_to_wire(it.rung as usize),
-                ..it
-            });
+            response.receipt = next
+                .receipt
+                .map(|it| v1::Receipt { level: self.plan.rung_to_wire(it.rung as usize), ..it });
         }
         Ok(response)
     }
 
     fn fingerprint(&self) -> u64 {
-        Fingerprint::new(self.keyspace.id)
-            .bytes(&self.request.key)
-            .bytes(b"eventual")
-            .finish()
+        Fingerprint::new(self.keyspace.id).bytes(&self.request.key).bytes(b"eventual").finish()
     }
 
     async fn encode_token(&self, page: ListedPage) -> Result<Bytes, GatewayError> {
@@ -244,10 +211,8 @@ impl Step<'_> {
             key: page.encode(),
         };
         if operations.node.catalog().access().is_enabled() {
-            token.key = operations
-                .scanner
-                .encrypt_position(&token.key, self.context.deadline)
-                .await?;
+            token.key =
+                operations.scanner.encrypt_position(&token.key, self.context.deadline).await?;
             token.bucket = ENCRYPTED;
         }
         Ok(token.encode(Kind::DeletePrefix, operations.cluster))
@@ -259,24 +224,15 @@ impl Step<'_> {
         if sealed.is_empty() {
             return Ok(None);
         }
-        let token = PageToken::decode(
-            Kind::DeletePrefix,
-            operations.cluster,
-            self.fingerprint(),
-            sealed,
-        )?;
+        let token =
+            PageToken::decode(Kind::DeletePrefix, operations.cluster, self.fingerprint(), sealed)?;
         let encoded = match token.bucket {
             ENCRYPTED => {
-                operations
-                    .scanner
-                    .decrypt_position(&token.key, self.context.deadline)
-                    .await?
+                operations.scanner.decrypt_position(&token.key, self.context.deadline).await?
             }
             _ => token.key,
         };
         let problem = "malformed token";
-        ListedPage::decode(encoded)
-            .map(Some)
-            .ok_or(GatewayError::PageToken { problem })
+        ListedPage::decode(encoded).map(Some).ok_or(GatewayError::PageToken { problem })
     }
 }

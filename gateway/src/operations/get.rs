@@ -28,22 +28,14 @@ impl Operations {
         validate::key("key", &request.key, &keyspace.options)?;
         let at = Revision(request.at_revision);
         let consistency = request.consistency.as_ref();
-        self.causality
-            .fence(keyspace, &request.key, consistency, &context)
-            .await?;
-        let read = self
-            .strong
-            .read_params(keyspace, &request.key, at, consistency, &context)?;
+        self.causality.fence(keyspace, &request.key, consistency, &context).await?;
+        let read = self.strong.read_params(keyspace, &request.key, at, consistency, &context)?;
         let (request, read) = (&request.key, &read);
         let name = &keyspace.name;
         run_ladder(&read.plan, &context, |rung, context| async move {
             let level = rung.level;
             match read.eventual_copies(&self.node, level) {
-                None => {
-                    self.strong
-                        .get(keyspace, request, read, level, context)
-                        .await
-                }
+                None => self.strong.get(keyspace, request, read, level, context).await,
                 Some(copies) => {
                     let key_ref = KeyRef {
                         keyspace,
@@ -59,14 +51,8 @@ impl Operations {
                             at_revision: 0,
                         })
                     };
-                    let eventual_read = Views {
-                        level,
-                        copies,
-                        session: &read.session,
-                    };
-                    self.eventual
-                        .get(&key_ref, &eventual_read, &context, resend)
-                        .await
+                    let eventual_read = Views { level, copies, session: &read.session };
+                    self.eventual.get(&key_ref, &eventual_read, &context, resend).await
                 }
             }
         })

@@ -52,9 +52,7 @@ impl Operations {
             through: if page_token.is_empty() {
                 u64::MAX
             } else {
-                PageToken::decode(Kind::History, cluster, fingerprint, page_token)?
-                    .at
-                    .0
+                PageToken::decode(Kind::History, cluster, fingerprint, page_token)?.at.0
             },
             limit: validate::history_limit(request.limit)?,
             may_end_early: has_pages && request.limit == 0,
@@ -91,9 +89,8 @@ impl Operations {
                 let catalog = self.node.catalog();
                 let to_entry =
                     |entry| history_entry(user_key, keyspace.options.api, catalog.access(), entry);
-                let (entries, next) = page
-                    .read(&group, &read.key, to_entry)
-                    .map_err(AttemptError::Rejected)?;
+                let (entries, next) =
+                    page.read(&group, &read.key, to_entry).map_err(AttemptError::Rejected)?;
                 let token = next.filter(|_| has_pages).map(|at| PageToken {
                     fingerprint,
                     at,
@@ -156,14 +153,8 @@ impl HistoryPage {
         to_entry: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
     ) -> Result<(Vec<v1::history_response::Entry>, Option<Revision>), GatewayError> {
         group.count_request(Some(key));
-        let bytes_max = if self.may_end_early {
-            PAGE_MAX_BYTES
-        } else {
-            RESPONSE_MAX_BYTES
-        };
-        let stored = group
-            .table()
-            .history_within(key, self.through, self.limit + 1, bytes_max);
+        let bytes_max = if self.may_end_early { PAGE_MAX_BYTES } else { RESPONSE_MAX_BYTES };
+        let stored = group.table().history_within(key, self.through, self.limit + 1, bytes_max);
         let mut stored = stored.map_err(from_engine_error)?;
         let mut budget = ByteBudget::new(bytes_max);
         let bytes =
@@ -184,15 +175,10 @@ impl HistoryPage {
         }
         let mut has_more = budget.is_exceeded() || stored.len() > fitting;
         stored.truncate(fitting);
-        let mut entries = stored
-            .into_iter()
-            .map(to_entry)
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut entries = stored.into_iter().map(to_entry).collect::<Result<Vec<_>, _>>()?;
         has_more |= self.may_end_early && PageBudget::truncate(&mut entries);
         let last = entries.last().and_then(|entry| entry.version.as_ref());
-        let next = last
-            .filter(|_| has_more)
-            .map(|last| Revision(last.revision.saturating_sub(1)));
+        let next = last.filter(|_| has_more).map(|last| Revision(last.revision.saturating_sub(1)));
         Ok((entries, next))
     }
 }
@@ -215,16 +201,11 @@ fn history_entry(
     if api == Api::Etcd {
         // Values written through the etcd API are stored together with their counters.
         let decoded = mvccpb::KeyValue::decode(version.value);
-        version.value = decoded
-            .map_err(|error| GatewayError::internal(error.to_string()))?
-            .value;
+        version.value = decoded.map_err(|error| GatewayError::internal(error.to_string()))?.value;
     }
     Ok(v1::history_response::Entry {
         version: Some(version),
         deleted,
-        author: access
-            .author_name(entry.author)
-            .unwrap_or_default()
-            .to_owned(),
+        author: access.author_name(entry.author).unwrap_or_default().to_owned(),
     })
 }

@@ -35,29 +35,18 @@ impl Operations {
                 checker.value("value", &request.key, &request.value)
             })
             .await?;
-        let ttl = validate::put_ttl(
-            "ttl_ms",
-            request.ttl_ms,
-            &request.key,
-            request.lease,
-            options,
-        )?;
-        self.causality
-            .fence(keyspace, &request.key, consistency, &context)
-            .await?;
+        let ttl =
+            validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
+        self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         lease::check(keyspace, request.lease)?;
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {
             WritePlan::Strong(budget) => {
-                self.strong
-                    .put(keyspace, ttl, request, context.within(budget))
-                    .await
+                self.strong.put(keyspace, ttl, request, context.within(budget)).await
             }
             WritePlan::Eventual(plan) => {
                 lease::reject_eventual(request.lease)?;
-                self.eventual
-                    .put(keyspace, &plan, ttl, request, context)
-                    .await
+                self.eventual.put(keyspace, &plan, ttl, request, context).await
             }
         }
     }

@@ -56,14 +56,10 @@ impl Operations {
         let spans = fold_terms(spans_of(request)?, &index.descriptor.on);
         let lookup = &Lookup::new(index, spans, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, earlier) = self
-            .queries
-            .start_position(request, fingerprint, &context)
-            .await?;
+        let (from, earlier) = self.queries.start_position(request, fingerprint, &context).await?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner
-                .plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, from) = (&session, &from);
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {
@@ -75,15 +71,10 @@ impl Operations {
                 context,
             };
             if let Some(range) = forwarded_range(&scan)? {
-                return self
-                    .queries
-                    .range_rows(&scan, lookup, range, (from, at), limit)
-                    .await;
+                return self.queries.range_rows(&scan, lookup, range, (from, at), limit).await;
             }
-            let (mut page, next) = self
-                .queries
-                .merge_range_rows(&scan, lookup, (from, at), limit)
-                .await?;
+            let (mut page, next) =
+                self.queries.merge_range_rows(&scan, lookup, (from, at), limit).await?;
             if let Some(next) = next {
                 let token = PageToken {
                     fingerprint,
@@ -92,8 +83,7 @@ impl Operations {
                     key: next.encode(),
                 };
                 let encoded =
-                    self.queries
-                        .encode_query_token(request, token, scan.context.deadline);
+                    self.queries.encode_query_token(request, token, scan.context.deadline);
                 page.next_page_token = encoded.await?;
             }
             Ok(page)

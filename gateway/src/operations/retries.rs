@@ -35,9 +35,8 @@ impl Operations {
     ) -> BoxedResult {
         let fields = CausalFields::from_request(request);
         let token = fields.token.filter(|token| !token.is_empty());
-        let mut ranges = token.map_or_else(Vec::new, |token| {
-            SessionToken::ranges_in(self.cluster, token)
-        });
+        let mut ranges =
+            token.map_or_else(Vec::new, |token| SessionToken::ranges_in(self.cluster, token));
         let source = fields.context.and_then(|sealed| {
             CausalContext(sealed.clone()).source(self.node.cluster().as_bytes())
         });
@@ -61,9 +60,7 @@ impl Operations {
             && ranges.iter().any(|id| !self.node.catalog().serves(*id))
             && let Some(keyspace) = keyspace_of(request)
         {
-            self.causality
-                .learn_inherited_dots(keyspace, &ranges, context.deadline)
-                .await;
+            self.causality.learn_inherited_dots(keyspace, &ranges, context.deadline).await;
         }
         let mut response = self.execute_through_splits(request, context).await?;
         if let Some(range) = skipped
@@ -87,9 +84,7 @@ impl Operations {
     ) -> BoxedResult {
         let supports_splits = |name| {
             let catalog = self.node.catalog();
-            catalog
-                .keyspace(name)
-                .is_some_and(KeyspaceView::supports_splits)
+            catalog.keyspace(name).is_some_and(KeyspaceView::supports_splits)
         };
         // The sender of a forwarded request retries it, and a batch retries its own parts.
         let may_retry = context.forwarded.is_none()

@@ -43,8 +43,7 @@ impl Operations {
         let (bounds, earlier) = self.resume_bounds(&request, full_bounds, fingerprint)?;
         let revisions = (Revision(request.at_revision), earlier.at);
         let (plan, session, at) =
-            self.scanner
-                .plan_paged_read(keyspace, &request.consistency, revisions)?;
+            self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, bounds) = (&session, &bounds);
         let is_resumed = !request.page_token.is_empty();
         let others = &request.snapshot_with[..];
@@ -57,13 +56,7 @@ impl Operations {
             let keys_only = request.keys_only;
             async move {
                 let level = earlier.level(plan, rung.level);
-                let scan = Scan {
-                    keyspace,
-                    keys_only,
-                    level,
-                    session,
-                    context,
-                };
+                let scan = Scan { keyspace, keys_only, level, session, context };
                 if let Some(forwarded) = context.forwarded {
                     return self
                         .scanner
@@ -76,10 +69,7 @@ impl Operations {
                     }
                     at => at,
                 };
-                let page_rows = self
-                    .scanner
-                    .gather(&scan, bounds, at, is_resumed, limit)
-                    .await?;
+                let page_rows = self.scanner.gather(&scan, bounds, at, is_resumed, limit).await?;
                 let rung = earlier.next_rung(plan, level);
                 Ok(self.build_page(&scan, bounds, fingerprint, rung, page_rows))
             }
@@ -109,19 +99,9 @@ impl Operations {
             // An empty end means unbounded.
             let is_below = full_bounds.end.is_empty() || token.key < full_bounds.end;
             let is_within = !token.key.is_empty() && is_below;
-            Bounds {
-                end: if is_within {
-                    token.key
-                } else {
-                    full_bounds.end
-                },
-                ..full_bounds
-            }
+            Bounds { end: if is_within { token.key } else { full_bounds.end }, ..full_bounds }
         } else {
-            Bounds {
-                start: token.key.max(full_bounds.start),
-                ..full_bounds
-            }
+            Bounds { start: token.key.max(full_bounds.start), ..full_bounds }
         };
         Ok((bounds, earlier))
     }
@@ -138,12 +118,7 @@ impl Operations {
         let next_page_token = last.map_or_else(Bytes::new, |last| {
             let next = bounds.after(&last.key);
             let key = if bounds.reverse { next.end } else { next.start };
-            let token = PageToken {
-                fingerprint,
-                at: page_rows.at,
-                bucket: rung,
-                key,
-            };
+            let token = PageToken { fingerprint, at: page_rows.at, bucket: rung, key };
             token.encode(Kind::Scan, self.cluster)
         });
         if is_planted(Bug::LoseBorderRow) && page_rows.has_more {

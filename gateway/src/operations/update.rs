@@ -41,10 +41,9 @@ impl Operations {
                 return self.strong.update(keyspace, &request, ttl, context).await;
             }
             // Older nodes can only commit the deltas of an eventual write.
-            WritePlan::Strong(budget) if mode == Mode::Mixed => EventualPlan {
-                strong: vec![budget],
-                rungs: Vec::new(),
-            },
+            WritePlan::Strong(budget) if mode == Mode::Mixed => {
+                EventualPlan { strong: vec![budget], rungs: Vec::new() }
+            }
             WritePlan::Strong(_) => {
                 return Err(GatewayError::NotImplemented {
                     what: "updating a counter, set or map in a strong keyspace".to_owned(),
@@ -52,8 +51,6 @@ impl Operations {
                 });
             }
         };
-        self.eventual
-            .update(keyspace, &plan, update, ttl, &request, context)
-            .await
+        self.eventual.update(keyspace, &plan, update, ttl, &request, context).await
     }
 }

@@ -41,10 +41,7 @@ const PIECE_TIME: Duration = Duration::from_millis(200);
 const PIECE_KEYS_MAX: usize = 200_000;
 const PIECE_MAX_BYTES: usize = 1 << 20;
 /// The amount that a replica reads without yielding to other requests.
-const STEP_LIMIT: PageLimit = PageLimit {
-    rows: 256,
-    bytes: 256 << 10,
-};
+const STEP_LIMIT: PageLimit = PageLimit { rows: 256, bytes: 256 << 10 };
 /// Maximum size of a term in a response.
 const TERM_MAX_BYTES: usize = 4 << 10;
 /// Above this size, the expressions for a value are evaluated one at a time.
@@ -67,10 +64,7 @@ impl Aggregation {
             return Err(GatewayError::field("summarize", problem));
         }
         let parsed = |field: &'static str, texts: &[String]| {
-            let all: Result<_, _> = texts
-                .iter()
-                .map(|text| text.parse::<Expression>())
-                .collect();
+            let all: Result<_, _> = texts.iter().map(|text| text.parse::<Expression>()).collect();
             all.map_err(|error| GatewayError::field(field, error.to_string()))
         };
         Ok(Aggregation {
@@ -148,16 +142,10 @@ impl Groups {
         if !self.by_key.contains_key(&self.key_buffer) {
             self.bytes += self.key_buffer.len() + size_of::<GroupTotals>();
             let summaries = vec![Summary::default(); summaries];
-            let group = GroupTotals {
-                terms,
-                keys: 0,
-                summaries,
-            };
+            let group = GroupTotals { terms, keys: 0, summaries };
             self.by_key.insert(self.key_buffer.clone(), group);
         }
-        self.by_key
-            .get_mut(&self.key_buffer)
-            .expect("the group was just inserted")
+        self.by_key.get_mut(&self.key_buffer).expect("the group was just inserted")
     }
 
     /// Adds a row. `term` is called for each expression of the question, in order.
@@ -166,11 +154,7 @@ impl Groups {
         aggregation: &Aggregation,
         mut term: impl FnMut(&Expression) -> Result<Option<Term>, GatewayError>,
     ) -> Result<(), GatewayError> {
-        let terms = aggregation
-            .group_by
-            .iter()
-            .map(&mut term)
-            .collect::<Result<_, _>>()?;
+        let terms = aggregation.group_by.iter().map(&mut term).collect::<Result<_, _>>()?;
         let group = self.get_or_insert(terms, aggregation.summarize.len());
         group.keys += 1;
         let mut grown = 0;
@@ -234,9 +218,7 @@ fn pieces<'a>(
 
 /// The user key bounds of a piece, which is within one bucket.
 fn bounds_of_piece(keyspace: &KeyspaceView, piece: &KeyInterval) -> Bounds {
-    let (bucket, start) = piece
-        .start
-        .split_at(keyspace.options.partitioning.prefix_bytes());
+    let (bucket, start) = piece.start.split_at(keyspace.options.partitioning.prefix_bytes());
     Bounds {
         start: Bytes::copy_from_slice(start),
         end: Bytes::copy_from_slice(piece.end.strip_prefix(bucket).unwrap_or_default()),
@@ -253,19 +235,13 @@ impl Queries {
         fingerprint: u64,
     ) -> Result<(Vec<KeyInterval>, EarlierPages), GatewayError> {
         if sealed.is_empty() {
-            return Ok((
-                vec![keyspace_interval(keyspace.id)],
-                EarlierPages::default(),
-            ));
+            return Ok((vec![keyspace_interval(keyspace.id)], EarlierPages::default()));
         }
         let token = PageToken::decode(Kind::Aggregate, self.cluster, fingerprint, sealed)?;
         let earlier = EarlierPages::from(&token);
         let problem = "malformed token";
         let left = KeySpans::decode(token.key).map_err(|_| GatewayError::PageToken { problem })?;
-        Ok((
-            left.spans.into_iter().map(KeyInterval::from).collect(),
-            earlier,
-        ))
+        Ok((left.spans.into_iter().map(KeyInterval::from).collect(), earlier))
     }
 
     /// Computes one page, and returns it with the remaining spans.
@@ -300,15 +276,9 @@ impl Queries {
             }
             page.keys_with_siblings += response.keys_with_siblings;
             receipts.extend(response.receipt);
-            response
-                .groups
-                .into_iter()
-                .try_for_each(|group| groups.merge(group))?;
+            response.groups.into_iter().try_for_each(|group| groups.merge(group))?;
             if !response.next_page_token.is_empty() {
-                left.push(
-                    scan.interval_from(range, &response.next_page_token)
-                        .intersect(&piece),
-                );
+                left.push(scan.interval_from(range, &response.next_page_token).intersect(&piece));
             }
         }
         page.groups = groups.into_wire();
@@ -362,25 +332,16 @@ impl Queries {
         mut at: Option<Revision>,
     ) -> Result<v1::AggregateResponse, GatewayError> {
         // Mark the request as forwarded, so that no committed row is read from another replica.
-        let forwarded = Some(Forwarded {
-            from: self.node.node_id(),
-            range: range.id,
-            sent_at: None,
-        });
-        let context = Context {
-            forwarded,
-            ..scan.context
-        };
+        let forwarded =
+            Some(Forwarded { from: self.node.node_id(), range: range.id, sent_at: None });
+        let context = Context { forwarded, ..scan.context };
         let scan = &Scan { context, ..*scan };
         let time_left = context.deadline.saturating_duration_since(Instant::now());
         let until = Instant::now() + PIECE_TIME.min(time_left / 4);
         let (mut response, mut groups) = (v1::AggregateResponse::default(), Groups::default());
         let (mut keys, mut receipts) = (0, Vec::new());
         loop {
-            let page = self
-                .scanner
-                .range_page(scan, range, &bounds, at, STEP_LIMIT)
-                .await?;
+            let page = self.scanner.range_page(scan, range, &bounds, at, STEP_LIMIT).await?;
             at = Some(Revision(page.at_revision)).filter(|at| !at.is_none());
             receipts.extend(page.receipt);
             keys += page.entries.len();
@@ -391,9 +352,7 @@ impl Queries {
                 && (added == 0 || Instant::now() < until)
             {
                 if row.value.len() > LARGE_VALUE_BYTES {
-                    let terms = aggregation
-                        .evaluate_large_row(row, context.deadline)
-                        .await?;
+                    let terms = aggregation.evaluate_large_row(row, context.deadline).await?;
                     let mut terms = terms.into_iter();
                     groups.add(aggregation, |_| Ok(terms.next().flatten()))?;
                 } else {
@@ -424,11 +383,8 @@ impl Queries {
 
 /// Hashes the parameters that must be the same on every page.
 pub(crate) fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
-    let invariant_fields = v1::AggregateRequest {
-        page_token: Bytes::new(),
-        consistency: None,
-        ..request.clone()
-    };
+    let invariant_fields =
+        v1::AggregateRequest { page_token: Bytes::new(), consistency: None, ..request.clone() };
     Fingerprint::new(keyspace.id)
         .bytes(&invariant_fields.encode_to_vec())
         .levels(request.consistency.as_ref())

@@ -40,15 +40,11 @@ impl Source {
     fn from_page(page: v1::QueryResponse, range: RangeId) -> Result<Source, GatewayError> {
         let missing_terms =
             || GatewayError::internal(format!("range {range} returned rows without terms"));
-        let rows = page
-            .entries
-            .into_iter()
-            .zip(page.terms)
-            .map(|(row, wire_term)| {
-                let term = term_from_wire(Some(wire_term.clone()))?.ok_or_else(missing_terms)?;
-                let (term, key) = (term.stored(), row.key.clone());
-                Ok((IndexPlace { term, key }, row, wire_term))
-            });
+        let rows = page.entries.into_iter().zip(page.terms).map(|(row, wire_term)| {
+            let term = term_from_wire(Some(wire_term.clone()))?.ok_or_else(missing_terms)?;
+            let (term, key) = (term.stored(), row.key.clone());
+            Ok((IndexPlace { term, key }, row, wire_term))
+        });
         Ok(Source {
             rows: rows.collect::<Result<_, GatewayError>>()?,
             next: IndexPlace::decode(&page.next_page_token),
@@ -64,10 +60,7 @@ impl Source {
 
 /// Empties the values and terms of the rows that follow the next `page_bytes`: a page takes no more.
 fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
-    let mut rows: Vec<_> = sources
-        .iter_mut()
-        .flat_map(|source| &mut source.rows)
-        .collect();
+    let mut rows: Vec<_> = sources.iter_mut().flat_map(|source| &mut source.rows).collect();
     rows.sort_by(|left, right| left.0.cmp(&right.0));
     let beyond = beyond_page(rows, page_bytes, |(_, row, term)| {
         row_bytes(row) + super::range_rows::term_bytes(term)
@@ -88,13 +81,9 @@ impl Queries {
     ) -> Result<(IndexPlace, EarlierPages), GatewayError> {
         let sealed = &request.page_token;
         if sealed.is_empty() || context.forwarded.is_some() {
-            return Ok((
-                IndexPlace::decode(sealed).unwrap_or_default(),
-                EarlierPages::default(),
-            ));
+            return Ok((IndexPlace::decode(sealed).unwrap_or_default(), EarlierPages::default()));
         }
-        self.decode_query_token(sealed, fingerprint, context.deadline)
-            .await
+        self.decode_query_token(sealed, fingerprint, context.deadline).await
     }
 
     /// Merges the rows of all ranges from a position, and returns the position to resume from.
@@ -146,9 +135,7 @@ impl Queries {
             } else {
                 refetches += 1;
                 let range: &RangeView = ranges[source_index];
-                let more = self
-                    .range_rows(scan, lookup, range, (&head, at), remaining)
-                    .await?;
+                let more = self.range_rows(scan, lookup, range, (&head, at), remaining).await?;
                 let mut more = surplus.count(more);
                 receipts.extend(more.receipt.take());
                 sources[source_index] = Source::from_page(more, range.id)?;
@@ -156,11 +143,7 @@ impl Queries {
                     drop_values_beyond(&mut sources, limit.bytes);
                 }
             }
-            heads.extend(
-                sources[source_index]
-                    .head()
-                    .map(|head| Reverse((head, source_index))),
-            );
+            heads.extend(sources[source_index].head().map(|head| Reverse((head, source_index))));
         }
         let mut receipt = merge_receipts(scan, receipts);
         receipt.siblings = page.entries.iter().map(|row| row.siblings).sum();
@@ -180,9 +163,7 @@ pub(crate) fn ready_index<'a>(
     let building = || GatewayError::IndexBuilding(request.index.clone());
     // The forwarding gateway has checked the index's state. This replica may not know the index yet.
     if context.forwarded.is_some() {
-        return index
-            .filter(|it| it.engine_index.id == request.index_id)
-            .ok_or_else(building);
+        return index.filter(|it| it.engine_index.id == request.index_id).ok_or_else(building);
     }
     match index.map(|index| (index, index.descriptor.state())) {
         Some((index, State::Ready)) => Ok(index),
@@ -196,10 +177,8 @@ pub(crate) fn ready_index<'a>(
 
 pub(crate) fn spans_of(request: &v1::QueryRequest) -> Result<Vec<TermSpan>, GatewayError> {
     if request.terms.len() > QUERY_SPANS_MAX {
-        let problem = format!(
-            "{} spans exceed the limit of {QUERY_SPANS_MAX}",
-            request.terms.len()
-        );
+        let problem =
+            format!("{} spans exceed the limit of {QUERY_SPANS_MAX}", request.terms.len());
         return Err(GatewayError::field("terms", problem));
     }
     if request.terms.is_empty() {

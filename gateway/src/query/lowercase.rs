@@ -29,7 +29,5 @@ fn is_lowercase(expression: &str) -> bool {
             (None, _) => outside.push(c.to_ascii_lowercase()),
         }
     }
-    !["$", "key", "value"]
-        .iter()
-        .any(|operand| outside.contains(operand))
+    !["$", "key", "value"].iter().any(|operand| outside.contains(operand))
 }

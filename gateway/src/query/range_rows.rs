@@ -70,10 +70,7 @@ impl<'a> Lookup<'a> {
     /// The first position at or after `from` that is within a span, and the stored term that ends that span.
     fn next_from(&self, from: IndexPlace) -> Option<(IndexPlace, Bytes)> {
         let (start, end) = self.stored.iter().find(|(_, end)| from.term < *end)?;
-        let first = IndexPlace {
-            term: start.clone(),
-            key: Bytes::new(),
-        };
+        let first = IndexPlace { term: start.clone(), key: Bytes::new() };
         Some((from.max(first), end.clone()))
     }
 
@@ -138,10 +135,8 @@ impl<'a> ResponseBuilder<'a> {
         from: &IndexPlace,
         remaining: PageLimit,
     ) -> ResponseBuilder<'a> {
-        let from = IndexPlace {
-            term: from.term.clone(),
-            key: scan.interval_from(range, &from.key).start,
-        };
+        let from =
+            IndexPlace { term: from.term.clone(), key: scan.interval_from(range, &from.key).start };
         ResponseBuilder {
             keys: scan.interval(range, &lookup.bounds),
             next: lookup.next_from(from),
@@ -191,17 +186,16 @@ impl<'a> ResponseBuilder<'a> {
                     row.value = Bytes::new();
                 }
                 let term = term_to_wire(Some(term));
-                self.remaining
-                    .subtract_row(row_bytes(&row) + term_bytes(&term));
+                self.remaining.subtract_row(row_bytes(&row) + term_bytes(&term));
                 self.page.entries.push(row);
                 self.page.terms.push(term);
             }
         }
         self.empty_steps += usize::from(self.page.entries.len() == rows_before);
-        let next = entries.next().or(found.resume).unwrap_or(IndexPlace {
-            term: end_term,
-            key: Bytes::new(),
-        });
+        let next = entries
+            .next()
+            .or(found.resume)
+            .unwrap_or(IndexPlace { term: end_term, key: Bytes::new() });
         self.next = self.lookup.next_from(next);
         Ok(())
     }
@@ -264,18 +258,14 @@ impl Queries {
             })
         };
         if let Some(copies) = scan.copies() {
-            if let Some(page) = self
-                .router
-                .forward_page(range, &scan.context, copies, request)
-                .await?
+            if let Some(page) =
+                self.router.forward_page(range, &scan.context, copies, request).await?
             {
                 return Ok(page);
             }
             return Box::pin(self.eventual_rows(builder(), copies)).await;
         }
-        self.router
-            .route(&scan.route_params(range, at), serve_local, request)
-            .await
+        self.router.route(&scan.route_params(range, at), serve_local, request).await
     }
 
     async fn committed_rows(
@@ -332,26 +322,17 @@ impl Queries {
         let convert_error = |error| self.router.convert_read_error(error, range.id);
         let mut receipts = Vec::new();
         while let Some(request) = builder.next_request(None) {
-            let limit = PageLimit {
-                rows: request.entries_max,
-                ..builder.remaining
-            };
+            let limit = PageLimit { rows: request.entries_max, ..builder.remaining };
             let scan_request = scan.eventual_request(range, request.keys, copies, limit);
             let span = (&request.from, &request.end_term);
-            let found = self
-                .eventual_store
-                .entries(&scan_request, request.index, span)
-                .await;
+            let found = self.eventual_store.entries(&scan_request, request.index, span).await;
             let (mut found, fallback) = found.map_err(convert_error)?;
             let mut keys: Vec<Bytes> = found.entries.iter().map(|item| item.key.clone()).collect();
             keys.sort_unstable();
             keys.dedup();
             let mut states: BTreeMap<Bytes, KeyState> = BTreeMap::new();
             while !keys.is_empty() || receipts.is_empty() {
-                let done = self
-                    .eventual_store
-                    .scan_keys(&scan_request, keys.clone())
-                    .await;
+                let done = self.eventual_store.scan_keys(&scan_request, keys.clone()).await;
                 let mut done = done.map_err(convert_error)?;
                 done.fallback = done.fallback.or(fallback);
                 receipts.push(self.eventual.page_receipt(scan, range, &done));
@@ -368,9 +349,7 @@ impl Queries {
                 }
             })?;
         }
-        let tokens = scan
-            .session
-            .merge_tokens(receipts.iter().map(|item| &item.session_token));
+        let tokens = scan.session.merge_tokens(receipts.iter().map(|item| &item.session_token));
         let receipt = receipts.into_iter().reduce(receipt::merge);
         let receipt = v1::Receipt {
             session_token: tokens,

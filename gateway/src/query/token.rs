@@ -55,15 +55,9 @@ impl Queries {
         fingerprint: u64,
         deadline: Instant,
     ) -> Result<(IndexPlace, EarlierPages), GatewayError> {
-        let malformed = || GatewayError::PageToken {
-            problem: "malformed token",
-        };
+        let malformed = || GatewayError::PageToken { problem: "malformed token" };
         let is_encrypted = opaque::has_kind(sealed, Kind::EncryptedQuery);
-        let kind = if is_encrypted {
-            Kind::EncryptedQuery
-        } else {
-            Kind::Query
-        };
+        let kind = if is_encrypted { Kind::EncryptedQuery } else { Kind::Query };
         let mut token = PageToken::decode(kind, self.cluster, fingerprint, sealed)?;
         if is_encrypted {
             token.key = self.scanner.decrypt_position(&token.key, deadline).await?;

@@ -96,11 +96,7 @@ impl AssemblyReservation {
     ///
     /// `OVERLOADED`: the node's limit is exceeded. The caller must drop what it holds.
     pub fn resize(&mut self, bytes: usize) -> Result<(), GatewayError> {
-        let bytes = if bytes < ASSEMBLING_MIN_BYTES {
-            0
-        } else {
-            bytes
-        };
+        let bytes = if bytes < ASSEMBLING_MIN_BYTES { 0 } else { bytes };
         if bytes == self.bytes {
             return Ok(());
         }
@@ -125,10 +121,7 @@ impl Drop for AssemblyReservation {
 impl Admission {
     /// Creates a controller with nothing in flight.
     pub fn new(limits: Limits) -> Admission {
-        Admission {
-            limits,
-            counts: Arc::default(),
-        }
+        Admission { limits, counts: Arc::default() }
     }
 
     /// Admits a request of `bytes`. The size limit does not apply while no other bytes are in flight, so no
@@ -139,15 +132,9 @@ impl Admission {
     /// `OVERLOADED`: a limit would be exceeded.
     pub fn admit(&self, bytes: usize) -> Result<RequestPermit, GatewayError> {
         let requests = self.counts.requests.fetch_add(1, Ordering::Relaxed);
-        let queued = self
-            .counts
-            .request_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
+        let queued = self.counts.request_bytes.fetch_add(bytes, Ordering::Relaxed);
         // From here on, dropping the guard decrements both counters.
-        let permit = RequestPermit {
-            counts: Arc::clone(&self.counts),
-            bytes,
-        };
+        let permit = RequestPermit { counts: Arc::clone(&self.counts), bytes };
         if requests >= self.limits.requests_max {
             return Err(overloaded(
                 "the number of requests in flight",
@@ -173,22 +160,12 @@ impl Admission {
         bytes: usize,
         effect: Effect,
     ) -> Result<ResponseReservation, GatewayError> {
-        let waiting = self
-            .counts
-            .response_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
-        let reservation = ResponseReservation {
-            counts: Arc::clone(&self.counts),
-            bytes,
-        };
+        let waiting = self.counts.response_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = ResponseReservation { counts: Arc::clone(&self.counts), bytes };
         if waiting > 0 && waiting + bytes > self.limits.response_bytes_max {
             let limit = format!("{} bytes", self.limits.response_bytes_max).into();
             let resource = "the size of responses that clients have not read";
-            return Err(GatewayError::Overloaded {
-                what: resource,
-                limit,
-                effect,
-            });
+            return Err(GatewayError::Overloaded { what: resource, limit, effect });
         }
         Ok(reservation)
     }
@@ -197,13 +174,8 @@ impl Admission {
     /// single very large one does not block all others.
     pub fn reserve_unsent(&self, bytes: usize) -> ResponseReservation {
         let bytes = bytes.min(self.limits.response_bytes_max / 2);
-        self.counts
-            .response_bytes
-            .fetch_add(bytes, Ordering::Relaxed);
-        ResponseReservation {
-            counts: Arc::clone(&self.counts),
-            bytes,
-        }
+        self.counts.response_bytes.fetch_add(bytes, Ordering::Relaxed);
+        ResponseReservation { counts: Arc::clone(&self.counts), bytes }
     }
 
     /// Starts to account for a response that holds memory while it waits for more of its parts.
@@ -247,17 +219,13 @@ fn overloaded(resource: &'static str, max: usize, unit: &str) -> GatewayError {
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.counts.requests.fetch_sub(1, Ordering::Relaxed);
-        self.counts
-            .request_bytes
-            .fetch_sub(self.bytes, Ordering::Relaxed);
+        self.counts.request_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        self.counts
-            .response_bytes
-            .fetch_sub(self.bytes, Ordering::Relaxed);
+        self.counts.response_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -292,13 +260,7 @@ mod tests {
     fn bytes_are_limited_but_a_single_large_request_passes() {
         let admission = admission();
         let large = admission.admit(1000).unwrap();
-        assert!(
-            admission
-                .admit(1)
-                .unwrap_err()
-                .to_string()
-                .contains("100 bytes")
-        );
+        assert!(admission.admit(1).unwrap_err().to_string().contains("100 bytes"));
         drop(large);
         assert!(admission.admit(1).is_ok());
         assert_eq!((admission.requests(), admission.request_bytes()), (0, 0));

@@ -63,10 +63,7 @@ pub(crate) fn omitted_error() -> GatewayError {
 
 /// The result of such a get.
 pub(crate) fn omitted_result() -> v1::OperationResult {
-    v1::OperationResult {
-        error: Some(omitted_error().into()),
-        ..v1::OperationResult::default()
-    }
+    v1::OperationResult { error: Some(omitted_error().into()), ..v1::OperationResult::default() }
 }
 
 /// Whether a result is that of such a get.
@@ -120,11 +117,9 @@ impl ResponseBudget {
     /// can succeed.
     pub(crate) fn check_load(&self, effect: Effect) -> Result<(), GatewayError> {
         match self.overloaded.clone() {
-            Some(GatewayError::Overloaded { what, limit, .. }) => Err(GatewayError::Overloaded {
-                what,
-                limit,
-                effect,
-            }),
+            Some(GatewayError::Overloaded { what, limit, .. }) => {
+                Err(GatewayError::Overloaded { what, limit, effect })
+            }
             Some(_) | None => Ok(()),
         }
     }

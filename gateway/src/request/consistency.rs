@@ -76,26 +76,14 @@ pub(crate) fn read_plan(
     consistency: Option<&v1::Consistency>,
 ) -> Result<ReadPlan, GatewayError> {
     let rungs = consistency.map_or(&[][..], |consistency| &consistency.rungs);
-    let checker = LevelCheck {
-        keyspace,
-        mode,
-        operation,
-    };
+    let checker = LevelCheck { keyspace, mode, operation };
     let plan = match rungs {
-        [] => ReadPlan {
-            first: checker.read_rung(0, &v1::Rung::default())?,
-            rest: Vec::new(),
-        },
+        [] => ReadPlan { first: checker.read_rung(0, &v1::Rung::default())?, rest: Vec::new() },
         [first, rest @ ..] => {
             check_rung_count(rungs.len())?;
-            let rest = rest
-                .iter()
-                .enumerate()
-                .map(|(index, rung)| checker.read_rung(index + 1, rung));
-            ReadPlan {
-                first: checker.read_rung(0, first)?,
-                rest: rest.collect::<Result<_, _>>()?,
-            }
+            let rest =
+                rest.iter().enumerate().map(|(index, rung)| checker.read_rung(index + 1, rung));
+            ReadPlan { first: checker.read_rung(0, first)?, rest: rest.collect::<Result<_, _>>()? }
         }
     };
     let token = consistency.is_some_and(|consistency| !consistency.session_token.is_empty());
@@ -123,11 +111,7 @@ pub struct EventualRung {
 impl EventualRung {
     /// The rung's protobuf form, for a receipt.
     pub fn to_wire(self) -> v1::Rung {
-        to_wire(Level::Eventual {
-            copies: self.copies,
-            strict: self.strict,
-            ack: self.ack,
-        })
+        to_wire(Level::Eventual { copies: self.copies, strict: self.strict, ack: self.ack })
     }
 }
 
@@ -173,31 +157,16 @@ pub(crate) fn write_plan(
     consistency: Option<&v1::Consistency>,
 ) -> Result<WritePlan, GatewayError> {
     let rungs = consistency.map_or(&[][..], |consistency| &consistency.rungs);
-    let checker = LevelCheck {
-        keyspace,
-        mode,
-        operation,
-    };
+    let checker = LevelCheck { keyspace, mode, operation };
     check_rung_count(rungs.len())?;
     let default_rungs = [v1::Rung::default()];
-    let rungs = if rungs.is_empty() {
-        &default_rungs
-    } else {
-        rungs
-    };
+    let rungs = if rungs.is_empty() { &default_rungs } else { rungs };
     let (mut strong, mut eventual) = (Vec::new(), Vec::new());
     for (index, rung) in rungs.iter().enumerate() {
         match checker.check(index, rung)? {
-            Level::Eventual {
-                copies,
-                strict,
-                ack,
-            } => eventual.push(EventualRung {
-                copies,
-                strict,
-                ack,
-                budget: budget_of(rung),
-            }),
+            Level::Eventual { copies, strict, ack } => {
+                eventual.push(EventualRung { copies, strict, ack, budget: budget_of(rung) })
+            }
             Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => {
                 if !eventual.is_empty() {
                     let problem = "a linearizable rung must not follow an eventual rung, \
@@ -217,10 +186,7 @@ pub(crate) fn write_plan(
                        set one, as in linearizable@200ms > eventual:one";
         return Err(GatewayError::field("consistency.rungs", problem));
     }
-    Ok(WritePlan::Eventual(EventualPlan {
-        strong,
-        rungs: eventual,
-    }))
+    Ok(WritePlan::Eventual(EventualPlan { strong, rungs: eventual }))
 }
 
 /// Whether a request with these rungs, or with none, belongs to the eventual store alone.
@@ -267,14 +233,8 @@ struct LevelCheck<'a> {
 
 impl LevelCheck<'_> {
     fn read_rung(&self, index: usize, rung: &v1::Rung) -> Result<ReadRung, GatewayError> {
-        let level = self
-            .check(index, rung)?
-            .read()
-            .map_err(|error| invalid_level(index, error))?;
-        Ok(ReadRung {
-            level,
-            budget: budget_of(rung),
-        })
+        let level = self.check(index, rung)?.read().map_err(|error| invalid_level(index, error))?;
+        Ok(ReadRung { level, budget: budget_of(rung) })
     }
 
     /// The level of a rung, if the mode and this version serve it.
@@ -294,10 +254,7 @@ impl LevelCheck<'_> {
 }
 
 fn invalid_level(index: usize, error: impl std::fmt::Display) -> GatewayError {
-    GatewayError::field(
-        format!("consistency.rungs[{index}].level"),
-        error.to_string(),
-    )
+    GatewayError::field(format!("consistency.rungs[{index}].level"), error.to_string())
 }
 
 fn check_rung_count(rungs: usize) -> Result<(), GatewayError> {
@@ -320,9 +277,9 @@ pub fn explicit_level(rung: &v1::Rung) -> Option<Level> {
 /// Converts a ladder to protobuf rungs.
 pub fn ladder_to_wire(ladder: &Ladder) -> Vec<v1::Rung> {
     let rung = |rung: &quorate_types::Rung| v1::Rung {
-        budget_ms: rung.budget.map_or(0, |budget| {
-            u32::try_from(budget.as_millis()).unwrap_or(u32::MAX).max(1)
-        }),
+        budget_ms: rung
+            .budget
+            .map_or(0, |budget| u32::try_from(budget.as_millis()).unwrap_or(u32::MAX).max(1)),
         ..to_wire(rung.level)
     };
     ladder.rungs().iter().map(rung).collect()
@@ -331,16 +288,11 @@ pub fn ladder_to_wire(ladder: &Ladder) -> Vec<v1::Rung> {
 /// The level of a rung; `None`: the keyspace's default.
 fn level_of(index: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
     let invalid = |field: &str, problem: String| {
-        Err(GatewayError::field(
-            format!("consistency.rungs[{index}].{field}"),
-            problem,
-        ))
+        Err(GatewayError::field(format!("consistency.rungs[{index}].{field}"), problem))
     };
     let Ok(level) = v1::Level::try_from(rung.level) else {
-        let problem = format!(
-            "{} is not a valid level; expected 0 to 5, as in quorate.v1.Level",
-            rung.level
-        );
+        let problem =
+            format!("{} is not a valid level; expected 0 to 5, as in quorate.v1.Level", rung.level);
         return invalid("level", problem);
     };
     Ok(Some(match level {
@@ -358,11 +310,7 @@ fn level_of(index: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError
             Level::Bounded(Duration::from_millis(u64::from(rung.staleness_max_ms)))
         }
         v1::Level::Eventual => match copies_of(rung) {
-            Ok(copies) => Level::Eventual {
-                copies,
-                strict: rung.strict,
-                ack: ack_of(rung),
-            },
+            Ok(copies) => Level::Eventual { copies, strict: rung.strict, ack: ack_of(rung) },
             Err(problem) => return invalid("copies", problem),
         },
     }))
@@ -378,27 +326,17 @@ fn copies_of(rung: &v1::Rung) -> Result<Copies, String> {
         Ok(v1::Copies::Count) => match u8::try_from(rung.copies_count) {
             Ok(count) if count > 0 => Copies::Count(count),
             Ok(_) | Err(_) => {
-                return Err(format!(
-                    "copies_count {} is not between 1 and 255",
-                    rung.copies_count
-                ));
+                return Err(format!("copies_count {} is not between 1 and 255", rung.copies_count));
             }
         },
         Err(_) => {
-            return Err(format!(
-                "{} is not a valid value of quorate.v1.Copies",
-                rung.copies
-            ));
+            return Err(format!("{} is not a valid value of quorate.v1.Copies", rung.copies));
         }
     })
 }
 
 fn ack_of(rung: &v1::Rung) -> Ack {
-    if rung.ack == v1::Ack::Memory as i32 {
-        Ack::Memory
-    } else {
-        Ack::Disk
-    }
+    if rung.ack == v1::Ack::Memory as i32 { Ack::Memory } else { Ack::Disk }
 }
 
 /// The protobuf form of a read level, for a receipt.
@@ -422,11 +360,7 @@ pub fn to_wire(level: Level) -> v1::Rung {
             rung.staleness_max_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
             v1::Level::Bounded
         }
-        Level::Eventual {
-            copies,
-            strict,
-            ack,
-        } => {
+        Level::Eventual { copies, strict, ack } => {
             (rung.copies, rung.copies_count) = copies_to_wire(copies);
             rung.strict = strict;
             rung.ack = match ack {
@@ -463,10 +397,7 @@ mod tests {
         let rung = |text: &&str| {
             let (level, budget) = text.split_once('@').unwrap_or((text, "0ms"));
             let budget = budget.trim_end_matches("ms").parse().unwrap();
-            v1::Rung {
-                budget_ms: budget,
-                ..to_wire(level.parse().unwrap())
-            }
+            v1::Rung { budget_ms: budget, ..to_wire(level.parse().unwrap()) }
         };
         v1::Consistency {
             fence: false,
@@ -484,24 +415,12 @@ mod tests {
     fn unspecified_level_uses_the_default() {
         let plan = read_plan("shop", Mode::Mixed, Operation::Read, None).unwrap();
         assert_eq!(plan.len(), 1);
-        assert_eq!(
-            plan.first,
-            ReadRung {
-                level: ReadLevel::Linearizable,
-                budget: None
-            }
-        );
+        assert_eq!(plan.first, ReadRung { level: ReadLevel::Linearizable, budget: None });
     }
 
     #[test]
     fn levels_round_trip_through_protobuf() {
-        for text in [
-            "linearizable",
-            "bounded:5s",
-            "session",
-            "stale",
-            "eventual:3,strict,memory",
-        ] {
+        for text in ["linearizable", "bounded:5s", "session", "stale", "eventual:3,strict,memory"] {
             let level: Level = text.parse().unwrap();
             assert_eq!(level_of(0, &to_wire(level)).unwrap(), Some(level), "{text}");
         }
@@ -515,38 +434,18 @@ mod tests {
             (error.code(), error.reason().unwrap())
         };
         let not_served = (Code::FailedPrecondition, Reason::LevelNotServed);
-        assert_eq!(
-            refused(Mode::Strong, Operation::Read, &["eventual:one"]),
-            not_served
-        );
-        assert_eq!(
-            refused(Mode::Eventual, Operation::Read, &["linearizable"]),
-            not_served
-        );
-        assert_eq!(
-            refused(Mode::Eventual, Operation::Snapshot, &["stale"]),
-            not_served
-        );
-        assert_eq!(
-            refused(Mode::Mixed, Operation::Snapshot, &["eventual:one"]),
-            not_served
-        );
+        assert_eq!(refused(Mode::Strong, Operation::Read, &["eventual:one"]), not_served);
+        assert_eq!(refused(Mode::Eventual, Operation::Read, &["linearizable"]), not_served);
+        assert_eq!(refused(Mode::Eventual, Operation::Snapshot, &["stale"]), not_served);
+        assert_eq!(refused(Mode::Mixed, Operation::Snapshot, &["eventual:one"]), not_served);
     }
 
     #[test]
     fn linearizable_rungs_must_precede_eventual_rungs() {
         let plan = |levels: &[&str]| {
-            write_plan(
-                "shop",
-                Mode::Mixed,
-                Operation::Write,
-                Some(&consistency(levels)),
-            )
+            write_plan("shop", Mode::Mixed, Operation::Write, Some(&consistency(levels)))
         };
-        for levels in [
-            ["eventual:one@5ms", "linearizable"],
-            ["linearizable", "eventual:one"],
-        ] {
+        for levels in [["eventual:one@5ms", "linearizable"], ["linearizable", "eventual:one"]] {
             let error = plan(&levels).unwrap_err();
             assert_eq!(error.code(), Code::InvalidArgument, "{error}");
         }
@@ -566,20 +465,11 @@ mod tests {
 
     #[test]
     fn eventual_levels_use_the_eventual_store() {
-        assert!(
-            read(
-                Mode::Mixed,
-                Operation::Read,
-                &["linearizable", "eventual:one"]
-            )
-            .is_ok()
-        );
+        assert!(read(Mode::Mixed, Operation::Read, &["linearizable", "eventual:one"]).is_ok());
         assert!(read(Mode::Eventual, Operation::Read, &["eventual:quorum"]).is_ok());
         let ladder = consistency(&["eventual:all,strict", "eventual:one,memory"]);
         let plan = write_plan("shop", Mode::Mixed, Operation::Write, Some(&ladder)).unwrap();
-        let WritePlan::Eventual(EventualPlan { rungs, .. }) = plan else {
-            panic!("{plan:?}")
-        };
+        let WritePlan::Eventual(EventualPlan { rungs, .. }) = plan else { panic!("{plan:?}") };
         assert_eq!((rungs[0].copies, rungs[0].strict), (Copies::All, true));
         assert_eq!((rungs[1].copies, rungs[1].ack), (Copies::One, Ack::Memory));
         let plan = write_plan("shop", Mode::Eventual, Operation::Write, None).unwrap();
@@ -590,27 +480,16 @@ mod tests {
 
     #[test]
     fn rung_without_budget_leaves_time_for_later_rungs() {
-        let rung = ReadRung {
-            level: ReadLevel::Stale,
-            budget: None,
-        };
+        let rung = ReadRung { level: ReadLevel::Stale, budget: None };
         let (now, second) = (Instant::now(), Duration::from_secs(1));
-        assert_eq!(
-            rung_deadline(rung, false, now, now + second),
-            now + second / 2
-        );
+        assert_eq!(rung_deadline(rung, false, now, now + second), now + second / 2);
         assert_eq!(rung_deadline(rung, true, now, now + second), now + second);
     }
 
     #[test]
     fn writes_take_no_read_levels_and_sum_their_budgets() {
         let write = |levels: &[&str]| {
-            write_budget(
-                "shop",
-                Mode::Mixed,
-                Operation::Write,
-                Some(&consistency(levels)),
-            )
+            write_budget("shop", Mode::Mixed, Operation::Write, Some(&consistency(levels)))
         };
         let error = write(&["stale"]).unwrap_err();
         assert_eq!(error.code(), Code::InvalidArgument);
@@ -627,10 +506,8 @@ mod tests {
 
     #[test]
     fn a_session_needs_its_token() {
-        let without = v1::Consistency {
-            session_token: bytes::Bytes::new(),
-            ..consistency(&["session"])
-        };
+        let without =
+            v1::Consistency { session_token: bytes::Bytes::new(), ..consistency(&["session"]) };
         let error = read_plan("shop", Mode::Mixed, Operation::Read, Some(&without)).unwrap_err();
         assert!(error.to_string().starts_with("consistency.session_token"));
         assert!(read(Mode::Mixed, Operation::Read, &["session"]).is_ok());
@@ -639,19 +516,11 @@ mod tests {
     #[test]
     fn invalid_level_and_rung_count_are_rejected() {
         let invalid_level_request = v1::Consistency {
-            rungs: vec![v1::Rung {
-                level: 77,
-                ..v1::Rung::default()
-            }],
+            rungs: vec![v1::Rung { level: 77, ..v1::Rung::default() }],
             ..v1::Consistency::default()
         };
-        let error = read_plan(
-            "shop",
-            Mode::Mixed,
-            Operation::Read,
-            Some(&invalid_level_request),
-        )
-        .unwrap_err();
+        let error = read_plan("shop", Mode::Mixed, Operation::Read, Some(&invalid_level_request))
+            .unwrap_err();
         assert!(error.to_string().contains("77"));
         let many = consistency(&["stale"; LADDER_RUNGS_MAX + 1]);
         assert!(read_plan("shop", Mode::Mixed, Operation::Read, Some(&many)).is_err());

@@ -60,10 +60,7 @@ impl Context {
 
     /// Shortens the deadline to `limit`, if that is earlier.
     pub fn until(self, limit: Instant) -> Context {
-        Context {
-            deadline: self.deadline.min(limit),
-            ..self
-        }
+        Context { deadline: self.deadline.min(limit), ..self }
     }
 
     /// Shortens the deadline to the time budget of the request's level, if it has one.

@@ -68,10 +68,7 @@ fn check_limit(field: &'static str, timeout: Duration) -> Result<(), GatewayErro
     if timeout <= max {
         return Ok(());
     }
-    let problem = format!(
-        "{} s exceeds the limit of {TIMEOUT_MAX_SECONDS} s",
-        timeout.as_secs()
-    );
+    let problem = format!("{} s exceeds the limit of {TIMEOUT_MAX_SECONDS} s", timeout.as_secs());
     Err(GatewayError::field(field, problem))
 }
 
@@ -111,9 +108,7 @@ mod tests {
         let mut metadata = MetadataMap::new();
         metadata.insert(TIMEOUT_HEADER, header.parse().unwrap());
         let now = Instant::now();
-        for_call(&metadata, now)
-            .map(|at| at - now)
-            .map_err(|error| error.to_string())
+        for_call(&metadata, now).map(|at| at - now).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -123,10 +118,7 @@ mod tests {
         assert_eq!(timeout_for("0S"), Ok(Duration::ZERO));
         assert_eq!(timeout_for("1H"), Ok(Duration::from_millis(3_599_950)));
         for invalid in ["-5S", "5", "S", "5s", "123456789S", "1.5S", ""] {
-            assert!(
-                timeout_for(invalid).unwrap_err().contains(TIMEOUT_HEADER),
-                "{invalid}"
-            );
+            assert!(timeout_for(invalid).unwrap_err().contains(TIMEOUT_HEADER), "{invalid}");
         }
     }
 
@@ -141,10 +133,7 @@ mod tests {
     #[test]
     fn missing_timeout_uses_the_default() {
         let now = Instant::now();
-        assert_eq!(
-            for_call(&MetadataMap::new(), now).unwrap() - now,
-            TIMEOUT_DEFAULT
-        );
+        assert_eq!(for_call(&MetadataMap::new(), now).unwrap() - now, TIMEOUT_DEFAULT);
         assert_eq!(for_pipelined(0, now).unwrap() - now, TIMEOUT_DEFAULT);
     }
 }

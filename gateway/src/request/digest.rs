@@ -27,25 +27,17 @@ fn try_digest(request: &Request) -> Option<Digest> {
         Request::Put(put) => {
             put.request_id?;
             digest.number(1).bytes(&put.keyspace).bytes(&put.key);
-            digest
-                .value(&put.value)
-                .number(put.ttl_ms)
-                .number(put.lease);
+            digest.value(&put.value).number(put.ttl_ms).number(put.lease);
         }
         Request::Delete(delete) => {
             delete.request_id?;
             digest.number(2).bytes(&delete.keyspace).bytes(&delete.key);
-            digest
-                .number(delete.if_revision)
-                .number(delete.prefix.into());
+            digest.number(delete.if_revision).number(delete.prefix.into());
         }
         Request::CompareAndSet(cas) => {
             cas.request_id?;
             digest.number(3).bytes(&cas.keyspace).bytes(&cas.key);
-            digest
-                .value(&cas.value)
-                .number(cas.ttl_ms)
-                .number(cas.lease);
+            digest.value(&cas.value).number(cas.ttl_ms).number(cas.lease);
             digest.expectation(cas.expect.as_ref());
         }
         Request::Batch(batch) => {
@@ -55,14 +47,9 @@ fn try_digest(request: &Request) -> Option<Digest> {
         }
         Request::Txn(txn) => {
             txn.request_id?;
-            digest
-                .number(5)
-                .bytes(&txn.keyspace)
-                .count(txn.compare.len());
+            digest.number(5).bytes(&txn.keyspace).count(txn.compare.len());
             for compare in &txn.compare {
-                digest
-                    .bytes(&compare.key)
-                    .expectation(compare.expect.as_ref());
+                digest.bytes(&compare.key).expectation(compare.expect.as_ref());
             }
             digest.operations(&txn.then).operations(&txn.otherwise);
         }
@@ -121,11 +108,7 @@ impl Digest {
     /// Covers only the length of a secret: its ciphertext differs between attempts, and a checksum of its
     /// plain value would let a reader of the log test guesses.
     fn value(&mut self, value: &[u8]) -> &mut Self {
-        if is_sealed(value) {
-            self.count(value.len())
-        } else {
-            self.bytes(&value)
-        }
+        if is_sealed(value) { self.count(value.len()) } else { self.bytes(&value) }
     }
 
     fn expectation(&mut self, expect: Option<&v1::Expect>) -> &mut Self {

@@ -73,9 +73,7 @@ pub(crate) fn report_ignored(request: &mut Request, receipt: &mut v1::Receipt) {
     for (index, rung) in rungs_of(request).iter().enumerate() {
         check_rung(rung, is_write, |is_ignored, text| {
             if is_ignored {
-                receipt
-                    .ignored
-                    .push(format!("consistency.rungs[{index}].{text}"));
+                receipt.ignored.push(format!("consistency.rungs[{index}].{text}"));
             }
         });
     }
@@ -89,24 +87,14 @@ pub(crate) fn report_ignored(request: &mut Request, receipt: &mut v1::Receipt) {
 
 fn check_rung(rung: &v1::Rung, is_write: bool, mut report_if: impl FnMut(bool, &str)) {
     // Listing every field makes the compiler point here when one is added.
-    let v1::Rung {
-        level: _,
-        budget_ms: _,
-        staleness_max_ms,
-        copies,
-        copies_count,
-        strict,
-        ack,
-    } = *rung;
+    let v1::Rung { level: _, budget_ms: _, staleness_max_ms, copies, copies_count, strict, ack } =
+        *rung;
     let is_eventual = rung.level() == v1::Level::Eventual;
     report_if(
         staleness_max_ms != 0 && rung.level() != v1::Level::Bounded,
         "staleness_max_ms: requires LEVEL_BOUNDED",
     );
-    report_if(
-        copies != 0 && !is_eventual,
-        "copies: requires LEVEL_EVENTUAL",
-    );
+    report_if(copies != 0 && !is_eventual, "copies: requires LEVEL_EVENTUAL");
     report_if(
         copies_count != 0 && !(is_eventual && rung.copies() == v1::Copies::Count),
         "copies_count: requires LEVEL_EVENTUAL and COPIES_COUNT",
@@ -136,10 +124,7 @@ fn check_request(request: &mut Request, served: v1::Level, mut report_if: impl F
             );
         }
         Request::Delete(delete) if delete.prefix => {
-            report_if(
-                delete.context.is_some(),
-                "context: applies only to a single key",
-            );
+            report_if(delete.context.is_some(), "context: applies only to a single key");
             report_if(
                 delete.request_id.is_some() && served == v1::Level::Eventual,
                 "request_id: a repeated step at LEVEL_EVENTUAL deletes the keys that exist then",

@@ -85,8 +85,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        self.run(request.map(Body::new))
-            .map(|response| Ok(response.map(tonic::body::Body::new)))
+        self.run(request.map(Body::new)).map(|response| Ok(response.map(tonic::body::Body::new)))
     }
 }
 

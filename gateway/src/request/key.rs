@@ -70,9 +70,7 @@ pub fn any_keyspace<'a>(
     }
     quorate_types::validate_keyspace_name(name)?;
     check_catalog_loaded(catalog)?;
-    Err(GatewayError::KeyspaceNotFound {
-        name: name.to_owned(),
-    })
+    Err(GatewayError::KeyspaceNotFound { name: name.to_owned() })
 }
 
 /// Returns a key's range and stored encoding. For a forwarded request, the range must be the one that the
@@ -84,9 +82,9 @@ pub(crate) fn range_of<'a>(
 ) -> Result<(&'a RangeView, Bytes), GatewayError> {
     let (range, encoded) = keyspace.route(key);
     match context.forwarded {
-        Some(forwarded) if forwarded.range != range.id => Err(GatewayError::RangeMoved {
-            range: forwarded.range,
-        }),
+        Some(forwarded) if forwarded.range != range.id => {
+            Err(GatewayError::RangeMoved { range: forwarded.range })
+        }
         Some(_) | None => Ok((range, encoded)),
     }
 }

@@ -54,10 +54,7 @@ pub(crate) fn lease_id(field: &'static str, id: u64) -> Result<LeaseId, GatewayE
     if (1..=LeaseId::MAX.0).contains(&id) {
         Ok(LeaseId(id))
     } else {
-        let problem = format!(
-            "{id} is not a valid lease ID; expected 1 to {}",
-            LeaseId::MAX.0
-        );
+        let problem = format!("{id} is not a valid lease ID; expected 1 to {}", LeaseId::MAX.0);
         Err(GatewayError::field(field, problem))
     }
 }

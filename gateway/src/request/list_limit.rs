@@ -58,9 +58,7 @@ static TYPES: LazyLock<Types> = LazyLock::new(|| {
 
 impl Types {
     fn add(&mut self, pool: &DescriptorPool) {
-        let names = pool
-            .all_messages()
-            .map(|message| message.full_name().to_owned());
+        let names = pool.all_messages().map(|message| message.full_name().to_owned());
         let indexes: BTreeMap<String, usize> = names.zip(self.messages.len()..).collect();
         for message in pool.all_messages() {
             let fields = message.fields().map(|field| {
@@ -76,8 +74,7 @@ impl Types {
         for service in pool.services() {
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                self.requests
-                    .insert(path, indexes[method.input().full_name()]);
+                self.requests.insert(path, indexes[method.input().full_name()]);
             }
         }
     }
@@ -184,11 +181,7 @@ impl Scanner {
                 return Err(MALFORMED);
             }
         }
-        Ok(if self.open.is_empty() {
-            Expected::Header
-        } else {
-            Expected::Key
-        })
+        Ok(if self.open.is_empty() { Expected::Header } else { Expected::Key })
     }
 
     fn enter_or_skip(
@@ -211,11 +204,7 @@ impl Scanner {
 /// Wraps the body of a call. Reading it fails with the status from `to_status` at a message that has
 /// too many list entries.
 pub(crate) fn limit_body(body: Body, rpc: Rpc, to_status: fn(GatewayError) -> Status) -> Body {
-    Body::new(LimitedBody {
-        body,
-        scanner: Some(Scanner::new(rpc)),
-        to_status,
-    })
+    Body::new(LimitedBody { body, scanner: Some(Scanner::new(rpc)), to_status })
 }
 
 struct LimitedBody {
@@ -269,9 +258,7 @@ mod tests {
             ..Default::default()
         });
         let mut operations = vec![v1::Operation::default(); empty_operations];
-        operations.push(v1::Operation {
-            operation: Some(put),
-        });
+        operations.push(v1::Operation { operation: Some(put) });
         let request = v1::PipelineRequest {
             request: Some(v1::pipeline_request::Request::Batch(v1::BatchRequest {
                 operations,
@@ -288,11 +275,8 @@ mod tests {
         let (allowed, refused, empty) = (framed_batch(140_000), framed_batch(160_000), [0; 5]);
         for chunk_bytes in [1, 7, 1 << 20] {
             let mut scanner = Scanner::new(Rpc::KvPipeline);
-            let mut scan = |bytes: &[u8]| {
-                bytes
-                    .chunks(chunk_bytes)
-                    .try_for_each(|chunk| scanner.scan(chunk))
-            };
+            let mut scan =
+                |bytes: &[u8]| bytes.chunks(chunk_bytes).try_for_each(|chunk| scanner.scan(chunk));
             assert_eq!(scan(&[&allowed[..], &empty, &allowed].concat()), Ok(()));
             assert!(scan(&refused).unwrap_err().contains("too many entries"));
         }

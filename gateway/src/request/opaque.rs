@@ -95,10 +95,7 @@ fn cipher(secret: &[u8], salt: &[u8]) -> (aead::LessSafeKey, aead::Nonce) {
     let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), &input);
     let key = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, key.as_ref());
     let key = aead::LessSafeKey::new(key.expect("a SHA-256 hash has the size of a key"));
-    (
-        key,
-        aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN]),
-    )
+    (key, aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN]))
 }
 
 /// Encrypts and authenticates bytes with ChaCha20-Poly1305. `salt` must be random.
@@ -116,9 +113,7 @@ pub fn decrypt(secret: &[u8], encrypted: &[u8]) -> Option<Bytes> {
     let (salt, text) = encrypted.split_at_checked(SALT_BYTES)?;
     let (key, nonce) = cipher(secret, salt);
     let mut text = text.to_vec();
-    let padded = key
-        .open_in_place(nonce, aead::Aad::empty(), &mut text)
-        .ok()?;
+    let padded = key.open_in_place(nonce, aead::Aad::empty(), &mut text).ok()?;
     let length = padded.iter().rposition(|byte| *byte == PADDING_START)?;
     Some(Bytes::copy_from_slice(&padded[..length]))
 }

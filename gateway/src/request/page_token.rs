@@ -49,9 +49,7 @@ impl PageToken {
         let body = opaque::open(kind, cluster, sealed).map_err(invalid)?;
         let token = Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(invalid(
-                "token belongs to a request with different parameters",
-            ));
+            return Err(invalid("token belongs to a request with different parameters"));
         }
         Ok(token)
     }
@@ -92,12 +90,8 @@ impl Fingerprint {
 
     /// Adds the levels of a ladder.
     pub fn levels(self, consistency: Option<&v1::Consistency>) -> Fingerprint {
-        let rungs = consistency
-            .iter()
-            .flat_map(|consistency| &consistency.rungs);
-        rungs.fold(self, |all, rung| {
-            all.number(rung.level.cast_unsigned().into())
-        })
+        let rungs = consistency.iter().flat_map(|consistency| &consistency.rungs);
+        rungs.fold(self, |all, rung| all.number(rung.level.cast_unsigned().into()))
     }
 
     /// The fingerprint of all that was added.
@@ -117,11 +111,7 @@ mod tests {
     }
 
     fn fingerprint(start: &[u8], end: &[u8]) -> u64 {
-        Fingerprint::new(KeyspaceId(3))
-            .bytes(start)
-            .bytes(end)
-            .number(1)
-            .finish()
+        Fingerprint::new(KeyspaceId(3)).bytes(start).bytes(end).number(1).finish()
     }
 
     #[test]
@@ -137,10 +127,7 @@ mod tests {
         assert_eq!(read, token);
         for other in [fingerprint(b"ab", b"c"), fingerprint(b"a", b"b")] {
             let error = PageToken::decode(Kind::Scan, tag(), other, &bytes).unwrap_err();
-            assert_eq!(
-                error.reason(),
-                Some(quorate_types::Reason::PageTokenMismatch)
-            );
+            assert_eq!(error.reason(), Some(quorate_types::Reason::PageTokenMismatch));
         }
         let wrong_kind = PageToken::decode(Kind::DeletePrefix, tag(), token.fingerprint, &bytes);
         assert!(wrong_kind.is_err());

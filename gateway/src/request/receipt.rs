@@ -29,18 +29,12 @@ pub struct Timing {
 impl Timing {
     /// Starts measuring.
     pub fn start() -> Timing {
-        Timing {
-            started: Instant::now(),
-            consensus: Duration::ZERO,
-        }
+        Timing { started: Instant::now(), consensus: Duration::ZERO }
     }
 
     /// Attributes all time since the start to consensus.
     pub fn confirmed(self) -> Timing {
-        Timing {
-            consensus: self.started.elapsed(),
-            ..self
-        }
+        Timing { consensus: self.started.elapsed(), ..self }
     }
 
     fn micros(&self, context: &Context) -> v1::Micros {
@@ -77,11 +71,7 @@ pub fn receipt(
     v1::Receipt {
         level: Some(level),
         node: node.0,
-        role: if is_leader {
-            v1::Role::Leader
-        } else {
-            v1::Role::Follower
-        } as i32,
+        role: if is_leader { v1::Role::Leader } else { v1::Role::Follower } as i32,
         replicas,
         revision: revision.0,
         micros: Some(timing.micros(context)),
@@ -116,10 +106,9 @@ pub fn merge(mut merged: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
     if merged.session_missing.is_empty() {
         merged.session_missing = other.session_missing;
     }
-    for (nodes, others) in [
-        (&mut merged.replicas, other.replicas),
-        (&mut merged.stand_ins, other.stand_ins),
-    ] {
+    for (nodes, others) in
+        [(&mut merged.replicas, other.replicas), (&mut merged.stand_ins, other.stand_ins)]
+    {
         nodes.extend(others);
         nodes.sort_unstable();
         nodes.dedup();
@@ -149,15 +138,9 @@ mod tests {
             ..v1::Receipt::default()
         };
         let both = merge(part(Some(3), Some(5)), part(Some(4), Some(2)));
-        assert_eq!(
-            (both.staleness_ms, both.visible_after_us),
-            (Some(4), Some(5))
-        );
+        assert_eq!((both.staleness_ms, both.visible_after_us), (Some(4), Some(5)));
         let unknown = merge(part(None, Some(5)), part(Some(4), None));
-        assert_eq!(
-            (unknown.staleness_ms, unknown.visible_after_us),
-            (None, None)
-        );
+        assert_eq!((unknown.staleness_ms, unknown.visible_after_us), (None, None));
     }
 
     #[test]

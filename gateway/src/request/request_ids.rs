@@ -55,10 +55,7 @@ impl WriteId {
         };
         let is_retry = id.retry_age_us.is_some_and(|age| age > 0);
         WriteId {
-            id: RequestId {
-                client: ClientId(id.client),
-                sequence: id.sequence,
-            },
+            id: RequestId { client: ClientId(id.client), sequence: id.sequence },
             first_tried,
             is_generated: false,
             retry_age: is_retry.then(|| now.saturating_duration_since(first_tried)),
@@ -78,35 +75,21 @@ impl RequestIds {
     pub fn new(client: ClientId) -> RequestIds {
         // On the wire, a client ID of zero means none.
         let base = (client.0 & !(CLIENT_IDS - 1)).max(CLIENT_IDS);
-        RequestIds {
-            base,
-            count: AtomicU64::new(0),
-        }
+        RequestIds { base, count: AtomicU64::new(0) }
     }
 
     /// Returns a new request ID.
     pub fn next(&self, first_tried: Timestamp) -> WriteId {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = ClientId(self.base | (count % CLIENT_IDS));
-        let id = RequestId {
-            client,
-            sequence: count / CLIENT_IDS + 1,
-        };
-        WriteId {
-            id,
-            first_tried,
-            is_generated: true,
-            retry_age: None,
-        }
+        let id = RequestId { client, sequence: count / CLIENT_IDS + 1 };
+        WriteId { id, first_tried, is_generated: true, retry_age: None }
     }
 }
 
 /// Combines a write's request ID with the range that remembers it.
 pub(crate) fn handle(range: RangeId, write_id: &WriteId) -> RequestHandle {
-    RequestHandle {
-        range,
-        request: write_id.id,
-    }
+    RequestHandle { range, request: write_id.id }
 }
 
 /// Converts a write's request ID to protobuf.
@@ -115,9 +98,7 @@ pub(crate) fn request_id_to_wire(write_id: &WriteId) -> Option<v1::RequestId> {
         client: write_id.id.client.0,
         sequence: write_id.id.sequence,
         first_tried: write_id.first_tried.0,
-        retry_age_us: write_id
-            .retry_age
-            .map(|age| (age.as_micros() as u64).max(1)),
+        retry_age_us: write_id.retry_age.map(|age| (age.as_micros() as u64).max(1)),
     })
 }
 
@@ -133,10 +114,7 @@ pub(crate) fn command_with_id(write_id: &WriteId, operation: command::Operation)
 
 /// A command without a request ID, for idempotent operations.
 pub fn command_without_id(operation: command::Operation) -> Command {
-    Command {
-        operation: Some(operation),
-        ..Command::default()
-    }
+    Command { operation: Some(operation), ..Command::default() }
 }
 
 #[cfg(test)]

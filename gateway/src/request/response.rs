@@ -93,22 +93,12 @@ pub fn payload_bytes(response: &Response) -> usize {
             query.entries.iter().map(entry_bytes).chain(terms).sum()
         }
         Response::Aggregate(aggregate) => aggregate.groups.iter().map(Message::encoded_len).sum(),
-        Response::Batch(batch) => batch
-            .results
-            .iter()
-            .map(|result| bytes_of(&result.entry))
-            .sum(),
-        Response::Txn(txn) => txn
-            .results
-            .iter()
-            .map(|result| bytes_of(&result.entry))
-            .sum(),
+        Response::Batch(batch) => batch.results.iter().map(|result| bytes_of(&result.entry)).sum(),
+        Response::Txn(txn) => txn.results.iter().map(|result| bytes_of(&result.entry)).sum(),
         Response::CompareAndSet(cas) => bytes_of(&cas.current),
-        Response::History(history) => history
-            .entries
-            .iter()
-            .map(|entry| bytes_of(&entry.version))
-            .sum(),
+        Response::History(history) => {
+            history.entries.iter().map(|entry| bytes_of(&entry.version)).sum()
+        }
         Response::Put(_)
         | Response::Delete(_)
         | Response::Outcome(_)
@@ -147,19 +137,12 @@ pub fn attach_guard<G: Send + Sync + 'static>(response: &mut Response, guard: G)
         Response::Get(get) => get.entry.as_mut(),
         Response::Scan(scan) => scan.entries.first_mut(),
         Response::Query(query) => query.entries.first_mut(),
-        Response::Batch(batch) => batch
-            .results
-            .iter_mut()
-            .find_map(|result| result.entry.as_mut()),
-        Response::Txn(txn) => txn
-            .results
-            .iter_mut()
-            .find_map(|result| result.entry.as_mut()),
+        Response::Batch(batch) => batch.results.iter_mut().find_map(|result| result.entry.as_mut()),
+        Response::Txn(txn) => txn.results.iter_mut().find_map(|result| result.entry.as_mut()),
         Response::CompareAndSet(cas) => cas.current.as_mut(),
-        Response::History(history) => history
-            .entries
-            .iter_mut()
-            .find_map(|entry| entry.version.as_mut()),
+        Response::History(history) => {
+            history.entries.iter_mut().find_map(|entry| entry.version.as_mut())
+        }
         Response::Put(_)
         | Response::Delete(_)
         | Response::Aggregate(_)
@@ -184,10 +167,7 @@ pub fn detached<M: Message + Default>(message: M) -> M {
 
 /// Returns the same bytes with a guard that is dropped with them.
 pub fn with_guard<G: Send + Sync + 'static>(bytes: Bytes, guard: G) -> Bytes {
-    Bytes::from_owner(GuardedBytes {
-        bytes,
-        _guard: guard,
-    })
+    Bytes::from_owner(GuardedBytes { bytes, _guard: guard })
 }
 
 struct GuardedBytes<G> {
@@ -216,10 +196,7 @@ pub(crate) fn is_get(operation: &v1::Operation) -> bool {
 pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: bool) -> Effect {
     if is_read_only {
         Effect::None
-    } else if results
-        .iter()
-        .all(|result| result.error.is_none() || is_omitted(result))
-    {
+    } else if results.iter().all(|result| result.error.is_none() || is_omitted(result)) {
         Effect::Applied
     } else {
         Effect::Unknown
@@ -273,16 +250,8 @@ mod tests {
     #[test]
     fn a_guard_lives_as_long_as_the_bytes() {
         let guard = Arc::new(());
-        let entry = v1::KeyValue {
-            key: "key".into(),
-            value: "v".into(),
-            ..Default::default()
-        };
-        let get = v1::GetResponse {
-            found: true,
-            entry: Some(entry),
-            ..Default::default()
-        };
+        let entry = v1::KeyValue { key: "key".into(), value: "v".into(), ..Default::default() };
+        let get = v1::GetResponse { found: true, entry: Some(entry), ..Default::default() };
         let mut response = Response::Get(get);
         assert_eq!(payload_bytes(&response), 4);
         attach_guard(&mut response, Arc::clone(&guard));

@@ -53,10 +53,7 @@ impl Key {
         let key = secret
             .expand(&[MAGIC], &AES_256_GCM)
             .expect("an AES-256 key is within HKDF's output limit");
-        (
-            LessSafeKey::new(key.into()),
-            Nonce::assume_unique_for_key([0; 12]),
-        )
+        (LessSafeKey::new(key.into()), Nonce::assume_unique_for_key([0; 12]))
     }
 }
 
@@ -81,14 +78,8 @@ impl SecretKeys {
                     "line {number}: a key must be at least {KEY_MIN_CHARACTERS} random ASCII characters, without spaces"
                 )));
             }
-            let id = hmac::sign(
-                &hmac::Key::new(hmac::HMAC_SHA256, line.as_bytes()),
-                b"key ID",
-            );
-            keys.push(Key {
-                id: id.as_ref()[..KEY_ID_BYTES].to_vec(),
-                text: line.to_owned(),
-            });
+            let id = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, line.as_bytes()), b"key ID");
+            keys.push(Key { id: id.as_ref()[..KEY_ID_BYTES].to_vec(), text: line.to_owned() });
         }
         if keys.is_empty() {
             return Err(SecretKeysError("the file has no key".to_owned()));
@@ -120,12 +111,8 @@ impl SecretKeys {
     /// Decrypts the value of the entry `name`.
     pub(crate) fn open(&self, name: &[u8], sealed: &[u8]) -> Result<Bytes, OpenError> {
         let rest = sealed.strip_prefix(MAGIC).ok_or(OpenError::Corrupt)?;
-        let (id, rest) = rest
-            .split_at_checked(KEY_ID_BYTES)
-            .ok_or(OpenError::Corrupt)?;
-        let (salt, body) = rest
-            .split_at_checked(SALT_BYTES)
-            .ok_or(OpenError::Corrupt)?;
+        let (id, rest) = rest.split_at_checked(KEY_ID_BYTES).ok_or(OpenError::Corrupt)?;
+        let (salt, body) = rest.split_at_checked(SALT_BYTES).ok_or(OpenError::Corrupt)?;
         let key = self.0.iter().find(|key| key.id == id);
         let key = key.ok_or_else(|| OpenError::KeyMissing(hex::encode(id)))?;
         let ((cipher, nonce), mut body) = (key.derive(salt), body.to_vec());
@@ -153,10 +140,7 @@ mod tests {
     fn the_format_is_stable() {
         // Computed with Python's `cryptography` package.
         assert_eq!(hex::encode(&sealed()[16..24]), "93710759fdb27403");
-        assert_eq!(
-            hex::encode(&sealed()[56..]),
-            "027fcc5534698e9bbdb8a81bc70c3f3e0f34b5c14572"
-        );
+        assert_eq!(hex::encode(&sealed()[56..]), "027fcc5534698e9bbdb8a81bc70c3f3e0f34b5c14572");
     }
 
     #[test]
@@ -176,13 +160,7 @@ mod tests {
         let text = format!("\u{feff}# new\r\n{}\r\n\r\n {KEY} \r", KEY.to_uppercase());
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for file in [text.as_bytes(), &utf16] {
-            assert_eq!(
-                SecretKeys::parse(file)
-                    .unwrap()
-                    .open(b"a", &sealed())
-                    .unwrap(),
-                "secret"
-            );
+            assert_eq!(SecretKeys::parse(file).unwrap().open(b"a", &sealed()).unwrap(), "secret");
         }
         for file in ["", "# none", "password", &format!("{KEY} # old")] {
             assert!(SecretKeys::parse(file.as_bytes()).is_err(), "{file}");

@@ -26,10 +26,7 @@ pub(crate) fn affected_prefix(name: &str) -> &str {
 
 /// The prefixes that are marked secret.
 pub(crate) fn marks(options: &KeyspaceOptions) -> impl Iterator<Item = &str> {
-    options
-        .schemas
-        .keys()
-        .filter_map(|name| name.strip_prefix(MARK_PREFIX))
+    options.schemas.keys().filter_map(|name| name.strip_prefix(MARK_PREFIX))
 }
 
 /// Whether a key's value is stored encrypted: it has a marked prefix, or belongs to the history of a
@@ -54,12 +51,10 @@ pub fn is_secret(options: &KeyspaceOptions, key: &[u8]) -> bool {
 
 /// Whether an interval of keys may contain secrets. An empty `end` is unbounded.
 pub(crate) fn has_secrets_between(options: &KeyspaceOptions, start: &[u8], end: &[u8]) -> bool {
-    marks(options)
-        .flat_map(|mark| [mark, CONFIG_FOLDERS])
-        .any(|prefix| {
-            let limit = prefix_end(prefix.as_bytes());
-            (end.is_empty() || prefix.as_bytes() < end) && (limit.is_empty() || start < &limit[..])
-        })
+    marks(options).flat_map(|mark| [mark, CONFIG_FOLDERS]).any(|prefix| {
+        let limit = prefix_end(prefix.as_bytes());
+        (end.is_empty() || prefix.as_bytes() < end) && (limit.is_empty() || start < &limit[..])
+    })
 }
 
 fn prefixes_overlap(first: &str, second: &str) -> bool {
@@ -92,10 +87,7 @@ pub fn check_secrets(next: Catalog, name: &str) -> Result<Catalog, CatalogError>
         } else {
             continue;
         };
-        return Err(CatalogError::Field {
-            field: "secrets",
-            reason,
-        });
+        return Err(CatalogError::Field { field: "secrets", reason });
     }
     Ok(next)
 }
@@ -111,20 +103,10 @@ mod tests {
             ..KeyspaceOptions::default()
         };
         let covers = |path| is_secret(&options, format!("{CONFIG_FOLDERS}{path}").as_bytes());
-        for path in [
-            "%/content/1",
-            "app/content/1",
-            "app%2Fdb/other",
-            "app%2Fdb%2Fa/content/1",
-        ] {
+        for path in ["%/content/1", "app/content/1", "app%2Fdb/other", "app%2Fdb%2Fa/content/1"] {
             assert!(covers(path), "{path}");
         }
-        for path in [
-            "app/head",
-            "app/step/1",
-            "ap/content/1",
-            "app%2Fweb/content/1",
-        ] {
+        for path in ["app/head", "app/step/1", "ap/content/1", "app%2Fweb/content/1"] {
             assert!(!covers(path), "{path}");
         }
     }

@@ -53,8 +53,7 @@ impl KeyContexts {
     }
 
     fn find(&self, hash: u64) -> Option<(&[u8], Range<usize>)> {
-        self.iter()
-            .find_map(|(other, dots, position)| (other == hash).then_some((dots, position)))
+        self.iter().find_map(|(other, dots, position)| (other == hash).then_some((dots, position)))
     }
 
     /// Appends a context, unless it is too long. Returns whether it did.
@@ -84,9 +83,7 @@ impl KeyContexts {
     }
 
     fn oldest(&self) -> Option<(&[u8], Range<usize>)> {
-        self.iter()
-            .next()
-            .map(|(_, dots, position)| (dots, position))
+        self.iter().next().map(|(_, dots, position)| (dots, position))
     }
 }
 
@@ -184,9 +181,8 @@ impl SeenKeys {
             self.contexts.remove(position);
         }
         if self.written.intervals() > intervals_max {
-            self.attributed = self
-                .attributed
-                .without(&std::mem::take(&mut self.written).without_gaps());
+            self.attributed =
+                self.attributed.without(&std::mem::take(&mut self.written).without_gaps());
         }
         if self.attributed.intervals() > intervals_max {
             self.attributed = Dots::new();
@@ -215,16 +211,9 @@ impl SeenKeys {
                 first_context(&body[bytes..]).filter(|it| it.1.len() <= CONTEXT_MAX_BYTES)?;
             bytes += CONTEXT_HEADER_BYTES + dots.len();
         }
-        let contexts = KeyContexts {
-            count,
-            encoded: body[..bytes].to_vec(),
-        };
+        let contexts = KeyContexts { count, encoded: body[..bytes].to_vec() };
         body.advance(bytes);
-        Some(SeenKeys {
-            written,
-            contexts,
-            attributed,
-        })
+        Some(SeenKeys { written, contexts, attributed })
     }
 }
 

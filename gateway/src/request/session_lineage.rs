@@ -37,19 +37,13 @@ pub(crate) fn translate(
     for ancestor in token_ranges.iter().copied().filter(|id| !serves(id)) {
         let seen = token.required(ancestor).into_owned();
         if is_planted(Bug::TokenInAnyRange) && ancestor.0 >= catalog.wire().next_range {
-            keyspace
-                .ranges
-                .iter()
-                .for_each(|it| token.record(it.id, &seen));
+            keyspace.ranges.iter().for_each(|it| token.record(it.id, &seen));
         }
         let successors = keyspace.successors_of(ancestor);
-        let successors: Vec<&RangeView> = successors
-            .filter(|range| range.keys_inherited_from(ancestor).is_some())
-            .collect();
+        let successors: Vec<&RangeView> =
+            successors.filter(|range| range.keys_inherited_from(ancestor).is_some()).collect();
         // Up to cluster version 8, a lagging node copied the entries of successors to their ancestor.
-        let is_suspect = successors
-            .iter()
-            .any(|range| token_ranges.contains(&range.id));
+        let is_suspect = successors.iter().any(|range| token_ranges.contains(&range.id));
         for range in &successors {
             // After a merge, the other parent's writes may have the same dots and revisions.
             let is_partial = range.keys_inherited_from(ancestor).as_ref() != Some(&range.interval);
@@ -80,13 +74,9 @@ pub(crate) fn possible_successors(keyspace: &KeyspaceView, ancestor: RangeId) ->
     let is_candidate = |range: &RangeView| is_known(range) || may_have_dropped(range, ancestor);
     let is_any_known = keyspace.ranges.iter().any(is_known);
     // The keys of `ancestor` were contiguous, so all of its successors are neighbours.
-    let runs = keyspace
-        .ranges
-        .chunk_by(|left, right| is_candidate(left) == is_candidate(right));
+    let runs = keyspace.ranges.chunk_by(|left, right| is_candidate(left) == is_candidate(right));
     let runs = runs.filter(|run| !is_any_known || run.iter().any(is_known));
-    let possible = runs
-        .flatten()
-        .filter(|range| may_have_dropped(range, ancestor));
+    let possible = runs.flatten().filter(|range| may_have_dropped(range, ancestor));
     possible.map(|range| range.id).collect()
 }
 

@@ -94,19 +94,12 @@ impl SeenWrites {
 
     /// An eventual write of the session itself.
     pub fn written(dots: &Dots) -> SeenWrites {
-        SeenWrites {
-            dots: dots.clone(),
-            keys: SeenKeys::written(dots),
-            ..SeenWrites::default()
-        }
+        SeenWrites { dots: dots.clone(), keys: SeenKeys::written(dots), ..SeenWrites::default() }
     }
 
     /// Marks these writes as seen only for the encoded `key`.
     pub fn for_key(self, key: &[u8]) -> SeenWrites {
-        SeenWrites {
-            keys: SeenKeys::read(key, self.to_dots()),
-            ..self
-        }
+        SeenWrites { keys: SeenKeys::read(key, self.to_dots()), ..self }
     }
 
     /// The writes that the session may have seen for any key.
@@ -173,9 +166,7 @@ impl SessionToken {
         let (keyspace, token) =
             Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if keyspace != binding.1 {
-            return Err(invalid(
-                "token belongs to another keyspace, or predates a restore",
-            ));
+            return Err(invalid("token belongs to another keyspace, or predates a restore"));
         }
         if token.is_full {
             let problem = "token is full: the session has seen more uncommitted writes than fit in \
@@ -216,11 +207,7 @@ impl SessionToken {
             };
             ranges.insert(range, seen);
         }
-        let token = SessionToken {
-            floor,
-            ranges,
-            is_full,
-        };
+        let token = SessionToken { floor, ranges, is_full };
         Some((keyspace, token))
     }
 
@@ -228,11 +215,7 @@ impl SessionToken {
     pub fn encode(&self, binding: Binding) -> Bytes {
         let has_keys = self.ranges.values().any(|seen| !seen.keys.is_empty());
         // Without its ranges the token fits. It is marked as full, so it will be rejected.
-        let full = || SessionToken {
-            floor: self.floor,
-            is_full: true,
-            ..SessionToken::default()
-        };
+        let full = || SessionToken { floor: self.floor, is_full: true, ..SessionToken::default() };
         self.try_encode(binding, has_keys)
             .or_else(|| self.try_encode(binding, false))
             .or_else(|| full().try_encode(binding, false))
@@ -273,12 +256,7 @@ impl SessionToken {
 
     /// The state that a replica of this range needs to serve the session.
     pub fn required(&self, range: RangeId) -> Cow<'_, SeenWrites> {
-        let at_floor = || {
-            Cow::Owned(SeenWrites {
-                revision: self.floor,
-                ..SeenWrites::default()
-            })
-        };
+        let at_floor = || Cow::Owned(SeenWrites { revision: self.floor, ..SeenWrites::default() });
         let mut required = self.ranges.get(&range).map_or_else(at_floor, Cow::Borrowed);
         // The floor is a revision of another range: it does not identify writes of this one.
         if self.is_at_floor(range) {
@@ -339,8 +317,7 @@ impl SessionToken {
     pub fn limit_keys(&mut self) {
         let keys_max = (TOKEN_KEYS_MAX / self.ranges.len().max(1)).min(RANGE_KEYS_MAX);
         for seen in self.ranges.values_mut() {
-            seen.keys
-                .limit(keys_max, seen.dots.intervals() + RANGE_INTERVALS_MAX);
+            seen.keys.limit(keys_max, seen.dots.intervals() + RANGE_INTERVALS_MAX);
         }
     }
 
@@ -355,12 +332,8 @@ impl SessionToken {
     /// Merges another token into this one.
     pub fn merge(&mut self, other: &SessionToken) {
         let floor = self.floor.max(other.floor);
-        let range_ids: Vec<RangeId> = self
-            .ranges
-            .keys()
-            .chain(other.ranges.keys())
-            .copied()
-            .collect();
+        let range_ids: Vec<RangeId> =
+            self.ranges.keys().chain(other.ranges.keys()).copied().collect();
         for range in range_ids {
             let mut required = self.required(range).into_owned();
             required.merge(&other.required(range));
@@ -403,17 +376,11 @@ mod tests {
     use super::*;
 
     fn binding() -> Binding {
-        (
-            ClusterTag::from_id(b"cluster"),
-            KeyspaceTag::from_identity(b"keyspace"),
-        )
+        (ClusterTag::from_id(b"cluster"), KeyspaceTag::from_identity(b"keyspace"))
     }
 
     fn at(revision: u64) -> SeenWrites {
-        SeenWrites {
-            revision: Revision(revision),
-            ..SeenWrites::default()
-        }
+        SeenWrites { revision: Revision(revision), ..SeenWrites::default() }
     }
 
     fn actor(disk: u64) -> Actor {
@@ -422,10 +389,7 @@ mod tests {
 
     fn dots(counters: &[u64]) -> SeenWrites {
         let all_dots = counters.iter().map(|counter| Dot::new(actor(3), *counter));
-        SeenWrites {
-            dots: all_dots.collect(),
-            ..SeenWrites::default()
-        }
+        SeenWrites { dots: all_dots.collect(), ..SeenWrites::default() }
     }
 
     #[test]
@@ -499,10 +463,8 @@ mod tests {
         }
         let sealed = token.encode(binding());
         assert!(sealed.len() < 200);
-        let required = SessionToken::decode(binding(), &sealed)
-            .unwrap()
-            .required(RangeId(1))
-            .into_owned();
+        let required =
+            SessionToken::decode(binding(), &sealed).unwrap().required(RangeId(1)).into_owned();
         assert!(required.is_coarse && required.is_widened);
         assert!(!required.dots.contains(Dot::new(actor(3), 2)));
     }
@@ -512,10 +474,7 @@ mod tests {
         let mut token = SessionToken::default();
         for disk in 1..=20_000 {
             let one = [Dot::new(actor(disk), u64::MAX)].into_iter().collect();
-            let seen = SeenWrites {
-                dots: one,
-                ..SeenWrites::default()
-            };
+            let seen = SeenWrites { dots: one, ..SeenWrites::default() };
             token.record(RangeId(disk % 300), &seen);
         }
         let sealed = token.encode(binding());
@@ -534,10 +493,7 @@ mod tests {
         let required = token.required(RangeId(1));
         assert_eq!((required.revision, required.dots.len()), (Revision(50), 1));
         assert!(required.is_coarse && !required.is_widened);
-        assert_eq!(
-            SessionToken::decode(binding(), &token.encode(binding())).unwrap(),
-            token
-        );
+        assert_eq!(SessionToken::decode(binding(), &token.encode(binding())).unwrap(), token);
     }
 
     #[test]

@@ -23,21 +23,13 @@ fn field_error(
     reason: Reason,
     problem: String,
 ) -> Result<(), GatewayError> {
-    Err(GatewayError::Field {
-        field: field.into(),
-        problem,
-        reason,
-    })
+    Err(GatewayError::Field { field: field.into(), problem, reason })
 }
 
 /// Validates the key of a single record.
 pub fn key(field: &'static str, key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     if key.is_empty() {
-        return field_error(
-            field,
-            Reason::KeyEmpty,
-            "a key must have at least 1 byte".to_owned(),
-        );
+        return field_error(field, Reason::KeyEmpty, "a key must have at least 1 byte".to_owned());
     }
     check_length(field, key, options.key_max_bytes as usize)
 }
@@ -128,10 +120,7 @@ pub fn request_id(id: &v1::RequestId) -> Result<(), GatewayError> {
     let invalid =
         |field, problem: &str| field_error(field, Reason::FieldInvalid, problem.to_owned());
     if id.client == 0 {
-        invalid(
-            "request_id.client",
-            "must not be 0; generate a random client ID once",
-        )?;
+        invalid("request_id.client", "must not be 0; generate a random client ID once")?;
     }
     if id.sequence == 0 {
         invalid("request_id.sequence", "sequence numbers start at 1")?;
@@ -179,14 +168,12 @@ pub(crate) fn history_limit(limit: u32) -> Result<usize, GatewayError> {
 /// Rejects `delete: false`, which would delete the field. The protobuf decoder bounds the depth.
 pub(crate) fn map_deletes(change: Option<&v1::Change>) -> Result<(), GatewayError> {
     match change.and_then(|change| change.change.as_ref()) {
-        Some(v1::change::Change::Delete(false)) => Err(GatewayError::field(
-            "change.delete",
-            "must be true; to keep a field, omit it",
-        )),
-        Some(v1::change::Change::Fields(map)) => map
-            .fields
-            .iter()
-            .try_for_each(|field| map_deletes(field.change.as_ref())),
+        Some(v1::change::Change::Delete(false)) => {
+            Err(GatewayError::field("change.delete", "must be true; to keep a field, omit it"))
+        }
+        Some(v1::change::Change::Fields(map)) => {
+            map.fields.iter().try_for_each(|field| map_deletes(field.change.as_ref()))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -207,11 +194,7 @@ pub fn transaction(
     count("otherwise", request.otherwise.len(), TXN_OPERATIONS_MAX)?;
     for (index, compare) in request.compare.iter().enumerate() {
         with_list_index("compare", index, key("key", &compare.key, options))?;
-        with_list_index(
-            "compare",
-            index,
-            expect("expect", compare.expect.as_ref()).map(|_| ()),
-        )?;
+        with_list_index("compare", index, expect("expect", compare.expect.as_ref()).map(|_| ()))?;
     }
     check_operations("then", &request.then, options)?;
     check_operations("otherwise", &request.otherwise, options)
@@ -236,11 +219,7 @@ fn count(field: &'static str, count: usize, max: usize) -> Result<(), GatewayErr
     if count <= max {
         return Ok(());
     }
-    field_error(
-        field,
-        Reason::FieldInvalid,
-        format!("{count} entries exceed the limit of {max}"),
-    )
+    field_error(field, Reason::FieldInvalid, format!("{count} entries exceed the limit of {max}"))
 }
 
 fn check_operations(
@@ -274,10 +253,7 @@ fn check_operation(
         }
         Some(Op::Delete(delete)) => key("delete.key", &delete.key, options),
         Some(Op::Get(get)) => key("get.key", &get.key, options),
-        None => Err(GatewayError::field(
-            "operation",
-            "specify one of put, delete, get",
-        )),
+        None => Err(GatewayError::field("operation", "specify one of put, delete, get")),
     }
 }
 
@@ -310,11 +286,7 @@ pub fn with_list_index(
     result: Result<(), GatewayError>,
 ) -> Result<(), GatewayError> {
     result.map_err(|error| match error {
-        GatewayError::Field {
-            field,
-            problem,
-            reason,
-        } => GatewayError::Field {
+        GatewayError::Field { field, problem, reason } => GatewayError::Field {
             field: format!("{list}[{index}].{field}").into(),
             problem,
             reason,
@@ -330,11 +302,7 @@ mod tests {
     use super::*;
 
     fn options() -> KeyspaceOptions {
-        KeyspaceOptions {
-            key_max_bytes: 8,
-            value_max_bytes: 16,
-            ..KeyspaceOptions::default()
-        }
+        KeyspaceOptions { key_max_bytes: 8, value_max_bytes: 16, ..KeyspaceOptions::default() }
     }
 
     fn check(result: Result<(), GatewayError>, reason: Reason, words: &[&str]) {
@@ -348,16 +316,8 @@ mod tests {
     #[test]
     fn keys_and_values() {
         check(key("key", b"", &options()), Reason::KeyEmpty, &["key"]);
-        check(
-            key("key", b"123456789", &options()),
-            Reason::KeyTooLong,
-            &["9 bytes", "8"],
-        );
-        check(
-            value("value", &[0; 17], &options()),
-            Reason::ValueTooLong,
-            &["17", "16"],
-        );
+        check(key("key", b"123456789", &options()), Reason::KeyTooLong, &["9 bytes", "8"]);
+        check(value("value", &[0; 17], &options()), Reason::ValueTooLong, &["17", "16"]);
         assert!(key("key", &[0xff, 0], &options()).is_ok());
         assert!(bound("prefix", b"", &options()).is_ok());
         assert!(value("value", b"", &options()).is_ok());
@@ -367,27 +327,15 @@ mod tests {
     fn times_to_live() {
         assert_eq!(ttl("ttl_ms", 0, &options()).unwrap(), 0);
         assert_eq!(ttl("ttl_ms", 5, &options()).unwrap(), 5000);
-        let default = KeyspaceOptions {
-            ttl_default: Some(Duration::from_secs(1)),
-            ..options()
-        };
+        let default = KeyspaceOptions { ttl_default: Some(Duration::from_secs(1)), ..options() };
         assert_eq!(ttl("ttl_ms", 0, &default).unwrap(), 1_000_000);
-        check(
-            ttl("ttl_ms", u64::MAX, &options()).map(|_| ()),
-            Reason::FieldInvalid,
-            &["ttl_ms"],
-        );
+        check(ttl("ttl_ms", u64::MAX, &options()).map(|_| ()), Reason::FieldInvalid, &["ttl_ms"]);
     }
 
     #[test]
     fn request_ids() {
         let id = |client, sequence, first_tried| {
-            request_id(&v1::RequestId {
-                client,
-                sequence,
-                first_tried,
-                retry_age_us: None,
-            })
+            request_id(&v1::RequestId { client, sequence, first_tried, retry_age_us: None })
         };
         id(1, 1, 1).unwrap();
         for (result, field) in [
@@ -403,26 +351,15 @@ mod tests {
     fn pages() {
         assert_eq!(page(0, 0).unwrap(), (SCAN_ROWS_MAX, SCAN_BYTES_MAX));
         assert_eq!(page(7, 9).unwrap(), (7, 9));
-        check(
-            page(1_000_000, 0).map(|_| ()),
-            Reason::FieldInvalid,
-            &["limit", "10000"],
-        );
-        check(
-            page(0, u32::MAX).map(|_| ()),
-            Reason::FieldInvalid,
-            &["bytes_max"],
-        );
+        check(page(1_000_000, 0).map(|_| ()), Reason::FieldInvalid, &["limit", "10000"]);
+        check(page(0, u32::MAX).map(|_| ()), Reason::FieldInvalid, &["bytes_max"]);
     }
 
     #[test]
     fn error_identifies_the_invalid_operation_by_index() {
         use v1::operation::{Operation as Op, Put};
         let put = |key: &'static [u8]| v1::Operation {
-            operation: Some(Op::Put(Put {
-                key: key.into(),
-                ..Put::default()
-            })),
+            operation: Some(Op::Put(Put { key: key.into(), ..Put::default() })),
         };
         check(
             batch(&[put(b"a"), put(b"")], &options()),
@@ -430,24 +367,13 @@ mod tests {
             &["operations[1].put.key"],
         );
         let empty = v1::Operation { operation: None };
-        check(
-            batch(&[empty], &options()),
-            Reason::FieldInvalid,
-            &["operations[0].operation"],
-        );
+        check(batch(&[empty], &options()), Reason::FieldInvalid, &["operations[0].operation"]);
         let many = vec![put(b"a"); BATCH_OPERATIONS_MAX + 1];
         check(batch(&many, &options()), Reason::FieldInvalid, &["4096"]);
         let txn = v1::TxnRequest {
-            compare: vec![v1::Compare {
-                key: "a".into(),
-                expect: None,
-            }],
+            compare: vec![v1::Compare { key: "a".into(), expect: None }],
             ..v1::TxnRequest::default()
         };
-        check(
-            transaction(&txn, &options()),
-            Reason::FieldInvalid,
-            &["compare[0].expect"],
-        );
+        check(transaction(&txn, &options()), Reason::FieldInvalid, &["compare[0].expect"]);
     }
 }

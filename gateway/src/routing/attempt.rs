@@ -130,21 +130,12 @@ pub struct Policy {
 impl Policy {
     /// One round over all replicas, however long each takes.
     pub(crate) fn single_round(prefer: Prefer) -> Policy {
-        Policy {
-            prefer,
-            deadline: None,
-            pauses_max: 0,
-            majority_deadline: None,
-        }
+        Policy { prefer, deadline: None, pauses_max: 0, majority_deadline: None }
     }
 
     /// Repeats rounds until the deadline.
     pub fn until(prefer: Prefer, deadline: Instant) -> Policy {
-        Policy {
-            deadline: Some(deadline),
-            pauses_max: u32::MAX,
-            ..Policy::single_round(prefer)
-        }
+        Policy { deadline: Some(deadline), pauses_max: u32::MAX, ..Policy::single_round(prefer) }
     }
 
     /// The policy for requests of the native API. It fails early if no majority is reachable, or if no
@@ -152,14 +143,12 @@ impl Policy {
     pub(crate) fn for_request(prefer: Prefer, arrived: Instant, deadline: Instant) -> Policy {
         let until = Policy::until(prefer, deadline);
         match prefer {
-            Prefer::AnyReplica | Prefer::Follower => Policy {
-                pauses_max: ANY_REPLICA_ROUNDS,
-                ..until
-            },
-            Prefer::Leader | Prefer::Local => Policy {
-                majority_deadline: Some(arrived + MAJORITY_TIMEOUT),
-                ..until
-            },
+            Prefer::AnyReplica | Prefer::Follower => {
+                Policy { pauses_max: ANY_REPLICA_ROUNDS, ..until }
+            }
+            Prefer::Leader | Prefer::Local => {
+                Policy { majority_deadline: Some(arrived + MAJORITY_TIMEOUT), ..until }
+            }
         }
     }
 }
@@ -193,10 +182,7 @@ impl Search<'_> {
                         return None;
                     }
                     self.probe_leader();
-                    self.router
-                        .node
-                        .pause_for_leader(self.range.id, pause, deadline)
-                        .await;
+                    self.router.node.pause_for_leader(self.range.id, pause, deadline).await;
                     let first = self.router.first_choice(self.range, self.policy.prefer);
                     self.order.hint(first);
                 }
@@ -274,13 +260,7 @@ impl Router {
         if distances.has_regions() {
             order.nearest_first(|node| distances.round_trip_to(node));
         }
-        Search {
-            router: self,
-            range,
-            policy,
-            order,
-            has_tried: false,
-        }
+        Search { router: self, range, policy, order, has_tried: false }
     }
 
     fn first_choice(&self, range: &RangeView, prefer: Prefer) -> Option<NodeId> {
@@ -295,9 +275,7 @@ impl Router {
                 let others = others.filter(|replica| {
                     Some(*replica) != leader && self.node.peer_reachable(*replica)
                 });
-                others
-                    .min_by_key(|node| (*node != self.node.node_id(), distance(*node)))
-                    .or(leader)
+                others.min_by_key(|node| (*node != self.node.node_id(), distance(*node))).or(leader)
             }
             (Prefer::Local | Prefer::AnyReplica, Some(_)) => Some(self.node.node_id()),
             (Prefer::Leader, Some(group)) => group.leader(),
@@ -308,9 +286,7 @@ impl Router {
                 // A node in another region is only worth the latency if the leader is needed.
                 let is_useful =
                     |node: &NodeId| prefer == Prefer::Leader || distance(*node).is_zero();
-                self.last_served(range.id)
-                    .filter(is_useful)
-                    .or_else(nearest)
+                self.last_served(range.id).filter(is_useful).or_else(nearest)
             }
         }
     }
@@ -318,11 +294,6 @@ impl Router {
     /// Replicas that this node cannot reach now.
     pub fn unreachable_replicas(&self, range: &RangeView) -> Vec<NodeId> {
         let is_unreachable = |node: &NodeId| !self.node.peer_reachable(*node);
-        range
-            .replicas
-            .iter()
-            .copied()
-            .filter(is_unreachable)
-            .collect()
+        range.replicas.iter().copied().filter(is_unreachable).collect()
     }
 }

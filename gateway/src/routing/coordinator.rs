@@ -47,15 +47,8 @@ impl Router {
     ) -> Result<Option<T>, GatewayError> {
         // A read has no effect, so lost attempts do not matter.
         let lost = AtomicBool::new(false);
-        self.forward_to_coordinator(
-            range,
-            context,
-            quorum,
-            ResendPolicy::WhenSlow,
-            &lost,
-            request,
-        )
-        .await
+        self.forward_to_coordinator(range, context, quorum, ResendPolicy::WhenSlow, &lost, request)
+            .await
     }
 
     /// Like `forward_read`, for a page of a scan or query. Pages are large, so they are forwarded only in a
@@ -71,11 +64,7 @@ impl Router {
             return Ok(None);
         }
         // Stand-ins serve no pages.
-        let quorum = Quorum {
-            copies,
-            strict: true,
-            is_write: false,
-        };
+        let quorum = Quorum { copies, strict: true, is_write: false };
         Box::pin(self.forward_read(range, context, quorum, request)).await
     }
 
@@ -155,11 +144,7 @@ impl Router {
 /// The error for a write that a coordinator may have accepted without responding.
 fn outcome_unknown() -> GatewayError {
     let (wanted, stored) = (1, 0);
-    EventualError::TooFewAcks {
-        required: wanted,
-        stored,
-    }
-    .into()
+    EventualError::TooFewAcks { required: wanted, stored }.into()
 }
 
 /// Adjusts the result of a write after an earlier attempt was lost. That attempt may have taken effect, so no
@@ -183,8 +168,6 @@ fn unpack_response<T: OperationResponse>(
     match response.response.and_then(|response| response.response) {
         Some(Response::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
         Some(response) => Ok(T::unpack(response)),
-        None => Err(GatewayError::internal(
-            "the coordinator returned an empty response",
-        )),
+        None => Err(GatewayError::internal("the coordinator returned an empty response")),
     }
 }

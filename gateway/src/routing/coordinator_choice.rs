@@ -26,11 +26,7 @@ impl Quorum {
             // A linearizable update needs the leader, which can be any primary.
             None => (Copies::All, true),
         };
-        Quorum {
-            copies,
-            strict,
-            is_write: true,
-        }
+        Quorum { copies, strict, is_write: true }
     }
 
     fn size(self, primaries: usize) -> usize {

@@ -102,11 +102,7 @@ impl Failures {
             return GatewayError::NoMajority { range, missing };
         }
         self.last.unwrap_or(if search.has_tried() {
-            GatewayError::NoLeader {
-                range,
-                missing,
-                hint: None,
-            }
+            GatewayError::NoLeader { range, missing, hint: None }
         } else {
             GatewayError::TimedOut
         })
@@ -220,9 +216,7 @@ impl Router {
         };
         if route.prefer == Prefer::Leader {
             if !group.is_leader() {
-                return Err(AttemptError::Redirect {
-                    hint: group.leader(),
-                });
+                return Err(AttemptError::Redirect { hint: group.leader() });
             }
             let forwarded = route.context.forwarded;
             group.record_request_origin(
@@ -243,23 +237,21 @@ impl Router {
         LocalFuture: Future<Output = Result<T, AttemptError>>,
     {
         let range = route.range.id;
-        self.try_local(route, &serve_local)
-            .await
-            .map_err(|failure| match failure {
-                AttemptError::Rejected(error) | AttemptError::Retryable(error) => error,
-                AttemptError::Redirect { hint } if self.node.group(range).is_some() => {
-                    GatewayError::NoLeader {
-                        range,
-                        missing: self.unreachable_replicas(route.range),
-                        hint,
-                    }
+        self.try_local(route, &serve_local).await.map_err(|failure| match failure {
+            AttemptError::Rejected(error) | AttemptError::Retryable(error) => error,
+            AttemptError::Redirect { hint } if self.node.group(range).is_some() => {
+                GatewayError::NoLeader {
+                    range,
+                    missing: self.unreachable_replicas(route.range),
+                    hint,
                 }
-                AttemptError::Redirect { .. } => GatewayError::RangeMoved { range },
-                AttemptError::Unknown => match route.handle {
-                    Some(handle) => GatewayError::OutcomeUnknown { handle },
-                    None => GatewayError::TimedOut,
-                },
-            })
+            }
+            AttemptError::Redirect { .. } => GatewayError::RangeMoved { range },
+            AttemptError::Unknown => match route.handle {
+                Some(handle) => GatewayError::OutcomeUnknown { handle },
+                None => GatewayError::TimedOut,
+            },
+        })
     }
 
     async fn try_remote<T: OperationResponse>(
@@ -354,24 +346,11 @@ mod tests {
     #[test]
     fn lost_write_has_unknown_effect_unless_the_range_decided() {
         let range = RangeId(7);
-        let request = RequestId {
-            client: ClientId(1),
-            sequence: 2,
-        };
+        let request = RequestId { client: ClientId(1), sequence: 2 };
         let lost = Some(RequestHandle { range, request });
-        let no_leader = || GatewayError::NoLeader {
-            range,
-            missing: Vec::new(),
-            hint: None,
-        };
-        assert_eq!(
-            adjust_error_effect(no_leader(), None).effect(),
-            Effect::None
-        );
-        assert_eq!(
-            adjust_error_effect(no_leader(), lost).effect(),
-            Effect::Unknown
-        );
+        let no_leader = || GatewayError::NoLeader { range, missing: Vec::new(), hint: None };
+        assert_eq!(adjust_error_effect(no_leader(), None).effect(), Effect::None);
+        assert_eq!(adjust_error_effect(no_leader(), lost).effect(), Effect::Unknown);
         let decided = GatewayError::Remote(Box::new(quorate_proto::v1::Error {
             reason: Reason::CompareFailed.to_string(),
             effect: Effect::None.to_string(),

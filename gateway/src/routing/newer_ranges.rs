@@ -32,21 +32,11 @@ pub(crate) struct CausalFields<'a> {
 impl<'a> CausalFields<'a> {
     pub(crate) fn from_request(request: &'a Request) -> CausalFields<'a> {
         let (consistency, context) = match request {
-            Request::Put(v1::PutRequest {
-                consistency,
-                context,
-                ..
-            })
-            | Request::Delete(v1::DeleteRequest {
-                consistency,
-                context,
-                ..
-            })
-            | Request::Update(v1::UpdateRequest {
-                consistency,
-                context,
-                ..
-            }) => (consistency.as_ref(), context.as_ref()),
+            Request::Put(v1::PutRequest { consistency, context, .. })
+            | Request::Delete(v1::DeleteRequest { consistency, context, .. })
+            | Request::Update(v1::UpdateRequest { consistency, context, .. }) => {
+                (consistency.as_ref(), context.as_ref())
+            }
             Request::Get(v1::GetRequest { consistency, .. })
             | Request::Scan(v1::ScanRequest { consistency, .. })
             | Request::Query(v1::QueryRequest { consistency, .. })

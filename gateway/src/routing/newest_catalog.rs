@@ -70,9 +70,7 @@ impl Router {
             if exists {
                 let mut catalogs = self.node.watch_catalog();
                 // This fails only if the node is stopping.
-                let _ = catalogs
-                    .wait_for(|catalog| catalog.keyspace(name).is_some())
-                    .await;
+                let _ = catalogs.wait_for(|catalog| catalog.keyspace(name).is_some()).await;
             }
         };
         // On timeout, the request is refused based on the local catalog.
@@ -90,10 +88,7 @@ impl Router {
                 CatalogError::KeyspaceMissing(name.to_owned())
             })
         });
-        matches!(
-            update.await,
-            Err(UpdateError::Refused(CatalogError::KeyspaceExists(_)))
-        )
+        matches!(update.await, Err(UpdateError::Refused(CatalogError::KeyspaceExists(_))))
     }
 
     /// The request's keyspace, if the local catalog lacks it.

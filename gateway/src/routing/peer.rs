@@ -24,8 +24,7 @@ impl Router {
         context: &Context,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
-        self.forward_with_wait(node, range, request, context, [timeout; 2])
-            .await
+        self.forward_with_wait(node, range, request, context, [timeout; 2]).await
     }
 
     /// Like `forward`, for callers that may resend early: the peer has `timeout` to execute the request, but
@@ -41,16 +40,8 @@ impl Router {
         let forward = Forward {
             range: range.0,
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
-            request: Some(PipelineRequest {
-                id: 0,
-                request: Some(request),
-                timeout_ms: 0,
-            }),
-            sent_at: if context.is_session_generated {
-                0
-            } else {
-                self.node.clock().0
-            },
+            request: Some(PipelineRequest { id: 0, request: Some(request), timeout_ms: 0 }),
+            sent_at: if context.is_session_generated { 0 } else { self.node.clock().0 },
             author: context.author.0,
             digest: context.digest,
             is_rewrite: context.is_rewrite,

@@ -48,9 +48,7 @@ impl<'a> ReplicaOrder<'a> {
 
     /// Sorts the replicas of each round by distance.
     pub fn nearest_first(&mut self, distance: impl Fn(NodeId) -> Duration) {
-        self.replicas
-            .to_mut()
-            .sort_by_cached_key(|node| distance(*node));
+        self.replicas.to_mut().sort_by_cached_key(|node| distance(*node));
     }
 
     /// Sets the node to try next. A hint that points at the node tried last is ignored.
@@ -89,9 +87,7 @@ impl<'a> ReplicaOrder<'a> {
     }
 
     fn pause(&mut self) -> Step {
-        let pause = PAUSE_MIN
-            .saturating_mul(1 << self.rounds.min(8))
-            .min(PAUSE_MAX);
+        let pause = PAUSE_MIN.saturating_mul(1 << self.rounds.min(8)).min(PAUSE_MAX);
         self.rounds += 1;
         self.hops = 0;
         self.next = 0;
@@ -135,11 +131,7 @@ mod tests {
         let mut order = ReplicaOrder::new(&REPLICAS, Some(NodeId(1)));
         let mut hops = 0;
         while let Step::Try(node) = order.step() {
-            let other = if node == NodeId(1) {
-                NodeId(2)
-            } else {
-                NodeId(1)
-            };
+            let other = if node == NodeId(1) { NodeId(2) } else { NodeId(1) };
             order.hint(Some(other));
             hops += 1;
         }

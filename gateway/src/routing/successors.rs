@@ -47,10 +47,7 @@ impl Router {
         if is_final || !self.has_ended(range) {
             return error.into();
         }
-        GatewayError::RangeEnded {
-            range,
-            handle: None,
-        }
+        GatewayError::RangeEnded { range, handle: None }
     }
 
     /// Whether a range has ended, according to the local replica or the catalog.

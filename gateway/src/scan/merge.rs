@@ -44,10 +44,7 @@ impl Merge {
         Merge {
             reverse,
             sources: (0..sources)
-                .map(|_| Source {
-                    rows: VecDeque::new(),
-                    has_more: true,
-                })
+                .map(|_| Source { rows: VecDeque::new(), has_more: true })
                 .collect(),
             heads: BTreeMap::new(),
             empty: (0..sources).collect(),
@@ -67,29 +64,19 @@ impl Merge {
         if let Some(source) = self.empty.first() {
             return Next::Fetch(*source);
         }
-        let head = if self.reverse {
-            self.heads.pop_last()
-        } else {
-            self.heads.pop_first()
-        };
+        let head = if self.reverse { self.heads.pop_last() } else { self.heads.pop_first() };
         let Some((_, source)) = head else {
             return Next::End;
         };
-        let row = self.sources[source]
-            .rows
-            .pop_front()
-            .expect("a head is its source's first row");
+        let row = self.sources[source].rows.pop_front().expect("a head is its source's first row");
         self.update_head(source);
         Next::Row(row)
     }
 
     /// Empties the values of the rows that follow the next `page_bytes`: the caller takes no more.
     pub fn drop_values_beyond(&mut self, page_bytes: usize) {
-        let mut rows: Vec<_> = self
-            .sources
-            .iter_mut()
-            .flat_map(|source| &mut source.rows)
-            .collect();
+        let mut rows: Vec<_> =
+            self.sources.iter_mut().flat_map(|source| &mut source.rows).collect();
         rows.sort_by(|left, right| left.key.cmp(&right.key));
         if self.reverse {
             rows.reverse();
@@ -151,14 +138,8 @@ mod tests {
 
     #[test]
     fn rows_are_ordered_across_page_boundaries() {
-        assert_eq!(
-            merged(&[&["a", "d", "e", "f"], &[], &["b", "c", "g"]], false),
-            "a b c d e f g"
-        );
-        assert_eq!(
-            merged(&[&["f", "e", "d", "a"], &["g", "c", "b"]], true),
-            "g f e d c b a"
-        );
+        assert_eq!(merged(&[&["a", "d", "e", "f"], &[], &["b", "c", "g"]], false), "a b c d e f g");
+        assert_eq!(merged(&[&["f", "e", "d", "a"], &["g", "c", "b"]], true), "g f e d c b a");
         assert_eq!(merged(&[], false), "");
     }
 

@@ -66,12 +66,7 @@ pub(crate) struct PageRows {
 impl PageRows {
     fn new(at: Option<Revision>) -> PageRows {
         let at = at.unwrap_or(Revision::ZERO);
-        PageRows {
-            entries: Vec::new(),
-            has_more: false,
-            receipts: Vec::new(),
-            at,
-        }
+        PageRows { entries: Vec::new(), has_more: false, receipts: Vec::new(), at }
     }
 }
 
@@ -94,14 +89,7 @@ impl Scanner {
         snapshots: Arc<LinearizableSnapshots>,
         eventual: Arc<EventualPath>,
     ) -> Scanner {
-        Scanner {
-            node,
-            router,
-            causality,
-            strong,
-            snapshots,
-            eventual,
-        }
+        Scanner { node, router, causality, strong, snapshots, eventual }
     }
 
     /// The read plan, session and revision of a paginated read. `requested_at` comes from the request and
@@ -115,14 +103,9 @@ impl Scanner {
         let at = Some(token_at.max(requested_at)).filter(|at| !at.is_none());
         let operation = at.map_or(Operation::Read, |_| Operation::Snapshot);
         // The log served the first page, and only the log has that snapshot, so drop the eventual rungs.
-        let mut log_only = consistency
-            .as_ref()
-            .filter(|_| !token_at.is_none())
-            .cloned();
+        let mut log_only = consistency.as_ref().filter(|_| !token_at.is_none()).cloned();
         if let Some(ladder) = &mut log_only {
-            ladder
-                .rungs
-                .retain(|rung| rung.level() != v1::Level::Eventual);
+            ladder.rungs.retain(|rung| rung.level() != v1::Level::Eventual);
         }
         let consistency = log_only.as_ref().or(consistency.as_ref());
         let mode = keyspace.options.mode;
@@ -172,8 +155,7 @@ impl Scanner {
                 self.gather_merged(scan, &ranges, bounds, at, limit).await?
             }
             Partitioning::Ordered | Partitioning::Hash(_) => {
-                self.gather_sequentially(scan, &ranges, bounds, at, limit)
-                    .await?
+                self.gather_sequentially(scan, &ranges, bounds, at, limit).await?
             }
         };
         if scan.keeps_history() || stale {
@@ -200,10 +182,7 @@ impl Scanner {
         }
         let revisions = self.query_read_revisions(scan, ranges).await?;
         let newest = revisions.iter().copied().max().unwrap_or(Revision::ZERO);
-        let wanted = ranges
-            .iter()
-            .map(|range| scan.session.required(range.id).revision)
-            .max();
+        let wanted = ranges.iter().map(|range| scan.session.required(range.id).revision).max();
         // The oldest revision may lack writes of the session that the log committed only recently.
         let oldest = if has_dots(scan, ranges) {
             newest
@@ -223,11 +202,7 @@ impl Scanner {
                 }
                 let lower_bound = Revision(now.saturating_sub(allowed / 2).0);
                 let oldest_age = now.saturating_duration_since(Timestamp(oldest.0));
-                let at = if oldest_age <= allowed {
-                    oldest
-                } else {
-                    lower_bound.max(oldest)
-                };
+                let at = if oldest_age <= allowed { oldest } else { lower_bound.max(oldest) };
                 // The bound may be longer than the history.
                 let spread = Duration::from_micros(newest.0.saturating_sub(at.0));
                 if spread > scan.keyspace.options.history / 2 {
@@ -239,9 +214,9 @@ impl Scanner {
             ReadLevel::Session
             | ReadLevel::Stale
             | ReadLevel::Eventual(_)
-            | ReadLevel::StrictEventual(_) => Ok(self
-                .readable_revision(scan, ranges, oldest, newest.max(oldest))
-                .await),
+            | ReadLevel::StrictEventual(_) => {
+                Ok(self.readable_revision(scan, ranges, oldest, newest.max(oldest)).await)
+            }
         }
     }
 
@@ -281,8 +256,7 @@ impl Scanner {
         bounds: &Bounds,
         others: &[v1::KeyspaceInterval],
     ) -> Result<Revision, GatewayError> {
-        self.await_session_writes(scan, &ranges_within(scan.keyspace, bounds))
-            .await?;
+        self.await_session_writes(scan, &ranges_within(scan.keyspace, bounds)).await?;
         loop {
             let catalog = self.node.catalog();
             let mut intervals = vec![(keyspace(&catalog, &scan.keyspace.name)?, bounds.clone())];
@@ -302,11 +276,7 @@ impl Scanner {
             }
             let ranges: Vec<_> = ranges.into_values().collect();
             let deadline = scan.context.deadline;
-            match self
-                .snapshots
-                .linearizable_revision(&ranges, deadline)
-                .await
-            {
+            match self.snapshots.linearizable_revision(&ranges, deadline).await {
                 // The caller retries only for ranges of the scan's own keyspace.
                 Err(GatewayError::RangeEnded { range, .. }) if !scan.context.is_expired() => {
                     self.router.wait_for_successors(range).await;
@@ -342,11 +312,8 @@ impl Scanner {
     ) -> Result<Vec<Revision>, GatewayError> {
         // The rows do not matter, only the revision at which they were read.
         let limit = PageLimit { rows: 1, bytes: 1 };
-        let empty_bounds = Bounds {
-            start: Bytes::new(),
-            end: Bytes::from_static(&[0]),
-            reverse: false,
-        };
+        let empty_bounds =
+            Bounds { start: Bytes::new(), end: Bytes::from_static(&[0]), reverse: false };
         let mut requests = Vec::with_capacity(ranges.len());
         for range in ranges {
             requests.push(self.range_page(scan, range, &empty_bounds, None, limit));
@@ -368,11 +335,8 @@ impl Scanner {
         timeout: Duration,
     ) -> Result<(), GatewayError> {
         let limit = PageLimit { rows: 1, bytes: 1 };
-        let empty_bounds = Bounds {
-            start: Bytes::new(),
-            end: Bytes::from_static(&[0]),
-            reverse: false,
-        };
+        let empty_bounds =
+            Bounds { start: Bytes::new(), end: Bytes::from_static(&[0]), reverse: false };
         let now = Instant::now();
         let until = now + timeout.min(scan.context.deadline.saturating_duration_since(now) / 2);
         let scan = Scan {
@@ -415,9 +379,8 @@ impl Scanner {
             page_rows.has_more = !page.next_page_token.is_empty();
             page_rows.receipts.push(std::mem::take(page.receipt()));
             remaining.rows = remaining.rows.saturating_sub(page.entries.len());
-            remaining.bytes = remaining
-                .bytes
-                .saturating_sub(page.entries.iter().map(row_bytes).sum());
+            remaining.bytes =
+                remaining.bytes.saturating_sub(page.entries.iter().map(row_bytes).sum());
             page_rows.entries.extend(page.entries);
             if page_rows.has_more {
                 break;
@@ -469,9 +432,7 @@ impl Scanner {
                 }
                 Next::Fetch(source) => {
                     let bounds = next_bounds[source].clone();
-                    let page = self
-                        .range_page(scan, ranges[source], &bounds, at, share)
-                        .await?;
+                    let page = self.range_page(scan, ranges[source], &bounds, at, share).await?;
                     let page = surplus.count(page);
                     add_page(&mut page_rows, &mut merge, &mut next_bounds, source, page);
                     if surplus.take_due() {
@@ -498,10 +459,8 @@ impl Scanner {
     ) -> Result<v1::ScanResponse, GatewayError> {
         let request = || Request::Scan(scan.to_wire(bounds, at, limit));
         if let Some(copies) = scan.copies() {
-            if let Some(page) = self
-                .router
-                .forward_page(range, &scan.context, copies, request)
-                .await?
+            if let Some(page) =
+                self.router.forward_page(range, &scan.context, copies, request).await?
             {
                 return Ok(page);
             }
@@ -509,14 +468,10 @@ impl Scanner {
         }
         let serve_local = |group: Arc<Group>| async move {
             let snapshot = self.strong.await_page_snapshot(scan, &group, at).await?;
-            let page = self
-                .strong
-                .read_local_page(scan, range, bounds, &group, snapshot, limit);
+            let page = self.strong.read_local_page(scan, range, bounds, &group, snapshot, limit);
             page.await.map_err(AttemptError::Rejected)
         };
-        self.router
-            .route(&scan.route_params(range, at), serve_local, request)
-            .await
+        self.router.route(&scan.route_params(range, at), serve_local, request).await
     }
 }
 
@@ -546,9 +501,7 @@ pub(crate) fn row_bytes(row: &v1::KeyValue) -> usize {
 }
 
 pub(crate) fn no_history(scan: &Scan<'_>) -> GatewayError {
-    GatewayError::NoHistory {
-        keyspace: scan.keyspace.name.clone(),
-    }
+    GatewayError::NoHistory { keyspace: scan.keyspace.name.clone() }
 }
 
 /// The ranges with keys within the bounds, in the order in which they are read.
@@ -562,11 +515,8 @@ pub(crate) fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> 
             quorate_types::user_interval(keyspace.id, None, &bounds.start, &bounds.end)
         }
     };
-    let mut ranges: Vec<_> = keyspace
-        .ranges
-        .iter()
-        .filter(|range| range.interval.overlaps(&requested))
-        .collect();
+    let mut ranges: Vec<_> =
+        keyspace.ranges.iter().filter(|range| range.interval.overlaps(&requested)).collect();
     if bounds.reverse {
         ranges.reverse();
     }
@@ -598,9 +548,7 @@ pub(crate) fn bounds_of(
 
 /// Merges the receipts of several ranges.
 pub(crate) fn merge_receipts(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
-    let token = scan
-        .session
-        .merge_tokens(receipts.iter().map(|receipt| &receipt.session_token));
+    let token = scan.session.merge_tokens(receipts.iter().map(|receipt| &receipt.session_token));
     let all = receipts.into_iter().reduce(receipt::merge);
     v1::Receipt {
         session_token: token,

@@ -20,10 +20,7 @@ pub(crate) struct EarlierPages {
 
 impl From<&PageToken> for EarlierPages {
     fn from(token: &PageToken) -> EarlierPages {
-        EarlierPages {
-            at: token.at,
-            rung: if token.at.is_none() { 0 } else { token.bucket },
-        }
+        EarlierPages { at: token.at, rung: if token.at.is_none() { 0 } else { token.bucket } }
     }
 }
 
@@ -41,14 +38,9 @@ impl EarlierPages {
     pub(crate) fn next_rung(self, plan: &ReadPlan, level: ReadLevel) -> u16 {
         let failed = plan.rungs().take_while(|rung| rung.level != level);
         let failed = failed.filter(|rung| {
-            !matches!(
-                rung.level,
-                ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_)
-            )
+            !matches!(rung.level, ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_))
         });
-        u16::try_from(failed.count())
-            .unwrap_or(u16::MAX)
-            .max(self.rung)
+        u16::try_from(failed.count()).unwrap_or(u16::MAX).max(self.rung)
     }
 
     /// Makes a page's receipt describe its snapshot as of the first page's request. `requested_at` is the

@@ -13,10 +13,7 @@ use crate::scan::Scanner;
 
 /// The error of a node that cannot obtain the key. The client may retry.
 fn key_unavailable() -> GatewayError {
-    GatewayError::NoMajority {
-        range: RangeId::META,
-        missing: Vec::new(),
-    }
+    GatewayError::NoMajority { range: RangeId::META, missing: Vec::new() }
 }
 
 impl Scanner {
@@ -31,9 +28,9 @@ impl Scanner {
         if secret.is_empty() {
             // Earlier releases created the key only with the first password.
             let random = random_bytes::<32>(&self.node);
-            let updated = self.node.update_catalog(deadline, |base| {
-                Ok(with_session_key(next_epoch(base), &random))
-            });
+            let updated = self
+                .node
+                .update_catalog(deadline, |base| Ok(with_session_key(next_epoch(base), &random)));
             let updated = updated.await.map_err(|_| key_unavailable())?;
             secret = updated.access().session_key().clone();
         }
@@ -54,8 +51,7 @@ impl Scanner {
         if secret.is_empty() {
             return Err(key_unavailable());
         }
-        opaque::decrypt(secret, encrypted).ok_or(GatewayError::PageToken {
-            problem: "malformed token",
-        })
+        opaque::decrypt(secret, encrypted)
+            .ok_or(GatewayError::PageToken { problem: "malformed token" })
     }
 }

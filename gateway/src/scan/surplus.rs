@@ -20,10 +20,7 @@ pub(crate) struct Surplus {
 impl Surplus {
     /// For ranges that are each asked for `share_bytes`.
     pub(crate) fn new(share_bytes: usize) -> Surplus {
-        Surplus {
-            share_bytes,
-            bytes: 0,
-        }
+        Surplus { share_bytes, bytes: 0 }
     }
 
     /// Counts a page. An oversized one is copied, so that each of its values can be freed by itself.

@@ -46,10 +46,7 @@ pub struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// The limits of a gRPC port, if the process may open enough files.
-    pub const GRPC: ConnectionLimits = ConnectionLimits {
-        clients: 4096,
-        reserved: 256,
-    };
+    pub const GRPC: ConnectionLimits = ConnectionLimits { clients: 4096, reserved: 256 };
 
     /// The number of file descriptors that the connections need.
     pub const fn total(self) -> usize {
@@ -92,23 +89,14 @@ impl Pool {
         let now = Instant::now();
         let idle_time =
             |state: &ConnectionState| state.idle_time(now).filter(|time| *time >= idle_min);
-        if self
-            .searched_at
-            .is_none_or(|at| now - at >= SEARCH_INTERVAL)
-        {
+        if self.searched_at.is_none_or(|at| now - at >= SEARCH_INTERVAL) {
             let members = self.members.iter();
-            self.idle = members
-                .filter_map(|(id, state)| Some((idle_time(state)?, *id)))
-                .collect();
+            self.idle = members.filter_map(|(id, state)| Some((idle_time(state)?, *id))).collect();
             self.idle.sort_unstable();
             self.searched_at = Some(now);
         }
         while let Some((_, id)) = self.idle.pop() {
-            if self
-                .members
-                .get(&id)
-                .is_some_and(|state| idle_time(state).is_some())
-            {
+            if self.members.get(&id).is_some_and(|state| idle_time(state).is_some()) {
                 return self.members.remove(&id);
             }
         }
@@ -149,12 +137,7 @@ impl Connections {
         table.next_id += 1;
         table.unadmitted.members.insert(id, state.clone());
         self.open.increment(1);
-        Registration {
-            id,
-            state,
-            connections: self.clone(),
-            _socket: socket,
-        }
+        Registration { id, state, connections: self.clone(), _socket: socket }
     }
 
     /// Closes a pool's longest idle connection. Returns whether there was one.
@@ -170,11 +153,7 @@ impl Connections {
     /// call this only on a thread that may block.
     pub(super) fn close_unless(&self, accepts: impl Fn(&[CertificateDer<'_>]) -> bool) {
         let table = self.table.lock();
-        let all = table
-            .clients
-            .members
-            .values()
-            .chain(table.unadmitted.members.values());
+        let all = table.clients.members.values().chain(table.unadmitted.members.values());
         let all: Vec<_> = all.cloned().collect();
         drop(table);
         // Most callers have several connections.
@@ -341,10 +320,7 @@ impl ConnectionState {
 mod tests {
     use super::*;
 
-    const LIMITS: ConnectionLimits = ConnectionLimits {
-        clients: 2,
-        reserved: 1,
-    };
+    const LIMITS: ConnectionLimits = ConnectionLimits { clients: 2, reserved: 1 };
 
     fn is_open(connection: &Registration) -> bool {
         connection.state.check_open(Waker::noop()).is_ok()
@@ -370,11 +346,7 @@ mod tests {
         assert!(client.admit());
         let _exchange = peer.start_request();
         let silent = port.register().await;
-        assert!(
-            timeout(UNADMITTED_IDLE_MIN / 2, port.register())
-                .await
-                .is_err()
-        );
+        assert!(timeout(UNADMITTED_IDLE_MIN / 2, port.register()).await.is_err());
         assert!(is_open(&silent));
         // The socket counts until it is really closed.
         assert!(timeout(CLIENT_IDLE_MIN, port.register()).await.is_err());

@@ -55,9 +55,7 @@ pub fn data_services(gateway: &Gateway) -> Services {
         .add_service(kv)
         .add_service(watch)
         .add_service(lease)
-        .add_service(AccessServer::new(AccessService(
-            gateway.authorizer().clone(),
-        )))
+        .add_service(AccessServer::new(AccessService(gateway.authorizer().clone())))
 }
 
 /// Serves calls on a listener until `stopped`, then waits for the calls in flight.

@@ -52,10 +52,7 @@ async fn accept_connections(
     let port = service.name;
 
     if let Some(tls) = &listener.tls {
-        tokio::spawn(enforce_certificate_changes(
-            tls.clone(),
-            connections.clone(),
-        ));
+        tokio::spawn(enforce_certificate_changes(tls.clone(), connections.clone()));
     }
     loop {
         let (tcp, address) = match listener.tcp.accept().await {
@@ -87,11 +84,7 @@ async fn serve_connection(
 ) -> Result<(), BoxError> {
     tcp.set_nodelay(true)?;
     let quota = Arc::new(ReadQuota::unlimited());
-    let socket = Socket {
-        tcp,
-        state: registration.state.clone(),
-        quota: quota.clone(),
-    };
+    let socket = Socket { tcp, state: registration.state.clone(), quota: quota.clone() };
     let mut prefix = Vec::new();
     let open = async {
         let established = Connection::establish(socket, tls.as_ref()).await;
@@ -111,12 +104,7 @@ async fn serve_connection(
     };
     let is_http2 = service.versions == HttpVersions::Http2 || prefix == HTTP2_PREFIX;
     let stream = Replay::new(prefix, connection);
-    let session = Session {
-        service,
-        registration,
-        quota,
-        caller,
-    };
+    let session = Session { service, registration, quota, caller };
     if is_http2 {
         Ok(Box::pin(http2::serve(stream, &session, stopping)).await?)
     } else {
@@ -162,9 +150,7 @@ mod tests {
         let test = async {
             let mut idle = TcpStream::connect(address).await.unwrap();
             let mut busy = TcpStream::connect(address).await.unwrap();
-            busy.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-                .await
-                .unwrap();
+            busy.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
             barrier.wait().await;
             drop(stop);
             assert_eq!(idle.read(&mut [0]).await.unwrap(), 0);

@@ -88,15 +88,9 @@ pub(super) async fn serve(
 async fn respond(call: Call, quota: Arc<ReadQuota>) -> Result<Response<ResponseBody>, Infallible> {
     let mut response = call.response.await;
     if call.is_last {
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    Ok(response.map(|body| ResponseBody {
-        body,
-        quota,
-        _guard: call.guard,
-    }))
+    Ok(response.map(|body| ResponseBody { body, quota, _guard: call.guard }))
 }
 
 /// A response's body. When it is dropped, the connection waits for the next request.

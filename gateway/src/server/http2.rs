@@ -80,9 +80,7 @@ async fn accept_calls(
         connection = handshake => connection?,
         _ = &mut stopped => return Ok(()),
     };
-    let pings = connection
-        .ping_pong()
-        .expect("the handle is taken only here");
+    let pings = connection.ping_pong().expect("the handle is taken only here");
     let mut silent = pin!(wait_until_silent(pings, &session.quota));
     let mut bodies = RequestBodies::default();
     session.quota.set(BATCH_BYTES);
@@ -101,10 +99,7 @@ async fn accept_calls(
                 }
                 Poll::Pending => return silent.as_mut().poll(task).map(Ok),
             };
-            if sender
-                .poll_reset(&mut Context::from_waker(Waker::noop()))
-                .is_ready()
-            {
+            if sender.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 continue;
             }
             let call = session.start(request.map(|stream| bodies.add(stream)));

@@ -131,10 +131,6 @@ impl Kv for KvService {
         request: tonic::Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<ResponseStream>, Status> {
         let principal = Principal::from_extensions(request.extensions()).per_request();
-        Ok(Response::new(pipeline::run(
-            self.gateway.clone(),
-            principal,
-            request.into_inner(),
-        )))
+        Ok(Response::new(pipeline::run(self.gateway.clone(), principal, request.into_inner())))
     }
 }

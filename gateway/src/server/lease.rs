@@ -62,13 +62,8 @@ impl Lease for LeaseService {
             async move {
                 let now = Instant::now();
                 let context = Context::new(now, deadline::for_pipelined(0, now)?);
-                serve_typed(
-                    &gateway,
-                    &principal,
-                    &mut Request::LeaseKeepAlive(request?),
-                    context,
-                )
-                .await
+                serve_typed(&gateway, &principal, &mut Request::LeaseKeepAlive(request?), context)
+                    .await
             }
         });
         let responses = responses.buffer_unordered(KEEP_ALIVES_IN_FLIGHT_MAX);

@@ -48,10 +48,7 @@ impl PeerHandlers {
 impl Handler {
     /// Creates a handler that serves for as long as the gateway exists.
     pub fn new(gateway: &Gateway, handlers: PeerHandlers) -> Handler {
-        Handler {
-            gateway: gateway.downgrade(),
-            handlers,
-        }
+        Handler { gateway: gateway.downgrade(), handlers }
     }
 }
 
@@ -67,17 +64,9 @@ impl ForwardHandler for Handler {
             && forward.incarnation != gateway.node().incarnation()
             && !is_planted(Bug::ForwardToAnyProcess)
         {
-            return ForwardResponse {
-                has_restarted: true,
-                ..ForwardResponse::default()
-            };
+            return ForwardResponse { has_restarted: true, ..ForwardResponse::default() };
         }
-        let Some(v1::PipelineRequest {
-            id,
-            request: Some(request),
-            ..
-        }) = forward.request
-        else {
+        let Some(v1::PipelineRequest { id, request: Some(request), .. }) = forward.request else {
             return error_response(GatewayError::internal("the forwarded request is empty"));
         };
         let arrived = Instant::now();
@@ -141,23 +130,13 @@ impl ForwardHandler for Handler {
 }
 
 fn success_response(id: u64, response: Response) -> ForwardResponse {
-    let response = v1::PipelineResponse {
-        id,
-        response: Some(response),
-    };
-    ForwardResponse {
-        response: Some(response),
-        ..ForwardResponse::default()
-    }
+    let response = v1::PipelineResponse { id, response: Some(response) };
+    ForwardResponse { response: Some(response), ..ForwardResponse::default() }
 }
 
 fn error_response(error: GatewayError) -> ForwardResponse {
     let leader_hint = error.leader_hint().map_or(0, |hint| hint.0);
     let response = Some(Response::Error(v1::Error::from(error)));
     let response = v1::PipelineResponse { id: 0, response };
-    ForwardResponse {
-        response: Some(response),
-        leader_hint,
-        ..ForwardResponse::default()
-    }
+    ForwardResponse { response: Some(response), leader_hint, ..ForwardResponse::default() }
 }

@@ -72,12 +72,10 @@ impl Stream for ResponseStream {
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
         // Dequeuing a response releases its permit and its bytes.
-        self.queue
-            .poll_recv(task)
-            .map_ok(|queued| v1::PipelineResponse {
-                id: queued.id,
-                response: Some(*queued.response),
-            })
+        self.queue.poll_recv(task).map_ok(|queued| v1::PipelineResponse {
+            id: queued.id,
+            response: Some(*queued.response),
+        })
     }
 }
 
@@ -165,14 +163,10 @@ async fn serve(
     let deadline = deadline::for_pipelined(request.timeout_ms, now)?;
     let problem =
         "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
-    let request = request
-        .request
-        .as_mut()
-        .ok_or_else(|| GatewayError::field("request", problem))?;
+    let request =
+        request.request.as_mut().ok_or_else(|| GatewayError::field("request", problem))?;
     let context = Context::new(now, deadline);
-    gateway
-        .authorize_and_serve(principal, request, context)
-        .await
+    gateway.authorize_and_serve(principal, request, context).await
 }
 
 /// Prepares a response for the queue, or replaces it with an error if the stream's byte limit is exceeded.
@@ -180,12 +174,7 @@ fn prepare_for_queue(
     completed: CompletedRequest,
     unread_bytes: &Arc<AtomicUsize>,
 ) -> QueuedResponse {
-    let CompletedRequest {
-        id,
-        mut response,
-        effect,
-        permit,
-    } = completed;
+    let CompletedRequest { id, mut response, effect, permit } = completed;
     let mut bytes = payload_bytes(&response);
     let waiting = unread_bytes.load(Ordering::Relaxed);
     if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_RESPONSE_BYTES_MAX {
@@ -202,10 +191,7 @@ fn prepare_for_queue(
         id,
         response,
         _permit: permit,
-        _bytes: UnreadBytes {
-            total: Arc::clone(unread_bytes),
-            bytes,
-        },
+        _bytes: UnreadBytes { total: Arc::clone(unread_bytes), bytes },
     }
 }
 

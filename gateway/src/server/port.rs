@@ -73,12 +73,7 @@ fn refuse(request: &Request) -> Response {
         // they would stay.
         return Status::unavailable(PORT_FULL_MESSAGE).into_http();
     }
-    (
-        StatusCode::SERVICE_UNAVAILABLE,
-        [(RETRY_AFTER, "1")],
-        PORT_FULL_MESSAGE,
-    )
-        .into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], PORT_FULL_MESSAGE).into_response()
 }
 
 /// The context of one connection's requests.
@@ -103,11 +98,7 @@ impl Session {
     pub(super) fn start(&self, mut request: Request) -> Call {
         let (service, guard) = (&self.service, self.registration.start_request());
         let is_served = (service.is_exempt)(request.uri().path()) || self.registration.admit();
-        let handler = if is_served {
-            &service.handler
-        } else {
-            &service.refusal
-        };
+        let handler = if is_served { &service.handler } else { &service.refusal };
         request.extensions_mut().insert(self.caller.clone());
         let response = if is_served && is_watch(request.uri().path()) {
             let track = self.registration.track_watch();
@@ -115,11 +106,7 @@ impl Session {
         } else {
             handler.run(request)
         };
-        Call {
-            response,
-            guard,
-            is_last: self.registration.uses_reserve(),
-        }
+        Call { response, guard, is_last: self.registration.uses_reserve() }
     }
 }
 

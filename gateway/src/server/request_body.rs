@@ -60,9 +60,8 @@ struct UnreadData {
 impl UnreadData {
     fn compact(&mut self) {
         // h2 has woken the reader for each frame, and reports the end or an error again.
-        while let Poll::Ready(Some(Ok(data))) = self
-            .stream
-            .poll_data(&mut Context::from_waker(&self.reader))
+        while let Poll::Ready(Some(Ok(data))) =
+            self.stream.poll_data(&mut Context::from_waker(&self.reader))
         {
             if self.tail.is_empty() && data.len() >= CHUNK_MIN_BYTES {
                 self.chunks.push_back(data);
@@ -70,8 +69,7 @@ impl UnreadData {
             }
             self.tail.extend_from_slice(&data);
             if self.tail.len() >= CHUNK_MIN_BYTES {
-                self.chunks
-                    .push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
+                self.chunks.push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
             }
         }
     }

@@ -21,10 +21,7 @@ pub(super) struct ReadQuota {
 
 impl ReadQuota {
     pub(super) fn unlimited() -> ReadQuota {
-        ReadQuota {
-            bytes: AtomicUsize::new(usize::MAX),
-            has_read: AtomicBool::new(false),
-        }
+        ReadQuota { bytes: AtomicUsize::new(usize::MAX), has_read: AtomicBool::new(false) }
     }
 
     pub(super) fn set(&self, bytes: usize) {

@@ -21,13 +21,7 @@ pub(crate) async fn unary<T, A: OperationResponse>(
     let deadline = deadline::for_call(request.metadata(), now)?;
     let principal = Principal::from_extensions(request.extensions()).per_request();
     let mut request = wrap(request.into_inner());
-    let typed = serve_typed(
-        gateway,
-        &principal,
-        &mut request,
-        Context::new(now, deadline),
-    )
-    .await?;
+    let typed = serve_typed(gateway, &principal, &mut request, Context::new(now, deadline)).await?;
     Ok(Response::new(typed))
 }
 
@@ -38,9 +32,7 @@ pub(crate) async fn serve_typed<A: OperationResponse>(
     request: &mut Request,
     context: Context,
 ) -> Result<A, Status> {
-    let response = gateway
-        .authorize_and_serve(principal, request, context)
-        .await?;
+    let response = gateway.authorize_and_serve(principal, request, context).await?;
     let typed = A::unpack(*response);
     Ok(typed.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

@@ -60,13 +60,7 @@ struct Message {
 impl WatchBacklog {
     /// Counts the messages of a watch's response.
     pub(super) fn track(self, body: Body, connection: Arc<ConnectionState>) -> Body {
-        Body::new(WatchBody {
-            body,
-            backlog: self,
-            connection,
-            first_id: None,
-            pause: None,
-        })
+        Body::new(WatchBody { body, backlog: self, connection, first_id: None, pause: None })
     }
 
     /// The connections to close so that the stalled watches are within their limits. May have duplicates.
@@ -126,13 +120,7 @@ impl WatchBody {
         };
         unsent.messages.insert(id, message);
         drop(unsent);
-        with_guard(
-            data,
-            MessageGuard {
-                backlog: self.backlog.clone(),
-                id,
-            },
-        )
+        with_guard(data, MessageGuard { backlog: self.backlog.clone(), id })
     }
 }
 

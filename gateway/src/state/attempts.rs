@@ -37,10 +37,7 @@ impl Drop for AttemptGuard<'_> {
 impl CoordinatedAttempts {
     pub(crate) fn begin(&self, attempt: Attempt) -> AttemptGuard<'_> {
         self.in_progress.lock().insert(attempt);
-        AttemptGuard {
-            attempts: self,
-            attempt,
-        }
+        AttemptGuard { attempts: self, attempt }
     }
 
     pub(crate) fn is_in_progress(&self, attempt: Attempt) -> bool {

@@ -103,9 +103,7 @@ impl FromStr for AuditPolicy {
 impl AuditPolicy {
     /// Whether the policy audits nothing.
     pub fn is_off(&self) -> bool {
-        self.rules
-            .iter()
-            .all(|rule| rule.audited == AuditLevel::Off)
+        self.rules.iter().all(|rule| rule.audited == AuditLevel::Off)
     }
 
     pub(crate) fn should_log(&self, need: &Requirement<'_>) -> bool {
@@ -130,11 +128,8 @@ impl AuditPolicy {
 
     fn should_log_keys(&self, keyspace: &str, keys: &Keys, permission: Permission) -> bool {
         let min_level = AuditLevel::required_for(permission);
-        let applies = |rule: &&Rule| {
-            rule.keyspace
-                .as_deref()
-                .is_none_or(|applies| applies == keyspace)
-        };
+        let applies =
+            |rule: &&Rule| rule.keyspace.as_deref().is_none_or(|applies| applies == keyspace);
         let rules = self.rules.iter().filter(applies);
         let covers_history = |rule: &Rule| {
             rule.audited >= min_level && rule.histories.iter().any(|dir| keys.overlaps_prefix(dir))
@@ -144,13 +139,10 @@ impl AuditPolicy {
         }
         let (enclosing, others): (Vec<&Rule>, Vec<&Rule>) =
             rules.partition(|rule| keys.is_covered_by([Keys::Prefix(rule.prefix.clone())].iter()));
-        let closest = enclosing
-            .into_iter()
-            .max_by_key(|rule| (rule.keyspace.is_some(), rule.prefix.len()));
+        let closest =
+            enclosing.into_iter().max_by_key(|rule| (rule.keyspace.is_some(), rule.prefix.len()));
         // Rules for narrower prefixes also apply if the call's keys overlap them.
-        let mut overlapping = others
-            .into_iter()
-            .filter(|rule| keys.overlaps_prefix(&rule.prefix));
+        let mut overlapping = others.into_iter().filter(|rule| keys.overlaps_prefix(&rule.prefix));
         closest.is_some_and(|rule| rule.audited >= min_level)
             || overlapping.any(|rule| rule.audited >= min_level)
     }
@@ -174,9 +166,8 @@ mod tests {
 
     #[test]
     fn longest_prefix_wins_and_overlapping_rules_apply() {
-        let policy: AuditPolicy = "admin,orders=writes,orders/pay/=all,orders/tmp/=off"
-            .parse()
-            .unwrap();
+        let policy: AuditPolicy =
+            "admin,orders=writes,orders/pay/=all,orders/tmp/=off".parse().unwrap();
         let should_log = |keyspace: &str, keys, permission| {
             policy.should_log(&Requirement::Keys(keyspace.into(), keys, permission))
         };

@@ -63,8 +63,7 @@ impl Account {
     fn drain(&mut self) {
         let now = Instant::now();
         let elapsed = now - self.drained_at.replace(now).unwrap_or(now);
-        self.requests
-            .drain(self.limits.requests_per_second, elapsed);
+        self.requests.drain(self.limits.requests_per_second, elapsed);
         self.bytes.drain(self.limits.bytes_per_second, elapsed);
     }
 
@@ -74,25 +73,15 @@ impl Account {
         let rate_exceeded = |bucket: &LeakyBucket, rate| bucket.wait_time(rate).and(rate);
         let count_exceeded = |count, limit: Option<u64>| limit.filter(|limit| count >= *limit);
         let all = [
-            (
-                rate_exceeded(&self.requests, limits.requests_per_second),
-                "requests per second",
-            ),
-            (
-                rate_exceeded(&self.bytes, limits.bytes_per_second),
-                "bytes per second",
-            ),
+            (rate_exceeded(&self.requests, limits.requests_per_second), "requests per second"),
+            (rate_exceeded(&self.bytes, limits.bytes_per_second), "bytes per second"),
             (
                 count_exceeded(self.requests_in_flight, limits.requests_in_flight),
                 "requests in flight",
             ),
-            (
-                count_exceeded(self.bytes_in_flight, limits.bytes_in_flight),
-                "bytes in flight",
-            ),
+            (count_exceeded(self.bytes_in_flight, limits.bytes_in_flight), "bytes in flight"),
         ];
-        all.into_iter()
-            .find_map(|(limit, unit)| Some(format!("{} {unit}", limit?)))
+        all.into_iter().find_map(|(limit, unit)| Some(format!("{} {unit}", limit?)))
     }
 }
 
@@ -132,10 +121,7 @@ impl Accounts {
         admitted.map(Some).map_err(|limit| {
             let name = user.name().to_owned();
             metrics::counter!("quorate_user_limited_total", "user" => name).increment(1);
-            overloaded(
-                "your user's usage of this node (`quorate user limit`)",
-                limit,
-            )
+            overloaded("your user's usage of this node (`quorate user limit`)", limit)
         })
     }
 
@@ -149,18 +135,13 @@ impl Accounts {
         from: IpAddr,
     ) -> Result<[InFlight; 2], GatewayError> {
         let acquire = |key, limit_in_flight| {
-            let limits = UserLimits {
-                requests_in_flight: Some(limit_in_flight),
-                ..UserLimits::default()
-            };
+            let limits =
+                UserLimits { requests_in_flight: Some(limit_in_flight), ..UserLimits::default() };
             let acquired = self.acquire(key, limits, 1);
             acquired.map_err(|limit| overloaded("the number of unauthenticated calls", limit))
         };
         Ok([
-            acquire(
-                AccountKey::Address(from),
-                UNAUTHENTICATED_CALLS_PER_ADDRESS_MAX,
-            )?,
+            acquire(AccountKey::Address(from), UNAUTHENTICATED_CALLS_PER_ADDRESS_MAX)?,
             acquire(AccountKey::Unauthenticated, UNAUTHENTICATED_CALLS_MAX)?,
         ])
     }
@@ -180,21 +161,14 @@ impl Accounts {
         }
         account.requests.0 += operations.max(1) as f64;
         account.requests_in_flight += 1;
-        let meter = Meter {
-            accounts: self.clone(),
-            key,
-        };
+        let meter = Meter { accounts: self.clone(), key };
         Ok(InFlight { meter, bytes: 0 })
     }
 }
 
 /// Builds an `OVERLOADED` error for a request that had no effect. `limit` includes its unit.
 pub(crate) fn overloaded(resource: &'static str, limit: String) -> GatewayError {
-    GatewayError::Overloaded {
-        what: resource,
-        limit: limit.into(),
-        effect: Effect::None,
-    }
+    GatewayError::Overloaded { what: resource, limit: limit.into(), effect: Effect::None }
 }
 
 impl Meter {
@@ -247,16 +221,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rate_limit_allows_a_burst_of_one_second() {
-        let limits = UserLimits {
-            requests_per_second: Some(100),
-            ..UserLimits::default()
-        };
+        let limits = UserLimits { requests_per_second: Some(100), ..UserLimits::default() };
         let accounts = Accounts::default();
-        let admitted = |key| {
-            (0..1000)
-                .filter(|_| accounts.acquire(key, limits, 1).is_ok())
-                .count()
-        };
+        let admitted = |key| (0..1000).filter(|_| accounts.acquire(key, limits, 1).is_ok()).count();
         assert_eq!(admitted(ANN), 100);
         assert_eq!(admitted(AccountKey::User(Author(2))), 100);
         advance(Duration::from_millis(250)).await;
@@ -267,18 +234,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_response_is_admitted_and_charged_afterwards() {
-        let limits = UserLimits {
-            bytes_per_second: Some(1000),
-            ..UserLimits::default()
-        };
+        let limits = UserLimits { bytes_per_second: Some(1000), ..UserLimits::default() };
         let accounts = Accounts::default();
         let pause = accounts.acquire(ANN, limits, 1).unwrap().meter.charge(4999);
         assert_eq!(pause, Some(Duration::from_secs(4)));
         advance(Duration::from_secs(3)).await;
-        assert_eq!(
-            accounts.acquire(ANN, limits, 1).unwrap_err(),
-            "1000 bytes per second"
-        );
+        assert_eq!(accounts.acquire(ANN, limits, 1).unwrap_err(), "1000 bytes per second");
         advance(Duration::from_secs(1)).await;
         assert!(accounts.acquire(ANN, limits, 1).is_ok());
     }

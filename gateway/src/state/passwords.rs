@@ -50,19 +50,13 @@ struct Failures(HashMap<FailureKey, (Instant, u32)>);
 impl Failures {
     /// Refuses a login whose counters, for the user and for the address, have reached a limit.
     fn check(&self, keys: &[FailureKey; 2]) -> Result<(), GatewayError> {
-        for (key, limit) in keys
-            .iter()
-            .zip([FAILURES_PER_USER_MAX, FAILURES_PER_ADDRESS_MAX])
-        {
+        for (key, limit) in keys.iter().zip([FAILURES_PER_USER_MAX, FAILURES_PER_ADDRESS_MAX]) {
             let counter = self.0.get(key);
             if counter
                 .is_some_and(|(since, count)| since.elapsed() < FAILURE_WINDOW && *count >= limit)
             {
                 let limit = format!("{limit} per minute");
-                return Err(overloaded(
-                    "the number of failed logins from your address",
-                    limit,
-                ));
+                return Err(overloaded("the number of failed logins from your address", limit));
             }
         }
         Ok(())
@@ -72,15 +66,11 @@ impl Failures {
     fn charge(&mut self, keys: &[FailureKey; 2]) -> Result<(), GatewayError> {
         self.check(keys)?;
         if !self.has_capacity_for(keys) {
-            self.0
-                .retain(|_, (since, _)| since.elapsed() < FAILURE_WINDOW);
+            self.0.retain(|_, (since, _)| since.elapsed() < FAILURE_WINDOW);
         }
         if !self.has_capacity_for(keys) {
             let limit = FAILURE_COUNTERS_MAX.to_string();
-            return Err(overloaded(
-                "the number of clients with failed logins",
-                limit,
-            ));
+            return Err(overloaded("the number of clients with failed logins", limit));
         }
         for key in keys {
             let (since, count) = self.0.entry(*key).or_insert((Instant::now(), 0));
@@ -112,10 +102,7 @@ impl Failures {
 
 impl Default for Passwords {
     fn default() -> Passwords {
-        Passwords {
-            slots: Arc::new(Semaphore::new(HASHES_MAX)),
-            failures: Arc::default(),
-        }
+        Passwords { slots: Arc::new(Semaphore::new(HASHES_MAX)), failures: Arc::default() }
     }
 }
 
@@ -138,8 +125,7 @@ impl Passwords {
             let problem = format!("must be 1 to {PASSWORD_MAX_BYTES} bytes long");
             return Err(GatewayError::field("password", problem));
         }
-        self.run_in_slot(move || hash_password(&password, &salt))
-            .await?
+        self.run_in_slot(move || hash_password(&password, &salt)).await?
     }
 
     /// Whether a password matches a hash. Always false if there is no hash.
@@ -154,10 +140,7 @@ impl Passwords {
         password: String,
         hash: Option<String>,
     ) -> Result<bool, GatewayError> {
-        let keys = [
-            (address, Some(stable_hash(user.as_bytes()))),
-            (address, None),
-        ];
+        let keys = [(address, Some(stable_hash(user.as_bytes()))), (address, None)];
         self.failures.lock().check(&keys)?;
         // No password is this long, so the attempt is not a guess. It must not use up counters for free.
         if password.len() > PASSWORD_MAX_BYTES {
@@ -185,10 +168,7 @@ impl Passwords {
             tokio::time::timeout(SLOT_WAIT_MAX, Arc::clone(&self.slots).acquire_owned()).await;
         let Ok(permit) = permit else {
             let limit = HASHES_MAX.to_string();
-            return Err(overloaded(
-                "the number of concurrent password checks",
-                limit,
-            ));
+            return Err(overloaded("the number of concurrent password checks", limit));
         };
         // The task owns the permit, because it keeps running if the caller disconnects.
         let work = move || {
@@ -212,9 +192,7 @@ fn matches_hash(password: &str, hash: Option<&str>) -> bool {
         let _dummy_hash = hash_password(password, &DUMMY_SALT);
         return false;
     };
-    argon2id()
-        .verify_password(password.as_bytes(), &hash)
-        .is_ok()
+    argon2id().verify_password(password.as_bytes(), &hash).is_ok()
 }
 
 #[cfg(test)]
@@ -232,9 +210,7 @@ mod tests {
         let there = Some(IpAddr::from([10, 0, 0, 2]));
         let verify_login = async |address, user, password: &str, hash: &str| {
             let hash = Some(hash.to_owned());
-            passwords
-                .verify(address, user, password.to_owned(), hash)
-                .await
+            passwords.verify(address, user, password.to_owned(), hash).await
         };
         assert!(verify_login(here, "bob", "right", &hash).await.unwrap());
         // Use up the failed logins allowed for one user from this address.
@@ -244,12 +220,7 @@ mod tests {
         assert!(verify_login(here, "bob", "right", &hash).await.is_err());
         assert!(verify_login(there, "bob", "right", &hash).await.unwrap());
         assert!(verify_login(here, "ann", "right", &hash).await.unwrap());
-        assert!(
-            !passwords
-                .verify(there, "eve", "right".to_owned(), None)
-                .await
-                .unwrap()
-        );
+        assert!(!passwords.verify(there, "eve", "right".to_owned(), None).await.unwrap());
         assert!(passwords.hash(String::new(), [7; 16]).await.is_err());
     }
 

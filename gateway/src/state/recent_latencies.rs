@@ -67,11 +67,7 @@ impl RecentLatencies {
             | Response::LeaseShow(_)
             | Response::Error(_) => return,
         };
-        if !self
-            .request_count
-            .fetch_add(1, Ordering::Relaxed)
-            .is_multiple_of(SAMPLE_EVERY)
-        {
+        if !self.request_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
             return;
         }
         let Some(rung) = receipt.as_ref().and_then(|receipt| receipt.level.as_ref()) else {
@@ -99,19 +95,10 @@ mod tests {
     #[test]
     fn samples_are_per_level_and_bounded() {
         let latencies = RecentLatencies::default();
-        let rung = |level: v1::Level| v1::Rung {
-            level: level as i32,
-            ..v1::Rung::default()
-        };
+        let rung = |level: v1::Level| v1::Rung { level: level as i32, ..v1::Rung::default() };
         let get = |level, micros| {
-            let receipt = Some(v1::Receipt {
-                level: Some(rung(level)),
-                ..v1::Receipt::default()
-            });
-            let get = v1::GetResponse {
-                receipt,
-                ..v1::GetResponse::default()
-            };
+            let receipt = Some(v1::Receipt { level: Some(rung(level)), ..v1::Receipt::default() });
+            let get = v1::GetResponse { receipt, ..v1::GetResponse::default() };
             latencies.record(&Response::Get(get), Duration::from_micros(micros));
         };
         for _ in 0..RECENT_MAX * SAMPLE_EVERY as usize {
@@ -121,10 +108,7 @@ mod tests {
             get(v1::Level::Linearizable, 9);
         }
         let recent = |level| latencies.recent(RequestKind::new(false, &rung(level)));
-        assert_eq!(
-            recent(v1::Level::Stale),
-            [Duration::from_micros(1); RECENT_MAX]
-        );
+        assert_eq!(recent(v1::Level::Stale), [Duration::from_micros(1); RECENT_MAX]);
         assert_eq!(recent(v1::Level::Linearizable).len(), RECENT_MAX);
         assert!(recent(v1::Level::Bounded).is_empty());
     }

@@ -56,11 +56,7 @@ impl Window {
 
 impl SlowRequests {
     pub(crate) fn new(node: RaftNode, threshold: Duration) -> SlowRequests {
-        SlowRequests {
-            node,
-            threshold,
-            window: Mutex::default(),
-        }
+        SlowRequests { node, threshold, window: Mutex::default() }
     }
 
     /// Times a request until it is finished or dropped.
@@ -123,12 +119,10 @@ impl TimedRequest<'_> {
         let node = &self.log.node;
         let catalog = node.catalog();
         let keyspace = keyspace_of(self.request).and_then(|name| catalog.keyspace(name));
-        let range = keyspace
-            .zip(key_of(self.request))
-            .map(|(keyspace, key)| keyspace.route(key).0.id);
-        let leader = range
-            .filter(|_| receipt.is_none())
-            .and_then(|range| node.group(range)?.leader());
+        let range =
+            keyspace.zip(key_of(self.request)).map(|(keyspace, key)| keyspace.route(key).0.id);
+        let leader =
+            range.filter(|_| receipt.is_none()).and_then(|range| node.group(range)?.leader());
         let local = node.node_id().0;
         let route = match receipt.map_or(0, |it| it.node) {
             serving if serving == 0 || serving == local => local.to_string(),
@@ -176,9 +170,7 @@ fn key_of(request: &Request) -> Option<&[u8]> {
         | Request::CompareAndSet(v1::CompareAndSetRequest { key, .. })
         | Request::Update(v1::UpdateRequest { key, .. })
         | Request::History(v1::HistoryRequest { key, .. })
-        | Request::Delete(v1::DeleteRequest {
-            key, prefix: false, ..
-        }) => Some(&key[..]),
+        | Request::Delete(v1::DeleteRequest { key, prefix: false, .. }) => Some(&key[..]),
         _ => None,
     }
 }
@@ -187,9 +179,7 @@ fn key_of(request: &Request) -> Option<&[u8]> {
 fn parse_traceparent(header: &HeaderValue) -> Option<&str> {
     let (known, rest) = header.to_str().ok()?.split_at_checked(TRACEPARENT_BYTES)?;
     let is_valid = known.split('-').map(str::len).eq([2, 32, 16, 2])
-        && known
-            .bytes()
-            .all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
+        && known.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
         && (rest.is_empty() || rest.starts_with('-'));
     is_valid.then_some(known)
 }

@@ -64,15 +64,11 @@ impl StrongPath {
         let count = request.operations.len();
         let consistency = request.consistency;
         let parts = split_by_range(keyspace, request.operations, &context)?;
-        let has_writes = parts
-            .iter()
-            .any(|part| part.operations.iter().any(EncodedOperation::is_write));
+        let has_writes =
+            parts.iter().any(|part| part.operations.iter().any(EncodedOperation::is_write));
         let (plan, context) = if has_writes {
             let requested_levels = consistency.as_ref();
-            (
-                None,
-                write_context(keyspace, Operation::Write, requested_levels, context)?,
-            )
+            (None, write_context(keyspace, Operation::Write, requested_levels, context)?)
         } else {
             let mode = keyspace.options.mode;
             let requested_levels = consistency.as_ref();
@@ -86,9 +82,7 @@ impl StrongPath {
                 context,
             )
         };
-        let write_id = self
-            .causality
-            .resolve_write_id(request.request_id.as_ref())?;
+        let write_id = self.causality.resolve_write_id(request.request_id.as_ref())?;
         let session = self.causality.session(keyspace, consistency.as_ref())?;
         let batch = Batch {
             keyspace,
@@ -200,16 +194,11 @@ impl StrongPath {
             context: batch.context,
         };
         let operations = part.operations.iter_mut();
-        self.attach_all(batch.keyspace, &mut write, true, operations)
-            .await?;
+        self.attach_all(batch.keyspace, &mut write, true, operations).await?;
         let operation = || {
-            let operations = part
-                .operations
-                .iter()
-                .map(|prepared| prepared.command(batch.keyspace));
-            command::Operation::Batch(WriteBatch {
-                operations: operations.collect(),
-            })
+            let operations =
+                part.operations.iter().map(|prepared| prepared.command(batch.keyspace));
+            command::Operation::Batch(WriteBatch { operations: operations.collect() })
         };
         let respond = |committed: CommittedWrite<'_>| {
             let revision = Revision(committed.receipt.revision);
@@ -250,12 +239,7 @@ impl StrongPath {
             };
             let resend = || part.request(batch, Some(consistency_of(level, session)), None);
             let prefer = Prefer::for_level(level);
-            let route = RouteParams {
-                range: part.range,
-                prefer,
-                handle: None,
-                context: &context,
-            };
+            let route = RouteParams { range: part.range, prefer, handle: None, context: &context };
             self.router.route(&route, serve_local, resend).await
         })
         .await
@@ -278,18 +262,12 @@ fn read_results(
     results: Result<Vec<v1::OperationResult>, GatewayError>,
     receipt: impl FnOnce() -> v1::Receipt,
 ) -> Result<v1::BatchResponse, GatewayError> {
-    Ok(v1::BatchResponse {
-        results: results?,
-        receipt: Some(receipt()),
-    })
+    Ok(v1::BatchResponse { results: results?, receipt: Some(receipt()) })
 }
 
 impl Part<'_> {
     fn count_gets(&self) -> usize {
-        self.operations
-            .iter()
-            .filter(|prepared| !prepared.is_write())
-            .count()
+        self.operations.iter().filter(|prepared| !prepared.is_write()).count()
     }
 
     fn request(
@@ -300,11 +278,7 @@ impl Part<'_> {
     ) -> Request {
         Request::Batch(v1::BatchRequest {
             keyspace: batch.keyspace.name.clone(),
-            operations: self
-                .operations
-                .iter()
-                .map(|prepared| prepared.operation.clone())
-                .collect(),
+            operations: self.operations.iter().map(|prepared| prepared.operation.clone()).collect(),
             consistency,
             request_id,
         })
@@ -322,11 +296,7 @@ fn split_by_range<'a>(
     for (index, operation) in operations.into_iter().enumerate() {
         let (range, key) = range_of(keyspace, &validate::operation_key(&operation), context)?;
         let part = *part_of_range.entry(range.id).or_insert_with(|| {
-            parts.push(Part {
-                range,
-                indexes: Vec::new(),
-                operations: Vec::new(),
-            });
+            parts.push(Part { range, indexes: Vec::new(), operations: Vec::new() });
             parts.len() - 1
         });
         parts[part].indexes.push(index);
@@ -342,9 +312,8 @@ fn split_by_range<'a>(
 /// The request indexes and the operations of some parts, in request order.
 fn in_request_order<'a>(parts: impl Iterator<Item = Part<'a>>) -> (Vec<usize>, Vec<v1::Operation>) {
     let operations = parts.flat_map(|part| part.indexes.into_iter().zip(part.operations));
-    let mut operations: Vec<_> = operations
-        .map(|(index, prepared)| (index, prepared.operation))
-        .collect();
+    let mut operations: Vec<_> =
+        operations.map(|(index, prepared)| (index, prepared.operation)).collect();
     operations.sort_unstable_by_key(|(index, _)| *index);
     operations.into_iter().unzip()
 }
@@ -385,15 +354,9 @@ fn assemble_response(
         return Err(error);
     }
     let token = session.merge_tokens(receipts.iter().map(|receipt| &receipt.session_token));
-    let mut receipt = receipts
-        .into_iter()
-        .reduce(receipt::merge)
-        .unwrap_or_default();
+    let mut receipt = receipts.into_iter().reduce(receipt::merge).unwrap_or_default();
     receipt.session_token = token;
-    Ok(v1::BatchResponse {
-        results,
-        receipt: Some(receipt),
-    })
+    Ok(v1::BatchResponse { results, receipt: Some(receipt) })
 }
 
 #[cfg(test)]
@@ -409,49 +372,27 @@ mod tests {
     }
 
     fn found(revision: u64) -> v1::BatchResponse {
-        let result = v1::OperationResult {
-            found: true,
-            revision,
-            ..Default::default()
-        };
-        let receipt = v1::Receipt {
-            revision,
-            ..Default::default()
-        };
-        v1::BatchResponse {
-            results: vec![result],
-            receipt: Some(receipt),
-        }
+        let result = v1::OperationResult { found: true, revision, ..Default::default() };
+        let receipt = v1::Receipt { revision, ..Default::default() };
+        v1::BatchResponse { results: vec![result], receipt: Some(receipt) }
     }
 
     #[test]
     fn failed_part_does_not_affect_other_results() {
-        let served = vec![
-            (vec![1], Ok(found(7))),
-            (vec![0, 2], Err(GatewayError::TimedOut)),
-        ];
+        let served = vec![(vec![1], Ok(found(7))), (vec![0, 2], Err(GatewayError::TimedOut))];
         let result = assemble_response(3, served, &session(), false).unwrap();
         assert_eq!(result.results[1].revision, 7);
         assert!(result.results[1].error.is_none());
         for failed in [0, 2] {
-            assert_eq!(
-                result.results[failed].error.as_ref().unwrap().reason,
-                "TIMED_OUT"
-            );
+            assert_eq!(result.results[failed].error.as_ref().unwrap().reason, "TIMED_OUT");
         }
         assert_eq!(result.receipt.unwrap().revision, 7);
     }
 
     #[test]
     fn all_parts_failing_returns_the_worst_error() {
-        let unknown = GatewayError::Internal {
-            what: "x".to_owned(),
-            effect: Effect::Unknown,
-        };
-        let served = vec![
-            (vec![0], Err(unknown)),
-            (vec![1], Err(GatewayError::TimedOut)),
-        ];
+        let unknown = GatewayError::Internal { what: "x".to_owned(), effect: Effect::Unknown };
+        let served = vec![(vec![0], Err(unknown)), (vec![1], Err(GatewayError::TimedOut))];
         let error = assemble_response(2, served, &session(), false).unwrap_err();
         assert_eq!(error.effect(), Effect::Unknown);
     }

@@ -34,16 +34,9 @@ impl StrongPath {
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let ranges = self.remaining_ranges(keyspace, request)?;
         if let Some(forwarded) = context.forwarded {
-            let moved = GatewayError::RangeMoved {
-                range: forwarded.range,
-            };
-            let range = ranges
-                .iter()
-                .find(|range| range.id == forwarded.range)
-                .ok_or(moved)?;
-            return self
-                .delete_in_range(keyspace, range, request, context)
-                .await;
+            let moved = GatewayError::RangeMoved { range: forwarded.range };
+            let range = ranges.iter().find(|range| range.id == forwarded.range).ok_or(moved)?;
+            return self.delete_in_range(keyspace, range, request, context).await;
         }
         self.delete_step(keyspace, &ranges, request, context).await
     }
@@ -64,18 +57,12 @@ impl StrongPath {
         }
         let end = prefix_end(&request.key);
         Ok(match keyspace.options.partitioning {
-            Partitioning::Hash(_) => keyspace
-                .ranges
-                .iter()
-                .filter(|range| range.bucket >= u32::from(bucket))
-                .collect(),
+            Partitioning::Hash(_) => {
+                keyspace.ranges.iter().filter(|range| range.bucket >= u32::from(bucket)).collect()
+            }
             Partitioning::Ordered => {
                 let requested = user_interval(keyspace.id, None, &start, &end);
-                keyspace
-                    .ranges
-                    .iter()
-                    .filter(|range| range.interval.overlaps(&requested))
-                    .collect()
+                keyspace.ranges.iter().filter(|range| range.interval.overlaps(&requested)).collect()
             }
         })
     }
@@ -87,9 +74,7 @@ impl StrongPath {
         request: &v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        let session = self
-            .causality
-            .session(keyspace, request.consistency.as_ref())?;
+        let session = self.causality.session(keyspace, request.consistency.as_ref())?;
         let mut step = v1::DeleteResponse::default();
         let mut tokens = Vec::new();
         for (visited, range) in ranges.iter().enumerate() {
@@ -98,18 +83,11 @@ impl StrongPath {
                 step.next_page_token = self.step_token(keyspace, range, request);
                 break;
             }
-            match self
-                .delete_in_range(keyspace, range, request, context)
-                .await
-            {
+            match self.delete_in_range(keyspace, range, request, context).await {
                 Ok(part) => {
                     step.deleted += part.deleted;
                     step.revision = step.revision.max(part.revision);
-                    tokens.extend(
-                        part.receipt
-                            .iter()
-                            .map(|receipt| receipt.session_token.clone()),
-                    );
+                    tokens.extend(part.receipt.iter().map(|receipt| receipt.session_token.clone()));
                     step.receipt = part.receipt.or(step.receipt);
                     if part.deleted >= u64::from(STEP_KEYS_MAX) {
                         step.next_page_token = self.step_token(keyspace, range, request);
@@ -149,9 +127,7 @@ impl StrongPath {
             at: Revision::ZERO,
             bucket: u16::try_from(range.bucket).unwrap_or(0),
             // A range may start before the prefix, at a key that the client has no permission to read.
-            key: start
-                .slice(prefix_bytes.min(start.len())..)
-                .max(request.key.clone()),
+            key: start.slice(prefix_bytes.min(start.len())..).max(request.key.clone()),
         };
         token.encode(Kind::DeletePrefix, self.cluster)
     }
@@ -168,9 +144,7 @@ impl StrongPath {
         let write = Write {
             range,
             key: Bytes::new(),
-            write_id: self
-                .causality
-                .resolve_write_id(request.request_id.as_ref())?,
+            write_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             session: self.causality.session(keyspace, consistency)?,
             reads_state: true,
             leases: Vec::new(),
@@ -199,8 +173,7 @@ impl StrongPath {
                 ..v1::DeleteRequest::default()
             })
         };
-        self.commit_write(&write, operation, delete_response, resend)
-            .await
+        self.commit_write(&write, operation, delete_response, resend).await
     }
 }
 

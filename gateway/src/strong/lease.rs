@@ -54,22 +54,14 @@ impl StrongPath {
         let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let ttl = lease_ttl(request.ttl_ms)?;
-        let write_id = self
-            .causality
-            .resolve_write_id(request.request_id.as_ref())?;
+        let write_id = self.causality.resolve_write_id(request.request_id.as_ref())?;
         let id = match request.id {
             0 => LeaseId::drawn(&write_id.id),
             id => lease_id("id", id)?,
         };
         let write = self.lease_write(keyspace, id, write_id, context)?;
         let owner = catalog.lease_owner(context.author).0;
-        let operation = || {
-            command::Operation::LeaseGrant(LeaseGrant {
-                id: id.0,
-                ttl,
-                owner,
-            })
-        };
+        let operation = || command::Operation::LeaseGrant(LeaseGrant { id: id.0, ttl, owner });
         let resend = || {
             Request::LeaseGrant(v1::LeaseGrantRequest {
                 keyspace: request.keyspace.clone(),
@@ -117,9 +109,7 @@ impl StrongPath {
         let catalog = self.node.catalog();
         let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let id = lease_id("id", request.id)?;
-        let write_id = self
-            .causality
-            .resolve_write_id(request.request_id.as_ref())?;
+        let write_id = self.causality.resolve_write_id(request.request_id.as_ref())?;
         let write = self.lease_write(keyspace, id, write_id, context)?;
         let operation = || command::Operation::LeaseRevoke(LeaseRevoke { id: id.0 });
         let resend = || {
@@ -132,11 +122,7 @@ impl StrongPath {
         let respond = |committed: CommittedWrite<'_>| {
             let deleted = match committed.proposed.applied.outcome {
                 ApplyOutcome::Written { deleted, .. }
-                | ApplyOutcome::Deduplicated {
-                    succeeded: true,
-                    deleted,
-                    ..
-                } => deleted,
+                | ApplyOutcome::Deduplicated { succeeded: true, deleted, .. } => deleted,
                 ApplyOutcome::Compared { .. } | ApplyOutcome::Deduplicated { .. } => {
                     return Err(GatewayError::LeaseNotFound { ids: vec![id] });
                 }
@@ -159,9 +145,7 @@ impl StrongPath {
         if context.forwarded.is_some() || !revoked.as_ref().err().is_none_or(is_missing) {
             return revoked;
         }
-        let deleted = self
-            .delete_leased_keys(&keyspace.name, id, context.deadline)
-            .await;
+        let deleted = self.delete_leased_keys(&keyspace.name, id, context.deadline).await;
         let deleted = deleted.map_err(|error| GatewayError::Interrupted {
             what: format!(
                 "lease {id} has ended, but some keys may remain until their range recovers: {error}"
@@ -206,10 +190,8 @@ impl StrongPath {
         for (range, ids) in parts {
             requests.push(self.renew_in_range(keyspace, range, ids, context));
         }
-        let responses: Vec<_> = stream::iter(requests)
-            .buffer_unordered(RANGE_CONCURRENCY_MAX)
-            .try_collect()
-            .await?;
+        let responses: Vec<_> =
+            stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX).try_collect().await?;
         Ok(merge_keep_alive_responses(&request.ids, responses))
     }
 
@@ -220,12 +202,7 @@ impl StrongPath {
         ids: Vec<LeaseId>,
         context: Context,
     ) -> Result<v1::LeaseKeepAliveResponse, GatewayError> {
-        let route = RouteParams {
-            range,
-            prefer: Prefer::Leader,
-            handle: None,
-            context: &context,
-        };
+        let route = RouteParams { range, prefer: Prefer::Leader, handle: None, context: &context };
         let ids = &ids;
         let serve_local = |group: Arc<Group>| async move {
             let timing = Timing::start();
@@ -256,10 +233,8 @@ impl StrongPath {
         timing: Timing,
         context: &Context,
     ) -> v1::LeaseKeepAliveResponse {
-        let renewed = ids.iter().zip(ttls).map(|(id, ttl)| v1::LeaseKept {
-            id: id.0,
-            ttl_ms: ttl / 1_000,
-        });
+        let renewed =
+            ids.iter().zip(ttls).map(|(id, ttl)| v1::LeaseKept { id: id.0, ttl_ms: ttl / 1_000 });
         v1::LeaseKeepAliveResponse {
             kept: renewed.collect(),
             receipt: Some(self.lease_receipt(group, timing.confirmed(), context)),
@@ -336,12 +311,7 @@ impl StrongPath {
         request: v1::LeaseShowRequest,
         context: Context,
     ) -> Result<v1::LeaseShowResponse, GatewayError> {
-        let route = RouteParams {
-            range,
-            prefer: Prefer::Leader,
-            handle: None,
-            context: &context,
-        };
+        let route = RouteParams { range, prefer: Prefer::Leader, handle: None, context: &context };
         let request = &request;
         let serve_local = |group: Arc<Group>| async move {
             let timing = Timing::start();
@@ -440,10 +410,7 @@ impl StrongPath {
             ..v1::LeaseShowRequest::default()
         };
         // The lease's home may differ from the range that this request was forwarded for.
-        let context = Context {
-            forwarded: None,
-            ..write.context
-        };
+        let context = Context { forwarded: None, ..write.context };
         let response = self.show_in_range(keyspace, home, request, context).await?;
         let granted = response.granted;
         Ok(LeaseAttachment { lease, granted })
@@ -465,15 +432,9 @@ fn show_response(
         return Ok(list_page(keyspace, group, LeaseId(request.id)));
     }
     if request.range != 0 {
-        let name = LeaseKey {
-            id: LeaseId(request.id),
-            granted: Revision(request.granted),
-        };
-        response.keys = if request.keys {
-            user_keys(keyspace, group.lease_keys(name))
-        } else {
-            Vec::new()
-        };
+        let name = LeaseKey { id: LeaseId(request.id), granted: Revision(request.granted) };
+        response.keys =
+            if request.keys { user_keys(keyspace, group.lease_keys(name)) } else { Vec::new() };
         let has_ended = |lease_ref: &&v1::LeaseNamed| {
             let lease = group.lease(LeaseId(lease_ref.id));
             lease.is_none_or(|(lease, _)| lease.granted.0 != lease_ref.granted)
@@ -482,9 +443,8 @@ fn show_response(
         return Ok(response);
     }
     let id = LeaseId(request.id);
-    let (lease, remaining) = group
-        .lease(id)
-        .ok_or_else(|| GatewayError::LeaseNotFound { ids: vec![id] })?;
+    let (lease, remaining) =
+        group.lease(id).ok_or_else(|| GatewayError::LeaseNotFound { ids: vec![id] })?;
     response.ttl_ms = lease.ttl / 1_000;
     response.remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     response.granted = lease.granted.0;
@@ -495,17 +455,11 @@ fn show_response(
 /// A page of all leases that a range stores, or that its keys are attached to.
 fn list_page(keyspace: &KeyspaceView, group: &Group, from: LeaseId) -> v1::LeaseShowResponse {
     let names = group.leases_from(from, PAGE_LEASES_MAX + 1);
-    let mut response = v1::LeaseShowResponse {
-        all: true,
-        ..v1::LeaseShowResponse::default()
-    };
+    let mut response = v1::LeaseShowResponse { all: true, ..v1::LeaseShowResponse::default() };
     let mut bytes = 0;
     for name in names {
         // Leases with the same ID stay on one page, because the next page starts at another ID.
-        let is_new = response
-            .held
-            .last()
-            .is_some_and(|last| last.id != name.id.0);
+        let is_new = response.held.last().is_some_and(|last| last.id != name.id.0);
         if is_new && (response.held.len() >= PAGE_LEASES_MAX || bytes >= PAGE_KEYS_BYTES_MAX) {
             response.next = name.id.0;
             break;
@@ -539,21 +493,11 @@ fn merge_keep_alive_responses(
     let mut ttls = HashMap::new();
     for response in responses {
         receipt = receipt.or(response.receipt);
-        ttls.extend(
-            response
-                .kept
-                .into_iter()
-                .map(|renewed| (renewed.id, renewed.ttl_ms)),
-        );
+        ttls.extend(response.kept.into_iter().map(|renewed| (renewed.id, renewed.ttl_ms)));
     }
-    let renewed = ids.iter().map(|id| v1::LeaseKept {
-        id: *id,
-        ttl_ms: ttls.get(id).copied().unwrap_or(0),
-    });
-    v1::LeaseKeepAliveResponse {
-        kept: renewed.collect(),
-        receipt,
-    }
+    let renewed =
+        ids.iter().map(|id| v1::LeaseKept { id: *id, ttl_ms: ttls.get(id).copied().unwrap_or(0) });
+    v1::LeaseKeepAliveResponse { kept: renewed.collect(), receipt }
 }
 
 /// The range that stores a lease.
@@ -571,12 +515,8 @@ fn find_range<'a>(
     context: &Context,
 ) -> Result<&'a RangeView, GatewayError> {
     let range = keyspace.ranges.iter().find(|range| range.id == id);
-    let is_target = context
-        .forwarded
-        .is_none_or(|forwarded| forwarded.range == id);
-    range
-        .filter(|_| is_target)
-        .ok_or(GatewayError::RangeMoved { range: id })
+    let is_target = context.forwarded.is_none_or(|forwarded| forwarded.range == id);
+    range.filter(|_| is_target).ok_or(GatewayError::RangeMoved { range: id })
 }
 
 /// Looks up the keyspace of a request, and checks that it supports leases.

@@ -57,9 +57,7 @@ impl StrongPath {
                 match response {
                     Ok(Answer::Deleted(keys)) => deleted += keys,
                     Ok(_) => {
-                        return Err(GatewayError::internal(
-                            "unexpected response to a revocation",
-                        ));
+                        return Err(GatewayError::internal("unexpected response to a revocation"));
                     }
                     Err(error) => failure = Some(error),
                 }
@@ -80,16 +78,13 @@ impl StrongPath {
     #[boxed_future]
     pub(crate) async fn confirm_leases(&self, write: &Write<'_>, is_one_range: bool) {
         let catalog = self.node.catalog();
-        let found = catalog
-            .range(write.range.id)
-            .filter(|_| write.context.forwarded.is_none());
+        let found = catalog.range(write.range.id).filter(|_| write.context.forwarded.is_none());
         let Some((keyspace, _)) = found else {
             return;
         };
         let now = Instant::now();
-        let context = write
-            .context
-            .until(now + write.context.deadline.saturating_duration_since(now) / 2);
+        let context =
+            write.context.until(now + write.context.deadline.saturating_duration_since(now) / 2);
         for id in write.leases.iter().copied() {
             let (home, _) = keyspace.route(&id.home_key());
             if is_one_range && home.id == write.range.id || context.is_expired() {
@@ -102,9 +97,8 @@ impl StrongPath {
             };
             let shown = self.show_in_range(keyspace, home, request, context).await;
             if shown.is_err_and(|error| error.reason() == Some(Reason::LeaseNotFound))
-                && let Err(error) = self
-                    .delete_leased_keys(&keyspace.name, id, context.deadline)
-                    .await
+                && let Err(error) =
+                    self.delete_leased_keys(&keyspace.name, id, context.deadline).await
             {
                 tracing::debug!(%id, %error, "failed to delete keys of an ended lease");
             }
@@ -121,22 +115,17 @@ impl StrongPath {
     ) -> Result<u64, AttemptError> {
         // Also waits for committed transactions that have not attached their keys here yet.
         group.read_barrier(deadline).await?;
-        let first = LeaseKey {
-            id,
-            granted: Revision::ZERO,
-        };
+        let first = LeaseKey { id, granted: Revision::ZERO };
         let mut leases = group.foreign_leases(Some(first), SAME_ID_LEASES_MAX);
         leases.retain(|lease| lease.id == id);
         if leases.is_empty() {
             return Ok(0);
         }
         let catalog = self.node.catalog();
-        let (keyspace, _) = catalog
-            .range(group.range_id())
-            .ok_or(AttemptError::Redirect { hint: None })?;
+        let (keyspace, _) =
+            catalog.range(group.range_id()).ok_or(AttemptError::Redirect { hint: None })?;
         let (home, _) = keyspace.route(&id.home_key());
-        self.delete_keys_if_ended(keyspace, home, group, &leases, deadline)
-            .await
+        self.delete_keys_if_ended(keyspace, home, group, &leases, deadline).await
     }
 
     /// Asks `home` which of its `leases` have ended, and deletes their keys in `group`, which this node must
@@ -150,10 +139,8 @@ impl StrongPath {
         leases: &[LeaseKey],
         deadline: Instant,
     ) -> Result<u64, AttemptError> {
-        let named = leases.iter().map(|name| v1::LeaseNamed {
-            id: name.id.0,
-            granted: name.granted.0,
-        });
+        let named =
+            leases.iter().map(|name| v1::LeaseNamed { id: name.id.0, granted: name.granted.0 });
         let request = v1::LeaseShowRequest {
             keyspace: keyspace.name.clone(),
             range: home.id.0,
@@ -166,19 +153,13 @@ impl StrongPath {
         if ended.is_empty() {
             return Ok(0);
         }
-        let items = ended.iter().map(|lease| lease_cut::Item {
-            id: lease.id,
-            granted: lease.granted,
-        });
-        let cut = LeaseCut {
-            items: items.collect(),
-        };
+        let items =
+            ended.iter().map(|lease| lease_cut::Item { id: lease.id, granted: lease.granted });
+        let cut = LeaseCut { items: items.collect() };
         let command = command_without_id(command::Operation::LeaseCut(cut));
-        Ok(
-            match group.propose(command, deadline).await?.applied.outcome {
-                ApplyOutcome::Written { deleted, .. } => deleted,
-                _ => 0,
-            },
-        )
+        Ok(match group.propose(command, deadline).await?.applied.outcome {
+            ApplyOutcome::Written { deleted, .. } => deleted,
+            _ => 0,
+        })
     }
 }

@@ -74,11 +74,7 @@ pub(crate) struct LinearizableSnapshots {
 
 impl LinearizableSnapshots {
     pub(crate) fn new(node: RaftNode, strong: Arc<StrongPath>) -> LinearizableSnapshots {
-        LinearizableSnapshots {
-            node,
-            strong,
-            snapshot_queues: SnapshotQueues::default(),
-        }
+        LinearizableSnapshots { node, strong, snapshot_queues: SnapshotQueues::default() }
     }
 
     /// A revision at which `ranges` show their state of one moment during this call. All have closed it.
@@ -148,11 +144,7 @@ impl LinearizableSnapshots {
         pause: Option<WritePause>,
         deadline: Instant,
     ) -> Result<Option<Revision>, GatewayError> {
-        let mut resume = ResumeOnDrop {
-            strong: &self.strong,
-            ranges,
-            pause,
-        };
+        let mut resume = ResumeOnDrop { strong: &self.strong, ranges, pause };
         let now = Instant::now();
         let started = pause.map_or(now, |pause| pause.started);
         let pause_id = pause.map_or(0, |pause| pause.id);
@@ -171,13 +163,9 @@ impl LinearizableSnapshots {
         }
         // In a request, revision 0 would mean the newest state.
         let revision = marks.iter().fold(1, |max, mark| max.max(mark.revision));
-        let steps = marks.iter().map(|mark| {
-            Step::Verify(VerifyRange {
-                pause_id,
-                index: mark.index,
-                revision,
-            })
-        });
+        let steps = marks
+            .iter()
+            .map(|mark| Step::Verify(VerifyRange { pause_id, index: mark.index, revision }));
         let steps = steps.collect();
         let responses = self.run_steps(ranges, steps, started, deadline).await?;
         resume.pause = None;
@@ -197,9 +185,7 @@ impl LinearizableSnapshots {
         let mut calls: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
         for (range, step) in ranges.iter().zip(steps) {
             calls.push(Box::pin(async move {
-                self.strong
-                    .run_step_since(range, &step, started, deadline)
-                    .await
+                self.strong.run_step_since(range, &step, started, deadline).await
             }));
         }
         let responses = stream::iter(calls).buffered(RANGE_CONCURRENCY_MAX);
@@ -219,10 +205,7 @@ impl StrongPath {
         let (at, now) = (Revision(verify.revision), self.node.now());
         if at > group.closed() && at.0 > now.saturating_add(CLOSE_AHEAD_MAX).0 {
             let now = Revision(now.0);
-            return Err(AttemptError::Rejected(GatewayError::RevisionFuture {
-                at,
-                now,
-            }));
+            return Err(AttemptError::Rejected(GatewayError::RevisionFuture { at, now }));
         }
         let is_unchanged = group.is_unchanged_since(verify.index, at, deadline).await;
         group.resume_writes(verify.pause_id);
@@ -248,10 +231,7 @@ pub(crate) async fn mark_locally(
         };
         group.pause_writes(pause, deadline).await?
     };
-    Ok(Answer::Marked(Marked {
-        index: at.index,
-        revision: at.revision.0,
-    }))
+    Ok(Answer::Marked(Marked { index: at.index, revision: at.revision.0 }))
 }
 
 /// Whether another attempt on the same ranges may succeed.

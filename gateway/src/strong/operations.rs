@@ -105,10 +105,7 @@ pub(crate) fn read_atomically(
     let mut seen = HashSet::with_capacity(gets.len());
     let keys = gets.iter().map(|get| &get.key[..]);
     let keys: Vec<&[u8]> = keys.filter(|key| seen.insert(*key)).collect();
-    let mut versions = group
-        .table()
-        .multi_get_iter(&keys)
-        .map_err(from_engine_error)?;
+    let mut versions = group.table().multi_get_iter(&keys).map_err(from_engine_error)?;
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
@@ -129,9 +126,7 @@ pub(crate) fn results(
     match outcome {
         ApplyOutcome::Transacted { results, .. } if results.len() == operations.len() => {
             let pairs = results.into_iter().zip(operations);
-            Ok(pairs
-                .map(|(result, operation)| result_of(result, operation))
-                .collect())
+            Ok(pairs.map(|(result, operation)| result_of(result, operation)).collect())
         }
         _ => reconstruct_results(operations, revision, group),
     }
@@ -143,9 +138,7 @@ fn result_of(result: TxnResult, operation: &EncodedOperation) -> v1::OperationRe
     }
     v1::OperationResult {
         found: result.found,
-        entry: result
-            .version
-            .map(|(_, version)| key_value(operation.user_key(), version)),
+        entry: result.version.map(|(_, version)| key_value(operation.user_key(), version)),
         revision: result.revision.0,
         error: None,
     }
@@ -159,12 +152,8 @@ fn reconstruct_results(
     revision: Revision,
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
-    let version_at = |key: &Bytes, revision| {
-        group
-            .table()
-            .get_at(key, revision)
-            .map_err(from_engine_error)
-    };
+    let version_at =
+        |key: &Bytes, revision| group.table().get_at(key, revision).map_err(from_engine_error);
     let mut reader = GetReader::new(Results::Wanted);
     // The final version of each key that the list puts, without its value.
     let mut final_versions: HashMap<&Bytes, Option<Version>> = HashMap::new();
@@ -172,29 +161,19 @@ fn reconstruct_results(
     for operation in operations {
         let key = &operation.key;
         let before = || version_at(key, revision.0 - 1);
-        let written = |found| TxnResult {
-            found,
-            revision,
-            ..TxnResult::default()
-        };
+        let written = |found| TxnResult { found, revision, ..TxnResult::default() };
         let result = match &operation.operation.operation {
             Some(Op::Put(put)) => {
                 // Only the last put of a key is stored. Use that version with this put's value.
                 let current = final_versions.entry(key).or_insert_with(|| {
-                    version_at(key, revision.0)
-                        .ok()
-                        .flatten()
-                        .map(|current| Version {
-                            value: Bytes::new(),
-                            causal: None,
-                            ..current
-                        })
+                    version_at(key, revision.0).ok().flatten().map(|current| Version {
+                        value: Bytes::new(),
+                        causal: None,
+                        ..current
+                    })
                 });
                 let value = put.value.clone();
-                reader.set(
-                    key,
-                    current.clone().map(|current| Version { value, ..current }),
-                );
+                reader.set(key, current.clone().map(|current| Version { value, ..current }));
                 written(false)
             }
             Some(Op::Delete(_)) => match reader.delete(key, before) {

@@ -34,20 +34,12 @@ impl StrongPath {
         context: Context,
     ) -> Result<v1::OutcomeResponse, GatewayError> {
         let handle: RequestHandle =
-            request
-                .handle
-                .parse()
-                .map_err(|error: quorate_types::ParseError| {
-                    GatewayError::field("handle", error.to_string())
-                })?;
-        let range_id = context
-            .forwarded
-            .map_or(handle.range, |forwarded| forwarded.range);
+            request.handle.parse().map_err(|error: quorate_types::ParseError| {
+                GatewayError::field("handle", error.to_string())
+            })?;
+        let range_id = context.forwarded.map_or(handle.range, |forwarded| forwarded.range);
         loop {
-            match self
-                .outcome_in_lineage(range_id, handle, &request, context)
-                .await
-            {
+            match self.outcome_in_lineage(range_id, handle, &request, context).await {
                 Err(GatewayError::RangeEnded { .. }) if !context.is_expired() => {}
                 result => return result,
             }
@@ -66,15 +58,11 @@ impl StrongPath {
         let catalog = self.node.catalog();
         let mut combined: Option<v1::OutcomeResponse> = None;
         for range in serving_ranges(&catalog, range_id) {
-            let response = self
-                .outcome_in_range(range, handle, request, &context)
-                .await?;
+            let response = self.outcome_in_range(range, handle, request, &context).await?;
             if response.state() == State::Applied || is_planted(Bug::OutcomeOfFirstSuccessor) {
                 return Ok(response);
             }
-            combined = combined
-                .filter(|before| before.state() == State::TooOld)
-                .or(Some(response));
+            combined = combined.filter(|before| before.state() == State::TooOld).or(Some(response));
         }
         if let Some(response) = &mut combined
             && has_unrecorded_successors(&catalog, range_id)
@@ -83,10 +71,8 @@ impl StrongPath {
             response.state = State::TooOld as i32;
         }
         combined.ok_or_else(|| {
-            let problem = format!(
-                "there is no range {}: it never existed, or was removed",
-                handle.range
-            );
+            let problem =
+                format!("there is no range {}: it never existed, or was removed", handle.range);
             GatewayError::field("handle", problem)
         })
     }
@@ -98,24 +84,13 @@ impl StrongPath {
         request: &v1::OutcomeRequest,
         context: &Context,
     ) -> Result<v1::OutcomeResponse, GatewayError> {
-        let route = RouteParams {
-            range,
-            prefer: Prefer::Leader,
-            handle: None,
-            context,
-        };
+        let route = RouteParams { range, prefer: Prefer::Leader, handle: None, context };
         let serve_local = |group: Arc<Group>| async move {
             let timing = Timing::start();
-            let proposed = group
-                .propose(close(handle, range), context.deadline)
-                .await?;
+            let proposed = group.propose(close(handle, range), context.deadline).await?;
             Ok(self.outcome_response(&group, &proposed, timing, context))
         };
-        let resend = || {
-            Request::Outcome(v1::OutcomeRequest {
-                handle: request.handle.clone(),
-            })
-        };
+        let resend = || Request::Outcome(v1::OutcomeRequest { handle: request.handle.clone() });
         self.router.route(&route, serve_local, resend).await
     }
 
@@ -128,11 +103,9 @@ impl StrongPath {
     ) -> v1::OutcomeResponse {
         let applied = &proposed.applied;
         let (state, succeeded) = match &applied.outcome {
-            ApplyOutcome::Deduplicated {
-                closed: false,
-                succeeded,
-                ..
-            } => (State::Applied, *succeeded),
+            ApplyOutcome::Deduplicated { closed: false, succeeded, .. } => {
+                (State::Applied, *succeeded)
+            }
             ApplyOutcome::Refused(ApplyRefusal::BelowWindow) => (State::TooOld, false),
             ApplyOutcome::Deduplicated { closed: true, .. }
             | ApplyOutcome::Refused(
@@ -158,16 +131,9 @@ impl StrongPath {
             | ApplyOutcome::Compared { .. }
             | ApplyOutcome::Transacted { .. } => (State::NotApplied, false),
         };
-        let timing = Timing {
-            consensus: proposed.consensus,
-            ..timing
-        };
+        let timing = Timing { consensus: proposed.consensus, ..timing };
         let rung = consistency::write_rung_to_wire();
-        let revision = if state == State::Applied {
-            applied.revision.0
-        } else {
-            0
-        };
+        let revision = if state == State::Applied { applied.revision.0 } else { 0 };
         v1::OutcomeResponse {
             state: state as i32,
             revision,
@@ -187,15 +153,9 @@ impl StrongPath {
 /// The range itself if it is serving, else its successors.
 fn serving_ranges(catalog: &CatalogView, range_id: RangeId) -> Vec<&RangeView> {
     let found = catalog.range(range_id).filter(|_| catalog.serves(range_id));
-    let successors = catalog
-        .keyspaces()
-        .iter()
-        .flat_map(|keyspace| keyspace.successors_of(range_id));
-    found
-        .map(|(_, range)| range)
-        .into_iter()
-        .chain(successors)
-        .collect()
+    let successors =
+        catalog.keyspaces().iter().flat_map(|keyspace| keyspace.successors_of(range_id));
+    found.map(|(_, range)| range).into_iter().chain(successors).collect()
 }
 
 /// Whether some successors of a range may no longer record it as an ancestor.

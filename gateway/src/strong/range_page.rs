@@ -86,9 +86,7 @@ impl PageLimit {
         let ranges = ranges.max(1);
         PageLimit {
             rows: self.rows.min(self.rows.div_ceil(ranges) + SHARE_ROWS_SPARE),
-            bytes: self
-                .bytes
-                .min((self.bytes * 2 / ranges).max(SHARE_MIN_BYTES)),
+            bytes: self.bytes.min((self.bytes * 2 / ranges).max(SHARE_MIN_BYTES)),
         }
     }
 
@@ -156,12 +154,7 @@ impl Scan<'_> {
             (Some(_), level) if level != ReadLevel::Stale => Prefer::Local,
             (_, level) => Prefer::for_level(level),
         };
-        RouteParams {
-            range,
-            prefer,
-            handle: None,
-            context: &self.context,
-        }
+        RouteParams { range, prefer, handle: None, context: &self.context }
     }
 
     /// Builds the eventual store's request for a page of encoded keys.
@@ -243,8 +236,7 @@ impl StrongPath {
         };
         let (session, deadline) = (scan.session, scan.context.deadline);
         let waiting =
-            self.read_points
-                .await_session_read_point(group, None, requirement, session, deadline);
+            self.read_points.await_session_read_point(group, None, requirement, session, deadline);
         let mut snapshot = waiting.await?;
         if snapshot.at.is_none() && scan.keeps_history() {
             snapshot.at = Some(match scan.level {
@@ -293,27 +285,16 @@ impl StrongPath {
                 return Ok(key_value(user_key, version));
             }
             let (revision, keyspace) = (version.revision, scan.keyspace);
-            let key_ref = KeyRef {
-                keyspace,
-                range,
-                user_key: &user_key,
-                key,
-            };
+            let key_ref = KeyRef { keyspace, range, user_key: &user_key, key };
             let view = self.causality.version_view(&key_ref, Some(version))?;
             let row = view.into_row();
-            Ok(v1::KeyValue {
-                revision,
-                key: user_key,
-                ..row
-            })
+            Ok(v1::KeyValue { revision, key: user_key, ..row })
         });
         let entries: Result<Vec<_>, GatewayError> = entries.collect();
         let context = &scan.context;
         Ok(v1::ScanResponse {
             entries: entries?,
-            next_page_token: page
-                .resume
-                .map_or_else(Bytes::new, |_| Bytes::from_static(MORE)),
+            next_page_token: page.resume.map_or_else(Bytes::new, |_| Bytes::from_static(MORE)),
             at_revision: snapshot.at.map_or(0, |at| at.0),
             receipt: Some(self.read_receipt(
                 scan.session,
@@ -333,19 +314,12 @@ mod tests {
     use super::*;
 
     fn bounds(start: &'static str, end: &'static str, reverse: bool) -> Bounds {
-        Bounds {
-            start: start.into(),
-            end: end.into(),
-            reverse,
-        }
+        Bounds { start: start.into(), end: end.into(), reverse }
     }
 
     #[test]
     fn page_resumes_after_its_last_row() {
-        assert_eq!(
-            bounds("a", "z", false).after(b"c"),
-            bounds("c\0", "z", false)
-        );
+        assert_eq!(bounds("a", "z", false).after(b"c"), bounds("c\0", "z", false));
         assert_eq!(bounds("a", "z", true).after(b"c"), bounds("a", "c", true));
         assert!(bounds("a", "a", true).is_empty());
         assert!(!bounds("a", "", false).is_empty());

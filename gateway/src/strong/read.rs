@@ -90,12 +90,7 @@ impl StrongPath {
                 deadline,
             );
             let snapshot = waiting.await?;
-            let key_ref = KeyRef {
-                keyspace,
-                range: read.range,
-                user_key,
-                key: read.key.clone(),
-            };
+            let key_ref = KeyRef { keyspace, range: read.range, user_key, key: read.key.clone() };
             let response = self.get_response(read, &key_ref, &group, snapshot, level, &context);
             response.map_err(AttemptError::Rejected)
         };
@@ -124,23 +119,12 @@ impl StrongPath {
         consistency: Option<&v1::Consistency>,
         context: &Context,
     ) -> Result<ReadParams<'a>, GatewayError> {
-        let operation = if at.is_none() {
-            Operation::Read
-        } else {
-            Operation::Snapshot
-        };
+        let operation = if at.is_none() { Operation::Read } else { Operation::Snapshot };
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
         let session = self.causality.session(keyspace, consistency)?;
         let (range, key) = range_of(keyspace, key, context)?;
-        Ok(ReadParams {
-            range,
-            key,
-            mode,
-            plan,
-            session,
-            at,
-        })
+        Ok(ReadParams { range, key, mode, plan, session, at })
     }
 
     fn get_response(
@@ -157,9 +141,8 @@ impl StrongPath {
         let at = snapshot.at;
         // A prepared transaction may still write the key below later revisions.
         let applied = (level != ReadLevel::Linearizable && at.is_none()).then(|| group.applied());
-        let reserved_above = applied
-            .filter(|it| it.may_write && group.is_reserved(&read.key))
-            .map(|it| it.closed.0);
+        let reserved_above =
+            applied.filter(|it| it.may_write && group.is_reserved(&read.key)).map(|it| it.closed.0);
         let view = match at {
             None if key_ref.keyspace.options.mode == Mode::Mixed => {
                 self.causality.committed_key_view(key_ref, group)?
@@ -173,10 +156,8 @@ impl StrongPath {
             }
         };
         // The receipt must be built after the table was read.
-        let observed = view
-            .seen
-            .as_ref()
-            .map_or(Observed::Values, |seen| Observed::Key(&read.key, seen));
+        let observed =
+            view.seen.as_ref().map_or(Observed::Values, |seen| Observed::Key(&read.key, seen));
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
         if let Some(closed) = reserved_above {
@@ -202,19 +183,11 @@ impl StrongPath {
     ) -> v1::Receipt {
         let revision = match snapshot.at {
             Some(at) => at,
-            None => snapshot
-                .revision
-                .max(Revision(group.table().last_revision())),
+            None => snapshot.revision.max(Revision(group.table().last_revision())),
         };
         let rung = consistency::read_rung_to_wire(level);
-        let mut receipt = receipt(
-            self.node.node_id(),
-            group,
-            rung,
-            revision,
-            snapshot.timing,
-            context,
-        );
+        let mut receipt =
+            receipt(self.node.node_id(), group, rung, revision, snapshot.timing, context);
         receipt.staleness_ms = snapshot
             .staleness
             // A bound does not apply to a revision that the caller chose.

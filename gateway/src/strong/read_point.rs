@@ -54,11 +54,7 @@ impl ReadPoints {
         router: Arc<Router>,
         causality: Arc<Causality>,
     ) -> ReadPoints {
-        ReadPoints {
-            node,
-            router,
-            causality,
-        }
+        ReadPoints { node, router, causality }
     }
 
     /// Waits until a local replica may serve a read of `key`, or of the whole range.
@@ -82,8 +78,7 @@ impl ReadPoints {
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
                 await_closed(group, wanted, deadline).await?;
-                self.await_bounded_staleness(group, key, age, timing, deadline)
-                    .await
+                self.await_bounded_staleness(group, key, age, timing, deadline).await
             }
             ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, wanted) => {
                 await_closed(group, wanted, deadline).await?;
@@ -92,9 +87,10 @@ impl ReadPoints {
             // This is rejected before routing, but a peer of another version may still send it.
             ReadRequirement::Level(ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_), _) => {
                 let mode = quorate_types::Mode::Mixed;
-                Err(AttemptError::Rejected(
-                    GatewayError::unsupported_in_eventual_store("an eventual read", mode),
-                ))
+                Err(AttemptError::Rejected(GatewayError::unsupported_in_eventual_store(
+                    "an eventual read",
+                    mode,
+                )))
             }
         }
     }
@@ -142,8 +138,7 @@ impl ReadPoints {
         let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
         // A revision that the range has closed is readable, even if this node's clock has not reached it.
         if let Err(error) = group.close_at(at, limit).await {
-            self.check_not_in_future(at)
-                .map_err(AttemptError::Rejected)?;
+            self.check_not_in_future(at).map_err(AttemptError::Rejected)?;
             return Err(error.into());
         }
         let staleness = group.age_bound_at(at);
@@ -163,10 +158,7 @@ impl ReadPoints {
         if at.0 <= now.saturating_add(CLOCK_OFFSET_MAX).0 {
             return Ok(());
         }
-        Err(GatewayError::RevisionFuture {
-            at,
-            now: Revision(now.0),
-        })
+        Err(GatewayError::RevisionFuture { at, now: Revision(now.0) })
     }
 
     /// A `bounded` read is served if local time - closed timestamp <= `age` - clock uncertainty. A closed
@@ -180,9 +172,8 @@ impl ReadPoints {
         timing: Timing,
         deadline: Instant,
     ) -> Result<ReadSnapshot, AttemptError> {
-        let Some(allowed) = age
-            .checked_sub(group.clock_uncertainty())
-            .filter(|left| !left.is_zero())
+        let Some(allowed) =
+            age.checked_sub(group.clock_uncertainty()).filter(|left| !left.is_zero())
         else {
             // The bound is within the clock uncertainty, so only a confirmed read can meet it.
             return self.confirm_read(group, key, timing, deadline).await;
@@ -227,18 +218,14 @@ impl ReadPoints {
         Err(AttemptError::Retryable(GatewayError::StalenessExceeded {
             range,
             wanted: age,
-            best: snapshot
-                .staleness
-                .filter(|_| group.closed() != Revision::ZERO),
+            best: snapshot.staleness.filter(|_| group.closed() != Revision::ZERO),
         }))
     }
 
     /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.
     fn is_region_isolated(&self, group: &Group) -> bool {
         let catalog = self.node.catalog();
-        let range = catalog
-            .range(group.range_id())
-            .filter(|_| catalog.has_regions());
+        let range = catalog.range(group.range_id()).filter(|_| catalog.has_regions());
         range.is_some_and(|(_, range)| {
             !has_majority(range, &self.router.unreachable_replicas(range))
         })
@@ -269,29 +256,19 @@ impl ReadPoints {
     ) -> Result<ReadSnapshot, AttemptError> {
         let missing = match (requirement, session.has_token()) {
             (ReadRequirement::Level(..), true) => {
-                let waiting = self
-                    .causality
-                    .await_session_commits(group, key, session, deadline);
+                let waiting = self.causality.await_session_commits(group, key, session, deadline);
                 waiting.await.map_err(AttemptError::Retryable)?
             }
             (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
         };
         let timing = Timing::start();
-        match self
-            .await_read_point(group, key, requirement, deadline)
-            .await
-        {
-            Ok(snapshot) => Ok(ReadSnapshot {
-                missing,
-                ..snapshot
-            }),
+        match self.await_read_point(group, key, requirement, deadline).await {
+            Ok(snapshot) => Ok(ReadSnapshot { missing, ..snapshot }),
             Err(AttemptError::Retryable(GatewayError::NotCaughtUp { wanted, .. }))
                 if session.best_available && !is_stronger_than_session(requirement) =>
             {
                 Ok(ReadSnapshot {
-                    missing: format!("the log up to {wanted} {missing}")
-                        .trim_end()
-                        .to_owned(),
+                    missing: format!("the log up to {wanted} {missing}").trim_end().to_owned(),
                     ..self.newest_snapshot(group, timing.confirmed())
                 })
             }
@@ -312,10 +289,7 @@ async fn await_closed(
     let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
     if group.close_at(wanted, limit).await.is_err() {
         let range = group.range_id();
-        return Err(AttemptError::Retryable(GatewayError::NotCaughtUp {
-            range,
-            wanted,
-        }));
+        return Err(AttemptError::Retryable(GatewayError::NotCaughtUp { range, wanted }));
     }
     Ok(())
 }
@@ -326,8 +300,5 @@ fn age_of(now: Timestamp, closed: Revision) -> Duration {
 
 /// Whether the level has a guarantee beyond the session's, which `best_available` must not weaken.
 fn is_stronger_than_session(requirement: ReadRequirement) -> bool {
-    !matches!(
-        requirement,
-        ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, _)
-    )
+    !matches!(requirement, ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, _))
 }

@@ -83,10 +83,7 @@ impl Total {
 
     /// The usage if all claims and allowances are used.
     fn highest(&self) -> u64 {
-        self.usage
-            .used
-            .saturating_add(self.usage.claimed)
-            .saturating_add(self.usage.allowance)
+        self.usage.used.saturating_add(self.usage.claimed).saturating_add(self.usage.allowance)
     }
 
     fn verdict(&self, list: usize, max: u64) -> Verdict {
@@ -125,17 +122,12 @@ impl StrongPath {
             return self.check_exactly(request, query, sizes, claim).await;
         }
         let ranges = u32::try_from(request.keyspace.ranges.len()).unwrap_or(u32::MAX);
-        let lifetime = self
-            .node
-            .scaled_timeout(ALLOWANCE_LIFETIME_PER_RANGE * ranges);
+        let lifetime = self.node.scaled_timeout(ALLOWANCE_LIFETIME_PER_RANGE * ranges);
         for limit in &request.limits {
             let amount = sizes.growth_max(limit);
             let mut state = claim.use_allowance(limit, amount, lifetime);
             if state == AllowanceState::Requested {
-                let renewal = QuotaQuery {
-                    limits: vec![limit.clone()],
-                    ..QuotaQuery::default()
-                };
+                let renewal = QuotaQuery { limits: vec![limit.clone()], ..QuotaQuery::default() };
                 self.add_up_usage(request, &renewal, claim).await?;
                 state = claim.use_allowance(limit, amount, lifetime);
             }
@@ -148,10 +140,7 @@ impl StrongPath {
             }
         }
         if query.limits.is_empty() {
-            return Ok(Some(QuotaCheck {
-                term: claim.term(),
-                ..QuotaCheck::default()
-            }));
+            return Ok(Some(QuotaCheck { term: claim.term(), ..QuotaCheck::default() }));
         }
         self.check_exactly(request, query, sizes, claim).await
     }
@@ -186,10 +175,7 @@ impl StrongPath {
                 total.add_growth([amount(write.after_bytes) - amount(write.before_bytes), 0]);
             }
             let limits = [limit];
-            let step = Step::Quota(QuotaQuery {
-                limits: limits.to_vec(),
-                ..QuotaQuery::default()
-            });
+            let step = Step::Quota(QuotaQuery { limits: limits.to_vec(), ..QuotaQuery::default() });
             for range in ranges_under(keyspace, &limits) {
                 if let Answer::Quota(part) = self.run_step(range, &step, deadline).await? {
                     part.usages.iter().for_each(|usage| total.add(usage));
@@ -229,9 +215,7 @@ impl StrongPath {
                     let allowed = lists.filter(|(_, reason)| reason.is_empty());
                     claim.set(
                         limit,
-                        allowed
-                            .fold(0, |max, (growth, _)| growth.max(max))
-                            .unsigned_abs(),
+                        allowed.fold(0, |max, (growth, _)| growth.max(max)).unsigned_abs(),
                     );
                 }
                 return Ok(Some(QuotaCheck {
@@ -287,10 +271,7 @@ impl StrongPath {
 
 /// The ranges that can have keys under any of the limits.
 fn ranges_under<'a>(keyspace: &'a KeyspaceView, limits: &[QuotaLimit]) -> Vec<&'a RangeView> {
-    let prefixes: Vec<_> = limits
-        .iter()
-        .map(|it| KeyInterval::with_prefix(&it.prefix))
-        .collect();
+    let prefixes: Vec<_> = limits.iter().map(|it| KeyInterval::with_prefix(&it.prefix)).collect();
     let is_under = |range: &&RangeView| prefixes.iter().any(|keys| keys.overlaps(&range.interval));
     keyspace.ranges.iter().filter(is_under).collect()
 }
@@ -320,15 +301,9 @@ fn message(keyspace: &KeyspaceView, limit: &QuotaLimit, before: u64, after: u64)
     if limit.prefix.is_empty() {
         return format!("the quota of keyspace `{name}` is used up: {max} bytes");
     }
-    let (max_keys, max_bytes) = if limit.counts_keys {
-        (max, 0)
-    } else {
-        (0, max)
-    };
+    let (max_keys, max_bytes) = if limit.counts_keys { (max, 0) } else { (0, max) };
     prefix_quota_message(&PrefixFull {
-        prefix: limit
-            .prefix
-            .slice(keyspace.options.partitioning.prefix_bytes()..),
+        prefix: limit.prefix.slice(keyspace.options.partitioning.prefix_bytes()..),
         history_of: limit.history_of.clone(),
         keys: (before, after),
         bytes: (before, after),

@@ -54,8 +54,7 @@ impl StrongPath {
         step: &Step,
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
-        self.run_step_since(range, step, Instant::now(), deadline)
-            .await
+        self.run_step_since(range, step, Instant::now(), deadline).await
     }
 
     /// As [`StrongPath::run_step`], for a transaction or read that began at `started`.
@@ -73,11 +72,9 @@ impl StrongPath {
         while let Some(node) = search.next().await {
             let result = if node == self.node.node_id() {
                 let until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
-                self.run_local_step(range.id, step.clone(), started, until)
-                    .await
+                self.run_local_step(range.id, step.clone(), started, until).await
             } else {
-                self.run_remote_step(node, range.id, step, started, deadline)
-                    .await
+                self.run_remote_step(node, range.id, step, started, deadline).await
             };
             match result {
                 Ok(response) => return Ok(response),
@@ -111,14 +108,9 @@ impl StrongPath {
             let mut keyspaces = catalog.keyspaces().iter();
             let keyspace = keyspaces.find(|item| key.starts_with(&item.id.0.to_be_bytes()));
             let Some(keyspace) = keyspace else {
-                return Err(GatewayError::internal(
-                    "the transaction's keyspace no longer exists",
-                ));
+                return Err(GatewayError::internal("the transaction's keyspace no longer exists"));
             };
-            match self
-                .run_step(keyspace.route_encoded(key), step, deadline)
-                .await
-            {
+            match self.run_step(keyspace.route_encoded(key), step, deadline).await {
                 Err(GatewayError::RangeEnded { range, .. }) if Instant::now() < deadline => {
                     self.router.wait_for_successors(range).await;
                 }
@@ -144,9 +136,7 @@ impl StrongPath {
             age_micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
         match self.node.call_peer(node, range, request, remaining).await {
-            Ok(TransactionAnswer {
-                answer: Some(Answer::Refused(refused)),
-            }) => {
+            Ok(TransactionAnswer { answer: Some(Answer::Refused(refused)) }) => {
                 if refused.has_ended {
                     self.node.record_ended(range);
                 }
@@ -158,9 +148,7 @@ impl StrongPath {
                     None => AttemptError::Unknown,
                 })
             }
-            Ok(TransactionAnswer {
-                answer: Some(response),
-            }) => {
+            Ok(TransactionAnswer { answer: Some(response) }) => {
                 self.router.record_served_by(range, node);
                 Ok(response)
             }
@@ -176,9 +164,7 @@ impl StrongPath {
             }
             Err(error @ (CallError::TooLarge { .. } | CallError::ResponseTooLarge { .. })) => {
                 let problem = format!("{error}; request less data at a time");
-                Err(AttemptError::Rejected(GatewayError::field(
-                    "message", problem,
-                )))
+                Err(AttemptError::Rejected(GatewayError::field("message", problem)))
             }
         }
     }
@@ -194,21 +180,17 @@ impl StrongPath {
         let started = now.checked_sub(Duration::from_micros(step.age_micros));
         let result = match step.step {
             Some(step) if !self.lifecycle.is_stopping() => {
-                self.run_local_step(range, step, started.unwrap_or(now), now + timeout)
-                    .await
+                self.run_local_step(range, step, started.unwrap_or(now), now + timeout).await
             }
             _ => Err(AttemptError::Redirect { hint: None }),
         };
         let refused = match result {
             Ok(response) => {
-                return TransactionAnswer {
-                    answer: Some(response),
-                };
+                return TransactionAnswer { answer: Some(response) };
             }
-            Err(AttemptError::Rejected(error)) => Refused {
-                error: Some(error.into()),
-                ..Refused::default()
-            },
+            Err(AttemptError::Rejected(error)) => {
+                Refused { error: Some(error.into()), ..Refused::default() }
+            }
             Err(AttemptError::Redirect { hint }) => Refused {
                 elsewhere: true,
                 leader: hint.map_or(0, |node| node.0),
@@ -217,12 +199,7 @@ impl StrongPath {
             Err(AttemptError::Retryable(_) | AttemptError::Unknown) => Refused::default(),
         };
         let has_ended = self.node.catalog().has_ended(range);
-        TransactionAnswer {
-            answer: Some(Answer::Refused(Refused {
-                has_ended,
-                ..refused
-            })),
-        }
+        TransactionAnswer { answer: Some(Answer::Refused(Refused { has_ended, ..refused })) }
     }
 
     async fn run_local_step(
@@ -269,9 +246,7 @@ impl StrongPath {
             }
             Step::CacheScan(scan) => {
                 let scanned = self.cache_scanner.scan_cache(range, scan).await;
-                scanned
-                    .map(Answer::CacheScanned)
-                    .map_err(AttemptError::Rejected)
+                scanned.map(Answer::CacheScanned).map_err(AttemptError::Rejected)
             }
             Step::Quota(query) => {
                 let usages = Box::pin(group.quota_usage(&query, deadline)).await?;
@@ -287,28 +262,17 @@ impl StrongPath {
                 let mut verdict = group.verdict(attempt_id, deadline).await?;
                 // Its coordinator has lost the leadership or failed, so it will never be decided: abort it.
                 if verdict == Decided::Pending && !self.attempts.is_in_progress(attempt_id) {
-                    let abort = Finish {
-                        attempt: Some(attempt),
-                        ..Finish::default()
-                    };
+                    let abort = Finish { attempt: Some(attempt), ..Finish::default() };
                     let command = command_without_id(command::Operation::Finish(abort));
                     group.propose(command, deadline).await?;
                     verdict = group.verdict(attempt_id, deadline).await?;
                 }
                 Ok(Answer::Verdict(match verdict {
-                    Decided::Decided {
-                        revision,
-                        succeeded,
-                    } => Verdict {
-                        over: false,
-                        revision: revision.0,
-                        succeeded,
-                    },
+                    Decided::Decided { revision, succeeded } => {
+                        Verdict { over: false, revision: revision.0, succeeded }
+                    }
                     Decided::Pending => Verdict::default(),
-                    Decided::Closed => Verdict {
-                        over: true,
-                        ..Verdict::default()
-                    },
+                    Decided::Closed => Verdict { over: true, ..Verdict::default() },
                 }))
             }
         }
@@ -322,10 +286,7 @@ impl StrongPath {
         deadline: Instant,
     ) -> Result<Answer, AttemptError> {
         let (then, leases) = match &prepare.part {
-            Some(part) => (
-                part.then.len(),
-                leases_of(part.then.iter().chain(&part.otherwise)),
-            ),
+            Some(part) => (part.then.len(), leases_of(part.then.iter().chain(&part.otherwise))),
             None => (0, Vec::new()),
         };
         let command = command_without_id(command::Operation::Prepare(prepare));
@@ -344,11 +305,7 @@ impl StrongPath {
                 return Ok(Answer::Prepared(Prepared {
                     revision: proposed.applied.revision.0,
                     holds: *succeeded,
-                    then: if *succeeded {
-                        results_to_wire(then)
-                    } else {
-                        Vec::new()
-                    },
+                    then: if *succeeded { results_to_wire(then) } else { Vec::new() },
                     otherwise: results_to_wire(otherwise),
                 }));
             }
@@ -372,11 +329,8 @@ impl StrongPath {
         deadline: Instant,
     ) -> bool {
         let (revision, succeeded) = decided.unwrap_or_default();
-        let step = Step::Finish(Finish {
-            attempt: Some(attempt.into()),
-            revision: revision.0,
-            succeeded,
-        });
+        let step =
+            Step::Finish(Finish { attempt: Some(attempt.into()), revision: revision.0, succeeded });
         let mut steps: Vec<BoxFuture<'_, bool>> = Vec::new();
         for key in keys {
             let result = self.run_step_for_key(key, &step, deadline);

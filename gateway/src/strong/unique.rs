@@ -59,10 +59,7 @@ impl BranchWrites {
         match operation {
             Some(Operation::Put(write)) => writes.put(0, write),
             Some(Operation::Conditional(conditional)) if !conditional.delete => {
-                conditional
-                    .write
-                    .iter()
-                    .for_each(|write| writes.put(0, write));
+                conditional.write.iter().for_each(|write| writes.put(0, write));
             }
             Some(Operation::Batch(batch)) => writes.add_operations(0, &batch.operations),
             Some(Operation::Transaction(transaction)) => {
@@ -126,17 +123,11 @@ fn with_unique_indexes<T: IntoIterator + Copy>(
 }
 
 fn term_of(index: &IndexView, encoded_key: &[u8], value: &[u8]) -> Option<Term> {
-    index
-        .engine_index
-        .term(index.engine_index.user_key(encoded_key)?, value)
+    index.engine_index.term(index.engine_index.user_key(encoded_key)?, value)
 }
 
 fn claim(index: &IndexView, term: &Term, key: &Bytes) -> Claim {
-    Claim {
-        index: index.engine_index.id,
-        term: term.encode(),
-        key: key.clone(),
-    }
+    Claim { index: index.engine_index.id, term: term.encode(), key: key.clone() }
 }
 
 /// A term that one of the lists adds.
@@ -254,10 +245,7 @@ impl StrongPath {
         let mut check = UniqueCheck::default();
         let mut claimed = None;
         if !new_terms.is_empty() {
-            let claims = new_terms
-                .iter()
-                .map(|new_term| new_term.claim.clone())
-                .collect();
+            let claims = new_terms.iter().map(|new_term| new_term.claim.clone()).collect();
             let published = group.claim(claims, attempt);
             let published = published.ok_or(AttemptError::Redirect { hint: None })?;
             let request = find_holders_step(&new_terms, attempt, catalog.epoch());
@@ -269,11 +257,7 @@ impl StrongPath {
                 return Ok(None);
             };
             command.proposed = found.revision.saturating_add(1);
-            check = UniqueCheck {
-                then,
-                otherwise,
-                ..published.check()
-            };
+            check = UniqueCheck { then, otherwise, ..published.check() };
             claimed = Some(published);
         }
         let limits = group.quota_limits(|prefix| writes.puts_under(prefix));
@@ -282,16 +266,8 @@ impl StrongPath {
             && !limits.is_empty()
             && has_shared_quotas(&catalog, group)
         {
-            let mut claim = group
-                .claim_quota()
-                .ok_or(AttemptError::Redirect { hint: None })?;
-            let request = QuotaRequest {
-                keyspace,
-                group,
-                operation,
-                limits,
-                deadline,
-            };
+            let mut claim = group.claim_quota().ok_or(AttemptError::Redirect { hint: None })?;
+            let request = QuotaRequest { keyspace, group, operation, limits, deadline };
             check.quota = self.check_quotas(&request, &mut claim).await?;
             if check.quota.is_none() {
                 return Ok(None);
@@ -300,14 +276,10 @@ impl StrongPath {
             quota_claim = Some(claim);
         }
         command.checked = Some(Box::new(UniqueCheck { guard, ..check }));
-        claimed
-            .iter_mut()
-            .for_each(|found| found.set_in_flight(true));
+        claimed.iter_mut().for_each(|found| found.set_in_flight(true));
         let proposed = group.propose(command, deadline).await;
         let is_unknown = proposed == Err(ProposeError::Unknown);
-        claimed
-            .iter_mut()
-            .for_each(|found| found.set_in_flight(is_unknown));
+        claimed.iter_mut().for_each(|found| found.set_in_flight(is_unknown));
         if let Some(claim) = &mut quota_claim {
             claim.set_in_flight(is_unknown);
         }
@@ -355,18 +327,15 @@ impl StrongPath {
     ) -> Result<wire::Holders, AttemptError> {
         let mut catalog = self.node.catalog();
         let is_known_index = |item: &wire::Claim| {
-            catalog
-                .indexes()
-                .any(|(_, known)| known.engine_index.id == item.index)
+            catalog.indexes().any(|(_, known)| known.engine_index.id == item.index)
         };
         if catalog.epoch() < request.epoch && !request.claims.iter().all(is_known_index) {
             catalog = self.router.newest_or_local_catalog(deadline).await;
         }
         let mut lookups = Vec::with_capacity(request.claims.len());
         for (number, wire_claim) in (0..).zip(request.claims) {
-            let index = catalog
-                .indexes()
-                .find(|(_, item)| item.engine_index.id == wire_claim.index);
+            let index =
+                catalog.indexes().find(|(_, item)| item.engine_index.id == wire_claim.index);
             match (index, term_from_wire(wire_claim.term)) {
                 (Some((_, index)), Ok(Some(term))) => {
                     lookups.push((number, index, claim(index, &term, &wire_claim.key), term));
@@ -376,35 +345,25 @@ impl StrongPath {
                 _ => return Err(AttemptError::Retryable(GatewayError::CatalogUnknown)),
             }
         }
-        let claims: Vec<Claim> = lookups
-            .iter()
-            .map(|(_, _, claim, _)| claim.clone())
-            .collect();
+        let claims: Vec<Claim> = lookups.iter().map(|(_, _, claim, _)| claim.clone()).collect();
         let attempt = request.attempt.as_ref().map(Attempt::from);
         let pending = group.pending(&claims, attempt, deadline).await?;
         let indexes: BTreeMap<u64, &IndexView> =
             lookups.iter().map(|item| (item.2.index, item.1)).collect();
         let mut reserved: BTreeMap<(u64, Bytes), Vec<&Bytes>> = BTreeMap::new();
-        for (write, (id, index)) in pending
-            .reserved
-            .iter()
-            .flat_map(|item| indexes.iter().map(move |index| (item, index)))
+        for (write, (id, index)) in
+            pending.reserved.iter().flat_map(|item| indexes.iter().map(move |index| (item, index)))
         {
             if let Some(term) = term_of(index, &write.key, &write.value) {
-                reserved
-                    .entry((*id, term.encode()))
-                    .or_default()
-                    .push(&write.key);
+                reserved.entry((*id, term.encode())).or_default().push(&write.key);
             }
         }
         let mut holders = Vec::new();
         for ((claim, index, own_claim, term), is_claimed) in
             lookups.into_iter().zip(pending.is_claimed)
         {
-            let mut reserving = reserved
-                .get(&(own_claim.index, own_claim.term.clone()))
-                .into_iter()
-                .flatten();
+            let mut reserving =
+                reserved.get(&(own_claim.index, own_claim.term.clone())).into_iter().flatten();
             let is_pending = is_claimed || reserving.any(|key| **key != own_claim.key);
             let keys =
                 other_keys_with_term(group, index, (term, &own_claim)).map_err(
@@ -435,11 +394,7 @@ fn find_holders_step(new_terms: &[NewTerm<'_>], attempt: Option<Attempt>, epoch:
         term: Some(term_to_wire(Some(new_term.term.clone()))),
         key: new_term.claim.key.clone(),
     });
-    Step::Find(FindHolders {
-        claims: claims.collect(),
-        attempt: attempt.map(Into::into),
-        epoch,
-    })
+    Step::Find(FindHolders { claims: claims.collect(), attempt: attempt.map(Into::into), epoch })
 }
 
 /// The other keys of a range that currently have the term of a claim.
@@ -460,10 +415,8 @@ fn other_keys_with_term(
             at: None,
             entries_max: HOLDERS_MAX,
         })?;
-        for IndexPlace { key, .. } in page
-            .entries
-            .into_iter()
-            .filter(|entry| entry.key != own_claim.key)
+        for IndexPlace { key, .. } in
+            page.entries.into_iter().filter(|entry| entry.key != own_claim.key)
         {
             let version = group.table().get(&key)?;
             let current_term = version.and_then(|version| term_of(index, &key, &version.value));

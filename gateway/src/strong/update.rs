@@ -45,15 +45,9 @@ impl StrongPath {
             context,
         )?;
         write.reads_state = true;
-        let key_ref = KeyRef {
-            keyspace,
-            range: write.range,
-            user_key: &request.key,
-            key: write.key.clone(),
-        };
-        let seen = self
-            .causality
-            .decode_context(&key_ref, request.context.as_ref())?;
+        let key_ref =
+            KeyRef { keyspace, range: write.range, user_key: &request.key, key: write.key.clone() };
+        let seen = self.causality.decode_context(&key_ref, request.context.as_ref())?;
         if let Some(seen) = seen.as_ref().filter(|_| context.forwarded.is_none()) {
             self.commit_seen(&key_ref, seen, &write.context).await;
         }
@@ -85,10 +79,7 @@ impl StrongPath {
         let (range, key) = (key_ref.range.id, &key_ref.key);
         let group = self.node.group(range);
         if group.is_none_or(|group| !group.uncommitted(Some(key), seen).is_empty())
-            && let Err(error) = self
-                .eventual_store
-                .fence(range, key, context.deadline)
-                .await
+            && let Err(error) = self.eventual_store.fence(range, key, context.deadline).await
         {
             tracing::debug!(%range, %error, "failed to fence the context of an update");
         }
@@ -100,11 +91,7 @@ impl StrongPath {
         key_ref: &KeyRef<'_>,
         committed: CommittedWrite<'_>,
     ) -> Result<v1::UpdateResponse, GatewayError> {
-        let CommittedWrite {
-            group,
-            proposed,
-            mut receipt,
-        } = committed;
+        let CommittedWrite { group, proposed, mut receipt } = committed;
         group.count_request(Some(&key_ref.key));
         let dot = write_id_of(proposed.applied.revision);
         let state = match group.state_after(&key_ref.key, proposed.applied) {
@@ -117,25 +104,14 @@ impl StrongPath {
                     effect: Effect::Applied,
                 });
             }
-            None => {
-                group
-                    .committed(&key_ref.key)
-                    .map_err(from_engine_error)?
-                    .state
-            }
+            None => group.committed(&key_ref.key).map_err(from_engine_error)?.state,
         };
-        let source = self
-            .causality
-            .context_source(group.range_id(), state.live());
-        receipt.context = self
-            .causality
-            .seal_context(key_ref, state.context(), source);
+        let source = self.causality.context_source(group.range_id(), state.live());
+        receipt.context = self.causality.seal_context(key_ref, state.context(), source);
         receipt.siblings = u32::try_from(self.causality.count_siblings(key_ref.keyspace, &state))
             .unwrap_or(u32::MAX);
         Ok(v1::UpdateResponse {
-            typed: self
-                .causality
-                .resulting_typed_value(key_ref.keyspace, &state)?,
+            typed: self.causality.resulting_typed_value(key_ref.keyspace, &state)?,
             receipt: Some(receipt),
             dot,
         })

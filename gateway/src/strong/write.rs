@@ -64,9 +64,7 @@ impl Write<'_> {
 
     /// The consistency field for a peer: the default level, and the session.
     pub(crate) fn consistency(&self) -> Option<v1::Consistency> {
-        self.session
-            .has_token()
-            .then(|| self.session.consistency(Vec::new()))
+        self.session.has_token().then(|| self.session.consistency(Vec::new()))
     }
 
     /// Wraps an operation in a command with the write's request ID, author and digest.
@@ -135,9 +133,7 @@ impl StrongPath {
             let (session, until) = (&write.session, write.context.deadline);
             let key = (!write.key.is_empty()).then_some(&write.key[..]);
             let missing = if write.reads_state {
-                let waiting = self
-                    .causality
-                    .await_session_commits(&group, key, session, until);
+                let waiting = self.causality.await_session_commits(&group, key, session, until);
                 waiting.await.map_err(AttemptError::Retryable)?
             } else {
                 String::new()
@@ -191,10 +187,7 @@ impl StrongPath {
             ),
             (None, None) => format!("the quota of keyspace `{keyspace_name}` is used up"),
         };
-        GatewayError::QuotaExceeded {
-            keyspace: keyspace_name,
-            what: message,
-        }
+        GatewayError::QuotaExceeded { keyspace: keyspace_name, what: message }
     }
 
     /// The client's error for a range's final rejection of a write that refers to `leases`. `None` for the
@@ -213,9 +206,7 @@ impl StrongPath {
             ApplyRefusal::SharedQuotaExceeded(message) => {
                 self.quota_exceeded(range, Some(message.clone()))
             }
-            ApplyRefusal::LeaseNotFound => GatewayError::LeaseNotFound {
-                ids: leases.to_vec(),
-            },
+            ApplyRefusal::LeaseNotFound => GatewayError::LeaseNotFound { ids: leases.to_vec() },
             ApplyRefusal::LeaseFull => GatewayError::LeaseLimit {
                 what: format!(
                     "a lease of this write has reached the limit of {LEASE_KEYS_MAX} keys in one range; attach further keys to another lease"
@@ -247,51 +238,29 @@ impl StrongPath {
         let applied = &proposed.applied;
         match &applied.outcome {
             ApplyOutcome::Refused(ApplyRefusal::BelowWindow) => {
-                return Err(GatewayError::BelowWindow {
-                    handle: write.handle(),
-                });
+                return Err(GatewayError::BelowWindow { handle: write.handle() });
             }
             ApplyOutcome::Refused(refusal) => {
                 let refused = self.rejection_error(refusal, group.range_id(), &write.leases);
                 return Err(refused.unwrap_or_else(|| unexpected_outcome(&proposed)));
             }
             ApplyOutcome::Deduplicated { closed: true, .. } => {
-                return Err(GatewayError::RequestClosed {
-                    handle: write.handle(),
-                });
+                return Err(GatewayError::RequestClosed { handle: write.handle() });
             }
             _ => {}
         }
-        let timing = Timing {
-            consensus: proposed.consensus,
-            ..timing
-        };
+        let timing = Timing { consensus: proposed.consensus, ..timing };
         let rung = consistency::write_rung_to_wire();
-        let mut receipt = receipt(
-            self.node.node_id(),
-            group,
-            rung,
-            applied.revision,
-            timing,
-            &write.context,
-        );
+        let mut receipt =
+            receipt(self.node.node_id(), group, rung, applied.revision, timing, &write.context);
         let followers = proposed.followers.iter().map(|node| node.0);
         receipt.replicas.extend(followers);
         receipt.replayed = applied.replayed;
-        let observed = if write.reads_state {
-            Observed::Values
-        } else {
-            Observed::Write(&write.key)
-        };
+        let observed =
+            if write.reads_state { Observed::Values } else { Observed::Write(&write.key) };
         receipt.session_token =
-            write
-                .session
-                .token_after_log_access(group, applied.revision, observed);
-        Ok(CommittedWrite {
-            group,
-            proposed,
-            receipt,
-        })
+            write.session.token_after_log_access(group, applied.revision, observed);
+        Ok(CommittedWrite { group, proposed, receipt })
     }
 
     /// Puts a key through its range's log. `ttl` is in microseconds; zero: none.
@@ -340,16 +309,10 @@ impl StrongPath {
                     user_key: &request.key,
                     key: write.key.clone(),
                 };
-                committed.receipt.context = self
-                    .causality
-                    .committed_key_view(&key_ref, committed.group)?
-                    .context();
+                committed.receipt.context =
+                    self.causality.committed_key_view(&key_ref, committed.group)?.context();
             }
-            Ok(v1::PutResponse {
-                revision,
-                receipt: Some(committed.receipt),
-                dot: String::new(),
-            })
+            Ok(v1::PutResponse { revision, receipt: Some(committed.receipt), dot: String::new() })
         };
         self.commit_write(&write, operation, respond, resend).await
     }
@@ -450,26 +413,17 @@ impl StrongPath {
                 None => dots,
             };
             let (seen, must_wait) =
-                write
-                    .session
-                    .before_strong_write(range, &write.key, uncommitted);
+                write.session.before_strong_write(range, &write.key, uncommitted);
             write.reads_state |= must_wait;
-            return Ok(if seen.is_empty() {
-                Bytes::new()
-            } else {
-                seen.to_bytes()
-            });
+            return Ok(if seen.is_empty() { Bytes::new() } else { seen.to_bytes() });
         };
         if !is_mixed {
             let problem = "a context requires a keyspace in mixed or eventual mode";
             return Err(GatewayError::field("context", problem));
         }
         let binding = identity_of(keyspace);
-        let binding = Binding {
-            cluster: self.node.cluster().as_bytes(),
-            keyspace: &binding,
-            key: user_key,
-        };
+        let binding =
+            Binding { cluster: self.node.cluster().as_bytes(), keyspace: &binding, key: user_key };
         if sealed.is_empty() {
             return Ok(Dots::new().to_bytes());
         }
@@ -480,19 +434,13 @@ impl StrongPath {
 }
 
 fn delete_operation(key: Bytes, seen: Bytes, expected: Revision) -> command::Operation {
-    let write = internal::Write {
-        key,
-        seen,
-        ..internal::Write::default()
-    };
+    let write = internal::Write { key, seen, ..internal::Write::default() };
     if expected.is_none() {
         return command::Operation::Delete(write);
     }
     command::Operation::Conditional(internal::Conditional {
         write: Some(write),
-        expect: Some(v1::Expect {
-            state: Some(v1::expect::State::Revision(expected.0)),
-        }),
+        expect: Some(v1::Expect { state: Some(v1::expect::State::Revision(expected.0)) }),
         delete: true,
         siblings: Vec::new(),
     })
@@ -521,38 +469,22 @@ fn deleted(
 ) -> Result<v1::DeleteResponse, GatewayError> {
     let deleted = match &committed.proposed.applied.outcome {
         ApplyOutcome::Written { deleted, .. } => *deleted,
-        ApplyOutcome::Compared {
-            succeeded: true, ..
-        } => 1,
-        ApplyOutcome::Compared {
-            succeeded: false,
-            current,
-        } => {
-            let current = current
-                .as_ref()
-                .map_or(Revision::ZERO, |version| Revision(version.revision));
+        ApplyOutcome::Compared { succeeded: true, .. } => 1,
+        ApplyOutcome::Compared { succeeded: false, current } => {
+            let current =
+                current.as_ref().map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
-        ApplyOutcome::Deduplicated {
-            succeeded: true,
-            deleted,
-            ..
-        } => {
+        ApplyOutcome::Deduplicated { succeeded: true, deleted, .. } => {
             if expected.is_none() {
                 *deleted
             } else {
                 1
             }
         }
-        ApplyOutcome::Deduplicated {
-            succeeded: false, ..
-        } if !expected.is_none() => {
+        ApplyOutcome::Deduplicated { succeeded: false, .. } if !expected.is_none() => {
             // The revision at the time of the first attempt is not remembered, so report the current one.
-            let current = committed
-                .group
-                .table()
-                .get(key)
-                .map_err(from_engine_error)?;
+            let current = committed.group.table().get(key).map_err(from_engine_error)?;
             let current = current.map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
@@ -582,19 +514,10 @@ fn compare_and_set_response(
 ) -> Result<v1::CompareAndSetResponse, GatewayError> {
     let (succeeded, current) = match &committed.proposed.applied.outcome {
         ApplyOutcome::Compared { succeeded, current } => (*succeeded, current.clone()),
-        ApplyOutcome::Deduplicated {
-            succeeded: true, ..
-        } => (true, None),
-        ApplyOutcome::Deduplicated {
-            succeeded: false, ..
-        } => (
-            false,
-            committed
-                .group
-                .table()
-                .get(key)
-                .map_err(from_engine_error)?,
-        ),
+        ApplyOutcome::Deduplicated { succeeded: true, .. } => (true, None),
+        ApplyOutcome::Deduplicated { succeeded: false, .. } => {
+            (false, committed.group.table().get(key).map_err(from_engine_error)?)
+        }
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Transacted { .. }
         | ApplyOutcome::Updated { .. }
@@ -605,11 +528,7 @@ fn compare_and_set_response(
     };
     Ok(v1::CompareAndSetResponse {
         succeeded,
-        revision: if succeeded {
-            committed.receipt.revision
-        } else {
-            0
-        },
+        revision: if succeeded { committed.receipt.revision } else { 0 },
         current: current.map(|version| key_value(user_key.clone(), version)),
         receipt: Some(committed.receipt),
     })

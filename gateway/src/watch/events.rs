@@ -154,10 +154,7 @@ impl Watches {
                 is_cut_off: page.is_isolated,
                 tentative: page.tentative.as_ref().map(tentative_progress_to_wire),
             },
-            Err(error) => EventsResponse {
-                error: Some(error.into()),
-                ..EventsResponse::default()
-            },
+            Err(error) => EventsResponse { error: Some(error.into()), ..EventsResponse::default() },
         }
     }
 
@@ -190,12 +187,8 @@ impl Watches {
             through: Some(Revision(request.through)).filter(|it| !it.is_none()),
             wait: Duration::from_millis(u64::from(request.wait_ms)).min(WAIT_MAX),
         };
-        self.local_watch_page(
-            (keyspace, view),
-            &page_request,
-            Instant::now() + page_request.wait,
-        )
-        .await
+        self.local_watch_page((keyspace, view), &page_request, Instant::now() + page_request.wait)
+            .await
     }
 
     /// The next events from the local replica, if there is one.
@@ -206,9 +199,7 @@ impl Watches {
         until: Instant,
     ) -> Result<Page, GatewayError> {
         if keyspace.options.mode == Mode::Eventual {
-            return self
-                .local_tentative_page((keyspace, range), request, until)
-                .await;
+            return self.local_tentative_page((keyspace, range), request, until).await;
         }
         // A client that resumes from before a restore may have seen data that is gone. etcd clients detect
         // that through the etcd revision.
@@ -224,8 +215,7 @@ impl Watches {
         }
         let group = self.node.group(range.id).filter(|it| !it.is_filling());
         let group = group.ok_or(GatewayError::RangeMoved { range: range.id })?;
-        self.local_events(&group, (keyspace, range), request, until)
-            .await
+        self.local_events(&group, (keyspace, range), request, until).await
     }
 
     /// The next events from a local replica; an empty page if none arrive by `until`.
@@ -266,11 +256,7 @@ impl Watches {
             if let Some(through) = request.through {
                 let is_covered = position.complete_revision() >= through;
                 if is_covered || (!at.has_ended && self.is_isolated(group)) {
-                    return Ok(Page {
-                        position,
-                        is_isolated: !is_covered,
-                        ..Page::default()
-                    });
+                    return Ok(Page { position, is_isolated: !is_covered, ..Page::default() });
                 }
                 // If the log is already past it, only a prepared transaction holds the position back.
                 if at.revision < through && !at.has_ended {
@@ -285,10 +271,8 @@ impl Watches {
             let now = Instant::now();
             let next_check = until.min(now + LEADER_CHECK_INTERVAL);
             let mut is_isolated = false;
-            let changed = changed(
-                &mut applied,
-                reader.as_mut().filter(|_| tentative_batch.is_read),
-            );
+            let changed =
+                changed(&mut applied, reader.as_mut().filter(|_| tentative_batch.is_read));
             match tokio::time::timeout_at(next_check, changed).await {
                 Ok(Ok(())) if now < until => {
                     delay_for_batching(subscriber.subscriber_count()).await
@@ -306,11 +290,7 @@ impl Watches {
                 }
             }
             if is_isolated || Instant::now() >= until {
-                let page = Page {
-                    position,
-                    is_isolated,
-                    ..Page::default()
-                };
+                let page = Page { position, is_isolated, ..Page::default() };
                 return Ok(tentative_batch.into_page(page, reader.as_ref()));
             }
         }
@@ -327,11 +307,9 @@ impl Watches {
         at: AppliedState,
     ) -> Result<(Vec<Event>, EventPosition, bool), GatewayError> {
         match subscriber.read(position, range_read.wanted()) {
-            WindowRead::Events {
-                events,
-                position,
-                more: has_more,
-            } => Ok((events, position, has_more)),
+            WindowRead::Events { events, position, more: has_more } => {
+                Ok((events, position, has_more))
+            }
             // The window has moved on, but `at` does not cover the dropped events yet. It soon will.
             WindowRead::Behind if at.closed <= position.complete_revision() => {
                 Ok((Vec::new(), position.clone(), false))
@@ -362,24 +340,15 @@ impl Watches {
     ) -> Result<Page, GatewayError> {
         let range = group.range_id();
         let convert_error = |error| match error {
-            ReadError::NoMajority => GatewayError::NoMajority {
-                range,
-                missing: Vec::new(),
-            },
+            ReadError::NoMajority => GatewayError::NoMajority { range, missing: Vec::new() },
             ReadError::NotLeader { .. } | ReadError::TimedOut | ReadError::Stopped => {
-                GatewayError::NoLeader {
-                    range,
-                    missing: Vec::new(),
-                    hint: group.leader(),
-                }
+                GatewayError::NoLeader { range, missing: Vec::new(), hint: group.leader() }
             }
         };
         let read = group.read_barrier(Instant::now() + POSITION_TIMEOUT).await;
         read.map_err(convert_error)?;
         if self.is_position_stale(group, keyspace) {
-            self.advance_closed_timestamp(group)
-                .await
-                .map_err(convert_error)?;
+            self.advance_closed_timestamp(group).await.map_err(convert_error)?;
         }
         Ok(Page {
             events: Vec::new(),
@@ -392,10 +361,7 @@ impl Watches {
     /// the retained history, although the watch has missed nothing.
     fn is_position_stale(&self, group: &Group, keyspace: &KeyspaceView) -> bool {
         let history = keyspace.options.history;
-        let age = self
-            .node
-            .now()
-            .saturating_duration_since(Timestamp(group.closed().0));
+        let age = self.node.now().saturating_duration_since(Timestamp(group.closed().0));
         !history.is_zero() && age > history / ADVANCES_PER_HISTORY
     }
 
@@ -450,11 +416,7 @@ impl Watches {
             bytes += size;
             page.push(wire_event);
         }
-        Ok(Page {
-            events: page,
-            position,
-            ..Page::default()
-        })
+        Ok(Page { events: page, position, ..Page::default() })
     }
 
     /// Converts an event to protobuf, and returns it with the bytes of its keys and values.
@@ -469,11 +431,7 @@ impl Watches {
         let key = event.key.clone();
         let is_delete = event.version.is_none();
         let mut wire_event = v1::WatchEvent {
-            kind: if is_delete {
-                Kind::Delete.into()
-            } else {
-                Kind::Put.into()
-            },
+            kind: if is_delete { Kind::Delete.into() } else { Kind::Put.into() },
             state: v1::watch_event::State::Committed.into(),
             range: range_read.range.id.0,
             ..v1::WatchEvent::default()
@@ -532,9 +490,8 @@ impl Watches {
 async fn delay_for_batching(subscribers: usize) {
     if subscribers >= BATCHING_SUBSCRIBERS_MIN {
         let subscribers = u32::try_from(subscribers).unwrap_or(u32::MAX);
-        let pause = BATCHING_DELAY_PER_SUBSCRIBER
-            .saturating_mul(subscribers)
-            .min(BATCHING_DELAY_MAX);
+        let pause =
+            BATCHING_DELAY_PER_SUBSCRIBER.saturating_mul(subscribers).min(BATCHING_DELAY_MAX);
         tokio::time::sleep(pause).await;
     }
 }
@@ -542,10 +499,7 @@ async fn delay_for_batching(subscribers: usize) {
 /// The dots of the eventual writes whose values first appear in this version. If the previous version was
 /// garbage-collected, returns the dots of all of its eventual values.
 fn new_dots(group: &Group, key: &Bytes, version: &Version) -> Result<Vec<String>, GatewayError> {
-    let before = match group
-        .table()
-        .get_at(key, version.revision.saturating_sub(1))
-    {
+    let before = match group.table().get_at(key, version.revision.saturating_sub(1)) {
         Ok(before) => before,
         Err(EngineError::BelowFloor { .. }) => None,
         Err(error) => return Err(from_engine_error(error)),
@@ -566,9 +520,8 @@ fn previous(
     size: usize,
 ) -> Result<usize, GatewayError> {
     let entry = wire_event.entry.as_ref();
-    let (revision, user_key) = entry.map_or((0, Bytes::new()), |entry| {
-        (entry.revision, entry.key.clone())
-    });
+    let (revision, user_key) =
+        entry.map_or((0, Bytes::new()), |entry| (entry.revision, entry.key.clone()));
     let before = group.table().get_at(key, revision.saturating_sub(1));
     match before {
         Ok(None) => Ok(0),

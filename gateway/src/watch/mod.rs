@@ -238,18 +238,11 @@ fn interval_of(
 }
 
 fn position_from_wire(position: &v1::WatchPosition) -> EventPosition {
-    EventPosition {
-        revision: Revision(position.revision),
-        key: position.key.clone(),
-    }
+    EventPosition { revision: Revision(position.revision), key: position.key.clone() }
 }
 
 fn position_to_wire(range: RangeId, position: &EventPosition) -> v1::WatchPosition {
-    v1::WatchPosition {
-        range: range.0,
-        revision: position.revision.0,
-        key: position.key.clone(),
-    }
+    v1::WatchPosition { range: range.0, revision: position.revision.0, key: position.key.clone() }
 }
 
 /// Runs this node's watches, and serves events to those of other nodes.

@@ -109,10 +109,7 @@ impl RevisionOrder {
 
     /// Adds a range whose position is known.
     pub(super) fn add(&mut self, index: usize, cursor: &RangeCursor) {
-        debug_assert!(
-            cursor.position.is_some(),
-            "only ranges with a position are merged"
-        );
+        debug_assert!(cursor.position.is_some(), "only ranges with a position are merged");
         let buffer = RangeBuffer {
             start: cursor.keys.start.clone(),
             events: VecDeque::new(),
@@ -157,10 +154,7 @@ impl RevisionOrder {
         } else {
             buffer.is_closing = false;
         }
-        let furthest = cursor
-            .position
-            .as_ref()
-            .map_or(Revision::ZERO, |it| it.revision);
+        let furthest = cursor.position.as_ref().map_or(Revision::ZERO, |it| it.revision);
         for event in page.events {
             let revision = revision_of(&event);
             let is_new = revision > furthest.max(buffer.read.revision) || {
@@ -182,10 +176,7 @@ impl RevisionOrder {
     /// returns when to call again.
     pub(super) fn start_round(&mut self, now: Instant) -> Option<Instant> {
         let last_events = self.buffers.values().filter_map(|it| it.events.back());
-        let newest = last_events
-            .map(revision_of)
-            .max()
-            .filter(|it| *it > self.wanted)?;
+        let newest = last_events.map(revision_of).max().filter(|it| *it > self.wanted)?;
         if self.next_round.is_some_and(|due| now < due) {
             return self.next_round;
         }

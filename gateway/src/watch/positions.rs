@@ -115,9 +115,7 @@ impl RangeCursor {
     /// The position that all of its keys have reached.
     pub(super) fn earliest(&self) -> Option<&EventPosition> {
         let lagging = self.lagging.iter().map(|part| &part.position);
-        lagging
-            .chain(&self.position)
-            .min_by(|one, other| compare(one, other))
+        lagging.chain(&self.position).min_by(|one, other| compare(one, other))
     }
 
     /// Whether an event of an encoded key comes after that key's position.
@@ -138,9 +136,7 @@ impl RangeCursor {
             }
         }
         let furthest = self.position.as_ref();
-        let caught_up = self
-            .lagging
-            .extract_if(.., |part| furthest == Some(&part.position));
+        let caught_up = self.lagging.extract_if(.., |part| furthest == Some(&part.position));
         self.caught_up.extend(caught_up.map(|part| part.known_as));
         has_advanced
     }
@@ -161,14 +157,9 @@ impl RangeCursor {
 
     /// The revision up to which all of its events were sent.
     pub(super) fn complete_revision(&self) -> Revision {
-        let lagging = self
-            .lagging
-            .iter()
-            .map(|part| part.position.complete_revision());
-        let position = self
-            .position
-            .as_ref()
-            .map_or(Revision::ZERO, EventPosition::complete_revision);
+        let lagging = self.lagging.iter().map(|part| part.position.complete_revision());
+        let position =
+            self.position.as_ref().map_or(Revision::ZERO, EventPosition::complete_revision);
         lagging.chain([position]).min().unwrap_or_default()
     }
 
@@ -237,21 +228,14 @@ impl Assignment {
                 let above = KeyInterval::new(overlap.end.clone(), keys.end.clone());
                 self.rest.insert(above.start.clone(), above);
             }
-            self.parts.push(Part {
-                keys: overlap,
-                ..part.clone()
-            });
+            self.parts.push(Part { keys: overlap, ..part.clone() });
         }
         !overlapping.is_empty()
     }
 
     /// Assigns a position to all keys that have none.
     pub(super) fn assign_rest(&mut self, known_as: RangeId, position: &EventPosition) {
-        self.assign(&Part {
-            known_as,
-            keys: self.keys.clone(),
-            position: position.clone(),
-        });
+        self.assign(&Part { known_as, keys: self.keys.clone(), position: position.clone() });
     }
 
     /// The cursor of the range that has these keys.
@@ -269,11 +253,7 @@ impl Assignment {
             self.parts.into_iter().partition(is_lagging);
         let leading = leading.iter().filter(|_| !lagging.is_empty());
         let caught_up = leading.map(|part| part.known_as).collect();
-        RangeCursor {
-            lagging,
-            caught_up,
-            ..RangeCursor::new(range, self.keys, furthest)
-        }
+        RangeCursor { lagging, caught_up, ..RangeCursor::new(range, self.keys, furthest) }
     }
 }
 
@@ -315,14 +295,9 @@ pub(super) fn successors(
         Some(assignment.into_cursor(range.id))
     });
     let started: Vec<RangeCursor> = started.collect();
-    let waiting = new
-        .iter()
-        .filter(|range| !started.iter().any(|cursor| cursor.range == range.id));
+    let waiting = new.iter().filter(|range| !started.iter().any(|cursor| cursor.range == range.id));
     let waiting: Vec<&&RangeView> = waiting.collect();
-    for source in sources
-        .iter_mut()
-        .filter(|source| source.has_ended && !source.is_superseded)
-    {
+    for source in sources.iter_mut().filter(|source| source.has_ended && !source.is_superseded) {
         let is_needed = |range: &&&RangeView| source.keys.overlaps(&range.interval);
         source.is_superseded = !waiting.iter().any(is_needed);
     }

@@ -83,11 +83,7 @@ impl ClientPosition {
         }
         let positions = parts.iter().map(|part| &part.position);
         let earliest = positions.min_by(|one, other| compare(one, other))?.clone();
-        Some(ClientPosition {
-            range,
-            earliest,
-            parts,
-        })
+        Some(ClientPosition { range, earliest, parts })
     }
 }
 
@@ -137,11 +133,7 @@ pub(super) fn self_contained_position(
         };
         key.extend(part.encode_length_delimited_to_vec());
     }
-    Some(v1::WatchPosition {
-        range: cursor.range.0,
-        revision,
-        key: Some(key.into()),
-    })
+    Some(v1::WatchPosition { range: cursor.range.0, revision, key: Some(key.into()) })
 }
 
 /// The plain positions of the cursors `reported`, among `all` cursors of a watch.
@@ -228,9 +220,8 @@ pub(super) fn start_positions(
         .map(|position| (position.range, position))
         .collect();
     let ancestors = keyspace.ranges.iter();
-    let ancestors: BTreeSet<&RangeId> = ancestors
-        .flat_map(|range| &range.lineage.ancestors)
-        .collect();
+    let ancestors: BTreeSet<&RangeId> =
+        ancestors.flat_map(|range| &range.lineage.ancestors).collect();
     let unknown = ended.iter().find(|it| !ancestors.contains(&it.range));
     // One key is in one bucket.
     let home = (!request.key.is_empty()).then(|| keyspace.route(&request.key).0.id);
@@ -358,10 +349,7 @@ mod tests {
     fn spec() -> WatchSpec {
         let keyspace = keyspace(vec![range(1, &[])]);
         let spec = WatchSpec::from_request(&request(&[]), &keyspace, Duration::ZERO).unwrap();
-        WatchSpec {
-            undivided_range: None,
-            ..spec
-        }
+        WatchSpec { undivided_range: None, ..spec }
     }
 
     fn resume(range: &RangeView, positions: &[v1::WatchPosition]) -> Result<RangeCursor, String> {
@@ -392,11 +380,7 @@ mod tests {
 
     #[test]
     fn client_resumes_from_its_latest_positions() {
-        let ancestors = [
-            (1, keys("a", "z")),
-            (4, keys("a", "m")),
-            (5, keys("m", "z")),
-        ];
+        let ancestors = [(1, keys("a", "z")), (4, keys("a", "m")), (5, keys("m", "z"))];
         let whole = range(7, &ancestors);
         let partial = resume(&whole, &[plain(4, 10)]).unwrap_err();
         assert!(partial.contains("failed to determine"), "{partial}");
@@ -414,16 +398,8 @@ mod tests {
         let merged = range(7, &[(4, keys("a", "m")), (5, keys("m", "z"))]);
         let keyspace = keyspace(vec![merged]);
         let is_rejected = |positions: &[v1::WatchPosition]| {
-            let request = v1::WatchRequest {
-                from_revision: 99,
-                ..request(positions)
-            };
-            let reject = |at| {
-                Err(GatewayError::RevisionFuture {
-                    at,
-                    now: Revision(1),
-                })
-            };
+            let request = v1::WatchRequest { from_revision: 99, ..request(positions) };
+            let reject = |at| Err(GatewayError::RevisionFuture { at, now: Revision(1) });
             let starts = start_positions(&request, &keyspace, &spec(), reject);
             matches!(starts, Err(GatewayError::RevisionFuture { .. }))
         };
@@ -434,11 +410,8 @@ mod tests {
 
     #[test]
     fn self_contained_positions_outlive_the_lineage() {
-        let positions = [
-            plain(1, 5),
-            self_contained(4, "a", "m", 10),
-            self_contained(5, "m", "z", 30),
-        ];
+        let positions =
+            [plain(1, 5), self_contained(4, "a", "m", 10), self_contained(5, "m", "z", 30)];
         let resumed = resume(&distant_successor(), &positions).unwrap();
         assert_eq!(resumed.lagging, [part(4, "a", "m", 10)]);
         assert_eq!(resumed.position, Some(EventPosition::after(Revision(30))));
@@ -455,10 +428,9 @@ mod tests {
         let range = distant_successor();
         let only = resume(&range, &[plain(4, 10)]).unwrap();
         assert_eq!(only.position, Some(EventPosition::after(Revision(10))));
-        for ambiguous in [
-            [plain(4, 10), plain(5, 30)],
-            [self_contained(4, "a", "z", 10), plain(5, 30)],
-        ] {
+        for ambiguous in
+            [[plain(4, 10), plain(5, 30)], [self_contained(4, "a", "z", 10), plain(5, 30)]]
+        {
             let error = resume(&range, &ambiguous).unwrap_err();
             assert!(error.contains("failed to determine"), "{error}");
         }
@@ -479,20 +451,15 @@ mod tests {
     fn shared_ancestor_is_reported_at_its_earliest_position() {
         let left = [part(1, "a", "c", 20), part(5, "c", "m", 30)];
         let right = [part(1, "m", "p", 10), part(6, "p", "z", 30)];
-        let all = [
-            cursor(7, keys("a", "m"), &left),
-            cursor(8, keys("m", "z"), &right),
-        ];
+        let all = [cursor(7, keys("a", "m"), &left), cursor(8, keys("m", "z"), &right)];
         let reported = plain_positions(&spec(), &[&all[0]], &all);
         assert_eq!(reported, [plain(1, 10), plain(5, 30)]);
     }
 
     #[test]
     fn positions_reveal_only_watched_keys() {
-        let at = |key: &str| EventPosition {
-            revision: Revision(10),
-            key: Some(keys(key, "~").start),
-        };
+        let at =
+            |key: &str| EventPosition { revision: Revision(10), key: Some(keys(key, "~").start) };
         for (key, expected) in [
             ("A-secret", EventPosition::after(Revision(9))),
             ("a", at("a")),

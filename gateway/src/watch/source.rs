@@ -60,18 +60,12 @@ impl Watches {
         page_request: &PageRequest,
     ) -> Result<Page, GatewayError> {
         let started = Instant::now();
-        let mut last_error = GatewayError::NoLeader {
-            range,
-            missing: Vec::new(),
-            hint: None,
-        };
+        let mut last_error = GatewayError::NoLeader { range, missing: Vec::new(), hint: None };
         loop {
             let catalog = self.node.catalog();
             let (keyspace, view) =
                 find_watched_range(catalog.keyspace(&spec.keyspace), spec, range)?;
-            let mut search = self
-                .router
-                .search(view, Policy::single_round(Prefer::AnyReplica));
+            let mut search = self.router.search(view, Policy::single_round(Prefer::AnyReplica));
             let mut isolated_page = None;
             while let Some(node) = search.next().await {
                 match self.fetch_page(node, (keyspace, view), page_request).await {
@@ -107,9 +101,7 @@ impl Watches {
         page_request: &PageRequest,
     ) -> Result<Page, AttemptError> {
         if node != self.node.node_id() {
-            return self
-                .fetch_remote_page(node, keyspace, range.id, page_request)
-                .await;
+            return self.fetch_remote_page(node, keyspace, range.id, page_request).await;
         }
         let until = Instant::now() + page_request.wait.min(WAIT_MAX);
         let page = self.local_watch_page((keyspace, range), page_request, until);
@@ -129,10 +121,7 @@ impl Watches {
             keyspace: keyspace.name.clone(),
             start: page_request.start.clone(),
             end: page_request.end.clone(),
-            after: page_request
-                .after
-                .as_ref()
-                .map(|position| position_to_wire(range, position)),
+            after: page_request.after.as_ref().map(|position| position_to_wire(range, position)),
             events_max: count(page_request.events_max),
             bytes_max: count(page_request.bytes_max),
             through: page_request.through.unwrap_or_default().0,
@@ -140,14 +129,9 @@ impl Watches {
             no_puts: page_request.no_puts,
             no_deletes: page_request.no_deletes,
             previous: page_request.previous,
-            tentative: page_request
-                .tentative
-                .as_ref()
-                .map(tentative_request_to_wire),
+            tentative: page_request.tentative.as_ref().map(tentative_request_to_wire),
         };
-        let call = self
-            .node
-            .call_peer(node, range, request, wait + RESPONSE_GRACE);
+        let call = self.node.call_peer(node, range, request, wait + RESPONSE_GRACE);
         let response = call.await.map_err(|_| {
             AttemptError::Retryable(GatewayError::NoLeader {
                 range,
@@ -167,19 +151,14 @@ impl Watches {
         Ok(Page {
             events: response.events,
             position: position_from_wire(&position),
-            tentative: response
-                .tentative
-                .as_ref()
-                .and_then(tentative_progress_from_wire),
+            tentative: response.tentative.as_ref().and_then(tentative_progress_from_wire),
             is_isolated: response.is_cut_off,
         })
     }
 
     fn with_unreachable_replicas(&self, error: GatewayError, range: &RangeView) -> GatewayError {
         match error {
-            GatewayError::NoLeader {
-                range: id, hint, ..
-            } => GatewayError::NoLeader {
+            GatewayError::NoLeader { range: id, hint, .. } => GatewayError::NoLeader {
                 range: id,
                 missing: self.router.unreachable_replicas(range),
                 hint,
@@ -196,9 +175,8 @@ pub(super) fn find_watched_range<'a>(
     range: RangeId,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), GatewayError> {
     let same = keyspace.filter(|found| found.incarnation == spec.incarnation);
-    let keyspace = same.ok_or_else(|| GatewayError::KeyspaceNotFound {
-        name: spec.keyspace.clone(),
-    })?;
+    let keyspace =
+        same.ok_or_else(|| GatewayError::KeyspaceNotFound { name: spec.keyspace.clone() })?;
     if let Some(view) = keyspace.ranges.iter().find(|view| view.id == range) {
         return Ok((keyspace, view));
     }
@@ -209,10 +187,7 @@ pub(super) fn find_watched_range<'a>(
         return Err(GatewayError::RangeMoved { range });
     }
     // After many splits and merges, no range records it as an ancestor any more.
-    Err(GatewayError::RangeEnded {
-        range,
-        handle: None,
-    })
+    Err(GatewayError::RangeEnded { range, handle: None })
 }
 
 /// Builds the request for one range of a watch that covers `ranges` ranges. `within` restricts it to these

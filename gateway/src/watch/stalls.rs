@@ -74,15 +74,11 @@ impl Stalls {
             self.last_in_majority = Some(Instant::now());
         }
         // A client that has moved to another node of the same minority should not wait again.
-        let timeout = self
-            .last_in_majority
-            .map_or(Duration::ZERO, |_| STALL_TIMEOUT);
+        let timeout = self.last_in_majority.map_or(Duration::ZERO, |_| STALL_TIMEOUT);
         let is_overdue = |since: &Instant| since.elapsed() >= timeout;
         let is_stalled = |range: &RangeId| self.since.get(range).is_some_and(is_overdue);
         let stalled = if spec.tentative {
-            ranges
-                .next()
-                .filter(|_| self.last_in_majority.as_ref().is_some_and(is_overdue))
+            ranges.next().filter(|_| self.last_in_majority.as_ref().is_some_and(is_overdue))
         } else if spec.is_ordered || ranges.clone().all(|range| is_stalled(&range)) {
             ranges.find(is_stalled)
         } else {
@@ -107,11 +103,7 @@ impl Watches {
         };
         let missing = self.router.unreachable_replicas(view);
         if has_majority(view, &missing) {
-            GatewayError::NoLeader {
-                range,
-                missing,
-                hint: None,
-            }
+            GatewayError::NoLeader { range, missing, hint: None }
         } else {
             GatewayError::NoMajority { range, missing }
         }

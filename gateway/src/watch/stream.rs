@@ -78,9 +78,7 @@ impl Watch for WatchService {
     ) -> Result<Response<WatchMessages>, Status> {
         default_keyspace(&mut request.get_mut().keyspace);
         let principal = Principal::from_extensions(request.extensions());
-        self.watches
-            .authorizer
-            .authorize(&principal, request.get_ref())?;
+        self.watches.authorizer.authorize(&principal, request.get_ref())?;
         let connection = address_of(request.extensions());
         let permit = self.watches.limits.open(connection)?;
         let name = &request.get_ref().keyspace;
@@ -92,9 +90,7 @@ impl Watch for WatchService {
         }
         let decrypts = !request.metadata().contains_key(STORED_VALUES_HEADER);
         let stalls = Some(Stalls::new(&self.watches));
-        let mut messages = self
-            .watches
-            .start_watch(request.into_inner(), permit, stalls)?;
+        let mut messages = self.watches.start_watch(request.into_inner(), permit, stalls)?;
         messages.decryptor = decrypts.then(|| self.watches.secrets.clone());
         Ok(Response::new(messages))
     }
@@ -139,10 +135,7 @@ impl Watches {
             let _permit = permit;
             task.run(sender).await;
         });
-        Ok(WatchMessages {
-            queue,
-            decryptor: None,
-        })
+        Ok(WatchMessages { queue, decryptor: None })
     }
 }
 

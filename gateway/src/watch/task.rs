@@ -94,10 +94,7 @@ impl WatchTask {
             uncommitted: UncommittedWrites::default(),
             // A keyspace without a log has no positions.
             advanced: (0..starts.len()).filter(|_| !spec.is_eventual).collect(),
-            unpositioned: starts
-                .iter()
-                .filter(|source| source.position.is_none())
-                .count(),
+            unpositioned: starts.iter().filter(|source| source.position.is_none()).count(),
             starts_now: starts.iter().all(|source| source.position.is_none()),
             phase: Phase::Positioning,
             order: None,
@@ -267,12 +264,7 @@ impl WatchTask {
         let order = self.order.as_mut()?;
         let next_round = order.start_round(Instant::now());
         let events_max = self.watches.admission.watch_events_max();
-        for Fetch {
-            index,
-            after,
-            through,
-        } in order.fetches()
-        {
+        for Fetch { index, after, through } in order.fetches() {
             let next = (Some(after), None);
             let mut request =
                 build_page_request(&self.spec, next, None, self.ranges.len(), events_max);
@@ -292,18 +284,13 @@ impl WatchTask {
         let is_waiting = |cursor: &RangeCursor| cursor.has_ended && !cursor.is_superseded;
         // The other parent of a merge may have no request in flight: its events wait for the first parent.
         while self.spec.is_ordered && self.ranges.iter().any(is_waiting) {
-            let other = self
-                .find_ended()
-                .ok_or(GatewayError::RangeMoved { range })?;
+            let other = self.find_ended().ok_or(GatewayError::RangeMoved { range })?;
             successors.end = self.continue_in_successors(other).end;
         }
         // Per range, the other parent is read to its end first.
         if successors.is_empty() && !(self.phase == Phase::Open && is_waiting(&self.ranges[index]))
         {
-            return Err(GatewayError::RangeEnded {
-                range,
-                handle: None,
-            });
+            return Err(GatewayError::RangeEnded { range, handle: None });
         }
         self.follow(successors);
         Ok(())
@@ -334,16 +321,11 @@ impl WatchTask {
             let spec = &self.spec;
             let covered = |range: &RangeView| spec.interval(keyspace, range);
             let successors = successors(&mut self.ranges, keyspace, covered);
-            self.unpositioned += successors
-                .iter()
-                .filter(|successor| successor.position.is_none())
-                .count();
+            self.unpositioned +=
+                successors.iter().filter(|successor| successor.position.is_none()).count();
             self.uncommitted.reassign(|key| {
                 let range = keyspace.route(key).0.id;
-                successors
-                    .iter()
-                    .any(|it| it.range == range)
-                    .then_some(range)
+                successors.iter().any(|it| it.range == range).then_some(range)
             });
             // Only ranges without a log inherit the window of tentative events, and they do not merge.
             let position = self.tentative_positions[index].filter(|_| spec.is_eventual);
@@ -353,9 +335,7 @@ impl WatchTask {
                 if let Some(position) = position {
                     self.uncommitted.continue_in(parent, successor.range);
                     let source = NodeId(position.actor.disk);
-                    self.watches
-                        .router
-                        .record_served_by(successor.range, source);
+                    self.watches.router.record_served_by(successor.range, source);
                 }
             }
             self.ranges.extend(successors);
@@ -457,8 +437,7 @@ impl WatchTask {
         metrics::counter!("quorate_watch_tentative_skipped_total").increment(found.missed);
         if self.spec.is_eventual {
             let actor = found.position.actor;
-            self.uncommitted
-                .admit_without_log(*range, actor, &mut page.events);
+            self.uncommitted.admit_without_log(*range, actor, &mut page.events);
             return Vec::new();
         }
         self.uncommitted.admit(*range, &mut page.events);
@@ -495,9 +474,6 @@ impl WatchTask {
     fn complete_revision(&self) -> Revision {
         // Ended ranges count until their successors have taken over their positions.
         let active = self.ranges.iter().filter(|source| !source.is_superseded);
-        active
-            .map(RangeCursor::complete_revision)
-            .min()
-            .unwrap_or(Revision::ZERO)
+        active.map(RangeCursor::complete_revision).min().unwrap_or(Revision::ZERO)
     }
 }

@@ -61,11 +61,7 @@ impl TentativeReader {
     }
 
     const fn progress(&self, committed: Option<Dots>) -> TentativeProgress {
-        TentativeProgress {
-            position: self.position,
-            missed: self.missed,
-            committed,
-        }
+        TentativeProgress { position: self.position, missed: self.missed, committed }
     }
 }
 
@@ -135,11 +131,7 @@ impl Watches {
             reader.is_some_and(|reader| reader.awaits_commit || !visible.is_empty());
         let committed =
             awaits_commit.then(|| (group.absorbed_dots().0.gapless(), group.last_committed()));
-        Ok(TentativeBatch {
-            visible,
-            is_read: is_caught_up,
-            committed,
-        })
+        Ok(TentativeBatch { visible, is_read: is_caught_up, committed })
     }
 
     /// Subscribes to local tentative events, if requested. They are retained from this call on.
@@ -153,9 +145,7 @@ impl Watches {
         };
         let subscriber = self.eventual_store.subscribe(range)?;
         Ok(Some(TentativeReader {
-            position: tentative
-                .after
-                .unwrap_or_else(|| subscriber.current_position()),
+            position: tentative.after.unwrap_or_else(|| subscriber.current_position()),
             subscriber,
             missed: 0,
             awaits_commit: tentative.awaits_commit,
@@ -200,10 +190,7 @@ impl Watches {
             user_key: &user_key,
             key: write.key,
         };
-        let mut view = self
-            .causality
-            .key_view(&key_ref, &write.state)?
-            .truncate_for_event();
+        let mut view = self.causality.key_view(&key_ref, &write.state)?.truncate_for_event();
         for value in view.entry.iter_mut().chain(&mut view.siblings) {
             // A tentative write has no revision to resume from.
             value.revision = 0;
@@ -262,11 +249,7 @@ impl Watches {
                 break;
             }
         }
-        Ok(Page {
-            events,
-            tentative: Some(reader.progress(None)),
-            ..Page::default()
-        })
+        Ok(Page { events, tentative: Some(reader.progress(None)), ..Page::default() })
     }
 }
 
@@ -314,10 +297,7 @@ const fn visible_position_to_wire(position: VisiblePosition) -> wire::VisiblePla
 
 const fn visible_position_from_wire(position: wire::VisiblePlace) -> VisiblePosition {
     VisiblePosition {
-        actor: Actor {
-            disk: position.disk,
-            start: position.start,
-        },
+        actor: Actor { disk: position.disk, start: position.start },
         number: position.number,
     }
 }

@@ -58,17 +58,15 @@ impl UncommittedWrites {
                 return true;
             }
             let write_dots = dots_of(event).map(|dot| (range, dot));
-            let new: Vec<_> = write_dots
-                .filter(|write_dot| !self.waiting.contains_key(write_dot))
-                .collect();
+            let new: Vec<_> =
+                write_dots.filter(|write_dot| !self.waiting.contains_key(write_dot)).collect();
             let key = event.entry.as_ref().map_or(&[][..], |entry| &entry.key);
             key_bytes += key.len() * new.len();
             let fits = self.waiting.len() + new.len() <= WAITING_MAX
                 && key_bytes <= WAITING_KEYS_MAX_BYTES;
             self.skipped += u64::from(!fits);
             if fits {
-                self.waiting
-                    .extend(new.iter().map(|write| (*write, Box::<[u8]>::from(key))));
+                self.waiting.extend(new.iter().map(|write| (*write, Box::<[u8]>::from(key))));
                 event.dots = new.iter().map(|(_, dot)| dot.to_string()).collect();
             }
             fits && !new.is_empty()
@@ -123,29 +121,18 @@ impl UncommittedWrites {
         });
         if source.actor != actor {
             source.actor = actor;
-            raise_maxima(
-                &mut source.reported_earlier,
-                std::mem::take(&mut source.reported),
-            );
+            raise_maxima(&mut source.reported_earlier, std::mem::take(&mut source.reported));
         }
         let before = &source.reported_earlier;
-        let is_old = |dot: Dot| {
-            before
-                .get(&dot.actor)
-                .is_some_and(|highest| dot.counter <= *highest)
-        };
+        let is_old =
+            |dot: Dot| before.get(&dot.actor).is_some_and(|highest| dot.counter <= *highest);
         events.retain_mut(|event| {
             let has_no_dots = event.dots.is_empty();
-            event
-                .dots
-                .retain(|dot| dot.parse().is_ok_and(|dot| !is_old(dot)));
+            event.dots.retain(|dot| dot.parse().is_ok_and(|dot| !is_old(dot)));
             has_no_dots || !event.dots.is_empty()
         });
         let reported = events.iter().flat_map(dots_of);
-        raise_maxima(
-            &mut source.reported,
-            reported.map(|dot| (dot.actor, dot.counter)),
-        );
+        raise_maxima(&mut source.reported, reported.map(|dot| (dot.actor, dot.counter)));
     }
 }
 
@@ -199,11 +186,7 @@ mod tests {
         let reported = reported_dots(&mut uncommitted, State::Tentative, &both);
         assert_eq!(reported, ["1.1:2"], "the other dot was already reported");
         assert!(admitted(&mut uncommitted, State::Tentative, &["2.1:5"]));
-        assert!(admitted(
-            &mut uncommitted,
-            State::Committed,
-            &["1.1:2", "2.1:9"]
-        ));
+        assert!(admitted(&mut uncommitted, State::Committed, &["1.1:2", "2.1:9"]));
         assert!(uncommitted.has_waiting(RANGE) && !uncommitted.has_waiting(RangeId(6)));
         let committed: Dots = (1..9).map(|counter| Dot::new(ONE, counter)).collect();
         assert!(uncommitted.settle(RangeId(8), &committed).is_empty());
@@ -220,16 +203,9 @@ mod tests {
             assert!(admitted(&mut uncommitted, State::Tentative, &[&dot]));
         }
         assert!(!admitted(&mut uncommitted, State::Tentative, &["2.1:1"]));
-        assert_eq!(
-            (uncommitted.waiting.len(), uncommitted.skipped),
-            (WAITING_MAX, 1)
-        );
+        assert_eq!((uncommitted.waiting.len(), uncommitted.skipped), (WAITING_MAX, 1));
         // A skipped write is reported when it is committed, like any other.
-        assert!(admitted(
-            &mut uncommitted,
-            State::Committed,
-            &["2.1:1", "1.1:1"]
-        ));
+        assert!(admitted(&mut uncommitted, State::Committed, &["2.1:1", "1.1:1"]));
         assert!(admitted(&mut uncommitted, State::Tentative, &["2.1:2"]));
     }
 
@@ -237,10 +213,8 @@ mod tests {
     fn source_change_without_a_log_causes_no_duplicates() {
         let mut uncommitted = UncommittedWrites::default();
         let mut reported = |actor, dots: &[&str]| {
-            let mut events: Vec<_> = dots
-                .iter()
-                .map(|dot| event(State::Tentative, &[dot]))
-                .collect();
+            let mut events: Vec<_> =
+                dots.iter().map(|dot| event(State::Tentative, &[dot])).collect();
             uncommitted.admit_without_log(RANGE, actor, &mut events);
             let write_dots = events.into_iter().flat_map(|event| event.dots);
             write_dots.collect::<Vec<_>>()

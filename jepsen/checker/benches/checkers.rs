@@ -35,11 +35,7 @@ struct Clients {
 
 impl Clients {
     fn new() -> Self {
-        Self {
-            rng: SeededRng::new(0),
-            pending: vec![(0, None); CLIENTS],
-            position: CLIENTS as u64,
-        }
+        Self { rng: SeededRng::new(0), pending: vec![(0, None); CLIENTS], position: CLIENTS as u64 }
     }
 
     /// Generates `count` operations. Each takes effect between its invocation and its completion: `generate` may
@@ -65,14 +61,7 @@ impl Clients {
                 Value::List(pair) if pair.len() == 2 => Name::from("write"),
                 _ => f.clone(),
             };
-            consume(operation(
-                client,
-                name,
-                input,
-                output,
-                invoked,
-                self.position,
-            ));
+            consume(operation(client, name, input, output, invoked, self.position));
             self.pending[client] = (self.position + 1, None);
             self.position += 2;
         }
@@ -87,11 +76,7 @@ fn operation(
     invoked: u64,
     completed: u64,
 ) -> Operation {
-    let moment = |position| Moment {
-        position,
-        line: position + 1,
-        time_nanoseconds: None,
-    };
+    let moment = |position| Moment { position, line: position + 1, time_nanoseconds: None };
     Operation {
         process: Process::Client(client as i64),
         f,
@@ -116,11 +101,7 @@ fn registers(count: usize, values: u64, consume: impl FnMut(Operation)) {
             return (keyed(Value::Nil), keyed(state[key as usize].clone()));
         }
         written += 1;
-        let value = Value::Int(if values == 0 {
-            written
-        } else {
-            rng.below(values) as i64
-        });
+        let value = Value::Int(if values == 0 { written } else { rng.below(values) as i64 });
         state[key as usize] = value.clone();
         (keyed(value.clone()), keyed(value))
     };
@@ -193,19 +174,14 @@ fn measure(
     expected: Verdict,
     make: impl FnOnce(&mut dyn FnMut(Operation)),
 ) -> Timing {
-    let options = Options {
-        independent,
-        ..Options::default()
-    };
+    let options = Options { independent, ..Options::default() };
     let mut checker = checker(model, &options).expect("the options are valid");
     let mut timing = Timing::default();
     let mut chunk = Vec::with_capacity(CHUNK_OPERATIONS);
     let mut consume = |chunk: &mut Vec<Operation>| {
         timing.measure(|| {
             for operation in chunk.iter() {
-                checker
-                    .operation(operation)
-                    .expect("the operation fits the model");
+                checker.operation(operation).expect("the operation fits the model");
             }
         });
         chunk.clear();
@@ -227,9 +203,7 @@ fn peak_megabytes() -> String {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kilobytes = line.and_then(|text| text.trim().split(' ').next()?.parse::<u64>().ok());
-    kilobytes.map_or("unknown".to_owned(), |kilobytes| {
-        (kilobytes / 1024).to_string()
-    })
+    kilobytes.map_or("unknown".to_owned(), |kilobytes| (kilobytes / 1024).to_string())
 }
 
 fn row(name: &str, measured: impl Fn(usize) -> Timing) {

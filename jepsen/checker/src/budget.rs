@@ -42,13 +42,7 @@ impl fmt::Display for LimitExceeded {
 impl<'a> Budget<'a> {
     /// Creates a budget that lasts until `expired` returns true, with a memory limit in bytes.
     pub fn new(expired: &'a dyn Fn() -> bool, memory_max_bytes: usize) -> Self {
-        Self {
-            expired,
-            memory_max_bytes,
-            steps: 0,
-            exceeded: None,
-            steps_left: u64::MAX,
-        }
+        Self { expired, memory_max_bytes, steps: 0, exceeded: None, steps_left: u64::MAX }
     }
 
     /// Sets the step limit for the next unit of work; `u64::MAX` means unlimited.

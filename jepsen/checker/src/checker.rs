@@ -23,19 +23,13 @@ pub struct ModelMismatch {
 impl ModelMismatch {
     /// Creates an error for `operation` with the reason `reason`.
     pub fn new(operation: &Operation, reason: impl Into<String>) -> Self {
-        Self {
-            line: operation.invoked.line,
-            reason: reason.into(),
-        }
+        Self { line: operation.invoked.line, reason: reason.into() }
     }
 
     /// Creates an error for an unsupported function. `supported` lists the supported ones.
     pub fn unknown_function(operation: &Operation, supported: &str) -> Self {
         let f = &operation.f;
-        Self::new(
-            operation,
-            format!("unknown function `{f}`; expected one of: {supported}"),
-        )
+        Self::new(operation, format!("unknown function `{f}`; expected one of: {supported}"))
     }
 }
 
@@ -96,11 +90,7 @@ pub(crate) fn read_elements(operation: &Operation) -> Result<&[Value], ModelMism
     let key = input.as_pair().map(|(key, _)| key);
     // Some clients omit the key from the result of a per-key set read.
     let keyed = key.is_none() || output.as_pair().map(|(key, _)| key) == key;
-    let elements = if keyed {
-        read_result(operation)?
-    } else {
-        output
-    };
+    let elements = if keyed { read_result(operation)? } else { output };
     elements.as_elements().ok_or_else(|| {
         let reason = format!("a read must return a list, not `{}`", output.shortened());
         ModelMismatch::new(operation, reason)

@@ -27,12 +27,7 @@ impl Independent {
     /// Checks each key with a checker created by `factory`. If `keeps_key`, operations keep their `key`
     /// field, which some models require.
     pub fn new(factory: CheckerFactory, keeps_key: bool) -> Self {
-        Self {
-            factory,
-            keeps_key,
-            indexes: FastMap::default(),
-            keys: Vec::new(),
-        }
+        Self { factory, keeps_key, indexes: FastMap::default(), keys: Vec::new() }
     }
 }
 
@@ -95,10 +90,7 @@ pub struct PerKey {
 impl PerKey {
     /// Checks the object, or each key, with a checker created by `factory`.
     pub fn new(factory: CheckerFactory) -> Self {
-        Self {
-            factory,
-            chosen: None,
-        }
+        Self { factory, chosen: None }
     }
 }
 

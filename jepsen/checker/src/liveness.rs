@@ -61,10 +61,7 @@ pub enum Obligation {
 impl ClusterState {
     /// A cluster of `nodes` nodes without faults.
     pub fn healthy(nodes: usize) -> ClusterState {
-        ClusterState {
-            nodes,
-            ..ClusterState::default()
-        }
+        ClusterState { nodes, ..ClusterState::default() }
     }
 
     /// Whether both nodes run and messages pass in both directions. A running node is connected to itself.
@@ -105,10 +102,9 @@ impl ClusterState {
                 replicas.iter().any(|it| routable.contains(it)),
                 self.reachable(node, replicas) > 0,
             ),
-            Service::EventualRead { copies } => (
-                reaches(copies, &durable),
-                self.reachable(node, &all) >= copies,
-            ),
+            Service::EventualRead { copies } => {
+                (reaches(copies, &durable), self.reachable(node, &all) >= copies)
+            }
             Service::EventualWrite { copies, strict } => {
                 let holders = self.with_working_disks(if strict { replicas } else { &all });
                 let stores_alone = copies == 1 && holders.contains(&node);
@@ -139,9 +135,7 @@ impl ClusterState {
     /// The nodes that a path of at most four two-way links connects to `node`.
     pub fn routable(&self, node: usize) -> Vec<usize> {
         (0..HOPS_MAX).fold(vec![node], |reached, _| {
-            (0..self.nodes)
-                .filter(|next| self.connected(*next, &reached) > 0)
-                .collect()
+            (0..self.nodes).filter(|next| self.connected(*next, &reached) > 0).collect()
         })
     }
 
@@ -163,10 +157,7 @@ mod tests {
     use super::Obligation::{Optional, Refuse, Serve};
     use super::*;
 
-    const ONE: Service = Service::EventualWrite {
-        copies: 1,
-        strict: false,
-    };
+    const ONE: Service = Service::EventualWrite { copies: 1, strict: false };
 
     fn obligations(state: &ClusterState, service: Service) -> Vec<Obligation> {
         let of = |node| state.obligation(node, &[0, 1, 2], service);
@@ -174,10 +165,7 @@ mod tests {
     }
 
     fn blocked(nodes: usize, links: &[(usize, usize)]) -> ClusterState {
-        ClusterState {
-            blocked: links.iter().copied().collect(),
-            ..ClusterState::healthy(nodes)
-        }
+        ClusterState { blocked: links.iter().copied().collect(), ..ClusterState::healthy(nodes) }
     }
 
     #[test]
@@ -191,10 +179,7 @@ mod tests {
         let shortcuts = (0..7).flat_map(|from| (from + 2..7).map(move |to| (from, to)));
         let state = blocked(7, &shortcuts.collect::<Vec<_>>());
         let writes = obligations(&state, Service::LinearizableWrite);
-        assert_eq!(
-            writes,
-            [Serve, Serve, Serve, Serve, Serve, Optional, Optional]
-        );
+        assert_eq!(writes, [Serve, Serve, Serve, Serve, Serve, Optional, Optional]);
     }
 
     #[test]

@@ -138,19 +138,8 @@ mod tests {
 
     #[test]
     fn invalid_numbers_are_rejected() {
-        for text in [
-            "",
-            "-",
-            "+1",
-            "01",
-            "1.",
-            ".5",
-            "1e",
-            "0x10",
-            "1_000",
-            "--1",
-            "1e99999999999",
-        ] {
+        for text in ["", "-", "+1", "01", "1.", ".5", "1e", "0x10", "1_000", "--1", "1e99999999999"]
+        {
             assert_eq!(decimal(text), None, "{text}");
         }
         assert_eq!(ratio("1/0"), None);

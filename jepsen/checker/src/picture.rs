@@ -144,10 +144,7 @@ fn cycle(nodes: &[(String, String)]) -> String {
     let mut text = String::new();
     for (node, reason) in nodes {
         let (node, reason) = (escape(node), escape(reason));
-        let _ = write!(
-            text,
-            "<div class=\"node\">{node}</div><div class=\"why\">{reason}</div>"
-        );
+        let _ = write!(text, "<div class=\"node\">{node}</div><div class=\"why\">{reason}</div>");
     }
     let first = nodes.first().map(|(node, _)| escape(node));
     text + &format!("<div class=\"node\">{}</div>", first.unwrap_or_default())

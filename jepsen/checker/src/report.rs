@@ -242,10 +242,7 @@ impl Report {
 
     /// Adds a finding without changing the verdict.
     pub fn add_finding(&mut self, finding: Finding) {
-        let at = self
-            .counts
-            .iter()
-            .position(|(name, _)| *name == finding.anomaly);
+        let at = self.counts.iter().position(|(name, _)| *name == finding.anomaly);
         let at = at.unwrap_or_else(|| {
             self.counts.push((finding.anomaly.clone(), 0));
             self.counts.len() - 1
@@ -282,9 +279,7 @@ impl Report {
         }
         for mut finding in part.findings {
             let shown = self.findings.iter();
-            let shown = shown
-                .filter(|other| other.anomaly == finding.anomaly)
-                .count();
+            let shown = shown.filter(|other| other.anomaly == finding.anomaly).count();
             if shown < FINDINGS_SHOWN_MAX {
                 finding.key = Some(key.to_owned());
                 self.findings.push(finding);
@@ -296,8 +291,7 @@ impl Report {
             }
         }
         let remarks = part.remarks.into_iter();
-        self.remarks
-            .extend(remarks.map(|remark| format!("key {key}: {remark}")));
+        self.remarks.extend(remarks.map(|remark| format!("key {key}: {remark}")));
         self.remarks.truncate(FINDINGS_SHOWN_MAX);
         self.unknown = self.unknown.take().or(part.unknown);
     }
@@ -305,9 +299,8 @@ impl Report {
     /// Formats the report as JSON.
     pub fn to_json(&self, model: &str) -> Json {
         let counts = self.counts.iter();
-        let counts: Map<String, Json> = counts
-            .map(|(name, count)| (name.clone(), json!(count)))
-            .collect();
+        let counts: Map<String, Json> =
+            counts.map(|(name, count)| (name.clone(), json!(count))).collect();
         let findings: Vec<Json> = self.findings.iter().map(Finding::to_json).collect();
         let read = self.read.map(|tally| {
             json!({
@@ -332,10 +325,7 @@ impl Report {
 
     /// Formats the report as human-readable text.
     pub fn to_text(&self, model: &str) -> String {
-        let mut text = format!(
-            "{}: {model}, {} operations\n",
-            self.verdict, self.operations
-        );
+        let mut text = format!("{}: {model}, {} operations\n", self.verdict, self.operations);
         if let Some(tally) = &self.read {
             text += &format!("{tally}\n");
         }

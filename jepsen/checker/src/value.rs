@@ -185,8 +185,7 @@ impl Value {
 
     /// Formats the value as a key name, without quotes or a leading colon.
     pub fn label(&self) -> String {
-        self.as_text()
-            .map_or_else(|| self.to_string(), str::to_owned)
+        self.as_text().map_or_else(|| self.to_string(), str::to_owned)
     }
 
     /// Formats the value for a message, truncated if it is long.

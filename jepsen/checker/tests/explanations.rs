@@ -36,27 +36,18 @@ fn stale_read_is_reduced_to_three_operations() {
 #[test]
 fn reduction_keeps_every_write_of_an_observed_value() {
     let text = "write 1, cas [1 2], write 1, write 3, read 1, write 4";
-    assert_eq!(
-        cited("cas-register", text),
-        "write 1, write 1, write 3, read 1"
-    );
+    assert_eq!(cited("cas-register", text), "write 1, write 1, write 3, read 1");
 }
 
 #[test]
 fn findings_cite_their_operations() {
     let set = "add 1, add 2, read [1 2], add 3, read [1 3]";
     assert_eq!(cited("set-full", set), "add 2, read [1 2], read [1 3]");
-    assert_eq!(
-        cited("counter", "add 1, add 2, read 1, add 3"),
-        "add 2, read 1"
-    );
+    assert_eq!(cited("counter", "add 1, add 2, read 1, add 3"), "add 2, read 1");
     let bank = "read {0 1 1 1}, read {0 2 1 0}, read {0 2 1 1}";
     assert_eq!(cited("bank", bank), "read {0 1 1 1}, read {0 2 1 1}");
     let lists = "txn [[:append 1 1]], txn [[:r 1 []]], txn [[:r 1 [1]]]";
-    assert_eq!(
-        cited("list-append", lists),
-        "txn [[:append 1 1]], txn [[:r 1 []]]"
-    );
+    assert_eq!(cited("list-append", lists), "txn [[:append 1 1]], txn [[:r 1 []]]");
 }
 
 #[test]
@@ -69,14 +60,8 @@ fn history_without_successful_reads_or_writes_lacks_evidence() {
         }
         evidence.gap().unwrap_or_default()
     };
-    assert_eq!(
-        gap("read nil", "write 1", 10),
-        "none of 10 writes succeeded"
-    );
-    assert_eq!(
-        gap("txn [[:w 1 1]]", "txn [[:r 1 nil]]", 10),
-        "none of 10 reads succeeded"
-    );
+    assert_eq!(gap("read nil", "write 1", 10), "none of 10 writes succeeded");
+    assert_eq!(gap("txn [[:w 1 1]]", "txn [[:r 1 nil]]", 10), "none of 10 reads succeeded");
     assert_eq!(gap("read nil", "write 1", 1), "");
     assert_eq!(gap("write 2, read 2", "write 1", 10), "");
     assert!(Evidence::default().gap().is_some());

@@ -8,13 +8,8 @@ use quorate_jepsen::{Budget, CheckError, Model, Options, Verdict, check};
 fn check_file(name: &str, bytes: &[u8]) -> Result<Verdict, CheckError> {
     let stream = operations(bytes, Path::new(name));
     let options = Options::default();
-    check(
-        stream,
-        Model::CasRegister,
-        &options,
-        &mut Budget::unbounded(),
-    )
-    .map(|report| report.verdict)
+    check(stream, Model::CasRegister, &options, &mut Budget::unbounded())
+        .map(|report| report.verdict)
 }
 
 /// Asserts that a file is rejected at `line` with a message that contains `reason`.
@@ -27,10 +22,7 @@ fn assert_rejected(name: &str, bytes: impl AsRef<[u8]>, line: u64, reason: &str)
         Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.reason),
         Err(other) => panic!("{other:?}"),
     };
-    assert!(
-        problem.contains(reason),
-        "expected `{reason}`, found `{problem}` for {shown}"
-    );
+    assert!(problem.contains(reason), "expected `{reason}`, found `{problem}` for {shown}");
     assert_eq!(found, line, "{problem}: {shown}");
 }
 
@@ -76,19 +68,10 @@ fn logs_of_all_jepsen_versions_are_parsed() {
     ];
     for (name, prefix) in [
         ("console.txt", "INFO  jepsen.util - "),
-        (
-            "h.log",
-            "INFO [2017-01-02 10:00:00,001] jepsen worker 0 - jepsen.util ",
-        ),
-        (
-            "h.log",
-            "INFO [2017-01-02 10:00:00,001] jepsen worker 0 - jepsen.util\n",
-        ),
+        ("h.log", "INFO [2017-01-02 10:00:00,001] jepsen worker 0 - jepsen.util "),
+        ("h.log", "INFO [2017-01-02 10:00:00,001] jepsen worker 0 - jepsen.util\n"),
         ("h", "INFO\t[jepsen worker 0] jepsen.util: "),
-        (
-            "jepsen.log",
-            "2026-01-02 10:00:00,001{GMT}\tINFO\t[jepsen worker 0] jepsen.print: ",
-        ),
+        ("jepsen.log", "2026-01-02 10:00:00,001{GMT}\tINFO\t[jepsen worker 0] jepsen.print: "),
         ("history.txt", ""),
     ] {
         for end in ["\n", "\r\n", "\r"] {
@@ -113,19 +96,9 @@ fn non_event_log_lines_are_counted() {
                 {:valid? true, :op {:process 0, :type :ok, :f :read}}\n";
     let mut stream = operations(text.as_bytes(), Path::new("jepsen.log"));
     assert_eq!(stream.by_ref().filter_map(Result::ok).count(), 1);
-    let expected = ReadStats {
-        events: 2,
-        nemesis_events: 1,
-        open_operations: 1,
-        other_lines: 5,
-    };
+    let expected = ReadStats { events: 2, nemesis_events: 1, open_operations: 1, other_lines: 5 };
     assert_eq!(stream.stats(), expected);
-    assert_rejected(
-        "jepsen.log",
-        "INFO jepsen.util - 3\t:inv",
-        1,
-        "`type` must be",
-    );
+    assert_rejected("jepsen.log", "INFO jepsen.util - 3\t:inv", 1, "`type` must be");
     assert_rejected("h.log", "0\t:ok\t:read\t[1\n", 1, "truncated");
     assert_rejected("h.log", "0 :ok :read 4 1 :ok :read 5\n", 1, "two lines");
 }
@@ -166,20 +139,10 @@ fn empty_files_are_rejected() {
 
 #[test]
 fn truncated_files_report_the_line() {
-    assert_rejected(
-        "h.edn",
-        format!("{INVOKE}{{:process 0 :type"),
-        2,
-        "truncated",
-    );
+    assert_rejected("h.edn", format!("{INVOKE}{{:process 0 :type"), 2, "truncated");
     assert_rejected("h.edn", format!("[{INVOKE}{OK}"), 3, "truncated");
     assert_rejected("h.json", r#"{"process":0,"type":"inv"#, 1, "truncated");
-    assert_rejected(
-        "h.json",
-        r#"[{"process":0,"type":"invoke"}"#,
-        1,
-        "truncated",
-    );
+    assert_rejected("h.json", r#"[{"process":0,"type":"invoke"}"#, 1, "truncated");
     assert_rejected("h.edn", "{:process 0 :error \"never ends", 1, "truncated");
 }
 
@@ -191,12 +154,7 @@ fn interleaved_lines_are_rejected() {
         1,
         "unexpected character",
     );
-    assert_rejected(
-        "h.edn",
-        "{:process 0 :type {:process 1 :type :invoke}}",
-        1,
-        "`type` must be",
-    );
+    assert_rejected("h.edn", "{:process 0 :type {:process 1 :type :invoke}}", 1, "`type` must be");
     assert_rejected(
         "h.log",
         "INFO  jepsen.util - 0 :invINFO  jepsen.util - 1 :invoke :read nil\n",
@@ -234,12 +192,7 @@ fn completions_need_an_invocation() {
     assert_rejected("h.edn", format!("{INVOKE}{OK}{OK}"), 3, "twice");
     assert_rejected("h.edn", format!("{INVOKE}{INVOKE}"), 2, "is still pending");
     let other = OK.replace(":write", ":read");
-    assert_rejected(
-        "h.edn",
-        format!("{INVOKE}{other}"),
-        2,
-        "but line 1 invoked `write`",
-    );
+    assert_rejected("h.edn", format!("{INVOKE}{other}"), 2, "but line 1 invoked `write`");
 }
 
 #[test]
@@ -281,10 +234,7 @@ fn expired_deadline_gives_unknown_verdict() {
     let stream = operations(INVOKE.as_bytes(), Path::new("h.edn"));
     let mut budget = Budget::new(&|| true, usize::MAX);
     let report = check(stream, Model::ListAppend, &Options::default(), &mut budget);
-    assert!(
-        matches!(report, Err(CheckError::Misfit(_))),
-        "a write is not a transaction"
-    );
+    assert!(matches!(report, Err(CheckError::Misfit(_))), "a write is not a transaction");
     let text = "{:process 0 :type :invoke :f :txn :value [[:append :x 1]]}";
     let stream = operations(text.as_bytes(), Path::new("h.edn"));
     let report =

@@ -29,17 +29,9 @@ pub fn report(model: &str, options: &str, edn: &str) -> Report {
 /// Asserts that a history has exactly these anomalies, or is valid if `expected` is empty.
 fn expect(model: &str, options: &str, expected: &[&str], edn: &str) {
     let report = report(model, options, edn);
-    let found: Vec<&str> = report
-        .counts
-        .iter()
-        .map(|(name, _)| name.as_str())
-        .collect();
+    let found: Vec<&str> = report.counts.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(found, expected, "{edn}\n{}", report.to_text(model));
-    let verdict = if expected.is_empty() {
-        Verdict::Valid
-    } else {
-        Verdict::Invalid
-    };
+    let verdict = if expected.is_empty() { Verdict::Valid } else { Verdict::Invalid };
     assert_eq!(report.verdict, verdict, "{edn}\n{}", report.to_text(model));
 }
 
@@ -85,10 +77,7 @@ fn a_read_of_nil_is_the_initial_value() {
         "cas-register",
         "",
         &["nonlinearizable"],
-        &sequence(&[
-            (0, "write", ":value 1", ":value 1"),
-            (0, "read", "", ":value nil"),
-        ]),
+        &sequence(&[(0, "write", ":value 1", ":value 1"), (0, "read", "", ":value nil")]),
     );
 }
 
@@ -101,19 +90,9 @@ fn indeterminate_write_may_take_effect_late_or_never() {
             values.iter().map(|value| (1, "read", "", *value)).collect();
         format!("{lost}{}", sequence(&reads))
     };
-    expect(
-        "cas-register",
-        "",
-        &[],
-        &reads(&[":value nil", ":value nil", ":value 1"]),
-    );
+    expect("cas-register", "", &[], &reads(&[":value nil", ":value nil", ":value 1"]));
     expect("cas-register", "", &[], &reads(&[":value nil"]));
-    expect(
-        "cas-register",
-        "",
-        &["nonlinearizable"],
-        &reads(&[":value 1", ":value nil"]),
-    );
+    expect("cas-register", "", &["nonlinearizable"], &reads(&[":value 1", ":value nil"]));
 }
 
 #[test]
@@ -128,12 +107,7 @@ fn keys_are_checked_independently() {
         (0, "write", ":key :x :value 1", ":key :x :value 1"),
         (0, "read", ":key :x", ":key :x :value 2"),
     ]);
-    expect(
-        "cas-register",
-        "--independent",
-        &["nonlinearizable"],
-        &history,
-    );
+    expect("cas-register", "--independent", &["nonlinearizable"], &history);
 }
 
 #[test]
@@ -142,11 +116,7 @@ fn a_lock_has_one_holder() {
         "mutex",
         "",
         &[],
-        &sequence(&[
-            (0, "acquire", "", ""),
-            (0, "release", "", ""),
-            (1, "acquire", "", ""),
-        ]),
+        &sequence(&[(0, "acquire", "", ""), (0, "release", "", ""), (1, "acquire", "", "")]),
     );
     expect(
         "mutex",
@@ -163,28 +133,16 @@ fn appends_extend_the_end_of_a_string() {
         "",
         &["nonlinearizable"],
         &sequence(&[
-            (
-                0,
-                "put",
-                ":key \"a\" :value \"x\"",
-                ":key \"a\" :value \"x\"",
-            ),
-            (
-                0,
-                "append",
-                ":key \"a\" :value \"y\"",
-                ":key \"a\" :value \"y\"",
-            ),
+            (0, "put", ":key \"a\" :value \"x\"", ":key \"a\" :value \"x\""),
+            (0, "append", ":key \"a\" :value \"y\"", ":key \"a\" :value \"y\""),
             (0, "get", ":key \"a\"", ":key \"a\" :value \"yx\""),
         ]),
     );
 }
 
 fn transactions(steps: &[(i64, &str)]) -> String {
-    let values: Vec<(i64, String)> = steps
-        .iter()
-        .map(|(process, steps)| (*process, format!(":value {steps}")))
-        .collect();
+    let values: Vec<(i64, String)> =
+        steps.iter().map(|(process, steps)| (*process, format!(":value {steps}"))).collect();
     let lines: Vec<(i64, &str, &str, &str)> = values
         .iter()
         .map(|(process, value)| (*process, "txn", value.as_str(), value.as_str()))
@@ -221,19 +179,13 @@ fn list_append_anomalies_are_classified() {
         "list-append",
         all,
         &["G1c"],
-        &concurrent(&[
-            "[[:append :x 1] [:r :y [2]]]",
-            "[[:append :y 2] [:r :x [1]]]",
-        ]),
+        &concurrent(&["[[:append :x 1] [:r :y [2]]]", "[[:append :y 2] [:r :x [1]]]"]),
     );
     expect(
         "list-append",
         all,
         &["G-single"],
-        &concurrent(&[
-            "[[:append :x 1] [:append :y 1]]",
-            "[[:r :x [1]] [:r :y []]]",
-        ]),
+        &concurrent(&["[[:append :x 1] [:append :y 1]]", "[[:r :x [1]] [:r :y []]]"]),
     );
     expect(
         "list-append",
@@ -256,25 +208,10 @@ fn list_append_anomalies_are_classified() {
         "list-append",
         all,
         &["incompatible-order"],
-        &concurrent(&[
-            "[[:append :x 1]]",
-            "[[:append :x 2]]",
-            "[[:r :x [1]]]",
-            "[[:r :x [2 1]]]",
-        ]),
+        &concurrent(&["[[:append :x 1]]", "[[:append :x 2]]", "[[:r :x [1]]]", "[[:r :x [2 1]]]"]),
     );
-    expect(
-        "list-append",
-        all,
-        &["internal"],
-        &concurrent(&["[[:append :x 1] [:r :x []]]"]),
-    );
-    expect(
-        "list-append",
-        all,
-        &["future-read"],
-        &concurrent(&["[[:r :x [1]] [:append :x 1]]"]),
-    );
+    expect("list-append", all, &["internal"], &concurrent(&["[[:append :x 1] [:r :x []]]"]));
+    expect("list-append", all, &["future-read"], &concurrent(&["[[:r :x [1]] [:append :x 1]]"]));
     expect(
         "list-append",
         all,
@@ -286,33 +223,18 @@ fn list_append_anomalies_are_classified() {
 #[test]
 fn real_time_counts_only_where_it_is_promised() {
     let stale = transactions(&[(0, "[[:append :x 1]]"), (1, "[[:r :x []]]")]);
-    expect(
-        "list-append",
-        "strict-serializable",
-        &["G-single-realtime"],
-        &stale,
-    );
+    expect("list-append", "strict-serializable", &["G-single-realtime"], &stale);
     expect("list-append", "strong-session-serializable", &[], &stale);
     expect("list-append", "serializable", &[], &stale);
     let own = transactions(&[(0, "[[:append :x 1]]"), (0, "[[:r :x []]]")]);
-    expect(
-        "list-append",
-        "strong-session-serializable",
-        &["G-single-process"],
-        &own,
-    );
+    expect("list-append", "strong-session-serializable", &["G-single-process"], &own);
 }
 
 #[test]
 fn write_skew_is_allowed_under_snapshot_isolation() {
     let skew = concurrent(&["[[:r :x []] [:append :y 1]]", "[[:r :y []] [:append :x 1]]"]);
     let report = report("list-append", "snapshot-isolation", &skew);
-    assert_eq!(
-        report.verdict,
-        Verdict::Valid,
-        "{}",
-        report.to_text("list-append")
-    );
+    assert_eq!(report.verdict, Verdict::Valid, "{}", report.to_text("list-append"));
     assert_eq!(report.ruled_out, ["repeatable-read"]);
 }
 
@@ -332,11 +254,7 @@ fn register_anomalies_are_classified() {
         "rw-register",
         "serializable",
         &["lost-update", "G2-item"],
-        &concurrent(&[
-            "[[:w :x 1]]",
-            "[[:r :x 1] [:w :x 2]]",
-            "[[:r :x 1] [:w :x 3]]",
-        ]),
+        &concurrent(&["[[:w :x 1]]", "[[:r :x 1] [:w :x 2]]", "[[:r :x 1] [:w :x 3]]"]),
     );
     expect(
         "rw-register",
@@ -348,11 +266,7 @@ fn register_anomalies_are_classified() {
         "rw-register",
         "serializable",
         &["no-serial-order"],
-        &concurrent(&[
-            "[[:w :x 1] [:w :y 1]]",
-            "[[:w :x 2] [:w :y 2]]",
-            "[[:r :x 1] [:r :y 2]]",
-        ]),
+        &concurrent(&["[[:w :x 1] [:w :y 1]]", "[[:w :x 2] [:w :y 2]]", "[[:r :x 1] [:r :y 2]]"]),
     );
 }
 
@@ -370,17 +284,10 @@ fn sets_lose_nothing() {
         "set",
         "",
         &["lost", "unexpected"],
-        &sequence(&[
-            add(":value 1"),
-            add(":value 2"),
-            (0, "read", "", ":value [2 3]"),
-        ]),
+        &sequence(&[add(":value 1"), add(":value 2"), (0, "read", "", ":value [2 3]")]),
     );
-    let stale = sequence(&[
-        add(":value 1"),
-        (0, "read", "", ":value []"),
-        (0, "read", "", ":value [1]"),
-    ]);
+    let stale =
+        sequence(&[add(":value 1"), (0, "read", "", ":value []"), (0, "read", "", ":value [1]")]);
     expect("set-full", "linearizable", &["stale"], &stale);
     assert_eq!(report("set-full", "", &stale).verdict, Verdict::Valid);
     expect(
@@ -397,31 +304,13 @@ fn counters_and_banks_add_up() {
         "counter",
         "",
         &["out-of-bounds"],
-        &sequence(&[
-            (0, "add", ":value 2", ":value 2"),
-            (0, "read", "", ":value 1"),
-        ]),
+        &sequence(&[(0, "add", ":value 2", ":value 2"), (0, "read", "", ":value 1")]),
     );
-    let bank = |second| {
-        sequence(&[
-            (0, "read", "", ":value {0 10 1 0}"),
-            (0, "read", "", second),
-        ])
-    };
+    let bank = |second| sequence(&[(0, "read", "", ":value {0 10 1 0}"), (0, "read", "", second)]);
     expect("bank", "", &[], &bank(":value {0 4 1 6}"));
     expect("bank", "", &["wrong-total"], &bank(":value {0 4 1 7}"));
-    expect(
-        "bank",
-        "",
-        &["negative-balance"],
-        &bank(":value {0 11 1 -1}"),
-    );
-    expect(
-        "bank",
-        "--negative-balances",
-        &[],
-        &bank(":value {0 11 1 -1}"),
-    );
+    expect("bank", "", &["negative-balance"], &bank(":value {0 11 1 -1}"));
+    expect("bank", "--negative-balances", &[], &bank(":value {0 11 1 -1}"));
     expect("bank", "", &["other-accounts"], &bank(":value {0 10}"));
 }
 
@@ -432,19 +321,13 @@ fn long_fork_needs_two_conflicting_reads() {
         "long-fork",
         "",
         &[],
-        &sequence(&[
-            read(":value [[:r 0 1] [:r 1 nil]]"),
-            read(":value [[:r 0 1] [:r 1 1]]"),
-        ]),
+        &sequence(&[read(":value [[:r 0 1] [:r 1 nil]]"), read(":value [[:r 0 1] [:r 1 1]]")]),
     );
     expect(
         "long-fork",
         "",
         &["long-fork"],
-        &sequence(&[
-            read(":value [[:r 0 1] [:r 1 nil]]"),
-            read(":value [[:r 0 nil] [:r 1 1]]"),
-        ]),
+        &sequence(&[read(":value [[:r 0 1] [:r 1 nil]]"), read(":value [[:r 0 nil] [:r 1 1]]")]),
     );
 }
 
@@ -453,49 +336,17 @@ fn session_guarantees_are_checked() {
     let history = |acts: &[(&'static str, i64)]| {
         let values: Vec<(&str, String)> = acts
             .iter()
-            .map(|(f, version)| {
-                (
-                    *f,
-                    format!(":key :k :value {{:value 1 :version {version}}}"),
-                )
-            })
+            .map(|(f, version)| (*f, format!(":key :k :value {{:value 1 :version {version}}}")))
             .collect();
-        let lines: Vec<(i64, &str, &str, &str)> = values
-            .iter()
-            .map(|(f, value)| (0, *f, ":key :k", value.as_str()))
-            .collect();
+        let lines: Vec<(i64, &str, &str, &str)> =
+            values.iter().map(|(f, value)| (0, *f, ":key :k", value.as_str())).collect();
         sequence(&lines)
     };
-    expect(
-        "sessions",
-        "",
-        &[],
-        &history(&[("write", 1), ("read", 1), ("read", 3), ("write", 4)]),
-    );
-    expect(
-        "sessions",
-        "",
-        &["read-your-writes"],
-        &history(&[("write", 2), ("read", 1)]),
-    );
-    expect(
-        "sessions",
-        "",
-        &["monotonic-reads"],
-        &history(&[("read", 2), ("read", 1)]),
-    );
-    expect(
-        "sessions",
-        "",
-        &["monotonic-writes"],
-        &history(&[("write", 2), ("write", 1)]),
-    );
-    expect(
-        "sessions",
-        "",
-        &["writes-follow-reads"],
-        &history(&[("read", 2), ("write", 2)]),
-    );
+    expect("sessions", "", &[], &history(&[("write", 1), ("read", 1), ("read", 3), ("write", 4)]));
+    expect("sessions", "", &["read-your-writes"], &history(&[("write", 2), ("read", 1)]));
+    expect("sessions", "", &["monotonic-reads"], &history(&[("read", 2), ("read", 1)]));
+    expect("sessions", "", &["monotonic-writes"], &history(&[("write", 2), ("write", 1)]));
+    expect("sessions", "", &["writes-follow-reads"], &history(&[("read", 2), ("write", 2)]));
 }
 
 #[test]
@@ -504,36 +355,18 @@ fn siblings_are_neither_lost_nor_resurrected() {
     let over = ":key :k :value {:value 2 :context [1]}";
     let history = |last: &[&'static str]| {
         let mut lines = vec![(0, "write", write, ""), (0, "write", over, "")];
-        lines.extend(
-            last.iter()
-                .map(|value| (1, "final-read", ":key :k", *value)),
-        );
+        lines.extend(last.iter().map(|value| (1, "final-read", ":key :k", *value)));
         sequence(&lines)
     };
     expect("causal", "", &[], &history(&[":value [2]", ":value [2]"]));
     expect("causal", "", &["lost-update"], &history(&[":value []"]));
-    expect(
-        "causal",
-        "",
-        &["lost-update", "resurrected"],
-        &history(&[":value [1]"]),
-    );
-    expect(
-        "causal",
-        "",
-        &["diverged"],
-        &history(&[":value [2]", ":value []"]),
-    );
+    expect("causal", "", &["lost-update", "resurrected"], &history(&[":value [1]"]));
+    expect("causal", "", &["diverged"], &history(&[":value [2]", ":value []"]));
 }
 
 #[test]
 fn absorbed_eventual_writes_stay_visible() {
-    let eventual = (
-        0,
-        "eventual-write",
-        ":key :k :value {:value 2 :context []}",
-        ":key :k",
-    );
+    let eventual = (0, "eventual-write", ":key :k :value {:value 2 :context []}", ":key :k");
     let write = (1, "write", ":key :k :value 1", ":key :k");
     let read = |value| (2, "read", ":key :k", value);
     expect(
@@ -574,10 +407,8 @@ fn indeterminate_strong_write_is_observed_through_a_context() {
         let lost = "{:process 9 :type :invoke :f :write :key :k :value 2}\n";
         let replaced = ":key :k :value {:value 3 :context [2]}";
         let read = |value| (2, "read", ":key :k", value);
-        sequence(&[
-            (1, "write", ":key :k :value 1", ":key :k"),
-            read(":value [1]"),
-        ]) + lost
+        sequence(&[(1, "write", ":key :k :value 1", ":key :k"), read(":value [1]")])
+            + lost
             + &sequence(&[(0, "eventual-write", replaced, ":key :k"), read(last)])
     };
     expect("mixed", "", &[], &history(":value [3]"));
@@ -595,10 +426,8 @@ fn watched(now: &str, beginning: &str) -> String {
     ];
     let puts = |puts: &[(i64, &str, &str, &str, &str)]| -> String {
         let one = |(process, f, key, input, output): &(i64, &str, &str, &str, &str)| {
-            let (input, output) = (
-                format!(":key :{key} :value {input}"),
-                format!(":key :{key} {output}"),
-            );
+            let (input, output) =
+                (format!(":key :{key} :value {input}"), format!(":key :{key} {output}"));
             sequence(&[(*process, f, &input, &output)])
         };
         puts.iter().map(one).collect()
@@ -653,32 +482,16 @@ fn watchers_receive_each_change_once_and_in_order() {
         (&["lost"], "[2 30 :l 3] [1 40 :k 4] [1 50 :k nil]", ALL),
         (&["lost"], "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4]", ALL),
         (&["lost"], "[1 20 :k 2] [1 40 :k 4] [1 50 :k nil]", ALL),
-        (
-            &["lost"],
-            NOW,
-            "[2 30 :l 3] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]",
-        ),
+        (&["lost"], NOW, "[2 30 :l 3] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]"),
         // An event that no watcher received.
         (
             &["lost"],
             "[1 20 :k 2] [1 40 :k 4] [1 50 :k nil]",
             "[1 10 :k 1] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]",
         ),
-        (
-            &["twice"],
-            "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 40 :k 4] [1 50 :k nil]",
-            ALL,
-        ),
-        (
-            &["disorder"],
-            "[1 40 :k 4] [2 30 :l 3] [1 20 :k 2] [1 50 :k nil]",
-            ALL,
-        ),
-        (
-            &["early"],
-            "[1 10 :k 1] [1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 50 :k nil]",
-            ALL,
-        ),
+        (&["twice"], "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 40 :k 4] [1 50 :k nil]", ALL),
+        (&["disorder"], "[1 40 :k 4] [2 30 :l 3] [1 20 :k 2] [1 50 :k nil]", ALL),
+        (&["early"], "[1 10 :k 1] [1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 50 :k nil]", ALL),
         (&["invented"], NOW, &format!("{ALL} [2 60 :l 9]")),
         // An event for the wrong key, and one for a failed delete.
         (
@@ -689,11 +502,7 @@ fn watchers_receive_each_change_once_and_in_order() {
         (&["invented"], NOW, &format!("{ALL} [2 60 :l nil]")),
         // A write that took effect twice.
         (&["repeated"], NOW, &format!("{ALL} [1 60 :k 4]")),
-        (
-            &["repeated"],
-            NOW,
-            &format!("{ALL} [1 60 :k 5] [1 70 :k 5]"),
-        ),
+        (&["repeated"], NOW, &format!("{ALL} [1 60 :k 5] [1 70 :k 5]")),
         (
             &["disagreement", "lost", "repeated"],
             "[1 20 :k 2] [2 30 :l 3] [1 40 :k 2] [1 50 :k nil]",
@@ -727,10 +536,7 @@ fn findings_render_as_escaped_html() {
         assert!(page.contains(expected), "no {expected} in {page}");
     }
     assert!(!page.contains("<b>\""), "{page}");
-    let cycle = concurrent(&[
-        "[[:append :x 1] [:r :y [2]]]",
-        "[[:append :y 2] [:r :x [1]]]",
-    ]);
+    let cycle = concurrent(&["[[:append :x 1] [:r :y [2]]]", "[[:append :y 2] [:r :x [1]]]"]);
     let page = html(&report("list-append", "", &cycle), "list-append");
     assert_eq!(page.matches("class=\"why\"").count(), 2, "{page}");
 }

@@ -58,29 +58,17 @@ fn recorded_histories_match_expected_verdicts() {
             panic!("verdicts.tsv: {line}");
         };
         let begin = Instant::now();
-        let model = model
-            .parse()
-            .unwrap_or_else(|error| panic!("{model}: {error}"));
+        let model = model.parse().unwrap_or_else(|error| panic!("{model}: {error}"));
         let report = check_file(&dir.join(file), model, &options(given));
-        let sum = times
-            .entry(file.split('/').next().unwrap_or(file))
-            .or_default();
+        let sum = times.entry(file.split('/').next().unwrap_or(file)).or_default();
         *sum = (sum.0 + 1, sum.1 + begin.elapsed());
         if report.verdict.to_string() != declared {
-            mismatches.push(format!(
-                "{file}: declared {declared}\n{}",
-                report.to_text("found")
-            ));
+            mismatches.push(format!("{file}: declared {declared}\n{}", report.to_text("found")));
         }
     }
     for (group, (files, time)) in &times {
         eprintln!("{group}: {files} files in {} ms", time.as_millis());
     }
-    assert!(
-        mismatches.is_empty(),
-        "{} disagree:\n{}",
-        mismatches.len(),
-        mismatches.join("\n")
-    );
+    assert!(mismatches.is_empty(), "{} disagree:\n{}", mismatches.len(), mismatches.join("\n"));
     assert!(!times.is_empty(), "verdicts.tsv lists no files");
 }

@@ -16,12 +16,7 @@ fn check_file(model: &str, file: &str, text: &str) -> Result<Report, CheckError>
 fn expect(model: &str, file: &str, text: &str, expected: Verdict) {
     let report = check_file(model, file, text);
     let report = report.unwrap_or_else(|error| panic!("{model}: {text}\n{error:?}"));
-    assert_eq!(
-        report.verdict,
-        expected,
-        "{text}\n{}",
-        report.to_text(model)
-    );
+    assert_eq!(report.verdict, expected, "{text}\n{}", report.to_text(model));
 }
 
 /// Asserts that a history is rejected at `line` with a message that contains `reason`.
@@ -32,21 +27,14 @@ fn assert_rejected(model: &str, text: &str, line: u64, reason: &str) {
         Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.reason),
         Err(other) => panic!("{other:?}"),
     };
-    assert!(
-        problem.contains(reason),
-        "expected `{reason}`, found `{problem}` for {text}"
-    );
+    assert!(problem.contains(reason), "expected `{reason}`, found `{problem}` for {text}");
     assert_eq!(found, line, "{problem}: {text}");
 }
 
 /// Builds an EDN history with one event per line.
 fn edn(events: &[(&str, &str, &str)]) -> String {
     let lines = events.iter().map(|(kind, f, rest)| {
-        let process = if rest.contains(":process") {
-            ""
-        } else {
-            ":process 0"
-        };
+        let process = if rest.contains(":process") { "" } else { ":process 0" };
         format!("{{{process} :type :{kind} :f :{f} {rest}}}\n")
     });
     lines.collect()
@@ -59,10 +47,8 @@ fn value(value: &str) -> String {
 /// Builds register, set and list histories that write one value and read another.
 fn write_then_read(written: &str, read: &str) -> [(&'static str, String); 3] {
     let [put, seen] = [written, read].map(value);
-    let [lists, list] = [
-        format!(":value [[:append 1 {written}]]"),
-        format!(":value [[:r 1 [{read}]]]"),
-    ];
+    let [lists, list] =
+        [format!(":value [[:append 1 {written}]]"), format!(":value [[:r 1 [{read}]]]")];
     [
         (
             "cas-register",
@@ -154,12 +140,7 @@ fn incomparable_values_are_rejected() {
         ("#<Object java.lang.Object@1f>", "address"),
         ("[1 #]", "truncated when"),
     ] {
-        assert_rejected(
-            "cas-register",
-            &write_then_read(value, value)[0].1,
-            1,
-            reason,
-        );
+        assert_rejected("cas-register", &write_then_read(value, value)[0].1, 1, reason);
     }
     // Such values are harmless outside the values that clients wrote or read.
     let history = "{:process :nemesis :type :info :f :start :value #<Node n1>}\n\
@@ -173,10 +154,7 @@ fn named_processes_are_clients() {
     for (writer, reader) in [
         ("\"client-1\"", "\"client-2\""),
         (":a", ":b"),
-        (
-            "\"0b5d1c9e-6f0a-4f8e-9d53-0c0ffee00001\"",
-            "\"0b5d1c9e-6f0a-4f8e-9d53-0c0ffee00002\"",
-        ),
+        ("\"0b5d1c9e-6f0a-4f8e-9d53-0c0ffee00001\"", "\"0b5d1c9e-6f0a-4f8e-9d53-0c0ffee00002\""),
         ("99999999999999999999", "99999999999999999998"),
         ("[1 2]", "[1 3]"),
     ] {
@@ -199,10 +177,7 @@ fn named_processes_are_clients() {
             .replace(":process 0", ":process \"a client with quite a long name\""),
     );
     let text = report.expect("a report").to_text("cas-register");
-    assert!(
-        text.contains("process a client w… long name, lines 3–4"),
-        "{text}"
-    );
+    assert!(text.contains("process a client w… long name, lines 3–4"), "{text}");
 }
 
 #[test]
@@ -232,18 +207,8 @@ fn keyed_objects_are_checked_per_key() {
         ("ok", "acquire", ":key :b"),
     ]);
     expect("mutex", "h", &locks, Verdict::Valid);
-    assert_rejected(
-        "mutex",
-        &locks.replace(":key", ":value"),
-        3,
-        "move them to the `key` field",
-    );
-    assert_rejected(
-        "cas-register",
-        &two(1).replacen(":key :x", "", 2),
-        3,
-        "line 1",
-    );
+    assert_rejected("mutex", &locks.replace(":key", ":value"), 3, "move them to the `key` field");
+    assert_rejected("cas-register", &two(1).replacen(":key :x", "", 2), 3, "line 1");
     let other = two(1).replacen(":ok :f :write :key :x", ":ok :f :write :key :y", 1);
     assert_rejected("cas-register", &other, 2, "completes key");
 }
@@ -260,10 +225,7 @@ fn key_value_pairs_require_independent() {
         ("ok", "read", ":value [:x 1]"),
     ]);
     assert_rejected("cas-register", &read, 3, "--independent");
-    let cas = edn(&[
-        ("invoke", "cas", ":value [:x [1 2]]"),
-        ("ok", "cas", ":value [:x [1 2]]"),
-    ]);
+    let cas = edn(&[("invoke", "cas", ":value [:x [1 2]]"), ("ok", "cas", ":value [:x [1 2]]")]);
     assert_rejected("cas-register", &cas, 1, "--independent");
 }
 
@@ -278,22 +240,11 @@ fn completions_must_match_invocations() {
         ])
     };
     expect("cas-register", "h", &written(""), Verdict::Valid);
-    assert_rejected(
-        "cas-register",
-        &written(":value \"OK\""),
-        1,
-        "completed with",
-    );
-    let cas = edn(&[
-        ("invoke", "cas", ":value [nil 4]"),
-        ("ok", "cas", ":value false"),
-    ]);
+    assert_rejected("cas-register", &written(":value \"OK\""), 1, "completed with");
+    let cas = edn(&[("invoke", "cas", ":value [nil 4]"), ("ok", "cas", ":value false")]);
     assert_rejected("cas-register", &cas, 1, "completed with");
     let transaction = |answer: &str| {
-        edn(&[
-            ("invoke", "txn", ":value [[:append 1 2] [:r 1 nil]]"),
-            ("ok", "txn", answer),
-        ])
+        edn(&[("invoke", "txn", ":value [[:append 1 2] [:r 1 nil]]"), ("ok", "txn", answer)])
     };
     let right = transaction(":value [[:append 1 2] [:r 1 [2]]]");
     expect("list-append", "h", &right, Verdict::Valid);
@@ -314,27 +265,12 @@ fn misnamed_fields_are_rejected() {
              {{\"process\":0,\"type\":\"ok\",\"f\":\"read\",{fields}}}\n"
         )
     };
-    assert_rejected(
-        "cas-register",
-        &json("\"result\":7"),
-        2,
-        "rename it to `value`",
-    );
-    assert_rejected(
-        "cas-register",
-        &json("\"k\":\"x\",\"value\":7"),
-        2,
-        "rename it to `key`",
-    );
+    assert_rejected("cas-register", &json("\"result\":7"), 2, "rename it to `value`");
+    assert_rejected("cas-register", &json("\"k\":\"x\",\"value\":7"), 2, "rename it to `key`");
     assert_rejected("cas-register", &json("\"value\":7,\"value\":8"), 2, "twice");
     assert_rejected("cas-register", &json("\"value\":7,\"Value\":8"), 2, "twice");
     expect("cas-register", "h", &json("\"VALUE\":7"), Verdict::Invalid);
-    expect(
-        "cas-register",
-        "h",
-        &json("\"value\":null,\"node\":1"),
-        Verdict::Valid,
-    );
+    expect("cas-register", "h", &json("\"value\":null,\"node\":1"), Verdict::Valid);
 }
 
 #[test]
@@ -359,9 +295,6 @@ fn adds_after_the_final_read_are_not_lost() {
 fn oversized_integers_are_rejected() {
     let history = edn(&[("invoke", "add", ":value 9223372036854775808")]);
     assert_rejected("counter", &history, 1, "9223372036854775808");
-    let history = edn(&[
-        ("invoke", "read", ""),
-        ("ok", "read", ":value {0 9223372036854775808}"),
-    ]);
+    let history = edn(&[("invoke", "read", ""), ("ok", "read", ":value {0 9223372036854775808}")]);
     assert_rejected("bank", &history, 1, "9223372036854775808");
 }

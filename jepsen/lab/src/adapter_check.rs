@@ -51,11 +51,7 @@ struct Exchange {
 }
 
 fn ok(f: &'static str, value: Json, result: Json) -> Exchange {
-    Exchange {
-        f,
-        value,
-        expected: Response::Ok(result),
-    }
+    Exchange { f, value, expected: Response::Ok(result) }
 }
 
 fn read(result: Json) -> Exchange {
@@ -67,11 +63,7 @@ fn update(f: &'static str, value: Json) -> Exchange {
 }
 
 fn rejected(f: &'static str, value: Json) -> Exchange {
-    Exchange {
-        f,
-        value,
-        expected: Response::Fail(None),
-    }
+    Exchange { f, value, expected: Response::Fail(None) }
 }
 
 fn script(workload: WorkloadKind) -> Result<Vec<Exchange>, LabError> {
@@ -84,22 +76,14 @@ fn script(workload: WorkloadKind) -> Result<Vec<Exchange>, LabError> {
             rejected("cas", json!([1, 3])),
             read(json!(2)),
         ],
-        WorkloadKind::Set => vec![
-            update("add", json!(1)),
-            update("add", json!(2)),
-            read(json!([1, 2])),
-        ],
-        WorkloadKind::Counter => vec![
-            update("add", json!(2)),
-            update("add", json!(3)),
-            read(json!(5)),
-        ],
+        WorkloadKind::Set => {
+            vec![update("add", json!(1)), update("add", json!(2)), read(json!([1, 2]))]
+        }
+        WorkloadKind::Counter => {
+            vec![update("add", json!(2)), update("add", json!(3)), read(json!(5))]
+        }
         WorkloadKind::Append => vec![
-            ok(
-                "txn",
-                json!([["append", 99, 1]]),
-                json!([["append", 99, 1]]),
-            ),
+            ok("txn", json!([["append", 99, 1]]), json!([["append", 99, 1]])),
             ok(
                 "txn",
                 json!([["append", 99, 2], ["r", 99, null]]),
@@ -114,10 +98,7 @@ fn script(workload: WorkloadKind) -> Result<Vec<Exchange>, LabError> {
         ],
         other => {
             let message = format!("the workload {} is not supported by adapters", other.name());
-            return Err(LabError::refused(
-                message,
-                "use register, set, counter, append or bank",
-            ));
+            return Err(LabError::refused(message, "use register, set, counter, append or bank"));
         }
     })
 }
@@ -143,24 +124,14 @@ impl AdapterCheck {
         mut on_passed: impl FnMut(&str),
         stop: impl Future<Output = ()>,
     ) -> Result<Option<StepFailure>, LabError> {
-        let others = self
-            .workloads
-            .iter()
-            .copied()
-            .filter(|it| *it != WorkloadKind::Register);
-        let scripts = [WorkloadKind::Register]
-            .into_iter()
-            .chain(others)
-            .map(|it| Ok((it, script(it)?)));
+        let others = self.workloads.iter().copied().filter(|it| *it != WorkloadKind::Register);
+        let scripts =
+            [WorkloadKind::Register].into_iter().chain(others).map(|it| Ok((it, script(it)?)));
         let scripts: Vec<_> = scripts.collect::<Result<_, LabError>>()?;
         let hosts = HostsKind::choose(self.hosts, &[]).await?;
         prepare_output_dir(&self.dir, CLIENT_LOG)?;
         let cluster = Cluster::foreign(hosts, self.nodes, &self.dir, &self.store).await?;
-        let mut steps = Steps {
-            options: self,
-            cluster: &cluster,
-            on_passed: &mut on_passed,
-        };
+        let mut steps = Steps { options: self, cluster: &cluster, on_passed: &mut on_passed };
         let failure = unless_stopped(async { Ok(steps.run(&scripts).await.err()) }, stop).await;
         cluster.close().await;
         write_files(&self.dir, &[], false)?;
@@ -177,10 +148,7 @@ struct Steps<'a> {
 impl Steps<'_> {
     async fn run(&mut self, scripts: &[(WorkloadKind, Vec<Exchange>)]) -> Result<(), StepFailure> {
         let (cluster, store) = (self.cluster, &self.options.store);
-        self.record(
-            "start the nodes, and read an unwritten key at each",
-            self.start().await,
-        )?;
+        self.record("start the nodes, and read an unwritten key at each", self.start().await)?;
         let monitor = cluster.monitor().expect("the store is not Quorate");
         // Not every store accepts writes at its other nodes.
         let leader = monitor.leader().await;
@@ -191,10 +159,8 @@ impl Steps<'_> {
                 && !value.is_null()
                 && !nodes.contains(&value)
             {
-                let problem = format!(
-                    "expected a node number from 1 to {}, got {value}",
-                    nodes.len()
-                );
+                let problem =
+                    format!("expected a node number from 1 to {}, got {value}", nodes.len());
                 return self.record("leader", Err(problem));
             }
         }
@@ -220,16 +186,13 @@ impl Steps<'_> {
                 result,
             )?;
         }
-        let found = leader.map_or(
-            "none, so leader faults and comparisons cannot run".to_owned(),
-            |node| format!("node {node}"),
-        );
+        let found = leader
+            .map_or("none, so leader faults and comparisons cannot run".to_owned(), |node| {
+                format!("node {node}")
+            });
         self.record(&format!("leader: {found}"), Ok(()))?;
         let follower = home % self.options.nodes + 1;
-        self.record(
-            &format!("kill and restart node {follower}"),
-            self.restart(follower).await,
-        )?;
+        self.record(&format!("kill and restart node {follower}"), self.restart(follower).await)?;
         self.record("write again", monitor.wait_until_connected().await)
     }
 
@@ -245,12 +208,7 @@ impl Steps<'_> {
     fn client(&self, store: &ForeignStore, workload: WorkloadKind, node: usize) -> ClientPool {
         let endpoints = self.cluster.endpoints();
         ClientPool::new(
-            store.client_config(
-                workload,
-                &endpoints[node - 1],
-                &endpoints,
-                &self.options.dir,
-            ),
+            store.client_config(workload, &endpoints[node - 1], &endpoints, &self.options.dir),
             1,
         )
     }
@@ -259,10 +217,7 @@ impl Steps<'_> {
     async fn start(&self) -> Result<(), String> {
         let store = &self.options.store;
         for node in self.cluster.ids() {
-            self.cluster
-                .start_node(node)
-                .await
-                .map_err(|error| chain(&error))?;
+            self.cluster.start_node(node).await.map_err(|error| chain(&error))?;
         }
         self.read_everywhere(
             store,
@@ -274,21 +229,14 @@ impl Steps<'_> {
     }
 
     async fn restart(&self, node: usize) -> Result<(), String> {
-        self.cluster
-            .node(node)
-            .await
-            .kill()
-            .await
-            .map_err(|error| chain(&error))?;
+        self.cluster.node(node).await.kill().await.map_err(|error| chain(&error))?;
         self.start().await
     }
 
     async fn replicate(&self, store: &ForeignStore, key: i64, home: usize) -> Result<(), String> {
         let client = self.client(store, WorkloadKind::Register, home);
-        self.exchange(&client, key, &update("write", json!(7)), READ_TIMEOUT)
-            .await?;
-        self.read_everywhere(store, key, json!(7), READ_TIMEOUT)
-            .await
+        self.exchange(&client, key, &update("write", json!(7)), READ_TIMEOUT).await?;
+        self.read_everywhere(store, key, json!(7), READ_TIMEOUT).await
     }
 
     async fn read_everywhere(
@@ -300,9 +248,7 @@ impl Steps<'_> {
     ) -> Result<(), String> {
         for node in self.cluster.ids() {
             let client = self.client(store, WorkloadKind::Register, node);
-            let result = self
-                .exchange(&client, key, &read(value.clone()), timeout)
-                .await;
+            let result = self.exchange(&client, key, &read(value.clone()), timeout).await;
             result.map_err(|problem| {
                 let mut log = logs::tail(&self.options.dir, &format!("node-{node}.log"));
                 // The report of an exit already quotes it.
@@ -346,11 +292,7 @@ impl Steps<'_> {
             }
             let may_be_starting =
                 client.failures() == failures && !matches!(response, Response::Ok(_));
-            let timeout = if may_be_starting {
-                timeout
-            } else {
-                READ_TIMEOUT
-            };
+            let timeout = if may_be_starting { timeout } else { READ_TIMEOUT };
             if *f != "read" || begin.elapsed() > timeout {
                 let call = json!({"f": f, "key": key, "value": value});
                 return Err(format!(

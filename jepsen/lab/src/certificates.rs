@@ -32,9 +32,7 @@ pub(crate) async fn create(
         command.arg("cert").args(&arguments);
         command.arg("--certs-dir").arg(&certs_dir);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-        let output = output
-            .await
-            .map_err(|error| LabError::file(program, error))?;
+        let output = output.await.map_err(|error| LabError::file(program, error))?;
         if !output.status.success() {
             let problem = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             let message = format!("failed to create certificates: {problem}");

@@ -43,12 +43,7 @@ pub(crate) async fn check_history(
         });
         let report = check(operations, model, &options, &mut budget);
         let report = report.map_err(|error| LabError::Check(chain(&error)))?;
-        Ok(CheckResult {
-            model,
-            report,
-            evidence,
-            took: begin.elapsed(),
-        })
+        Ok(CheckResult { model, report, evidence, took: begin.elapsed() })
     };
     let mut work = tokio::task::spawn_blocking(work);
     let result = tokio::select! {

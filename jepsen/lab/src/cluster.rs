@@ -128,10 +128,7 @@ impl Cluster {
             }),
             foreign: options.foreign.clone(),
             node_arguments: options.node_arguments.clone(),
-            fault_disks: options
-                .nemeses
-                .iter()
-                .any(|nemesis| nemesis.needs_disk_faults()),
+            fault_disks: options.nemeses.iter().any(|nemesis| nemesis.needs_disk_faults()),
             has_regions: options.regions,
             has_wan_latency: options.regions.into(),
             versions: Versions::single(&options.program)
@@ -160,10 +157,7 @@ impl Cluster {
         store: &ForeignStore,
     ) -> Result<Self, LabError> {
         let hosts = hosts.open(nodes, PeerPort::Separate).await?;
-        Ok(Self {
-            foreign: Some(store.clone()),
-            ..Self::new(hosts, nodes, dir, Path::new("sh"))
-        })
+        Ok(Self { foreign: Some(store.clone()), ..Self::new(hosts, nodes, dir, Path::new("sh")) })
     }
 
     /// Starts a cluster in three regions, with no latency between them until [`Cluster::enable_wan_latency`].
@@ -173,10 +167,7 @@ impl Cluster {
         program: &Path,
     ) -> Result<Self, LabError> {
         let hosts = HostsKind::Proxy.open(nodes, PeerPort::Shared).await?;
-        let cluster = Self {
-            has_regions: true,
-            ..Self::new(hosts, nodes, dir, program)
-        };
+        let cluster = Self { has_regions: true, ..Self::new(hosts, nodes, dir, program) };
         cluster.start_or_close().await
     }
 
@@ -187,10 +178,7 @@ impl Cluster {
                 .map(|id| Mutex::new(Node::new(id, dir.join(format!("node-{id}.log")))))
                 .collect(),
             initial_members: nodes,
-            members: RwLock::new(Members {
-                ids: (1..=nodes).collect(),
-                next_spare: nodes + 1,
-            }),
+            members: RwLock::new(Members { ids: (1..=nodes).collect(), next_spare: nodes + 1 }),
             versions: Versions::single(program),
             is_upgraded: AtomicBool::new(false),
             foreign: None,
@@ -241,9 +229,7 @@ impl Cluster {
         let begin = Instant::now();
         for id in self.ids() {
             // A new cluster may need several rounds of elections.
-            let elections = self
-                .monitor()
-                .map_or(Duration::ZERO, |it| it.failover_time * 3);
+            let elections = self.monitor().map_or(Duration::ZERO, |it| it.failover_time * 3);
             let served = self.wait_until_serving(id, READY_TIMEOUT + elections).await;
             served.map_err(|problem| LabError::NotReady {
                 waited_seconds: begin.elapsed().as_secs(),
@@ -386,9 +372,7 @@ impl Cluster {
             dir: dir.display().to_string(),
         };
         let mut command = self.hosts.command(id, Path::new("sh"));
-        command
-            .args(shell(&store.manifest.node))
-            .envs(config.environment());
+        command.args(shell(&store.manifest.node)).envs(config.environment());
         Ok(command)
     }
 
@@ -409,32 +393,20 @@ impl Cluster {
         command.args(&self.node_arguments);
         let locality = |node| self.has_regions.then(|| locality(node));
         command.args(locality(id).map(|locality_arg| format!("--locality={locality_arg}")));
-        command.arg(format!(
-            "--clock-offset-file={}",
-            self.clock_file(id).display()
-        ));
+        command.arg(format!("--clock-offset-file={}", self.clock_file(id).display()));
         if self.fault_disks {
             let fault_files = self.disk(id);
-            command.arg(format!(
-                "--disk-fault-file={}",
-                fault_files.path().display()
-            ));
+            command.arg(format!("--disk-fault-file={}", fault_files.path().display()));
         }
         // Spares join through the current members; initial members always list each other.
         let is_initial_member = id <= self.initial_members;
-        let peers = if is_initial_member {
-            (1..=self.initial_members).collect()
-        } else {
-            self.ids()
-        };
+        let peers =
+            if is_initial_member { (1..=self.initial_members).collect() } else { self.ids() };
         command.args((!is_initial_member).then_some("--join"));
         for peer in peers.into_iter().filter(|peer| *peer != id) {
             let locality_arg =
                 locality(peer).map_or(String::new(), |locality_arg| format!(",{locality_arg}"));
-            command.arg(format!(
-                "--peer={peer}={}{locality_arg}",
-                self.hosts.listen(peer)
-            ));
+            command.arg(format!("--peer={peer}={}{locality_arg}", self.hosts.listen(peer)));
         }
         for peer in (1..=self.nodes.len()).filter(|peer| *peer != id) {
             if let Some(relay) = self.hosts.detour(id, peer) {
@@ -473,9 +445,7 @@ impl Cluster {
         let status = client.admin().status().await.ok()?;
         let observed = |id: u64| observed.iter().any(|node| *node as u64 == id);
         let offsets = status.nodes.iter().filter(|node| observed(node.id));
-        offsets
-            .map(|node| node.clock_offset_ms)
-            .max_by_key(|offset| offset.abs())
+        offsets.map(|node| node.clock_offset_ms).max_by_key(|offset| offset.abs())
     }
 
     /// Sets the links that one nemesis blocks, in addition to those of the others.
@@ -511,9 +481,7 @@ impl Cluster {
         all.insert(nemesis, link_faults);
         let mut combined = self.wan_latency();
         for (link, fault) in all.values().flatten() {
-            let both = combined
-                .get(link)
-                .map_or(*fault, |other| fault.combine(*other));
+            let both = combined.get(link).map_or(*fault, |other| fault.combine(*other));
             combined.insert(*link, both);
         }
         self.hosts.strain(&combined).await
@@ -521,9 +489,7 @@ impl Cluster {
 
     /// Asks a node to transfer its leaderships. Returns how many ranges it led and how many it transferred.
     pub(crate) async fn transfer_leadership(&self, id: usize) -> Option<(u32, u32)> {
-        let client = self
-            .client(&[self.endpoint(id)], "default", LEADER_TRANSFER_TIMEOUT)
-            .ok()?;
+        let client = self.client(&[self.endpoint(id)], "default", LEADER_TRANSFER_TIMEOUT).ok()?;
         let response = client.admin().hand_over().await.ok()?;
         Some((response.led, response.handed_over))
     }
@@ -535,9 +501,7 @@ impl Cluster {
         keyspace: &str,
         choice: (usize, usize),
     ) -> Option<PlannedMove> {
-        let client = self
-            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
-            .ok()?;
+        let client = self.client(&self.endpoints(), keyspace, REQUEST_TIMEOUT).ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let range = ranges.get(choice.0 % ranges.len().max(1))?;
         let holders: Vec<u64> = range.replicas.iter().map(|replica| replica.node).collect();
@@ -596,11 +560,7 @@ impl Cluster {
         let Some(spare) = self.take_spare() else {
             return Ok(());
         };
-        self.members
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .ids
-            .remove(&lost);
+        self.members.write().unwrap_or_else(PoisonError::into_inner).ids.remove(&lost);
         *corrupt_node = None;
         self.start_node(spare).await?;
         let endpoints: Vec<String> = self.endpoints();
@@ -630,11 +590,7 @@ impl Cluster {
         let Ok(client) = self.client(&endpoints, keyspace, LEADERS_TIMEOUT) else {
             return BTreeMap::new();
         };
-        let ranges = client
-            .admin()
-            .ranges(keyspace, false)
-            .await
-            .unwrap_or_default();
+        let ranges = client.admin().ranges(keyspace, false).await.unwrap_or_default();
         ranges
             .iter()
             .filter(|range| range.leader > 0)
@@ -670,9 +626,7 @@ impl Cluster {
         let mut problem = "no request was sent".to_owned();
         while start_time.elapsed() < timeout {
             if !self.node(id).await.is_running() {
-                return Err(format!(
-                    "its process exited unexpectedly; see node-{id}.log"
-                ));
+                return Err(format!("its process exited unexpectedly; see node-{id}.log"));
             }
             let result = match self.monitor() {
                 None => self.probe_node(id, &endpoint).await,
@@ -697,10 +651,7 @@ impl Cluster {
     /// The lab's own clients of a third-party store; `None` for Quorate.
     pub(crate) fn monitor(&self) -> Option<&Monitor> {
         let store = self.foreign.as_ref()?;
-        Some(
-            self.monitor
-                .get_or_init(|| Monitor::new(store, &self.endpoints(), &self.dir)),
-        )
+        Some(self.monitor.get_or_init(|| Monitor::new(store, &self.endpoints(), &self.dir)))
     }
 
     /// Kills all processes and tears down the hosts.

@@ -56,9 +56,8 @@ impl Counterexample {
             return Ok(None);
         };
         let cited = finding.operations.iter().map(|location| location.lines());
-        let cited: BTreeMap<u64, u64> = cited
-            .map(|(first, last)| (first, last.unwrap_or(first)))
-            .collect();
+        let cited: BTreeMap<u64, u64> =
+            cited.map(|(first, last)| (first, last.unwrap_or(first))).collect();
         let lines = cited.keys().chain(cited.values());
         let mut events: BTreeMap<u64, Json> = lines.map(|line| (*line, Json::Null)).collect();
         for (line, text) in (1u64..).zip(BufReader::new(File::open(history)?).lines()) {
@@ -75,9 +74,7 @@ impl Counterexample {
                 Duration::from_nanos(events[line]["time"].as_u64().unwrap_or_default())
             };
             let (begin, end) = (time(first), time(last));
-            let active = faults
-                .iter()
-                .filter(|fault| fault.begin <= end && begin <= fault.end);
+            let active = faults.iter().filter(|fault| fault.begin <= end && begin <= fault.end);
             let ended = faults.iter().filter(|fault| fault.end < begin);
             CitedOperation {
                 line: *first,
@@ -116,8 +113,7 @@ impl CitedOperation {
     }
 
     pub(crate) fn node(&self) -> String {
-        self.node
-            .map_or("any node".to_owned(), |node| format!("node {node}"))
+        self.node.map_or("any node".to_owned(), |node| format!("node {node}"))
     }
 
     pub(crate) fn faults(&self) -> String {
@@ -151,12 +147,5 @@ fn abbreviate(value: &Json) -> String {
     let hidden = elements.len().saturating_sub(ELEMENTS_SHOWN_MAX);
     let shown = elements[hidden..].iter().map(abbreviate);
     let prefix = (hidden > 0).then(|| format!("({hidden} more)"));
-    format!(
-        "[{}]",
-        prefix
-            .into_iter()
-            .chain(shown)
-            .collect::<Vec<_>>()
-            .join(" ")
-    )
+    format!("[{}]", prefix.into_iter().chain(shown).collect::<Vec<_>>().join(" "))
 }

@@ -28,9 +28,7 @@ pub(crate) struct FaultCounters {
 
 impl DiskFiles {
     pub(crate) fn new(node: usize, data: &Path) -> Self {
-        Self {
-            control_path: data.join(format!("disk-{node}")),
-        }
+        Self { control_path: data.join(format!("disk-{node}")) }
     }
 
     /// The path to pass to the server.
@@ -62,9 +60,7 @@ impl FaultCounters {
         let number = |name: &str| {
             let mut lines = text.lines().filter_map(|line| line.split_once(' '));
             let found = lines.find(|(word, _)| *word == name);
-            found
-                .and_then(|(_, number)| number.parse().ok())
-                .unwrap_or(0)
+            found.and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
         };
         Self {
             unsynced_bytes: number("held"),
@@ -82,12 +78,7 @@ mod tests {
     #[test]
     fn parses_fault_counters() {
         let counters = FaultCounters::parse("held 512\nslowed 3\nrefused 0\nfailed 2\n\n\n");
-        let expected = FaultCounters {
-            unsynced_bytes: 512,
-            slowed: 3,
-            refused: 0,
-            failed: 2,
-        };
+        let expected = FaultCounters { unsynced_bytes: 512, slowed: 3, refused: 0, failed: 2 };
         assert_eq!(counters, expected);
         assert_eq!(FaultCounters::parse(""), FaultCounters::default());
     }

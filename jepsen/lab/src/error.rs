@@ -85,18 +85,12 @@ pub(crate) async fn unless_stopped<T>(
 impl LabError {
     /// Creates an error that rejects a plan.
     pub(crate) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::Refused {
-            message: message.into(),
-            hint: hint.into(),
-        }
+        Self::Refused { message: message.into(), hint: hint.into() }
     }
 
     /// Creates an error for a failed file operation.
     pub(crate) fn file(path: impl Into<PathBuf>, source: io::Error) -> Self {
-        Self::File {
-            path: path.into(),
-            source,
-        }
+        Self::File { path: path.into(), source }
     }
 
     /// What to do instead; empty if there is no advice.

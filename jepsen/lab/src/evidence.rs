@@ -22,16 +22,10 @@ pub(crate) fn gaps(evidence: &Evidence, load: Counts, all: Counts) -> Vec<String
         ("successful calls", load.ok, CALLS_MIN),
         ("acknowledged writes", evidence.writes.succeeded, WRITES_MIN),
         ("successful reads", evidence.reads.succeeded, 1),
-        (
-            "successful final reads",
-            all.ok - load.ok,
-            u64::from(all != load),
-        ),
+        ("successful final reads", all.ok - load.ok, u64::from(all != load)),
     ];
     let missed = minimums.into_iter().filter(|(_, count, min)| count < min);
-    missed
-        .map(|(name, count, min)| format!("{count} {name}; the minimum is {min}"))
-        .collect()
+    missed.map(|(name, count, min)| format!("{count} {name}; the minimum is {min}")).collect()
 }
 
 /// Describes why the run did not test `nemesis`, if it did not. `faults` are in order of their start.
@@ -41,9 +35,7 @@ pub(crate) fn nemesis_gap(
     evidence: &Evidence,
 ) -> Option<String> {
     let name = nemesis.name();
-    let Some(first) = faults
-        .iter()
-        .find(|fault| fault.nemesis == nemesis && fault.proof.is_some())
+    let Some(first) = faults.iter().find(|fault| fault.nemesis == nemesis && fault.proof.is_some())
     else {
         return Some(format!("no {name} fault was confirmed"));
     };
@@ -56,11 +48,7 @@ pub(crate) fn nemesis_gap(
 pub(crate) fn failover_gap(nemesis: Nemesis, faults: &[Fault], plan: &Plan) -> Option<String> {
     let mut own = faults.iter().filter(|fault| fault.nemesis == nemesis);
     let longest = own.clone().map(|fault| fault.end - fault.begin).max()?;
-    let flag = plan
-        .options
-        .timing
-        .duration
-        .map_or("--failover-timeout", |_| "--fault-time");
+    let flag = plan.options.timing.duration.map_or("--failover-timeout", |_| "--fault-time");
     (plan.needs_failover(nemesis) && own.all(|fault| fault.failover.is_none())).then(|| {
   format!("no {} fault caused a failover; the longest lasted {longest:.1?}, and {flag} allows more", nemesis.name())
  })
@@ -75,10 +63,7 @@ mod tests {
         let check = |ok, writes, reads, failed| {
             let mut evidence = Evidence::default();
             (evidence.writes.succeeded, evidence.reads.succeeded) = (writes, reads);
-            let load = Counts {
-                ok,
-                ..Counts::default()
-            };
+            let load = Counts { ok, ..Counts::default() };
             gaps(&evidence, load, Counts { failed, ..load }).concat()
         };
         assert_eq!(check(10, 3, 7, 0), "");
@@ -100,10 +85,7 @@ mod tests {
             failover: None,
         }];
         let is_tested = |nemesis, read| {
-            let evidence = Evidence {
-                last_read_nanoseconds: Some(read),
-                ..Evidence::default()
-            };
+            let evidence = Evidence { last_read_nanoseconds: Some(read), ..Evidence::default() };
             nemesis_gap(nemesis, &faults, &evidence).is_none()
         };
         assert!(is_tested(Nemesis::KillOne, 6));

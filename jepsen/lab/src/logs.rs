@@ -11,9 +11,7 @@ const TAIL_LINES: usize = 12;
 
 fn read_end(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut end) = (File::open(path)?, Vec::new());
-    file.seek(SeekFrom::Start(
-        file.metadata()?.len().saturating_sub(TAIL_BYTES),
-    ))?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     file.take(TAIL_BYTES).read_to_end(&mut end).map(|_| end)
 }
 

@@ -36,11 +36,7 @@ impl Cell {
     /// The nemeses' names joined with `+`, or `none`.
     pub fn nemesis_names(&self) -> String {
         let names: Vec<&str> = self.nemeses.iter().map(|nemesis| nemesis.name()).collect();
-        if names.is_empty() {
-            "none".to_owned()
-        } else {
-            names.join("+")
-        }
+        if names.is_empty() { "none".to_owned() } else { names.join("+") }
     }
 }
 
@@ -78,18 +74,13 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
                 matrix.cells.extend(cells);
             }
             _ => {
-                return Err(line_error(format!(
-                    "unexpected number of fields: {}",
-                    words.len()
-                )));
+                return Err(line_error(format!("unexpected number of fields: {}", words.len())));
             }
         }
     }
     if matrix.cells.is_empty() || matrix.cells.len() > CELLS_MAX {
-        let message = format!(
-            "the matrix has {} runs, but must have 1 to {CELLS_MAX}",
-            matrix.cells.len()
-        );
+        let message =
+            format!("the matrix has {} runs, but must have 1 to {CELLS_MAX}", matrix.cells.len());
         return Err(LabError::refused(message, ""));
     }
     Ok(matrix)
@@ -125,12 +116,7 @@ fn cell([workload, nemeses, level, mode]: [&str; 4]) -> Result<Cell, String> {
     } else {
         Some(mode.parse::<Mode>().map_err(|error| error.to_string())?)
     };
-    Ok(Cell {
-        workload: workload.parse()?,
-        nemeses,
-        level,
-        mode,
-    })
+    Ok(Cell { workload: workload.parse()?, nemeses, level, mode })
 }
 
 #[cfg(test)]

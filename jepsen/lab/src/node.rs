@@ -28,23 +28,12 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn new(id: usize, log: PathBuf) -> Self {
-        Self {
-            id,
-            log,
-            running: None,
-            paused: false,
-            starts: 0,
-            exit: None,
-        }
+        Self { id, log, running: None, paused: false, starts: 0, exit: None }
     }
 
     fn process_error(&self, message: &'static str) -> impl FnOnce(std::io::Error) -> LabError {
         let node = self.id;
-        move |source| LabError::Process {
-            node,
-            message,
-            source,
-        }
+        move |source| LabError::Process { node, message, source }
     }
 
     /// Starts the process unless one is running.
@@ -83,10 +72,7 @@ impl Node {
 
     /// Returns whether there was a process to signal.
     fn signal(&self, signal: Signal) -> Result<bool, LabError> {
-        let sent = self
-            .running
-            .as_ref()
-            .map_or(Ok(false), |running| running.signal(signal));
+        let sent = self.running.as_ref().map_or(Ok(false), |running| running.signal(signal));
         sent.map_err(self.process_error("failed to send a signal"))
     }
 

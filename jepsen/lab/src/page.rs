@@ -43,21 +43,13 @@ pub(crate) fn html(results: &Results) -> String {
     let options = &results.plan.options;
     let outcome = results.outcome().name();
     let (total, served) = results.calls();
-    let declared = options
-        .foreign
-        .as_ref()
-        .filter(|store| store.file.is_some());
+    let declared = options.foreign.as_ref().filter(|store| store.file.is_some());
     let store = declared.map_or_else(String::new, |store| {
         let [read, write] = store.level_names();
-        format!(
-            "{}, with reads at {read} and writes at {write}: ",
-            store.manifest.name
-        )
+        format!("{}, with reads at {read} and writes at {write}: ", store.manifest.name)
     });
-    let consistency = options
-        .consistency
-        .as_ref()
-        .map_or_else(String::new, |name| format!(" ({name})"));
+    let consistency =
+        options.consistency.as_ref().map_or_else(String::new, |name| format!(" ({name})"));
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}: {outcome}</title>\
          <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: {headline} <b class=\"{outcome}\">{outcome}</b></h1>\
@@ -132,18 +124,11 @@ fn timeline(results: &Results) -> String {
     }
     for (index, nemesis) in nemeses.iter().enumerate() {
         let y = HEIGHT + AXIS + LANE * index as f64 + 10.0;
-        let _ = write!(
-            svg,
-            "<text x=\"0\" y=\"{y}\" font-size=\"11\">{}</text>",
-            nemesis.name()
-        );
+        let _ = write!(svg, "<text x=\"0\" y=\"{y}\" font-size=\"11\">{}</text>", nemesis.name());
     }
     svg += "</svg></div><p>";
     for (name, colour, _) in KINDS {
-        let _ = write!(
-            svg,
-            "<span class=\"key\" style=\"background:{colour}\"></span>{name}"
-        );
+        let _ = write!(svg, "<span class=\"key\" style=\"background:{colour}\"></span>{name}");
     }
     svg + "<span class=\"key\" style=\"background:#f3ddd0\"></span>fault</p>"
 }
@@ -155,11 +140,7 @@ fn markers(svg: &mut String, operations: &[CitedOperation], total: Duration) {
         let x = time_to_x(Duration::from_millis(operation.begin_ms), total);
         let rightmost = WIDTH - MARKER * (operations.len() - number) as f64;
         label = x.max(label + MARKER).min(rightmost);
-        let colour = if operation.exposes_anomaly {
-            "#b3261e"
-        } else {
-            "#222"
-        };
+        let colour = if operation.exposes_anomaly { "#b3261e" } else { "#222" };
         let _ = write!(
             svg,
             "<g class=\"marker\"><title>{}</title><path d=\"M{label:.1} -14L{x:.1} 0V{HEIGHT}\" \
@@ -177,11 +158,7 @@ fn operations(example: &Counterexample) -> String {
         let _ = write!(
             table,
             "<tr class=\"{}\"><td>{number}<td>{}<td>{}<td>{}<td>{}<td>{}",
-            if operation.exposes_anomaly {
-                "exposes"
-            } else {
-                ""
-            },
+            if operation.exposes_anomaly { "exposes" } else { "" },
             operation.time(),
             operation.node(),
             escape(&operation.call),
@@ -225,10 +202,7 @@ fn axes(svg: &mut String, max_count: f64, total: Duration) {
     for second in (0..=total.as_secs()).step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
         let x = time_to_x(Duration::from_secs(second), total);
         let y = HEIGHT + 14.0;
-        let _ = write!(
-            svg,
-            "<text x=\"{x:.1}\" y=\"{y}\" font-size=\"11\">{second} s</text>"
-        );
+        let _ = write!(svg, "<text x=\"{x:.1}\" y=\"{y}\" font-size=\"11\">{second} s</text>");
     }
 }
 

@@ -101,18 +101,13 @@ impl Plan {
         check_range("--nodes", options.nodes, 1, NODES_MAX)?;
         check_range("--clients", options.clients, 1, CLIENTS_MAX)?;
         if options.time.is_zero() || options.time > TIME_MAX {
-            let message = format!(
-                "--time {:?} must be above 0 and at most {TIME_MAX:?}",
-                options.time
-            );
+            let message =
+                format!("--time {:?} must be above 0 and at most {TIME_MAX:?}", options.time);
             return Err(LabError::refused(message, ""));
         }
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= 100_000.0) {
             let message = format!("--rate {} is out of range", options.rate_per_second);
-            return Err(LabError::refused(
-                message,
-                "use a rate above 0 and at most 100000",
-            ));
+            return Err(LabError::refused(message, "use a rate above 0 and at most 100000"));
         }
         for nemesis in &options.nemeses {
             nemesis.check(options.nodes)?;
@@ -163,10 +158,7 @@ impl Plan {
     }
 
     pub(crate) fn declared_failover_time(&self) -> Duration {
-        self.options
-            .foreign
-            .as_ref()
-            .map_or(Duration::ZERO, |store| store.manifest.failover)
+        self.options.foreign.as_ref().map_or(Duration::ZERO, |store| store.manifest.failover)
     }
 
     pub(crate) fn failover_timeout(&self) -> Duration {
@@ -179,11 +171,7 @@ impl Plan {
     /// The number of spare nodes that the nemeses need.
     pub(crate) fn spares(&self) -> usize {
         let needs = |nemesis| matches!(nemesis, &Nemesis::BitFlip | &Nemesis::Join);
-        if self.options.nemeses.iter().any(needs) {
-            SPARES
-        } else {
-            0
-        }
+        if self.options.nemeses.iter().any(needs) { SPARES } else { 0 }
     }
 
     /// How the nodes will be hosted.
@@ -199,16 +187,8 @@ impl Plan {
     /// The command line that repeats this run.
     pub fn command(&self) -> String {
         let options = &self.options;
-        let nemeses: Vec<&str> = options
-            .nemeses
-            .iter()
-            .map(|nemesis| nemesis.name())
-            .collect();
-        let nemeses = if nemeses.is_empty() {
-            "none".to_owned()
-        } else {
-            nemeses.join(",")
-        };
+        let nemeses: Vec<&str> = options.nemeses.iter().map(|nemesis| nemesis.name()).collect();
+        let nemeses = if nemeses.is_empty() { "none".to_owned() } else { nemeses.join(",") };
         let mut command = format!(
             "quorate jepsen run --workload {} --nemesis {nemeses} --nodes {} --time {} --seed {} \
              --hosts {} --clients {} --rate {} --served-min {}",
@@ -253,10 +233,7 @@ impl Plan {
             command += " --lease-reads";
         }
         if let Some(old_program) = &options.old_program {
-            command += &format!(
-                " --upgrade-from {}",
-                shell_quote(&old_program.to_string_lossy())
-            );
+            command += &format!(" --upgrade-from {}", shell_quote(&old_program.to_string_lossy()));
         }
         for argument in &options.node_arguments {
             command += &format!(" {argument}");
@@ -267,12 +244,7 @@ impl Plan {
     /// The command line that replays this run's fault schedule, without overwriting its results.
     pub fn replay_command(&self) -> String {
         let path = |name| shell_quote(&self.options.dir.join(name).to_string_lossy());
-        format!(
-            "{} --replay {} --dir {}",
-            self.command(),
-            path(RESULTS),
-            path("replay")
-        )
+        format!("{} --replay {} --dir {}", self.command(), path(RESULTS), path("replay"))
     }
 }
 
@@ -283,10 +255,7 @@ pub(crate) fn shell_quote(text: &str) -> String {
 
 fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
     if options.nemeses.contains(&Nemesis::IsolateRegion) && !options.regions {
-        return Err(LabError::refused(
-            "the nemesis isolate-region needs regions",
-            "add --regions",
-        ));
+        return Err(LabError::refused("the nemesis isolate-region needs regions", "add --regions"));
     }
     if options.regions && (options.nodes < 3 || options.hosts == Some(HostsKind::Netns)) {
         let message = "--regions needs at least three nodes, on hosts that support delays";
@@ -300,11 +269,7 @@ fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
 fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
     let has = |nemesis| options.nemeses.contains(&nemesis);
     let default_level = options.workload.default_level();
-    let levels = options
-        .level
-        .iter()
-        .flat_map(Ladder::rungs)
-        .map(|rung| rung.level);
+    let levels = options.level.iter().flat_map(Ladder::rungs).map(|rung| rung.level);
     for level in levels.chain(default_level.filter(|_| options.level.is_none())) {
         let Level::Eventual { copies, ack, .. } = level else {
             continue;

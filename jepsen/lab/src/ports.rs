@@ -27,10 +27,7 @@ struct Allocator {
     claims: VecDeque<UdpSocket>,
 }
 
-static ALLOCATOR: Mutex<Allocator> = Mutex::new(Allocator {
-    tried: 0,
-    claims: VecDeque::new(),
-});
+static ALLOCATOR: Mutex<Allocator> = Mutex::new(Allocator { tried: 0, claims: VecDeque::new() });
 
 /// Claims `count` consecutive free ports and returns the first.
 ///
@@ -46,10 +43,7 @@ pub fn free_block(count: u16) -> io::Result<u16> {
         let offset = process_offset.wrapping_add(allocator.tried) % candidates;
         let first =
             PORT_FIRST + u16::try_from(offset).expect("the offset is within the port range");
-        match (first..first + count)
-            .map(claim)
-            .collect::<io::Result<Vec<_>>>()
-        {
+        match (first..first + count).map(claim).collect::<io::Result<Vec<_>>>() {
             Ok(claims) => {
                 allocator.tried = allocator.tried.wrapping_add(u32::from(count));
                 allocator.claims.extend(claims);

@@ -53,10 +53,7 @@ impl Process {
     pub fn start(command: &mut Command, log: &Path) -> io::Result<Self> {
         let file = File::options().append(true).create(true).open(log);
         let file = file.map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("failed to open {}: {error}", log.display()),
-            )
+            io::Error::new(error.kind(), format!("failed to open {}: {error}", log.display()))
         })?;
         let mut child = command
             .stdin(Stdio::piped())
@@ -64,11 +61,7 @@ impl Process {
             .stderr(file)
             .kill_on_drop(true)
             .spawn()?;
-        Ok(Self {
-            group: None,
-            stdin: child.stdin.take(),
-            child,
-        })
+        Ok(Self { group: None, stdin: child.stdin.take(), child })
     }
 
     /// Starts a process in a group of its own. Signals, and the final kill, also reach its descendants.
@@ -119,10 +112,7 @@ impl Process {
 
     /// Waits for the exit. Returns `None` if none was observed in time.
     pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
-        tokio::time::timeout(timeout, self.child.wait())
-            .await
-            .ok()?
-            .ok()
+        tokio::time::timeout(timeout, self.child.wait()).await.ok()?.ok()
     }
 
     /// Sends SIGKILL and waits for the exit.

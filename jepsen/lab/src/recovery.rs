@@ -45,15 +45,9 @@ impl Recovery {
             let problem = serves.as_ref().err()?;
             Some(format!("node {node} does not serve again: {problem}"))
         });
-        let differ = self
-            .converged
-            .as_ref()
-            .and_then(|converged| converged.as_ref().err());
+        let differ = self.converged.as_ref().and_then(|converged| converged.as_ref().err());
         let differ = differ.map(|problem| format!("replicas did not converge: {problem}"));
-        not_serving
-            .chain(differ)
-            .chain(self.write_problem.clone())
-            .collect()
+        not_serving.chain(differ).chain(self.write_problem.clone()).collect()
     }
 
     pub(crate) fn to_json(&self) -> Json {
@@ -78,10 +72,7 @@ impl Recovery {
 /// or `None` for a third-party store, whose replicas cannot be inspected.
 pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
     let begin = Instant::now();
-    let timeout = SERVING_TIMEOUT
-        + cluster
-            .monitor()
-            .map_or(Duration::ZERO, |it| it.failover_time);
+    let timeout = SERVING_TIMEOUT + cluster.monitor().map_or(Duration::ZERO, |it| it.failover_time);
     let serving = cluster.ids().into_iter().map(async |id| {
         let serves = cluster.wait_until_serving(id, timeout).await;
         (id, serves.map(|_| begin.elapsed()))
@@ -96,11 +87,7 @@ pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
         Some(monitor) => monitor.wait_until_connected().await.err(),
         None => None,
     };
-    Recovery {
-        serves,
-        converged,
-        write_problem,
-    }
+    Recovery { serves, converged, write_problem }
 }
 
 async fn wait_for_convergence(
@@ -155,9 +142,7 @@ async fn check_delivered(cluster: &Cluster) -> Result<(), String> {
 async fn check_converged(cluster: &Cluster, mode: Mode) -> Result<(), String> {
     let (nodes, ranges) = fetch_status(cluster).await?;
     check_no_hints(&nodes)?;
-    ranges
-        .iter()
-        .try_for_each(|range| check_range_converged(range, mode))
+    ranges.iter().try_for_each(|range| check_range_converged(range, mode))
 }
 
 async fn fetch_status(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), String> {
@@ -190,11 +175,7 @@ fn check_range_converged(range: &RangeStatus, mode: Mode) -> Result<(), String> 
     let Some((first, others)) = range.replicas.split_first() else {
         return problem("no replicas".to_owned());
     };
-    if let Some(unreachable) = range
-        .replicas
-        .iter()
-        .find(|replica| replica.role == "unreachable")
-    {
+    if let Some(unreachable) = range.replicas.iter().find(|replica| replica.role == "unreachable") {
         return problem(format!("node {} is unreachable", unreachable.node));
     }
     if mode != Mode::Eventual && first.hash.is_empty() {
@@ -256,10 +237,7 @@ mod tests {
 
     #[test]
     fn converged_replicas_have_equal_hash_and_index() {
-        let range = |replicas| RangeStatus {
-            replicas,
-            ..RangeStatus::default()
-        };
+        let range = |replicas| RangeStatus { replicas, ..RangeStatus::default() };
         let check = |replicas| check_range_converged(&range(replicas), Mode::Mixed);
         assert_eq!(check(vec![replica(1, "a", 7), replica(2, "a", 7)]), Ok(()));
         assert!(check(vec![replica(1, "a", 7), replica(2, "b", 7)]).is_err());
@@ -270,12 +248,7 @@ mod tests {
 
     #[test]
     fn pending_hints_prevent_convergence() {
-        let node = |id, hints| NodeStatus {
-            id,
-            hints,
-            reachable: true,
-            ..NodeStatus::default()
-        };
+        let node = |id, hints| NodeStatus { id, hints, reachable: true, ..NodeStatus::default() };
         assert_eq!(check_no_hints(&[node(1, 0), node(2, 0)]), Ok(()));
         let kept = check_no_hints(&[node(1, 0), node(2, 3)]);
         assert_eq!(kept, Err("node 2 still has 3 hints".to_owned()));

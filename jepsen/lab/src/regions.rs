@@ -31,13 +31,7 @@ pub(crate) fn wan_latency(nodes: usize) -> LinkFaults {
     let delayed = inter_region.map(|link| {
         let round_trip = ROUND_TRIPS_MS[region_of(link.from)][region_of(link.to)];
         let delay = Duration::from_millis(round_trip) / 2;
-        (
-            link,
-            LinkFault {
-                delay,
-                ..LinkFault::default()
-            },
-        )
+        (link, LinkFault { delay, ..LinkFault::default() })
     });
     delayed.collect()
 }

@@ -99,15 +99,11 @@ impl Results {
             reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
             reasons.extend(self.workload_gap.clone());
             if let unread @ 1.. = self.write_audit.unread {
-                reasons.push(format!(
-                    "{unread} of the acknowledged writes had no final read"
-                ));
+                reasons.push(format!("{unread} of the acknowledged writes had no final read"));
             }
         }
-        let (served, min_percent) = (
-            self.counts.served_percent(),
-            self.plan.options.served_min_percent,
-        );
+        let (served, min_percent) =
+            (self.counts.served_percent(), self.plan.options.served_min_percent);
         if served < f64::from(min_percent) {
             reasons.push(format!(
                 "{served:.0} % of calls got a response; the minimum is {min_percent} %"
@@ -144,12 +140,8 @@ impl Results {
     /// What the run found, in a few words.
     pub(crate) fn headline(&self) -> String {
         let report = &self.check.report;
-        let mut counts = Vec::from_iter(
-            report
-                .counts
-                .iter()
-                .filter(|_| report.verdict == Verdict::Invalid),
-        );
+        let mut counts =
+            Vec::from_iter(report.counts.iter().filter(|_| report.verdict == Verdict::Invalid));
         counts.sort_by_key(|(name, _)| name != "lost");
         let describe = |(name, count): &(String, u64)| {
             let s = if *count == 1 { "" } else { "s" };
@@ -200,11 +192,7 @@ impl Results {
     pub fn to_json(&self) -> Json {
         let options = &self.plan.options;
         let model = self.check.model.name();
-        let nemeses: Vec<&str> = options
-            .nemeses
-            .iter()
-            .map(|nemesis| nemesis.name())
-            .collect();
+        let nemeses: Vec<&str> = options.nemeses.iter().map(|nemesis| nemesis.name()).collect();
         let faults: Vec<Json> = self.faults.iter().map(Fault::to_json).collect();
         json!({
             "outcome": self.outcome().name(),
@@ -263,21 +251,11 @@ impl Results {
         for (problem, count) in &self.problems {
             text += &format!("  {problem}: {count}\n");
         }
-        text += &format!(
-            "faults: {}, {} proven\n",
-            self.faults.len(),
-            self.faults_proven()
-        );
-        let failovers: Vec<Duration> = self
-            .faults
-            .iter()
-            .filter_map(|it| Some(it.failover?.after))
-            .collect();
+        text += &format!("faults: {}, {} proven\n", self.faults.len(), self.faults_proven());
+        let failovers: Vec<Duration> =
+            self.faults.iter().filter_map(|it| Some(it.failover?.after)).collect();
         if let Some(slowest) = failovers.iter().max() {
-            text += &format!(
-                "failovers: {}, each within {slowest:.1?}\n",
-                failovers.len()
-            );
+            text += &format!("failovers: {}, each within {slowest:.1?}\n", failovers.len());
         }
         if let Some(log) = logs::tail(self.dir(), logs::CLIENT_LOG).strip_prefix('\n') {
             text += &format!("{log}\n");

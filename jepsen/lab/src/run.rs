@@ -69,15 +69,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let data = async {
         let prepare = prepare(&plan, &cluster, &*workload, foreign.as_deref());
         unless_stopped(prepare, stop.clone()).await?;
-        run_load(
-            &plan,
-            &cluster,
-            workload.clone(),
-            mode,
-            &history,
-            stop.clone(),
-        )
-        .await
+        run_load(&plan, &cluster, workload.clone(), mode, &history, stop.clone()).await
     };
     let data = data.await;
     cluster.close().await;
@@ -85,10 +77,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     if let Some(source) = data.recorder.take_error() {
         return Err(LabError::file(history, source));
     }
-    let fault_violations = data
-        .faults
-        .iter()
-        .filter_map(|fault| fault.violation.clone());
+    let fault_violations = data.faults.iter().filter_map(|fault| fault.violation.clone());
     let violations = fault_violations.chain(data.recorder.violations());
     let violations = violations.chain(data.receipts.violations.iter().cloned());
     let violations = violations.chain(data.upgrade_error).collect();
@@ -140,18 +129,10 @@ async fn run_load(
     history: &Path,
     stop: impl Future<Output = ()> + Clone,
 ) -> Result<RunData, LabError> {
-    let clock_skew = plan
-        .options
-        .nemeses
-        .iter()
-        .map(|nemesis| nemesis.clock_skew())
-        .max();
+    let clock_skew = plan.options.nemeses.iter().map(|nemesis| nemesis.clock_skew()).max();
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
     let may_merge = keyspace.mode != Mode::Eventual;
-    let receipts = Arc::new(ReceiptChecker::new(
-        keyspace,
-        clock_skew.unwrap_or_default(),
-    ));
+    let receipts = Arc::new(ReceiptChecker::new(keyspace, clock_skew.unwrap_or_default()));
     let recorder = Arc::new(Recorder::create(history)?);
     let (stop_sender, stopped) = watch::channel(false);
     let context = Arc::new(NemesisContext {
@@ -175,21 +156,11 @@ async fn run_load(
     };
     let mut callers = JoinSet::new();
     for caller in create_callers(plan, &harness) {
-        callers.spawn(run_caller(
-            caller,
-            workload.clone(),
-            call_interval(plan),
-            stopped.clone(),
-        ));
+        callers.spawn(run_caller(caller, workload.clone(), call_interval(plan), stopped.clone()));
     }
     let mut nemeses = JoinSet::new();
     for (number, nemesis) in plan.options.nemeses.iter().enumerate() {
-        nemeses.spawn(run_nemesis(
-            context.clone(),
-            *nemesis,
-            number,
-            plan.options.seed,
-        ));
+        nemeses.spawn(run_nemesis(context.clone(), *nemesis, number, plan.options.seed));
     }
     tokio::select! {
         () = tokio::time::sleep(plan.options.time).then(|()| context.wait_for_failovers()) => {}
@@ -206,9 +177,7 @@ async fn run_load(
     let load_counts = recorder.counts();
     let upgrade_error = if cluster.versions().has_old_program() && !cluster.is_upgraded() {
         let finish = finish_upgrade(cluster).map(|result| Ok(result.err()));
-        unless_stopped(finish, stop.clone())
-            .await
-            .unwrap_or_default()
+        unless_stopped(finish, stop.clone()).await.unwrap_or_default()
     } else {
         None
     };
@@ -233,11 +202,7 @@ async fn run_load(
     let interrupted = recovery.is_none();
     let mut faults = std::mem::take(&mut *context.faults.lock().expect("lock is not poisoned"));
     faults.sort_by_key(|fault| fault.begin);
-    let schedule = context
-        .schedule
-        .lock()
-        .expect("lock is not poisoned")
-        .clone();
+    let schedule = context.schedule.lock().expect("lock is not poisoned").clone();
     Ok(RunData {
         schedule,
         receipts: receipts.report(),
@@ -259,17 +224,10 @@ async fn prepare(
     if let (Some(store), Some(foreign), Some(monitor)) =
         (&plan.options.foreign, foreign, cluster.monitor())
     {
-        if plan
-            .options
-            .nemeses
-            .iter()
-            .any(|nemesis| nemesis.targets_leader())
-        {
+        if plan.options.nemeses.iter().any(|nemesis| nemesis.targets_leader()) {
             monitor.require_leader().await?;
         }
-        let prepared = foreign
-            .start(cluster.endpoints(), plan.options.clients)
-            .await;
+        let prepared = foreign.start(cluster.endpoints(), plan.options.clients).await;
         return prepared.map_err(|problem| LabError::Command {
             command: store.manifest.client.clone(),
             problem: problem + &crate::logs::tail(&plan.options.dir, CLIENT_LOG),
@@ -277,9 +235,7 @@ async fn prepare(
     }
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
     let options = &plan.options;
-    let geography = options
-        .regions
-        .then(|| region_survival(options.lease_reads));
+    let geography = options.regions.then(|| region_survival(options.lease_reads));
     create_keyspace(cluster, KEYSPACE, &keyspace, geography).await?;
     let client = cluster.client(&cluster.endpoints(), KEYSPACE, PREPARE_TIMEOUT)?;
     workload.prepare(&client).await.map_err(LabError::Prepare)
@@ -292,18 +248,10 @@ pub(crate) async fn create_keyspace(
     keyspace: &KeyspaceOptions,
     geography: Option<Geography>,
 ) -> Result<(), LabError> {
-    let admin = cluster
-        .client(&cluster.endpoints(), name, PREPARE_TIMEOUT)?
-        .admin();
-    let maintenance = Upkeep {
-        geography,
-        ..Upkeep::default()
-    };
+    let admin = cluster.client(&cluster.endpoints(), name, PREPARE_TIMEOUT)?.admin();
+    let maintenance = Upkeep { geography, ..Upkeep::default() };
     let begin = Instant::now();
-    while let Err(error) = admin
-        .create_keyspace_with(name, keyspace, maintenance.clone())
-        .await
-    {
+    while let Err(error) = admin.create_keyspace_with(name, keyspace, maintenance.clone()).await {
         match error.reason() {
             // An earlier attempt created it, but its response was lost.
             Some(Reason::KeyspaceExists) => break,
@@ -391,14 +339,9 @@ async fn run_final_reads(plan: &Plan, harness: &LabHarness, workload: &dyn Workl
 pub(crate) fn prepare_output_dir(dir: &Path, record: &str) -> Result<(), LabError> {
     let is_used = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_used(dir) && !dir.join(record).exists() {
-        let message = format!(
-            "{} is not empty and is not the output of an earlier run",
-            dir.display()
-        );
-        return Err(LabError::refused(
-            message,
-            "pass an empty directory to --dir",
-        ));
+        let message =
+            format!("{} is not empty and is not the output of an earlier run", dir.display());
+        return Err(LabError::refused(message, "pass an empty directory to --dir"));
     }
     fs::create_dir_all(dir).map_err(|error| LabError::file(dir, error))?;
     for name in [record, RESULTS, REPORT, CLIENT_LOG] {
@@ -435,11 +378,7 @@ fn remove(path: &Path, remove_fn: impl Fn(&Path) -> std::io::Result<()>) -> Resu
 fn write_results(results: &Results) -> Result<(), LabError> {
     let json = format!("{:#}\n", results.to_json());
     let keep_data = results.outcome() != Outcome::Held || results.plan.options.keep_data;
-    write_files(
-        results.dir(),
-        &[(RESULTS, &json), (REPORT, &page::html(results))],
-        keep_data,
-    )
+    write_files(results.dir(), &[(RESULTS, &json), (REPORT, &page::html(results))], keep_data)
 }
 
 /// Writes the result files, and deletes the nodes' data unless `keep_data` is set.

@@ -30,11 +30,7 @@ impl Versions {
     /// Makes all nodes start with the older binary, if there is one.
     pub(crate) fn with_old_program(self, old_program: Option<PathBuf>, nodes: usize) -> Versions {
         let old_nodes = old_program.iter().flat_map(|_| 1..=nodes).collect();
-        Versions {
-            old_program,
-            old_nodes: RwLock::new(old_nodes),
-            ..self
-        }
+        Versions { old_program, old_nodes: RwLock::new(old_nodes), ..self }
     }
 
     /// Whether the run has two binaries.
@@ -58,10 +54,7 @@ impl Versions {
 
     /// Switches a node to the other binary from its next start.
     pub(crate) fn switch(&self, id: usize) {
-        let mut old_nodes = self
-            .old_nodes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut old_nodes = self.old_nodes.write().unwrap_or_else(PoisonError::into_inner);
         if !old_nodes.remove(&id) {
             old_nodes.insert(id);
             self.has_rolled_back.store(true, Ordering::Relaxed);

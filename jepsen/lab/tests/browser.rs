@@ -51,12 +51,7 @@ fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> BrowserOutput {
     let log = profile.path().join("log");
     let out = profile.path().join("out");
     let mut browser = Command::new(chromium)
-        .args([
-            "--headless=new",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--hide-scrollbars",
-        ])
+        .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars"])
         .args(["--virtual-time-budget=5000", "--enable-logging=stderr"])
         .arg(format!("--user-data-dir={}", profile.path().display()))
         .arg(format!("--window-size={},{}", WINDOW.0, WINDOW.1))
@@ -80,10 +75,7 @@ fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> BrowserOutput {
         std::thread::sleep(POLL_INTERVAL);
     };
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
-    let output = BrowserOutput {
-        out: read(&out),
-        log: read(&log),
-    };
+    let output = BrowserOutput { out: read(&out), log: read(&log) };
     let status = ended.unwrap_or_else(|| panic!("the browser timed out: {}", output.log));
     assert!(status.success(), "{status}: {}", output.log);
     output
@@ -99,11 +91,7 @@ fn take_screenshot(
     let (path, picture) = (dir.join("page.html"), dir.join("page.png"));
     std::fs::write(&path, page).unwrap();
     let screenshot = format!("--screenshot={}", picture.display());
-    let output = browse(
-        chromium,
-        &path,
-        &[&[screenshot.as_str()], arguments].concat(),
-    );
+    let output = browse(chromium, &path, &[&[screenshot.as_str()], arguments].concat());
     (std::fs::read(picture).unwrap(), output)
 }
 
@@ -124,10 +112,7 @@ fn colours(chromium: &Path, dir: &Path, png: &[u8]) -> Vec<(String, usize)> {
     let path = dir.join("colours.html");
     std::fs::write(&path, page).unwrap();
     let output = browse(chromium, &path, &["--dump-dom"]);
-    let (_, rest) = output
-        .out
-        .split_once("BEGIN\n")
-        .unwrap_or_else(|| panic!("{}", output.log));
+    let (_, rest) = output.out.split_once("BEGIN\n").unwrap_or_else(|| panic!("{}", output.log));
     let lines = rest.split_once("\nEND").unwrap().0.lines();
     let counted = lines.map(|line| {
         let (colour, count) = line.rsplit_once(' ').unwrap();
@@ -159,11 +144,8 @@ fn check_rendering(page: &str, expected: [[&str; 2]; 2]) {
     let chromium = chromium();
     for (theme, dark) in [false, true].into_iter().enumerate() {
         let dir = TempDir::new().unwrap();
-        let arguments: &[&str] = if !dark {
-            &[]
-        } else {
-            &["--blink-settings=preferredColorScheme=0"]
-        };
+        let arguments: &[&str] =
+            if !dark { &[] } else { &["--blink-settings=preferredColorScheme=0"] };
         let (png, output) = take_screenshot(&chromium, dir.path(), page, arguments);
         assert_eq!(output.console_messages(), [""; 0]);
         assert!(png.starts_with(b"\x89PNG\r\n\x1a\n"), "{} bytes", png.len());
@@ -173,10 +155,7 @@ fn check_rendering(page: &str, expected: [[&str; 2]; 2]) {
         assert!(colours.len() > 50, "{} colours", colours.len());
         // The charts were drawn, with both served and rejected calls.
         for colour in expected.map(|colours| colours[theme]) {
-            let count = colours
-                .iter()
-                .find(|(name, _)| name == colour)
-                .map(|(_, count)| *count);
+            let count = colours.iter().find(|(name, _)| name == colour).map(|(_, count)| *count);
             assert!(count > Some(2_000), "dark: {dark}, {colour}: {count:?}");
         }
     }

@@ -74,7 +74,5 @@ pub(crate) fn decode(value: &[u8]) -> i64 {
 
 /// The numbers of the increments in a sum, each as often as it has counted.
 pub(crate) fn increments_in(sum: i64) -> Vec<i64> {
-    (0..32)
-        .flat_map(|number: i64| (0..(sum >> (2 * number)) & 3).map(move |_| number))
-        .collect()
+    (0..32).flat_map(|number: i64| (0..(sum >> (2 * number)) & 3).map(move |_| number)).collect()
 }

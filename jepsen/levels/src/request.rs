@@ -79,9 +79,10 @@ impl Request {
 
     /// The record of the request before it is sent.
     pub(crate) fn invocation(&self) -> Call {
-        let seen = self.context.as_ref().map_or(Replaces::All, |(_, values)| {
-            Replaces::Context(values.clone())
-        });
+        let seen = self
+            .context
+            .as_ref()
+            .map_or(Replaces::All, |(_, values)| Replaces::Context(values.clone()));
         let addition = |value| Some((Some(value), Replaces::Only(Vec::new())));
         let removal = |value| Some((None, Replaces::Only(vec![value])));
         let (operation, change) = match self.action {
@@ -110,11 +111,7 @@ impl Request {
                 Action::MapPut(field, _) | Action::MapRemove(field) => format!("{key}.{field}"),
                 _ => key.clone(),
             };
-            Some(Write {
-                key: self.keyspace.qualify(&key),
-                value,
-                replaces,
-            })
+            Some(Write { key: self.keyspace.qualify(&key), value, replaces })
         });
         Call {
             operation: operation.to_owned(),
@@ -134,11 +131,7 @@ impl Request {
         call: &mut Call,
     ) -> Result<Option<Receipt>, ClientError> {
         let options = ReadOptions {
-            ladder: Some(
-                self.ladder
-                    .parse()
-                    .expect("the workload's ladders are valid"),
-            ),
+            ladder: Some(self.ladder.parse().expect("the workload's ladders are valid")),
             token,
             fence: self.fence,
             ..ReadOptions::default()
@@ -160,50 +153,26 @@ impl Request {
                 got.receipt
             }
             Action::Scan { first_page_rows } => {
-                return self
-                    .pages(client, options, first_page_rows, call)
-                    .await
-                    .map(Some);
+                return self.pages(client, options, first_page_rows, call).await.map(Some);
             }
             Action::Query => return self.pages(client, options, 0, call).await.map(Some),
             Action::Watch { from, duration } => {
-                return self
-                    .watch(client, from, duration, call)
-                    .await
-                    .map(|()| None);
+                return self.watch(client, from, duration, call).await.map(|()| None);
             }
-            Action::Put(value) => {
-                client
-                    .put_with(key, value.to_string(), write)
-                    .await?
-                    .receipt
-            }
+            Action::Put(value) => client.put_with(key, value.to_string(), write).await?.receipt,
             Action::Delete => client.delete_with(key, write).await?.receipt,
             Action::CompareAndSet { expected, value } => {
                 let expect =
                     expected.map_or(Expect::Absent, |it| Expect::Value(it.to_string().into()));
-                let outcome = client
-                    .compare_and_set(key, expect, value.to_string(), write)
-                    .await?;
+                let outcome = client.compare_and_set(key, expect, value.to_string(), write).await?;
                 self.record_condition(expected, outcome, call)
             }
             Action::Txn(value) => {
-                client
-                    .txn(
-                        Txn {
-                            then: self.puts(value),
-                            ..Txn::default()
-                        },
-                        write,
-                    )
-                    .await?
-                    .receipt
+                client.txn(Txn { then: self.puts(value), ..Txn::default() }, write).await?.receipt
             }
             Action::Batch(value) => {
                 let done = client.batch_with(self.puts(value), write).await?;
-                done.results
-                    .into_iter()
-                    .try_for_each(|result| result.map(drop))?;
+                done.results.into_iter().try_for_each(|result| result.map(drop))?;
                 done.receipt
             }
             Action::Increment(number) => {
@@ -215,60 +184,35 @@ impl Request {
                 }
                 updated.receipt
             }
-            Action::SetAdd(value) => {
-                client
-                    .set_add(key, [value.to_string()], write)
-                    .await?
-                    .receipt
-            }
+            Action::SetAdd(value) => client.set_add(key, [value.to_string()], write).await?.receipt,
             Action::SetRemove(value) => {
-                client
-                    .set_remove(key, [value.to_string()], write)
-                    .await?
-                    .receipt
+                client.set_remove(key, [value.to_string()], write).await?.receipt
             }
             Action::MapPut(field, value) => {
-                client
-                    .map_put(key, field.to_owned(), value.to_string(), write)
-                    .await?
-                    .receipt
+                client.map_put(key, field.to_owned(), value.to_string(), write).await?.receipt
             }
             Action::MapRemove(field) => {
-                client
-                    .map_remove(key, [field.to_owned()], write)
-                    .await?
-                    .receipt
+                client.map_remove(key, [field.to_owned()], write).await?.receipt
             }
             Action::LeasedPut(lease, value) => {
                 write.lease = Some(lease);
-                client
-                    .put_with(key, value.to_string(), write)
-                    .await?
-                    .receipt
+                client.put_with(key, value.to_string(), write).await?.receipt
             }
             // Each range deletes its keys at a revision of its own.
-            Action::Revoke(lease, _) => Receipt {
-                revision: Revision::ZERO,
-                ..client.revoke_lease(lease).await?.receipt
-            },
+            Action::Revoke(lease, _) => {
+                Receipt { revision: Revision::ZERO, ..client.revoke_lease(lease).await?.receipt }
+            }
         };
         record_receipt(&receipt, call);
         Ok(Some(receipt))
     }
 
     fn puts(&self, value: i64) -> Vec<Operation> {
-        self.keys
-            .iter()
-            .map(|key| Operation::put(key.clone(), value.to_string()))
-            .collect()
+        self.keys.iter().map(|key| Operation::put(key.clone(), value.to_string())).collect()
     }
 
     fn read(&self, key: &str, values: Vec<i64>, has_more: bool) -> Read {
-        Read {
-            key: self.keyspace.qualify(key),
-            values,
-            has_more,
-        }
+        Read { key: self.keyspace.qualify(key), values, has_more }
     }
 
     fn reads_of(&self, got: &Got) -> Vec<Read> {
@@ -285,12 +229,7 @@ impl Request {
             None if self.keyspace == Keyspace::Maps => return map(&[]),
             Some(TypedValue::Counter(sum)) => increments_in(*sum),
             Some(TypedValue::Set(elements)) => elements.iter().map(|it| decode(it)).collect(),
-            None => got
-                .entry
-                .iter()
-                .chain(&got.siblings)
-                .map(|it| decode(&it.value))
-                .collect(),
+            None => got.entry.iter().chain(&got.siblings).map(|it| decode(&it.value)).collect(),
         };
         vec![self.read(key, values, false)]
     }
@@ -322,11 +261,7 @@ impl Request {
         call: &mut Call,
     ) -> Result<Receipt, ClientError> {
         let is_query = matches!(self.action, Action::Query);
-        let mut scan = ScanOptions {
-            read,
-            limit,
-            ..ScanOptions::default()
-        };
+        let mut scan = ScanOptions { read, limit, ..ScanOptions::default() };
         let (mut entries, mut receipts) = (Vec::<Entry>::new(), Vec::new());
         while receipts.is_empty() || !scan.page_token.is_empty() {
             let (next, revision, receipt) = if is_query {
@@ -345,10 +280,7 @@ impl Request {
             if !receipt.session_token.is_empty() && self.in_session {
                 scan.read.token = receipt.session_token.clone();
             }
-            receipts.push(Receipt {
-                revision,
-                ..receipt
-            });
+            receipts.push(Receipt { revision, ..receipt });
         }
         for receipt in receipts.iter().rev() {
             record_receipt(receipt, call);
@@ -360,13 +292,9 @@ impl Request {
             let rows = || entries.iter().filter(|it| it.key == key.as_bytes());
             // A query has a row for each sibling.
             let has_more = !is_query && rows().any(|it| it.siblings > 0);
-            call.reads
-                .push(self.read(key, rows().map(|it| decode(&it.value)).collect(), has_more));
+            call.reads.push(self.read(key, rows().map(|it| decode(&it.value)).collect(), has_more));
         }
-        Ok(Receipt {
-            session_token: scan.read.token,
-            ..receipts.swap_remove(0)
-        })
+        Ok(Receipt { session_token: scan.read.token, ..receipts.swap_remove(0) })
     }
 
     async fn watch(
@@ -376,23 +304,16 @@ impl Request {
         duration: Duration,
         call: &mut Call,
     ) -> Result<(), ClientError> {
-        let mut watch = client
-            .watch(WatchOptions::prefix("").from(Revision(from)))
-            .await?;
-        let feed = call.feed.insert(Feed {
-            prefix: self.keyspace.qualify(""),
-            from,
-            ..Feed::default()
-        });
+        let mut watch = client.watch(WatchOptions::prefix("").from(Revision(from))).await?;
+        let feed =
+            call.feed.insert(Feed { prefix: self.keyspace.qualify(""), from, ..Feed::default() });
         let deadline = Instant::now() + duration;
         while let Ok(batch) = timeout_at(deadline, watch.next_batch()).await {
             let batch = batch?;
             feed.complete = feed.complete.max(batch.complete.0);
             let changes = batch.events.iter().map(|event| Change {
                 revision: event.entry.revision.0,
-                key: self
-                    .keyspace
-                    .qualify(&String::from_utf8_lossy(&event.entry.key)),
+                key: self.keyspace.qualify(&String::from_utf8_lossy(&event.entry.key)),
             });
             if !batch.events.is_empty() {
                 feed.batches.push(changes.collect());
@@ -411,14 +332,8 @@ fn record_receipt(receipt: &Receipt, call: &mut Call) {
         },
         Level::Session => levels::Level::Session,
         Level::Stale => levels::Level::Stale,
-        Level::Eventual {
-            copies: Copies::All,
-            ..
-        } => levels::Level::All,
-        Level::Eventual {
-            copies: Copies::Quorum,
-            ..
-        } => levels::Level::Quorum,
+        Level::Eventual { copies: Copies::All, .. } => levels::Level::All,
+        Level::Eventual { copies: Copies::Quorum, .. } => levels::Level::Quorum,
         Level::Eventual { .. } => levels::Level::One,
     });
     call.strict = matches!(receipt.level, Some(Level::Eventual { strict: true, .. }));

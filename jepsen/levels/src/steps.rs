@@ -62,11 +62,7 @@ impl Worker {
             (Keyspace::Values, 5..10) => self.watch(Duration::from_millis(200)).await,
             (Keyspace::Values, 10..16) => {
                 let request = self.request(keyspace, &key, Action::Txn(value));
-                self.call(Request {
-                    keys: keys.into(),
-                    ..request
-                })
-                .await;
+                self.call(Request { keys: keys.into(), ..request }).await;
             }
             (_, 16..30) => self.read_and_write(keyspace, &key, value).await,
             (_, 30..50) => self.read_all(keyspace).await,
@@ -84,11 +80,7 @@ impl Worker {
 
     pub(crate) fn pick_keyspace(&mut self) -> Keyspace {
         let optional = self.workload.optional.clone();
-        if self.rng.percent(65) {
-            Keyspace::Values
-        } else {
-            self.pick(&optional)
-        }
+        if self.rng.percent(65) { Keyspace::Values } else { self.pick(&optional) }
     }
 
     /// A request with a random level and route.
@@ -112,10 +104,7 @@ impl Worker {
             fence: can_fence && ladder == LINEARIZABLE && self.rng.percent(25),
             in_session: ladder == "session" || self.rng.percent(25),
             pinned_to: self.rng.percent(40).then(|| self.pick(&nodes)),
-            loss: self
-                .rng
-                .percent(12)
-                .then(|| Duration::from_millis(self.rng.below(300))),
+            loss: self.rng.percent(12).then(|| Duration::from_millis(self.rng.below(300))),
             ..Request::new(keyspace, key, action, ladder)
         }
     }
@@ -157,9 +146,7 @@ impl Worker {
         let action = if keyspace == Keyspace::Values && self.rng.percent(35) {
             Action::Query
         } else {
-            Action::Scan {
-                first_page_rows: self.pick(&[0, 0, 2]),
-            }
+            Action::Scan { first_page_rows: self.pick(&[0, 0, 2]) }
         };
         let keys = self.scanned_keys();
         let request = self.request(keyspace, "", action);
@@ -167,29 +154,16 @@ impl Worker {
     }
 
     fn scanned_keys(&self) -> Vec<String> {
-        self.workload
-            .keys()
-            .into_iter()
-            .chain(CONSTANT_KEYS.map(String::from))
-            .collect()
+        self.workload.keys().into_iter().chain(CONSTANT_KEYS.map(String::from)).collect()
     }
 
     /// Scans at `node` with the ladders that need no majority.
     pub async fn weak_scans(&mut self, node: u64) {
         for ladder in ["stale", "linearizable@250ms > stale", ONE] {
-            let request = Request::new(
-                Keyspace::Values,
-                "",
-                Action::Scan { first_page_rows: 0 },
-                ladder,
-            );
+            let request =
+                Request::new(Keyspace::Values, "", Action::Scan { first_page_rows: 0 }, ladder);
             let keys = self.scanned_keys();
-            self.call(Request {
-                keys,
-                pinned_to: Some(node),
-                ..request
-            })
-            .await;
+            self.call(Request { keys, pinned_to: Some(node), ..request }).await;
         }
     }
 
@@ -207,10 +181,7 @@ impl Worker {
             Keyspace::Sets if removes => {
                 let request = self.request(keyspace, &key, Action::Get);
                 let (_, elements) = self.call(request).await.unwrap_or_default();
-                elements
-                    .into_iter()
-                    .max()
-                    .map_or(Action::SetAdd(value), Action::SetRemove)
+                elements.into_iter().max().map_or(Action::SetAdd(value), Action::SetRemove)
             }
             Keyspace::Sets => Action::SetAdd(value),
             _ if removes => Action::MapRemove(field),
@@ -228,8 +199,7 @@ impl Worker {
         let keys = [DIRECTORIES[0], DIRECTORIES[2]].map(|it| format!("{it}/leased-{value}"));
         let request = |key: &str, action| Request::new(Keyspace::Values, key, action, LINEARIZABLE);
         for key in &keys {
-            self.call(request(key, Action::LeasedPut(lease.id, value)))
-                .await;
+            self.call(request(key, Action::LeasedPut(lease.id, value))).await;
         }
         let loss = self.rng.percent(25).then_some(Duration::ZERO);
         self.call(Request {
@@ -246,16 +216,10 @@ impl Worker {
     /// Watches all keys, as a reader that resumes after a recent revision.
     async fn watch(&mut self, duration: Duration) {
         let revisions = self.workload.state.lock().revisions.clone();
-        let oldest = revisions
-            .into_iter()
-            .rfind(|(at, _)| at.elapsed() < HISTORY / 2);
+        let oldest = revisions.into_iter().rfind(|(at, _)| at.elapsed() < HISTORY / 2);
         if let Some((_, last)) = oldest {
-            let action = Action::Watch {
-                from: last + 1,
-                duration,
-            };
-            self.call(Request::new(Keyspace::Values, "", action, LINEARIZABLE))
-                .await;
+            let action = Action::Watch { from: last + 1, duration };
+            self.call(Request::new(Keyspace::Values, "", action, LINEARIZABLE)).await;
         }
     }
 
@@ -267,20 +231,13 @@ impl Worker {
         let key = format!("{}/retried-{value}", DIRECTORIES[0]);
         let request = |action| Request::new(Keyspace::Values, &key, action, ONE);
         let ladder = self.pick(&[ONE, LOG_THEN_ONE]);
-        let put = self.call(Request {
-            ladder,
-            loss: Some(RETRY_DELAY),
-            ..request(Action::Put(value))
-        });
+        let put =
+            self.call(Request { ladder, loss: Some(RETRY_DELAY), ..request(Action::Put(value)) });
         let delete = async {
             tokio::time::sleep(RETRY_DELAY / 2).await;
             for action in [Action::Get, Action::Delete] {
                 other
-                    .call(Request {
-                        in_session: true,
-                        pinned_to: Some(node),
-                        ..request(action)
-                    })
+                    .call(Request { in_session: true, pinned_to: Some(node), ..request(action) })
                     .await;
             }
         };
@@ -298,17 +255,12 @@ impl Worker {
     /// session then writes a key whose value it has never seen.
     pub async fn long_session(&mut self, node: u64, other: u64) {
         let id = self.workload.unique();
-        let (own, unseen, filler) = (
-            format!("c/own-{id}"),
-            format!("c/unseen-{id}"),
-            format!("c/filler-{id}"),
-        );
+        let (own, unseen, filler) =
+            (format!("c/own-{id}"), format!("c/unseen-{id}"), format!("c/filler-{id}"));
         self.end_sessions();
         for round in 0..LONG_SESSION_WRITES {
-            self.put_at(node, &format!("{own}-{round}"), ONE, true)
-                .await;
-            self.put_at(node, if round == 1 { &unseen } else { &filler }, ONE, false)
-                .await;
+            self.put_at(node, &format!("{own}-{round}"), ONE, true).await;
+            self.put_at(node, if round == 1 { &unseen } else { &filler }, ONE, false).await;
         }
         let ladder = self.pick(&[LINEARIZABLE, ONE]);
         self.put_at(other, &unseen, ladder, true).await;
@@ -316,18 +268,9 @@ impl Worker {
     }
 
     async fn put_at(&mut self, node: u64, key: &str, ladder: &'static str, in_session: bool) {
-        let request = Request::new(
-            Keyspace::Values,
-            key,
-            Action::Put(self.workload.unique()),
-            ladder,
-        );
-        self.call(Request {
-            in_session,
-            pinned_to: Some(node),
-            ..request
-        })
-        .await;
+        let request =
+            Request::new(Keyspace::Values, key, Action::Put(self.workload.unique()), ladder);
+        self.call(Request { in_session, pinned_to: Some(node), ..request }).await;
     }
 
     /// Reads each written key that no other worker has finally read. The cluster must have converged.

@@ -78,13 +78,9 @@ impl Worker {
         let mut nodes = pinned_to.map_or_else(|| self.harness.nodes(), |node| vec![node]);
         let first = self.home.unwrap_or_else(|| self.pick(&nodes));
         nodes.sort_by_key(|node| node.wrapping_sub(first));
-        let client = self
-            .clients
-            .entry(nodes)
-            .or_insert_with_key(|nodes| self.harness.connect(nodes));
-        client
-            .keyspace(keyspace.name())
-            .expect("the keyspace's name is valid")
+        let client =
+            self.clients.entry(nodes).or_insert_with_key(|nodes| self.harness.connect(nodes));
+        client.keyspace(keyspace.name()).expect("the keyspace's name is valid")
     }
 
     /// Sends and records a request. If it read a key, returns the context and the values.
@@ -95,20 +91,13 @@ impl Worker {
             loss: request.loss,
             seen: Mutex::default(),
         });
-        let client = self
-            .client(keyspace, request.pinned_to)
-            .with_observer(attempts.clone());
+        let client = self.client(keyspace, request.pinned_to).with_observer(attempts.clone());
         let begin = || (workload.unique().unsigned_abs(), SESSION_BEGIN);
-        let session = request
-            .in_session
-            .then(|| self.sessions.entry(keyspace).or_insert_with(begin).clone());
+        let session =
+            request.in_session.then(|| self.sessions.entry(keyspace).or_insert_with(begin).clone());
         let (session, token) = session.unzip();
         let (started, period) = (Instant::now(), self.harness.period());
-        let mut call = Call {
-            session,
-            start_ns: workload.now_ns(),
-            ..request.invocation()
-        };
+        let mut call = Call { session, start_ns: workload.now_ns(), ..request.invocation() };
         self.harness.begin(&call);
         let result = Box::pin(request.send(&client, token.unwrap_or_default(), &mut call)).await;
         call.end_ns = workload.now_ns();
@@ -117,17 +106,13 @@ impl Worker {
         }
         let (count, lost_ns) = *attempts.seen.lock();
         (call.retried, call.lost_ns) = (count > 1, lost_ns);
-        call.failure = result
-            .as_ref()
-            .err()
-            .map(|error| failure(error, &call, started.elapsed()));
+        call.failure = result.as_ref().err().map(|error| failure(error, &call, started.elapsed()));
         self.remember_write(&request, &call, started);
         let values = call.reads.first().map(|read| read.values.clone());
         self.harness.end(call);
         let receipt = result.ok()??;
         if let Some(number) = session.filter(|_| !receipt.session_token.is_empty()) {
-            self.sessions
-                .insert(keyspace, (number, receipt.session_token));
+            self.sessions.insert(keyspace, (number, receipt.session_token));
         }
         Some((receipt.context, values?))
     }
@@ -137,12 +122,7 @@ impl Worker {
             return;
         }
         let mut state = self.workload.state.lock();
-        state.written.extend(
-            request
-                .keys
-                .iter()
-                .map(|key| (request.keyspace, key.clone())),
-        );
+        state.written.extend(request.keys.iter().map(|key| (request.keyspace, key.clone())));
         if request.keyspace == Keyspace::Values
             && call.level == Some(Level::Linearizable)
             && call.revision > 0
@@ -168,16 +148,10 @@ fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
             | Reason::IndexBuilding
             | Reason::Overloaded,
         ) => true,
-        _ => matches!(
-            error.code(),
-            Code::Unavailable | Code::DeadlineExceeded | Code::Aborted
-        ),
+        _ => matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Aborted),
     };
     Failure {
-        message: format!(
-            "{}: {error}",
-            reason.map_or("NO_RESPONSE", |it| it.as_str())
-        ),
+        message: format!("{}: {error}", reason.map_or("NO_RESPONSE", |it| it.as_str())),
         may_apply: error.effect() != Effect::None,
         is_transient,
         is_snapshot_expired: reason == Some(Reason::RevisionCollected) && call.revision > 0,
@@ -204,9 +178,7 @@ impl Observer for Attempts {
     fn intercept(&self, request: &quorate_client::Request, succeeded: bool) -> Option<Duration> {
         let (count, lost_ns) = &mut *self.seen.lock();
         *count += u32::from(request.is_write());
-        let delay = self
-            .loss
-            .filter(|_| request.is_write() && succeeded && lost_ns.is_none())?;
+        let delay = self.loss.filter(|_| request.is_write() && succeeded && lost_ns.is_none())?;
         *lost_ns = Some(self.workload.now_ns());
         Some(delay)
     }

@@ -39,11 +39,7 @@ pub(crate) struct State {
 impl Workload {
     /// Creates a run on [`Keyspace::Values`] and the `optional` keyspaces, of which there must be at least one.
     pub fn new(optional: &[Keyspace]) -> Self {
-        Self {
-            optional: optional.to_vec(),
-            started: Instant::now(),
-            state: Mutex::default(),
-        }
+        Self { optional: optional.to_vec(), started: Instant::now(), state: Mutex::default() }
     }
 
     /// Creates the missing keyspaces, the index and the constant keys.
@@ -66,17 +62,13 @@ impl Workload {
                 return Err(error);
             }
         }
-        let index = admin
-            .create_index(values.name(), INDEX, IndexOptions::on("value"))
-            .await?;
+        let index = admin.create_index(values.name(), INDEX, IndexOptions::on("value")).await?;
         admin.await_index(values.name(), &index, |_| {}).await?;
         let client = client.keyspace(values.name())?;
         for key in CONSTANT_KEYS {
             let (start_ns, mut session) = (self.now_ns(), client.session());
             session.put(key, "0").await?;
-            client
-                .await_converged(session.token().clone(), None)
-                .await?;
+            client.await_converged(session.token().clone(), None).await?;
             let call = Call {
                 operation: "put".to_owned(),
                 ladder: "linearizable".to_owned(),

@@ -82,10 +82,7 @@ impl ClientNetwork {
     pub async fn await_calls(&self, count: u64) {
         let mut executed = self.0.executed.subscribe();
         let goal = *executed.borrow() + count;
-        executed
-            .wait_for(|count| *count >= goal)
-            .await
-            .expect("the network owns the sender");
+        executed.wait_for(|count| *count >= goal).await.expect("the network owns the sender");
     }
 
     async fn call(self, address: String, request: Request<Body>) -> Option<Response<Body>> {
@@ -118,9 +115,7 @@ impl ClientNetwork {
         });
         let exchange = async {
             let Ok(response) = routes.call(request).await;
-            self.0
-                .executed
-                .send_modify(|count| *count += u64::from(is_wan));
+            self.0.executed.send_modify(|count| *count += u64::from(is_wan));
             sleep(latency()).await;
             response
         };

@@ -53,9 +53,7 @@ pub async fn wait_until(
     let deadline = Instant::now() + timeout;
     while !condition() {
         if Instant::now() >= deadline {
-            return Err(format!(
-                "timed out after {timeout:?} waiting until {description}"
-            ));
+            return Err(format!("timed out after {timeout:?} waiting until {description}"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -40,9 +40,7 @@ pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec
         operations.remove(rng.below(operations.len() as u64) as usize);
     }
     let numbered = operations.iter().zip(planned.len()..);
-    numbered
-        .map(|(operation, number)| interrupting(&mut rng, &kinds, operation, number))
-        .collect()
+    numbered.map(|(operation, number)| interrupting(&mut rng, &kinds, operation, number)).collect()
 }
 
 /// A fault of one of `kinds` that begins together with `operation`.
@@ -55,11 +53,7 @@ pub(crate) fn interrupting(
     let delay_max = one_of(rng, &DELAYS_MS);
     let delay = Duration::from_millis(rng.below(delay_max + 1));
     let fault = (one_of(rng, kinds).generate)(rng);
-    let durations = if fault == OUTAGE {
-        &DURATIONS_MS[..2]
-    } else {
-        &DURATIONS_MS
-    };
+    let durations = if fault == OUTAGE { &DURATIONS_MS[..2] } else { &DURATIONS_MS };
     ScheduledFault {
         number,
         at: (operation.at + delay).saturating_sub(Duration::from_millis(1)),

@@ -54,10 +54,7 @@ pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFaul
 impl Plan {
     /// The capacity of each disk, or `None` if disks are unlimited.
     pub(crate) fn disk_capacity(&self) -> Option<u64> {
-        let fills = self
-            .faults
-            .iter()
-            .any(|it| matches!(it.fault, Fault::FillDisks(..)));
+        let fills = self.faults.iter().any(|it| matches!(it.fault, Fault::FillDisks(..)));
         let is_large = self.workloads.contains(&Workload::LargeValues)
             && self.settings.value_max_bytes > VALUE_BYTES_MAX;
         let segment_bytes = self.settings.segment_bytes.max(self.segment_bytes_min());
@@ -73,14 +70,9 @@ pub(crate) async fn lose_sync(
     syncs: u64,
     duration: Duration,
 ) {
-    world
-        .disk(at)
-        .lose_sync_after(&format!("/{}/", part.dir()), syncs);
+    world.disk(at).lose_sync_after(&format!("/{}/", part.dir()), syncs);
     tokio::time::sleep(duration).await;
-    world.reach_if(
-        world.disk(at).counts().lost_syncs > 0,
-        Situation::SyncedWriteLost,
-    );
+    world.reach_if(world.disk(at).counts().lost_syncs > 0, Situation::SyncedWriteLost);
     world.cut_power(at);
     world.restart_after(at, Duration::ZERO);
 }
@@ -89,9 +81,7 @@ impl World {
     /// See [`Fault::FillDisks`].
     pub(crate) async fn fill_disks(&self, nodes: &[usize], free_percent: u64, duration: Duration) {
         let free_bytes = self.plan.disk_capacity().unwrap_or(0) * free_percent / 100;
-        nodes
-            .iter()
-            .for_each(|at| self.disk(*at).leave_free(free_bytes));
+        nodes.iter().for_each(|at| self.disk(*at).leave_free(free_bytes));
         tokio::time::sleep(duration).await;
         for at in nodes {
             if let Some(Process { raft, .. }) = self.process(*at) {
@@ -112,11 +102,8 @@ impl World {
 
     /// Reports a node that has stopped for lack of space, unless the plan makes all its writes fail.
     pub(crate) fn check_survives_full_disk(&self, at: usize) {
-        let injects_errors = self
-            .plan
-            .faults
-            .iter()
-            .any(|it| matches!(it.fault, Fault::DiskFull(_)));
+        let injects_errors =
+            self.plan.faults.iter().any(|it| matches!(it.fault, Fault::DiskFull(_)));
         let Some(Process { raft, .. }) = self.process(at).filter(|_| !injects_errors) else {
             return;
         };
@@ -124,11 +111,7 @@ impl World {
             raft.log().failed().map(|it| chain(&*it)),
             raft.engine().failed().map(|it| chain(&*it)),
         ];
-        for error in errors
-            .into_iter()
-            .flatten()
-            .filter(|it| it.contains("os error 28"))
-        {
+        for error in errors.into_iter().flatten().filter(|it| it.contains("os error 28")) {
             self.report_violation(format!("full disk: node {} stopped: {error}", node_id(at)));
         }
     }

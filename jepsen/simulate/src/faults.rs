@@ -208,12 +208,8 @@ pub(crate) const fn kind(family: Family, generate: fn(&mut SeededRng) -> Fault) 
 pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
-    kind(Family::Network, |rng| {
-        Fault::OneWayPartition(rng.next_u64())
-    }),
-    kind(Family::Network, |rng| {
-        Fault::PartialPartition(rng.next_u64(), rng.next_u64())
-    }),
+    kind(Family::Network, |rng| Fault::OneWayPartition(rng.next_u64())),
+    kind(Family::Network, |rng| Fault::PartialPartition(rng.next_u64(), rng.next_u64())),
     kind(Family::Network, |rng| Fault::BadLinks {
         lost: rng.below(80),
         slow: rng.below(80),
@@ -225,70 +221,42 @@ pub(crate) const KINDS: &[Kind] = &[
         duplicated: rng.below(60),
     }),
     kind(Family::Network, |rng| Fault::Pause(rng.next_u64())),
-    kind(Family::Network, |rng| {
-        Fault::BreakConnections(rng.next_u64(), rng.next_u64())
-    }),
-    kind(Family::Network, |rng| {
-        Fault::TransferLeadership(rng.next_u64())
-    }),
+    kind(Family::Network, |rng| Fault::BreakConnections(rng.next_u64(), rng.next_u64())),
+    kind(Family::Network, |rng| Fault::TransferLeadership(rng.next_u64())),
     kind(Family::Crashes, |rng| Fault::Kill(rng.next_u64())),
     kind(Family::Crashes, |rng| Fault::PowerCut(rng.next_u64())),
     kind(Family::Crashes, |_| Fault::PowerCutAll),
-    kind(Family::Crashes, |rng| {
-        Fault::PowerFails(rng.next_u64(), rng.below(OPERATIONS_MAX))
-    }),
+    kind(Family::Crashes, |rng| Fault::PowerFails(rng.next_u64(), rng.below(OPERATIONS_MAX))),
     kind(Family::Disks, |rng| Fault::SyncFails(rng.next_u64())),
     kind(Family::Disks, |rng| Fault::DiskFull(rng.next_u64())),
-    kind(Family::Disks, |rng| {
-        Fault::SlowDisk(rng.next_u64(), 2_000 + rng.below(60_000))
-    }),
+    kind(Family::Disks, |rng| Fault::SlowDisk(rng.next_u64(), 2_000 + rng.below(60_000))),
     kind(Family::Clocks, |rng| {
         let millis = rng.below(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
         Fault::ClockSkew(rng.next_u64(), millis)
     }),
+    kind(Family::Network, |rng| Fault::LateDuplicates(5 + rng.below(60))),
+    kind(Family::Network, |rng| Fault::SlowNode(rng.next_u64(), 2_000 + rng.below(80_000))),
     kind(Family::Network, |rng| {
-        Fault::LateDuplicates(5 + rng.below(60))
-    }),
-    kind(Family::Network, |rng| {
-        Fault::SlowNode(rng.next_u64(), 2_000 + rng.below(80_000))
-    }),
-    kind(Family::Network, |rng| {
-        let interruption = [
-            Interruption::Link,
-            Interruption::Receiver,
-            Interruption::Sender,
-        ];
+        let interruption = [Interruption::Link, Interruption::Receiver, Interruption::Sender];
         Fault::InterruptSnapshot(rng.below(4), interruption[rng.below(3) as usize])
     }),
-    kind(Family::Crashes, |rng| {
-        Fault::ReplayAfterRestart(rng.next_u64())
-    }),
+    kind(Family::Crashes, |rng| Fault::ReplayAfterRestart(rng.next_u64())),
     kind(Family::Clocks, |rng| {
         let millis = rng.below(2 * JUMP_MAX_MILLIS) as i64 - JUMP_MAX_MILLIS as i64;
         Fault::ClockJump(rng.next_u64(), millis)
     }),
-    kind(Family::Disks, |rng| {
-        Fault::ReadFails(rng.next_u64(), part(rng))
-    }),
-    kind(Family::Disks, |rng| {
-        Fault::FlipBits(rng.next_u64(), part(rng), 1 + rng.below(FLIPS_MAX))
-    }),
+    kind(Family::Disks, |rng| Fault::ReadFails(rng.next_u64(), part(rng))),
+    kind(Family::Disks, |rng| Fault::FlipBits(rng.next_u64(), part(rng), 1 + rng.below(FLIPS_MAX))),
     kind(Family::Disks, |rng| {
         Fault::MisdirectWrite(rng.next_u64(), rng.below(40), 1 + rng.below(64))
     }),
     kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
-    kind(Family::Network, |rng| {
-        Fault::DelayInbound(rng.next_u64(), rng.below(1_500))
-    }),
+    kind(Family::Network, |rng| Fault::DelayInbound(rng.next_u64(), rng.below(1_500))),
     kind(Family::Disks, |rng| Fault::StallDisk(rng.next_u64())),
 ];
 
 fn part(rng: &mut SeededRng) -> Part {
-    if rng.percent(50) {
-        Part::Log
-    } else {
-        Part::Engine
-    }
+    if rng.percent(50) { Part::Log } else { Part::Engine }
 }
 
 /// A scheduled fault.
@@ -311,9 +279,7 @@ const SLOW_MAX_MICROS: u64 = 150_000;
 pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
     tokio::time::sleep(planned.at).await;
     let ScheduledFault { number, fault, .. } = planned;
-    world
-        .trace
-        .line(|| format!("fault {number}: {}", fault.describe(&world)));
+    world.trace.line(|| format!("fault {number}: {}", fault.describe(&world)));
     world.count_fault();
     let at = |node: Node| (node % world.len() as u64) as usize;
     let sides = |bits: u64| {
@@ -324,30 +290,18 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
     match fault {
         Fault::Isolate(node) => {
             let others = world.all().filter(|other| *other != at(node)).collect();
-            world
-                .partition_for((vec![at(node)], others), true, planned.duration)
-                .await;
+            world.partition_for((vec![at(node)], others), true, planned.duration).await;
         }
-        Fault::Partition(bits) => {
-            world
-                .partition_for(sides(bits), true, planned.duration)
-                .await
-        }
+        Fault::Partition(bits) => world.partition_for(sides(bits), true, planned.duration).await,
         Fault::OneWayPartition(bits) => {
-            world
-                .partition_for(sides(bits), false, planned.duration)
-                .await
+            world.partition_for(sides(bits), false, planned.duration).await
         }
         Fault::PartialPartition(one, other) if at(one) != at(other) => {
             let pair = (vec![at(one)], vec![at(other)]);
             world.partition_for(pair, true, planned.duration).await;
         }
         Fault::PartialPartition(..) => {}
-        Fault::BadLinks {
-            lost,
-            slow,
-            duplicated,
-        } => {
+        Fault::BadLinks { lost, slow, duplicated } => {
             world.set_fault_rates(FaultRates {
                 lost_per_mille: lost,
                 slow_per_mille: slow,
@@ -428,9 +382,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.disk(at(node)).inject(fault);
         }
         Fault::FillDisks(bits, percent) => {
-            world
-                .fill_disks(&sides(bits).0, percent, planned.duration)
-                .await
+            world.fill_disks(&sides(bits).0, percent, planned.duration).await
         }
         Fault::LoseSync(node, part, syncs) if world.mark_corrupt(at(node)) => {
             crate::disk_faults::lose_sync(&world, at(node), part, syncs, planned.duration).await;
@@ -459,9 +411,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         Fault::Outage(node) => world.outage(at(node), planned.duration).await,
         Fault::LoseNode(node) => world.lose(at(node)),
         Fault::BlockLinks(bits) => {
-            world
-                .block_for(masked_links(&world, bits), planned.duration)
-                .await
+            world.block_for(masked_links(&world, bits), planned.duration).await
         }
         Fault::Star(hub) => {
             let links = world.links_where(|from, to| from != at(hub) && to != at(hub));
@@ -507,17 +457,9 @@ async fn interrupt_snapshot(
         return;
     };
     match interruption {
-        Interruption::Link => {
-            world
-                .partition_for((vec![from], vec![to]), true, duration)
-                .await
-        }
+        Interruption::Link => world.partition_for((vec![from], vec![to]), true, duration).await,
         Interruption::Receiver | Interruption::Sender => {
-            let at = if interruption == Interruption::Sender {
-                from
-            } else {
-                to
-            };
+            let at = if interruption == Interruption::Sender { from } else { to };
             world.kill(at);
             world.restart_after(at, duration);
         }
@@ -526,13 +468,7 @@ async fn interrupt_snapshot(
 
 /// A disk fault that fails every operation of one kind from now on.
 pub(crate) fn permanent_fault(operation: Operation, error: FaultError) -> DiskFault {
-    DiskFault {
-        operation,
-        path_contains: String::new(),
-        after: 0,
-        times: u64::MAX,
-        error,
-    }
+    DiskFault { operation, path_contains: String::new(), after: 0, times: u64::MAX, error }
 }
 
 impl Fault {
@@ -552,33 +488,20 @@ impl Fault {
                 format!("messages from nodes {:?} are dropped", names(bits))
             }
             Fault::PartialPartition(one, other) => {
-                format!(
-                    "nodes {} and {} are partitioned from each other",
-                    name(one),
-                    name(other)
-                )
+                format!("nodes {} and {} are partitioned from each other", name(one), name(other))
             }
-            Fault::BadLinks {
-                lost,
-                slow,
-                duplicated,
-            } => format!("per 1000 messages: {lost} lost, {slow} delayed, {duplicated} duplicated"),
+            Fault::BadLinks { lost, slow, duplicated } => {
+                format!("per 1000 messages: {lost} lost, {slow} delayed, {duplicated} duplicated")
+            }
             Fault::Pause(node) => format!("node {} is paused", name(node)),
             Fault::BreakConnections(one, other) => {
-                format!(
-                    "connections from node {} to {} break",
-                    name(one),
-                    name(other)
-                )
+                format!("connections from node {} to {} break", name(one), name(other))
             }
             Fault::Kill(node) => format!("node {} is killed", name(node)),
             Fault::PowerCut(node) => format!("node {} loses power", name(node)),
             Fault::PowerCutAll => "all nodes lose power".to_owned(),
             Fault::PowerFails(node, after) => {
-                format!(
-                    "node {}'s power fails after {after} more writes",
-                    name(node)
-                )
+                format!("node {}'s power fails after {after} more writes", name(node))
             }
             Fault::SyncFails(node) => format!("node {}'s syncs fail", name(node)),
             Fault::FillDisks(bits, percent) => {
@@ -603,9 +526,8 @@ impl Fault {
                 format!("a leader is isolated, and other clocks advance by {millis} ms")
             }
             Fault::BlockLinks(bits) => {
-                let links = masked_links(world, bits)
-                    .into_iter()
-                    .map(|(from, to)| (from + 1, to + 1));
+                let links =
+                    masked_links(world, bits).into_iter().map(|(from, to)| (from + 1, to + 1));
                 format!("links {:?} drop all messages", links.collect::<Vec<_>>())
             }
             Fault::Chain(first) => {
@@ -636,20 +558,14 @@ impl Fault {
                 format!("node {node} is killed, and its earliest messages are redelivered")
             }
             Fault::ClockJump(node, millis) => {
-                format!(
-                    "node {}'s clock jumps by {millis} ms permanently",
-                    name(node)
-                )
+                format!("node {}'s clock jumps by {millis} ms permanently", name(node))
             }
             Fault::ReadFails(node, part) => {
                 format!("reads of node {}'s {} fail", name(node), part.dir())
             }
             Fault::FlipBits(node, part, bits) => {
                 let part = part.dir();
-                format!(
-                    "{bits} bits of node {}'s {part} flip while it is down",
-                    name(node)
-                )
+                format!("{bits} bits of node {}'s {part} flip while it is down", name(node))
             }
             Fault::MisdirectWrite(node, writes, sectors) => format!(
                 "node {}'s engine misdirects a write by {sectors} sectors after {writes} writes, then loses power",

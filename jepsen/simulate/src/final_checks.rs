@@ -59,14 +59,8 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
         }
     }
     let idle = put_request(DEFAULT_KEYSPACE, PROBE_KEY, 0, Level::Linearizable);
-    let probes = world
-        .plan
-        .workloads
-        .iter()
-        .filter_map(|it| Some((it.keyspace(), probe(*it)?)));
-    let probes: Vec<_> = probes
-        .chain([(DEFAULT_KEYSPACE, Request::Put(idle))])
-        .collect();
+    let probes = world.plan.workloads.iter().filter_map(|it| Some((it.keyspace(), probe(*it)?)));
+    let probes: Vec<_> = probes.chain([(DEFAULT_KEYSPACE, Request::Put(idle))]).collect();
     for (keyspace, request) in probes {
         for at in world.healthy_nodes() {
             if let Err(problem) = await_serving(world, at, keyspace, &request, deadline).await {
@@ -85,9 +79,7 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    world.report_violation(format!(
-        "not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"
-    ));
+    world.report_violation(format!("not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"));
 }
 
 /// Whether a replica is still fetching the data of the one that it replaces, which may be the last copy.
@@ -111,11 +103,7 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
         tokio::time::sleep(IDLE_TIME + jitter()).await;
         world.kill(at);
         let restart_at = Instant::now() + DOWNTIME + jitter();
-        let read = Request::Get(get_request(
-            DEFAULT_KEYSPACE,
-            PROBE_KEY,
-            Level::Linearizable,
-        ));
+        let read = Request::Get(get_request(DEFAULT_KEYSPACE, PROBE_KEY, Level::Linearizable));
         await_serving(
             world,
             (at + 1) % world.len(),
@@ -158,16 +146,11 @@ async fn await_caught_up(world: &World, deadline: Instant) -> Result<(), String>
     // A split, merge or move may wait for a node with a corrupt disk forever.
     for at in world.all().filter(|_| !world.has_corrupt_node()) {
         while let Some(process) = world.process(at)
-            && let Some(range) = process
-                .raft
-                .find_lagging_range(Instant::now() + POLL_INTERVAL)
-                .await
+            && let Some(range) =
+                process.raft.find_lagging_range(Instant::now() + POLL_INTERVAL).await
         {
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "unready node {}: range {range} has not caught up",
-                    at + 1
-                ));
+                return Err(format!("unready node {}: range {range} has not caught up", at + 1));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -193,10 +176,7 @@ async fn await_serving(
     request: &Request,
     deadline: Instant,
 ) -> Result<(), String> {
-    while let Err(failure) = world
-        .serve(at, Duration::from_secs(2), request.clone())
-        .await
-    {
+    while let Err(failure) = world.serve(at, Duration::from_secs(2), request.clone()).await {
         if Instant::now() >= deadline {
             return Err(format!(
                 "node {} still does not serve {keyspace}: {}",
@@ -217,10 +197,7 @@ impl World {
 
     /// A real node rejects a log entry above the message limit, however often it is proposed.
     pub(crate) fn check_entry_sizes(&self) {
-        let (bytes, limit) = (
-            self.truth.lock().largest_entry_bytes,
-            self.plan.message_max_bytes(),
-        );
+        let (bytes, limit) = (self.truth.lock().largest_entry_bytes, self.plan.message_max_bytes());
         if bytes > limit {
             self.report_violation(format!(
                 "oversized log entry of {bytes} bytes; the limit is {limit}"
@@ -241,9 +218,8 @@ impl World {
                 return Err(format!("node {} still has {hints} hints", at + 1));
             }
             let hinted = process.eventual.hint_targets();
-            if let Some(other) = self
-                .healthy_nodes()
-                .find(|other| hinted.contains(&node_id(*other)))
+            if let Some(other) =
+                self.healthy_nodes().find(|other| hinted.contains(&node_id(*other)))
             {
                 let (name, other) = (at + 1, other + 1);
                 return Err(format!("node {name} still has hints for node {other}"));
@@ -290,19 +266,13 @@ impl World {
         }
         if let Some(name) = closed.filter(|_| !store_hashes.is_empty()) {
             let range = range.0;
-            return Err(format!(
-                "node {name} has not opened its replica of range {range}"
-            ));
+            return Err(format!("node {name} has not opened its replica of range {range}"));
         }
         let range = range.0;
         if let Some((_, index, hash)) = states.first()
-            && states
-                .iter()
-                .any(|state| (state.1, state.2) != (*index, *hash))
+            && states.iter().any(|state| (state.1, state.2) != (*index, *hash))
         {
-            let applied = states
-                .iter()
-                .map(|(at, index, _)| format!("{index} at node {}", at + 1));
+            let applied = states.iter().map(|(at, index, _)| format!("{index} at node {}", at + 1));
             let applied = applied.collect::<Vec<_>>().join(", ");
             return Err(format!(
                 "range {range}: committed states differ: applied indexes are {applied}"

@@ -134,9 +134,7 @@ impl GroundTruth {
     pub(crate) fn stable_for(&self) -> Duration {
         let now = Instant::now();
         let thaws = self.nodes.iter().map(|node| node.frozen_until);
-        now - thaws
-            .filter(|at| *at <= now)
-            .fold(self.changed_at, Instant::max)
+        now - thaws.filter(|at| *at <= now).fold(self.changed_at, Instant::max)
     }
 }
 
@@ -184,8 +182,7 @@ impl World {
     pub(crate) fn delay_inbound(&self, at: usize, delay: Duration) {
         for from in self.all() {
             let latency = self.region_latency(from, at) + delay;
-            self.network
-                .set_link_latency(node_id(from), node_id(at), latency);
+            self.network.set_link_latency(node_id(from), node_id(at), latency);
         }
         self.change_truth(|truth| {
             // The old delay is in effect until the messages in flight have arrived.
@@ -197,8 +194,7 @@ impl World {
     /// Adds latency to a node's messages and syncs.
     pub(crate) fn slow_down(&self, at: usize, by: Duration) {
         self.network.slow_down(node_id(at), by);
-        self.disk(at)
-            .set_sync_latency(self.plan.settings.sync_latency + by);
+        self.disk(at).set_sync_latency(self.plan.settings.sync_latency + by);
         self.change_truth(|truth| truth.nodes[at].slowdown = by);
     }
 }

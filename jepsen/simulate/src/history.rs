@@ -65,11 +65,7 @@ struct Events {
 
 impl Recorder {
     pub(crate) fn new(workload: Workload, trace: Trace) -> Recorder {
-        Recorder {
-            workload,
-            trace,
-            events: Arc::default(),
-        }
+        Recorder { workload, trace, events: Arc::default() }
     }
 
     pub(crate) fn workload(&self) -> Workload {
@@ -134,9 +130,9 @@ impl Recorder {
         let operations = operations(Cursor::new(lines), Path::new("history.jsonl"));
         let name = self.workload.name();
         match check(operations, model, &options, &mut budget) {
-            Err(error) => vec![Violation::other(format!(
-                "{name}: failed to check the history: {error}"
-            ))],
+            Err(error) => {
+                vec![Violation::other(format!("{name}: failed to check the history: {error}"))]
+            }
             Ok(report) if report.verdict == Verdict::Invalid => {
                 let findings = report.findings.iter();
                 let violations = findings.map(|finding| {
@@ -167,9 +163,7 @@ fn describe_call(call: &Event<'_>, kind: &str) -> String {
     let key = key.map_or(String::new(), |key| format!(" key-{key}"));
     let written = match value {
         Json::Object(fields) => {
-            let value = fields
-                .get("value")
-                .map_or(String::new(), |value| format!(" = {value}"));
+            let value = fields.get("value").map_or(String::new(), |value| format!(" = {value}"));
             let seen = fields.get("context").and_then(Json::as_array);
             let seen = seen.filter(|seen| !seen.is_empty());
             let seen = seen.map(|seen| format!(", context {}", Json::from(seen.clone())));

@@ -44,19 +44,9 @@ pub(crate) async fn interrupt_idle_cluster(world: &SharedWorld) {
 fn random_operation(rng: &mut SeededRng) -> Fault {
     let [first, second, third] = [(); 3].map(|()| rng.next_u64());
     match rng.below(8) {
-        0 => Fault::Move {
-            range: first,
-            from: second,
-            to: third,
-        },
-        1 => Fault::SplitRange {
-            keyspace: first,
-            key: second,
-        },
-        2 => Fault::MergeRange {
-            keyspace: first,
-            boundary: second,
-        },
+        0 => Fault::Move { range: first, from: second, to: third },
+        1 => Fault::SplitRange { keyspace: first, key: second },
+        2 => Fault::MergeRange { keyspace: first, boundary: second },
         _ => Fault::TransferLeadership(first),
     }
 }

@@ -57,9 +57,7 @@ impl InvariantChecker {
         let index = position.index;
         match *self.states.entry((range, index)).or_insert(hash) {
             known if known == hash => Ok(()),
-            _ => Err(format!(
-                "state at entry {index} differs from the one seen before"
-            )),
+            _ => Err(format!("state at entry {index} differs from the one seen before")),
         }
     }
 
@@ -70,10 +68,7 @@ impl InvariantChecker {
         };
         match *self.leaders.entry((range, term)).or_insert(at) {
             known if known == at => Ok(()),
-            other => Err(format!(
-                "term {term} has a second leader: node {}",
-                other + 1
-            )),
+            other => Err(format!("term {term} has a second leader: node {}", other + 1)),
         }
     }
 
@@ -102,9 +97,7 @@ impl InvariantChecker {
                 return Err(format!("entry {index} of term {term} has another payload"));
             }
             if before.is_some() && *known_before != before {
-                return Err(format!(
-                    "entry {index} of term {term} has a different predecessor"
-                ));
+                return Err(format!("entry {index} of term {term} has a different predecessor"));
             }
             before = Some(entry.term);
         }

@@ -19,18 +19,10 @@ const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| {
         // Half of them leave a single node without incoming messages.
         let bits = rng.next_u64();
-        Fault::OneWayPartition(if bits >> 63 == 0 {
-            bits
-        } else {
-            !(1 << (bits % 3))
-        })
+        Fault::OneWayPartition(if bits >> 63 == 0 { bits } else { !(1 << (bits % 3)) })
     }),
-    kind(Family::Network, |rng| {
-        Fault::PartialPartition(rng.next_u64(), rng.next_u64())
-    }),
-    kind(Family::Network, |rng| {
-        Fault::BlockLinks(rng.next_u64() & rng.next_u64())
-    }),
+    kind(Family::Network, |rng| Fault::PartialPartition(rng.next_u64(), rng.next_u64())),
+    kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64() & rng.next_u64())),
     kind(Family::Network, |rng| Fault::Star(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Chain(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Pause(rng.next_u64())),
@@ -65,12 +57,7 @@ pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFaul
     let planned = (first..first + count).map(|number| {
         let at = Duration::from_millis(rng.below(TIME_DEFAULT.as_millis() as u64));
         let fault = (one_of(&mut rng, &kinds).generate)(&mut rng);
-        ScheduledFault {
-            number,
-            at,
-            duration: END - at,
-            fault,
-        }
+        ScheduledFault { number, at, duration: END - at, fault }
     });
     planned.collect()
 }

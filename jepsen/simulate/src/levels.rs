@@ -56,12 +56,8 @@ fn address(node: u64) -> String {
 
 fn connect(nodes: &[u64], timeout: Duration) -> Client {
     let endpoints = nodes.iter().copied().map(address).collect();
-    Client::connect(ClientOptions {
-        endpoints,
-        timeout,
-        ..ClientOptions::default()
-    })
-    .expect("the options are valid")
+    Client::connect(ClientOptions { endpoints, timeout, ..ClientOptions::default() })
+        .expect("the options are valid")
 }
 
 impl Harness for Cluster {
@@ -109,20 +105,12 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
         calls: Mutex::default(),
     });
     let workload = Arc::new(Workload::new(&[one_of(&mut rng, &Keyspace::OPTIONAL)]));
-    let mut run = Run {
-        world: world.clone(),
-        cluster,
-        network,
-        workload,
-        workers: Vec::new(),
-        rng,
-    };
+    let mut run =
+        Run { world: world.clone(), cluster, network, workload, workers: Vec::new(), rng };
     if let Err(problem) = run.episodes().await {
         world.report_violation(problem);
     }
-    world
-        .all()
-        .for_each(|at| run.network.close(&address(node_id(at).0)));
+    world.all().for_each(|at| run.network.close(&address(node_id(at).0)));
     let calls = run.cluster.calls.lock();
     let found = violations(&calls, &mut Budget::unbounded()).expect("the budget has no limit");
     let found = found.iter().map(|it| {
@@ -134,10 +122,7 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
             calls.join("\n    ")
         ))
     });
-    (
-        calls.iter().filter(|it| it.failure.is_none()).count() as u64,
-        found.collect(),
-    )
+    (calls.iter().filter(|it| it.failure.is_none()).count() as u64, found.collect())
 }
 
 impl Run {
@@ -150,17 +135,13 @@ impl Run {
                 .is_some_and(|it| it.raft.catalog().cluster_version() == CLUSTER_VERSION)
         };
         self.world
-            .eventually(
-                "all nodes use the newest cluster version",
-                PREPARE_TIMEOUT,
-                || self.world.all().all(is_upgraded),
-            )
+            .eventually("all nodes use the newest cluster version", PREPARE_TIMEOUT, || {
+                self.world.all().all(is_upgraded)
+            })
             .await?;
         let prepared = self.workload.prepare(&client).await;
         prepared.map_err(|error| format!("failed to prepare the workload: {}", chain(&error)))?;
-        self.workers = (0..self.world.plan.clients)
-            .map(|_| self.worker())
-            .collect();
+        self.workers = (0..self.world.plan.clients).map(|_| self.worker()).collect();
         sleep(Duration::from_secs(1)).await;
         self.enter(Health::Healthy);
         self.burst().await;
@@ -188,22 +169,13 @@ impl Run {
     }
 
     fn worker(&mut self) -> Worker {
-        Worker::new(
-            self.workload.clone(),
-            self.cluster.clone(),
-            self.rng.next_u64(),
-        )
+        Worker::new(self.workload.clone(), self.cluster.clone(), self.rng.next_u64())
     }
 
     fn enter(&self, health: Health) {
-        self.world
-            .trace
-            .line(|| format!("the cluster is {health:?}"));
+        self.world.trace.line(|| format!("the cluster is {health:?}"));
         let mut period = self.cluster.period.lock();
-        *period = Period {
-            number: period.number + 1,
-            health,
-        };
+        *period = Period { number: period.number + 1, health };
     }
 
     /// Ends all faults. Gives each node another latency, so that replicas lag behind each other.
@@ -214,12 +186,9 @@ impl Run {
             let process = self.world.process(at).ok_or("a node failed to start")?;
             let handler =
                 quorate_server::grpc_handler(&process.gateway).map_err(|error| chain(&error))?;
-            self.network
-                .listen(address(node_id(at).0), handler, process.alive);
-            self.world.delay_inbound(
-                at,
-                Duration::from_millis(one_of(&mut self.rng, &[0, 0, 2, 8])),
-            );
+            self.network.listen(address(node_id(at).0), handler, process.alive);
+            self.world
+                .delay_inbound(at, Duration::from_millis(one_of(&mut self.rng, &[0, 0, 2, 8])));
         }
         Ok(())
     }
@@ -234,10 +203,7 @@ impl Run {
     }
 
     fn partition(&self, is_left: impl Fn(usize) -> bool) {
-        for (from, to) in self
-            .world
-            .links_where(|from, to| is_left(from) != is_left(to))
-        {
+        for (from, to) in self.world.links_where(|from, to| is_left(from) != is_left(to)) {
             self.world.network.block(node_id(from), node_id(to));
         }
     }
@@ -286,13 +252,8 @@ impl Run {
             self.enter(Health::Isolated(node));
             self.burst().await;
             self.worker().long_session(node, other).await;
-            for first in [
-                node,
-                node_id((at + self.world.len() - 1) % self.world.len()).0,
-            ] {
-                self.worker()
-                    .delete_between_attempts(self.worker(), first)
-                    .await;
+            for first in [node, node_id((at + self.world.len() - 1) % self.world.len()).0] {
+                self.worker().delete_between_attempts(self.worker(), first).await;
             }
             self.burst().await;
         };
@@ -317,11 +278,7 @@ impl Run {
     /// Takes one keyspace to a single replica or to all nodes, and back. The cluster counts as healthy.
     async fn resize(&mut self) -> Result<(), String> {
         let world = self.world.clone();
-        let catalog = world
-            .any_process()
-            .ok_or("no node is running")?
-            .raft
-            .catalog();
+        let catalog = world.any_process().ok_or("no node is running")?.raft.catalog();
         let keyspace = one_of(&mut self.rng, &Vec::from_iter(&catalog.keyspaces()[1..]));
         let first = one_of(&mut self.rng, &[1, world.len() as u32]);
         for replicas in [first, keyspace.options.replication.into()] {
@@ -335,9 +292,7 @@ impl Run {
                     ranges.all(|it| it.replicas.len() == catalog.wanted_replicas(it.id))
                 })
             };
-            world
-                .eventually("all ranges are resized", RESIZE_TIMEOUT, is_resized)
-                .await?;
+            world.eventually("all ranges are resized", RESIZE_TIMEOUT, is_resized).await?;
         }
         Ok(())
     }
@@ -353,10 +308,7 @@ impl Run {
         for _ in 0..2 {
             self.heal().await?;
             let lost_per_mille = one_of(&mut self.rng, &[0, 10, 50]);
-            self.world.set_fault_rates(FaultRates {
-                lost_per_mille,
-                ..FaultRates::default()
-            });
+            self.world.set_fault_rates(FaultRates { lost_per_mille, ..FaultRates::default() });
             let (world, sides) = (self.world.clone(), self.rng.next_u64());
             let victim = self.rng.below(2 * world.len() as u64) as usize;
             let delay = Duration::from_millis(self.rng.below(200));

@@ -62,23 +62,12 @@ fn levels(mode: Mode, replicas: usize) -> Vec<(Level, Service)> {
         levels.extend([
             (Level::Linearizable, Service::LinearizableRead),
             (Level::Linearizable, Service::LinearizableWrite),
-            (
-                Level::Bounded {
-                    staleness_ms: 1_000,
-                },
-                Service::BoundedRead,
-            ),
+            (Level::Bounded { staleness_ms: 1_000 }, Service::BoundedRead),
             (Level::Stale, Service::StaleRead),
         ]);
     }
     if mode == Mode::Mixed {
-        levels.push((
-            Level::Ladder,
-            Service::EventualWrite {
-                copies: 1,
-                strict: false,
-            },
-        ));
+        levels.push((Level::Ladder, Service::EventualWrite { copies: 1, strict: false }));
     }
     if mode != Mode::Strong {
         let majority = replicas / 2 + 1;
@@ -88,10 +77,7 @@ fn levels(mode: Mode, replicas: usize) -> Vec<(Level, Service)> {
             (Copies::Quorum, majority, true),
             (Copies::All, replicas, true),
         ] {
-            let level = Level::Eventual {
-                copies: name,
-                strict,
-            };
+            let level = Level::Eventual { copies: name, strict };
             levels.push((level, Service::EventualWrite { copies, strict }));
             if !strict {
                 levels.push((level, Service::EventualRead { copies }));
@@ -119,41 +105,27 @@ impl World {
         let (started, mut state, epochs) =
             (Instant::now(), self.cluster_state(), self.catalog_epochs());
         // A node that is still joining neither serves nor relays requests.
-        let joining = self.running(&state).into_iter().filter(|(_, process)| {
-            process
-                .raft
-                .catalog()
-                .node(process.raft.node_id())
-                .is_none()
-        });
+        let joining = self
+            .running(&state)
+            .into_iter()
+            .filter(|(_, process)| process.raft.catalog().node(process.raft.node_id()).is_none());
         state.down.extend(joining.map(|(at, _)| at));
-        self.trace
-            .line(|| format!("liveness check: {}", describe(&state)));
+        self.trace.line(|| format!("liveness check: {}", describe(&state)));
         // A put under a unique index depends on all ranges of its keyspace.
-        let workloads = self
-            .plan
-            .workloads
-            .iter()
-            .filter(|it| it.keeps_values() && **it != Workload::Unique);
-        let keyspaces = workloads
-            .take(1)
-            .map(|it| it.keyspace())
-            .chain([DEFAULT_KEYSPACE]);
+        let workloads =
+            self.plan.workloads.iter().filter(|it| it.keeps_values() && **it != Workload::Unique);
+        let keyspaces = workloads.take(1).map(|it| it.keyspace()).chain([DEFAULT_KEYSPACE]);
         let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
         let mut problems = self.readiness_problems(&state);
 
         let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
         problems.extend(results.into_iter().filter_map(Result::err));
         if self.truth.lock().stable_for() <= started.elapsed() || self.catalog_epochs() != epochs {
-            return self
-                .trace
-                .line(|| "liveness check discarded: the cluster changed".to_owned());
+            return self.trace.line(|| "liveness check discarded: the cluster changed".to_owned());
         }
         self.record_probed(&state, &probes);
         if let Some(first) = problems.first() {
-            problems
-                .iter()
-                .for_each(|problem| self.trace.line(|| problem.clone()));
+            problems.iter().for_each(|problem| self.trace.line(|| problem.clone()));
             self.report_violation(format!("liveness: {first}; {}", describe(&state)));
         }
     }
@@ -182,10 +154,7 @@ impl World {
         ClusterState {
             nodes: self.len(),
             down: self.all().filter(is_down).collect(),
-            stalled: self
-                .all()
-                .filter(|at| self.disk(*at).is_stalled())
-                .collect(),
+            stalled: self.all().filter(|at| self.disk(*at).is_stalled()).collect(),
             blocked: self.blocked_links(),
         }
     }
@@ -203,9 +172,7 @@ impl World {
 
     fn running(&self, state: &ClusterState) -> Vec<(usize, Process)> {
         let nodes = self.all().filter(|at| !state.down.contains(at));
-        nodes
-            .filter_map(|at| Some((at, self.process(at)?)))
-            .collect()
+        nodes.filter_map(|at| Some((at, self.process(at)?))).collect()
     }
 
     /// The probes of a keyspace. There are none while the range is moving, splitting or merging, or while
@@ -226,10 +193,7 @@ impl World {
             {
                 return Vec::new();
             }
-            let is_idle = process
-                .raft
-                .group(range.id)
-                .is_some_and(|it| it.is_quiesced());
+            let is_idle = process.raft.group(range.id).is_some_and(|it| it.is_quiesced());
             self.reach_if(is_idle, Situation::IdleRangeProbed);
             for (level, service) in levels(view.options.mode, replicas.len()) {
                 let obligation = self.obligation(state, node, range, service);
@@ -254,19 +218,11 @@ impl World {
     }
 
     async fn run_probe(&self, probe: Probe) -> Result<(), String> {
-        let Probe {
-            node,
-            keyspace,
-            level,
-            ..
-        } = probe;
+        let Probe { node, keyspace, level, .. } = probe;
         let must_serve = probe.obligation == Obligation::Serve;
         let is_degraded = self.truth.lock().is_degraded();
         let (operation, request) = match probe.operation {
-            Operation::Put => (
-                "put",
-                Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
-            ),
+            Operation::Put => ("put", Request::Put(put_request(keyspace, PROBE_KEY, 0, level))),
             Operation::Get => ("get", Request::Get(get_request(keyspace, PROBE_KEY, level))),
             Operation::Scan => (
                 "scan",
@@ -303,11 +259,7 @@ impl World {
         }
         // A stalled disk shows only once it is written to, so the later prediction may be the right one.
         let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve && !is_degraded;
-        match predicted
-            .filter(is_wrong)
-            .and(self.predict(probe, operation))
-            .filter(is_wrong)
-        {
+        match predicted.filter(is_wrong).and(self.predict(probe, operation)).filter(is_wrong) {
             Some(wrong) if must_serve => {
                 Err(format!("explain rules out {subject}: {}", wrong.problem))
             }
@@ -319,9 +271,7 @@ impl World {
     /// Whether a node has not noticed that its disk is stalled. An idle node notices it only at the first probe.
     fn has_hidden_stall(&self) -> bool {
         let stalled = self.all().filter(|at| self.disk(*at).is_stalled());
-        stalled
-            .filter_map(|at| self.process(at))
-            .any(|it| !it.raft.is_disk_slow(it.raft.node_id()))
+        stalled.filter_map(|at| self.process(at)).any(|it| !it.raft.is_disk_slow(it.raft.node_id()))
     }
 
     /// Whether a stalled disk is one link beyond the longest route from `node`, whose `explain` then counts it.
@@ -339,12 +289,7 @@ impl World {
             keyspace: probe.keyspace.to_owned(),
             key: Some(encode_key(PROBE_KEY)),
         };
-        let explained = self
-            .process(probe.node)?
-            .gateway
-            .admin()
-            .explain(&request)
-            .ok()?;
+        let explained = self.process(probe.node)?.gateway.admin().explain(&request).ok()?;
         let rungs = probe.level.to_proto()?.rungs;
         let mut rows = explained.levels.into_iter();
         rows.find(|row| row.operation == operation && row.level.as_slice() == rungs)
@@ -359,18 +304,12 @@ impl World {
         }
         for (node, process) in self.running(state) {
             let catalog = process.raft.catalog();
-            let with_log = catalog
-                .keyspaces()
-                .iter()
-                .filter(|it| it.options.mode != Mode::Eventual);
+            let with_log =
+                catalog.keyspaces().iter().filter(|it| it.options.mode != Mode::Eventual);
             let ranges: Vec<_> = with_log.flat_map(|it| &it.ranges).collect();
-            let is_current = self
-                .catalog_epochs()
-                .iter()
-                .all(|it| *it == catalog.epoch());
-            let is_settled = ranges
-                .iter()
-                .all(|it| !it.lineage.is_changing() && it.has_no_pending_move());
+            let is_current = self.catalog_epochs().iter().all(|it| *it == catalog.epoch());
+            let is_settled =
+                ranges.iter().all(|it| !it.lineage.is_changing() && it.has_no_pending_move());
             if ranges.is_empty() || !is_current || !is_settled || state.stalled.contains(&node) {
                 continue;
             }
@@ -379,18 +318,12 @@ impl World {
                 .map(|range| self.obligation(state, node, range, Service::LinearizableRead));
             let obligations: Vec<Obligation> = obligations.collect();
             let (gateway, name) = (&process.gateway, node + 1);
-            match gateway
-                .admin()
-                .ready()
-                .and_then(|()| gateway.admin().check_linearizable())
-            {
+            match gateway.admin().ready().and_then(|()| gateway.admin().check_linearizable()) {
                 Err(reason) if obligations.iter().all(|it| *it == Obligation::Serve) => {
                     problems.push(format!("unready node {name}: {reason}"));
                 }
                 Ok(()) if obligations.contains(&Obligation::Refuse) => {
-                    problems.push(format!(
-                        "ready node {name} cannot serve linearizable requests"
-                    ));
+                    problems.push(format!("ready node {name} cannot serve linearizable requests"));
                 }
                 Ok(()) | Err(_) => {}
             }
@@ -408,28 +341,15 @@ impl World {
             return;
         }
         for probe in probes {
-            self.reach_if(
-                probe.obligation == Obligation::Serve,
-                Situation::ServedDuringFault,
-            );
-            self.reach_if(
-                probe.obligation == Obligation::Refuse,
-                Situation::RefusedDuringFault,
-            );
+            self.reach_if(probe.obligation == Obligation::Serve, Situation::ServedDuringFault);
+            self.reach_if(probe.obligation == Obligation::Refuse, Situation::RefusedDuringFault);
         }
         let is_one_way = |(from, to): &(usize, usize)| !state.blocked.contains(&(*to, *from));
         let has_bridge = |(from, to): &(usize, usize)| {
-            self.all()
-                .any(|it| state.is_connected(*from, it) && state.is_connected(it, *to))
+            self.all().any(|it| state.is_connected(*from, it) && state.is_connected(it, *to))
         };
-        self.reach_if(
-            state.blocked.iter().any(is_one_way),
-            Situation::OneWayPartitionProbed,
-        );
-        self.reach_if(
-            state.blocked.iter().any(has_bridge),
-            Situation::PartialPartitionProbed,
-        );
+        self.reach_if(state.blocked.iter().any(is_one_way), Situation::OneWayPartitionProbed);
+        self.reach_if(state.blocked.iter().any(has_bridge), Situation::PartialPartitionProbed);
         self.reach_if(!state.stalled.is_empty(), Situation::StalledDiskProbed);
         self.reach_if(!state.down.is_empty(), Situation::StoppedNodeProbed);
         self.reach_if(is_degraded, Situation::BadLinksProbed);
@@ -446,8 +366,5 @@ fn describe(state: &ClusterState) -> String {
         (!is_mutual || from < to).then(|| format!("{}{arrow}{}", from + 1, to + 1))
     });
     let links = links.collect::<Vec<_>>().join(" ");
-    format!(
-        "{} nodes, down {down:?}, stalled {stalled:?}, blocked [{links}]",
-        state.nodes
-    )
+    format!("{} nodes, down {down:?}, stalled {stalled:?}, blocked [{links}]", state.nodes)
 }

@@ -102,17 +102,11 @@ impl LoadBalancer {
         }
         let ((head, body), now) = (call.into_parts(), Instant::now());
         let deadline = deadline::for_call(&MetadataMap::from_headers(head.headers), now)?;
-        let (deadline, frame) = (
-            deadline.min(now + timeout),
-            body.collect().await?.to_bytes(),
-        );
+        let (deadline, frame) = (deadline.min(now + timeout), body.collect().await?.to_bytes());
         let (world, method) = (&self.world, head.uri.path());
         macro_rules! serve {
             ($variant:ident) => {
-                match world
-                    .serve(at, deadline - now, Request::$variant(decode(&frame)))
-                    .await
-                {
+                match world.serve(at, deadline - now, Request::$variant(decode(&frame))).await {
                     Ok(Response::$variant(response)) => Ok(encode(&response)),
                     Ok(other) => panic!("{method} returned {other:?}"),
                     Err(failure) => Err(status_of(*failure.wire)),

@@ -51,10 +51,7 @@ pub(crate) struct EntryDescription {
 
 impl Description {
     fn new(text: impl Into<String>) -> Description {
-        Description {
-            text: text.into(),
-            keys: Vec::new(),
-        }
+        Description { text: text.into(), keys: Vec::new() }
     }
 }
 
@@ -67,11 +64,7 @@ fn user_key(key: &str) -> &str {
 fn short_text(value: &[u8]) -> String {
     let shown = &value[..value.len().min(TEXT_MAX_BYTES)];
     let text = String::from_utf8_lossy(shown.trim_ascii_end()).replace(char::is_control, "?");
-    if value.len() > TEXT_MAX_BYTES {
-        format!("{text} ({} bytes)", value.len())
-    } else {
-        text
-    }
+    if value.len() > TEXT_MAX_BYTES { format!("{text} ({} bytes)", value.len()) } else { text }
 }
 
 impl Names {
@@ -130,10 +123,7 @@ impl Names {
     fn deltas(&self, key: &[u8], deltas: &[Bytes]) -> Description {
         let key = self.key(key);
         let deltas: Vec<String> = deltas.iter().map(|delta| self.delta(delta)).collect();
-        Description {
-            text: format!("{} {}", user_key(&key), deltas.join("; ")),
-            keys: vec![key],
-        }
+        Description { text: format!("{} {}", user_key(&key), deltas.join("; ")), keys: vec![key] }
     }
 
     /// Describes a key's live values in a replica's encoded state.
@@ -145,17 +135,12 @@ impl Names {
         let live: Vec<String> = live
             .map(|(dot, value)| format!("{} as {}", short_text(&value.payload), self.dot(*dot)))
             .collect();
-        if live.is_empty() {
-            "nothing".to_owned()
-        } else {
-            live.join(" and ")
-        }
+        if live.is_empty() { "nothing".to_owned() } else { live.join(" and ") }
     }
 
     fn states<'a>(&self, states: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Description {
-        let states: Vec<(String, String)> = states
-            .map(|(key, state)| (self.key(key), self.state(state)))
-            .collect();
+        let states: Vec<(String, String)> =
+            states.map(|(key, state)| (self.key(key), self.state(state))).collect();
         let labels = states.iter().take(KEYS_LISTED_MAX);
         let labels = labels.map(|(key, state)| format!("{}: {state}", user_key(key)));
         let mut text = labels.collect::<Vec<_>>().join(", ");
@@ -163,11 +148,7 @@ impl Names {
             text += &format!(", and {} more keys", states.len() - KEYS_LISTED_MAX);
         }
         Description {
-            text: if text.is_empty() {
-                "no keys".to_owned()
-            } else {
-                text
-            },
+            text: if text.is_empty() { "no keys".to_owned() } else { text },
             keys: states.into_iter().map(|(key, _)| key).collect(),
         }
     }
@@ -178,15 +159,8 @@ impl Names {
 
     fn write(&self, action: &str, write: &wire::Write, value: bool) -> Description {
         let key = self.key(&write.key);
-        let value = if value {
-            format!(" = {}", short_text(&write.value))
-        } else {
-            String::new()
-        };
-        Description {
-            text: format!("{action} {}{value}", user_key(&key)),
-            keys: vec![key],
-        }
+        let value = if value { format!(" = {}", short_text(&write.value)) } else { String::new() };
+        Description { text: format!("{action} {}{value}", user_key(&key)), keys: vec![key] }
     }
 
     /// Describes a log entry.
@@ -223,24 +197,15 @@ impl Names {
             Operation::Absorb(absorb) => {
                 let items = absorb.items.iter();
                 let description = self.states(items.map(|item| (&item.key, &item.state)));
-                Description {
-                    text: format!("absorb {}", description.text),
-                    ..description
-                }
+                Description { text: format!("absorb {}", description.text), ..description }
             }
             Operation::Tentative(tentative) => {
                 let description = self.deltas(&tentative.key, &tentative.deltas);
-                Description {
-                    text: format!("tentative {}", description.text),
-                    ..description
-                }
+                Description { text: format!("tentative {}", description.text), ..description }
             }
             Operation::Update(update) => {
                 let description = self.deltas(&update.key, &update.deltas);
-                Description {
-                    text: format!("update {}", description.text),
-                    ..description
-                }
+                Description { text: format!("update {}", description.text), ..description }
             }
             Operation::Ceiling(_) => Description::new("revision ceiling"),
             Operation::CollectBelow(_) => Description::new("collect old versions"),
@@ -261,11 +226,7 @@ impl Names {
             }
             Body::VoteResponse(response) => {
                 let term = response.vote.map_or(0, |vote| vote.term);
-                let action = if response.granted {
-                    "vote granted"
-                } else {
-                    "vote denied"
-                };
+                let action = if response.granted { "vote granted" } else { "vote denied" };
                 Description::new(format!("{action}, term {term}"))
             }
             Body::Snapshot(chunk) => {
@@ -306,25 +267,16 @@ impl Names {
             let committed = append.committed.map_or(0, |committed| committed.index);
             return Description::new(format!("committed up to {committed}"));
         };
-        let texts: Vec<&str> = entries
-            .iter()
-            .map(|entry| entry.description.text.as_str())
-            .collect();
+        let texts: Vec<&str> =
+            entries.iter().map(|entry| entry.description.text.as_str()).collect();
         let indexes = if first.index == last.index {
             first.index.to_string()
         } else {
             format!("{}..{}", first.index, last.index)
         };
         Description {
-            text: format!(
-                "append {indexes} of term {}: {}",
-                last.term,
-                texts.join("; ")
-            ),
-            keys: entries
-                .into_iter()
-                .flat_map(|one| one.description.keys)
-                .collect(),
+            text: format!("append {indexes} of term {}: {}", last.term, texts.join("; ")),
+            keys: entries.into_iter().flat_map(|one| one.description.keys).collect(),
         }
     }
 
@@ -384,9 +336,8 @@ impl Names {
         match request {
             Asks::Stores(stores) => {
                 let stores = stores.stores.iter();
-                let stores: Vec<Description> = stores
-                    .map(|store| self.deltas(&store.key, &store.deltas))
-                    .collect();
+                let stores: Vec<Description> =
+                    stores.map(|store| self.deltas(&store.key, &store.deltas)).collect();
                 with("store", concat(stores))
             }
             Asks::HandOver(hints) => {
@@ -398,10 +349,7 @@ impl Names {
             }
             Asks::Fetch(fetch) => {
                 let key = self.key(&fetch.key);
-                Description {
-                    text: format!("fetch {}", user_key(&key)),
-                    keys: vec![key],
-                }
+                Description { text: format!("fetch {}", user_key(&key)), keys: vec![key] }
             }
             Asks::Chunk(_) => Description::new("request chunk"),
             Asks::NextChunk(_) => Description::new("fetch next response chunk"),
@@ -413,10 +361,7 @@ impl Names {
             Asks::Collect(collect) => {
                 let keys: Vec<String> = collect.keys.iter().map(|key| self.key(key)).collect();
                 let labels: Vec<&str> = keys.iter().map(|key| user_key(key)).collect();
-                Description {
-                    text: format!("collect overlay rows of {}", labels.join(", ")),
-                    keys,
-                }
+                Description { text: format!("collect overlay rows of {}", labels.join(", ")), keys }
             }
             Asks::TreeRoot(_) => Description::new("compare hash tree roots"),
             Asks::TreeLeaves(_) | Asks::TreeKeys(_) => {
@@ -436,11 +381,7 @@ impl Names {
             return Description::new("nothing");
         };
         let holder = |primary: bool| {
-            if primary {
-                "as a primary"
-            } else {
-                "as a stand-in"
-            }
+            if primary { "as a primary" } else { "as a stand-in" }
         };
         match response {
             Answers::Stored(stored) => {
@@ -448,10 +389,7 @@ impl Names {
             }
             Answers::StoresTaken(taken) if !taken.refused.is_empty() => {
                 let refused = taken.refused.iter().map(|one| one.problem.as_str());
-                Description::new(format!(
-                    "refused: {}",
-                    refused.collect::<Vec<_>>().join(", ")
-                ))
+                Description::new(format!("refused: {}", refused.collect::<Vec<_>>().join(", ")))
             }
             Answers::StoresTaken(taken) => {
                 Description::new(format!("stored {}", holder(taken.primary)))
@@ -472,20 +410,14 @@ impl Names {
 }
 
 fn with_states(verb: &str, states: Description) -> Description {
-    Description {
-        text: format!("{verb}: {}", states.text),
-        keys: states.keys,
-    }
+    Description { text: format!("{verb}: {}", states.text), keys: states.keys }
 }
 
 fn concat(description: Vec<Description>) -> Description {
     let texts: Vec<&str> = description.iter().map(|one| one.text.as_str()).collect();
     Description {
         text: texts.join("; "),
-        keys: description
-            .iter()
-            .flat_map(|one| one.keys.clone())
-            .collect(),
+        keys: description.iter().flat_map(|one| one.keys.clone()).collect(),
     }
 }
 
@@ -512,10 +444,7 @@ mod tests {
     use super::*;
 
     fn names() -> Names {
-        Names {
-            disks: [(0xabc, 2)].into(),
-            keyspaces: [(7, "mixed".to_owned())].into(),
-        }
+        Names { disks: [(0xabc, 2)].into(), keyspaces: [(7, "mixed".to_owned())].into() }
     }
 
     fn encoded(key: &str) -> Bytes {
@@ -525,15 +454,10 @@ mod tests {
     }
 
     fn put(key: &str, value: &'static str) -> Bytes {
-        let write = wire::Write {
-            key: encoded(key),
-            value: Bytes::from(value),
-            ..wire::Write::default()
-        };
-        let command = wire::Command {
-            operation: Some(Operation::Put(write)),
-            ..wire::Command::default()
-        };
+        let write =
+            wire::Write { key: encoded(key), value: Bytes::from(value), ..wire::Write::default() };
+        let command =
+            wire::Command { operation: Some(Operation::Put(write)), ..wire::Command::default() };
         let mut payload = vec![PAYLOAD_COMMAND];
         payload.extend(command.encode_to_vec());
         payload.into()
@@ -548,11 +472,7 @@ mod tests {
 
     #[test]
     fn append_description_lists_its_entries() {
-        let entry = |index, payload| wire::Entry {
-            term: 3,
-            index,
-            payload,
-        };
+        let entry = |index, payload| wire::Entry { term: 3, index, payload };
         let blank = Bytes::from_static(&[PAYLOAD_BLANK]);
         let append = wire::AppendRequest {
             entries: vec![entry(17, blank), entry(18, put("key-2", "41"))],
@@ -566,10 +486,7 @@ mod tests {
 
     #[test]
     fn store_description_shows_dot_and_context() {
-        let actor = Actor {
-            disk: 0xabc,
-            start: 1,
-        };
+        let actor = Actor { disk: 0xabc, start: 1 };
         let mut context = Dots::new();
         context.insert(Dot::new(actor, 4));
         let delta = Delta {
@@ -587,14 +504,9 @@ mod tests {
             holders_wanted: 2,
             ..Default::default()
         };
-        let stores = wire::Stores {
-            stores: vec![store],
-            memory: false,
-        };
-        let request = wire::EventualRequest {
-            generation: None,
-            request: Some(Asks::Stores(stores)),
-        };
+        let stores = wire::Stores { stores: vec![store], memory: false };
+        let request =
+            wire::EventualRequest { generation: None, request: Some(Asks::Stores(stores)) };
         let description = names().body(&Body::Eventual(Box::new(request)));
         assert_eq!(description.text, "store key-2 = 41 as n2.1:5 over n2.1:4");
         assert_eq!(description.keys, ["mixed/key-2"]);

@@ -161,12 +161,7 @@ impl NodeSettings {
         let (bootstrap, join) = if initial_members.contains(&at) {
             (initial_members.map(node).collect(), Vec::new())
         } else {
-            (
-                Vec::new(),
-                initial_members
-                    .map(|at| (node_id(at), String::new()))
-                    .collect(),
-            )
+            (Vec::new(), initial_members.map(|at| (node_id(at), String::new())).collect())
         };
         RaftNodeOptions {
             // The default lease has nearly expired when a new leader is elected, leaving little to wait out.
@@ -177,9 +172,7 @@ impl NodeSettings {
             retained_entries: self.kept_entries,
             rebuild_after: self.rebuild_after.unwrap_or(defaults.rebuild_after),
             range_max_bytes: self.range_max_bytes.unwrap_or(defaults.range_max_bytes),
-            recent_events_max: self
-                .followed_events_max
-                .unwrap_or(defaults.recent_events_max),
+            recent_events_max: self.followed_events_max.unwrap_or(defaults.recent_events_max),
             ..defaults
         }
     }
@@ -197,10 +190,7 @@ impl NodeOptions {
         let (id, dir) = (NodeId(self.raft.node.id), &self.raft.dir);
         disk.create_dir_all(dir).map_err(|error| chain(&error))?;
         let disk = ReservedDisk::wrap(disk, dir, &[], None);
-        let identity = LogIdentity {
-            cluster: [7; 16],
-            node: id.0,
-        };
+        let identity = LogIdentity { cluster: [7; 16], node: id.0 };
         let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, self.log);
         let log = log.map_err(|error| chain(&error))?;
         let engine = Engine::open(disk.clone(), &dir.join("engine"), self.engine);
@@ -225,12 +215,7 @@ impl NodeOptions {
             limits: self.limits,
         };
         let gateway = start_gateway(raft.clone(), eventual.clone(), options);
-        Ok(Process {
-            raft,
-            eventual,
-            gateway,
-            alive,
-        })
+        Ok(Process { raft, eventual, gateway, alive })
     }
 }
 
@@ -243,9 +228,7 @@ impl Process {
     ) -> Option<Result<Response, GatewayError>> {
         let now = Instant::now();
         let gateway = self.gateway.clone();
-        let served = gateway
-            .boxed()
-            .serve(request, Context::new(now, now + timeout));
+        let served = gateway.boxed().serve(request, Context::new(now, now + timeout));
         self.run_while_alive(served).await
     }
 

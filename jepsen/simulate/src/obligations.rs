@@ -38,22 +38,13 @@ impl World {
                 let mut filled = replicas.clone();
                 filled.retain(|at| !self.awaits_snapshot(state, *at, range));
                 // A strict quorum must read what it replaces, and a replica serves no reads until it is filled.
-                if matches!(
-                    service,
-                    Service::EventualWrite {
-                        copies: 2..,
-                        strict: true
-                    }
-                ) {
+                if matches!(service, Service::EventualWrite { copies: 2.., strict: true }) {
                     filled.retain(|at| {
-                        self.process(*at)
-                            .is_none_or(|it| it.eventual.is_filled(range.id))
+                        self.process(*at).is_none_or(|it| it.eventual.is_filled(range.id))
                     });
                 }
                 // A node cannot tell that another replica is empty, and may choose a coordinator that depends on it.
-                let has_empty_peer = replicas
-                    .iter()
-                    .any(|at| *at != node && !filled.contains(at));
+                let has_empty_peer = replicas.iter().any(|at| *at != node && !filled.contains(at));
                 let needs_coordinator = !matches!(
                     service,
                     Service::StaleRead | Service::EventualWrite { copies: 1, .. }
@@ -72,12 +63,7 @@ impl World {
     /// Whether some replica is connected to a majority whose logs are no newer than its own, as Raft requires.
     fn can_elect(&self, state: &ClusterState, range: &RangeView, replicas: &[usize]) -> bool {
         let last_entry = |at: usize| self.process(at)?.raft.log().group(range.id.0).last();
-        let voters = || {
-            replicas
-                .iter()
-                .copied()
-                .filter(|at| !state.stalled.contains(at))
-        };
+        let voters = || replicas.iter().copied().filter(|at| !state.stalled.contains(at));
         voters().any(|candidate| {
             let votes = voters().filter(|at| {
                 state.is_connected(candidate, *at) && last_entry(*at) <= last_entry(candidate)
@@ -89,16 +75,10 @@ impl World {
     /// Whether a replica missed a split or merge, and a fault may keep it from receiving the new range's data.
     fn awaits_snapshot(&self, state: &ClusterState, at: usize, range: &RangeView) -> bool {
         let is_cut_off = state.stalled.contains(&at)
-            || range
-                .replicas
-                .iter()
-                .any(|it| !state.is_connected(at, node_index(*it)));
+            || range.replicas.iter().any(|it| !state.is_connected(at, node_index(*it)));
         let is_empty = self.process(at).is_some_and(|process| {
             !process.eventual.is_filled(range.id)
-                || process
-                    .raft
-                    .group(range.id)
-                    .is_none_or(|it| it.closed().is_none())
+                || process.raft.group(range.id).is_none_or(|it| it.closed().is_none())
         });
         is_cut_off && is_empty && !range.lineage.ancestors.is_empty()
     }

@@ -223,11 +223,7 @@ impl Plan {
         // shrinking does) leaves the others unchanged.
         let checks_levels = options.family == Family::Levels;
         let bounds = |usual| {
-            if checks_levels {
-                LEVELS_NODES_AND_CLIENTS
-            } else {
-                usual
-            }
+            if checks_levels { LEVELS_NODES_AND_CLIENTS } else { usual }
         };
         let nodes = between(&mut rng, bounds(NODES)) as usize;
         let clients = between(&mut rng, bounds(CLIENTS)) as usize;
@@ -244,11 +240,7 @@ impl Plan {
         let settings = Settings::random(&mut rng, pause_max, flush_interval(seed), ranges(seed));
         let nodes = options.nodes.unwrap_or(nodes);
         let has_regions = options.family == Family::Regions;
-        let bound_ms = if has_regions && seed.is_multiple_of(2) {
-            LEASE_BOUND_MS
-        } else {
-            0
-        };
+        let bound_ms = if has_regions && seed.is_multiple_of(2) { LEASE_BOUND_MS } else { 0 };
         let settings = Settings {
             replication: settings.replication.min(nodes as u32),
             has_regions,
@@ -264,18 +256,15 @@ impl Plan {
             workloads = vec![Workload::LargeValues];
         }
         let changes = options.settings.iter();
-        let settings = changes.fold(settings, |settings, (setting, value)| {
-            settings.with(setting, *value)
-        });
+        let settings =
+            changes.fold(settings, |settings, (setting, value)| settings.with(setting, *value));
         let time = options.time.unwrap_or(TIME_DEFAULT);
         let mut generated = faults(&mut rng, options.family, TIME_DEFAULT);
         if lasting_faults::are_enabled(seed) {
             // With many faults on top of the lasting ones, few requests would be served.
             let stride = generated.len().div_ceil(FAULTS_WITH_LASTING_MAX).max(1);
             let kept = generated.into_iter().step_by(stride).enumerate();
-            generated = kept
-                .map(|(number, fault)| ScheduledFault { number, ..fault })
-                .collect();
+            generated = kept.map(|(number, fault)| ScheduledFault { number, ..fault }).collect();
         }
         generated.extend(lasting_faults::plan(seed, options.family, generated.len()));
         generated.extend(topology_changes(seed, options.family, generated.len()));
@@ -288,12 +277,7 @@ impl Plan {
         if nodes > settings.replication.max(3) as usize {
             generated.extend(join(seed, options.family, generated.len()));
         }
-        generated.extend(wrong_clocks::plan(
-            seed,
-            options.family,
-            &workloads,
-            generated.len(),
-        ));
+        generated.extend(wrong_clocks::plan(seed, options.family, &workloads, generated.len()));
         generated.extend(disk_faults::plan(seed, options.family, generated.len()));
         // Last, because it keeps three replicas if any other fault destroys a copy.
         generated.extend(crate::replication::plan(seed, options.family, &generated));
@@ -323,10 +307,7 @@ impl Plan {
 impl Plan {
     /// Number of initial members of the cluster.
     pub(crate) fn initial_members(&self) -> usize {
-        let joins = self
-            .faults
-            .iter()
-            .any(|planned| planned.fault == Fault::Join);
+        let joins = self.faults.iter().any(|planned| planned.fault == Fault::Join);
         self.nodes - usize::from(joins)
     }
 
@@ -375,9 +356,7 @@ impl Plan {
 
     /// Whether the plan permanently corrupts a copy of stored data.
     pub(crate) fn corrupts_data(&self) -> bool {
-        self.faults
-            .iter()
-            .any(|planned| planned.fault.corrupts_data())
+        self.faults.iter().any(|planned| planned.fault.corrupts_data())
     }
 }
 
@@ -483,21 +462,17 @@ fn join(seed: u64, family: Family, number: usize) -> Option<ScheduledFault> {
 
 /// Plans range splits with a separate RNG, numbered from `first`.
 fn splits(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
-    range_changes(seed ^ 0x5b17, family, SPLITS, first, |rng| {
-        Fault::SplitRange {
-            keyspace: rng.next_u64(),
-            key: rng.next_u64(),
-        }
+    range_changes(seed ^ 0x5b17, family, SPLITS, first, |rng| Fault::SplitRange {
+        keyspace: rng.next_u64(),
+        key: rng.next_u64(),
     })
 }
 
 /// Plans range merges with a separate RNG, numbered from `first`.
 fn merges(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
-    range_changes(seed ^ 0x3e46, family, MERGES, first, |rng| {
-        Fault::MergeRange {
-            keyspace: rng.next_u64(),
-            boundary: rng.next_u64(),
-        }
+    range_changes(seed ^ 0x3e46, family, MERGES, first, |rng| Fault::MergeRange {
+        keyspace: rng.next_u64(),
+        boundary: rng.next_u64(),
     })
 }
 
@@ -570,11 +545,7 @@ fn faults(rng: &mut SeededRng, family: Family, time: Duration) -> Vec<ScheduledF
         .map(|number| {
             let kind = one_of(rng, &kinds);
             let micros = rng.below(time.as_micros() as u64);
-            let millis = if rng.percent(70) {
-                50 + rng.below(900)
-            } else {
-                500 + rng.below(4_000)
-            };
+            let millis = if rng.percent(70) { 50 + rng.below(900) } else { 500 + rng.below(4_000) };
             let fault: Fault = (kind.generate)(rng);
             ScheduledFault {
                 number: number as usize,
@@ -607,27 +578,17 @@ mod tests {
         let whole = Plan::from_seed(7, &Options::default());
         let less = Options {
             clients: Some(1),
-            only: Some(vec![FaultSelection {
-                number: 0,
-                at: None,
-                duration: None,
-            }]),
+            only: Some(vec![FaultSelection { number: 0, at: None, duration: None }]),
             ..Options::default()
         };
         let less = Plan::from_seed(7, &less);
         assert_eq!((less.nodes, less.clients), (whole.nodes, 1));
-        assert_eq!(
-            format!("{:?}", less.faults),
-            format!("{:?}", &whole.faults[..1])
-        );
+        assert_eq!(format!("{:?}", less.faults), format!("{:?}", &whole.faults[..1]));
     }
 
     #[test]
     fn a_calm_seed_has_no_faults() {
-        let calm = Options {
-            family: Family::Calm,
-            ..Options::default()
-        };
+        let calm = Options { family: Family::Calm, ..Options::default() };
         assert!((0..50).all(|seed| Plan::from_seed(seed, &calm).faults.is_empty()));
     }
 }

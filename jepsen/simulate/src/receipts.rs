@@ -67,8 +67,7 @@ impl Exchange<'_> {
                 it.revision,
                 it.replicas,
                 it.stand_ins,
-                self.dot()
-                    .map_or_else(String::new, |dot| format!(", dot {dot}"))
+                self.dot().map_or_else(String::new, |dot| format!(", dot {dot}"))
             ),
         }
     }
@@ -123,9 +122,7 @@ impl World {
             && let Err(problem) = self.check_receipt(exchange, keyspace, consistency)
         {
             let request = describe_request(exchange.node, exchange.request);
-            self.report_violation(format!(
-                "receipt: {problem} (request in {keyspace} {request})"
-            ));
+            self.report_violation(format!("receipt: {problem} (request in {keyspace} {request})"));
         }
     }
 
@@ -141,13 +138,7 @@ impl World {
         self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
         // Workloads omit the level only in strong keyspaces.
         let (default, replication) = (Level::Linearizable, self.plan.lowest_replication(keyspace));
-        claims::check(
-            exchange.request,
-            &requested.rungs,
-            receipt,
-            Some(default),
-            replication,
-        )?;
+        claims::check(exchange.request, &requested.rungs, receipt, Some(default), replication)?;
         self.check_copies(exchange, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
@@ -218,9 +209,7 @@ impl World {
         self.reach(Situation::VisibilityEstimated);
         let replicas = self.replicas_of(receipt);
         let truth = self.truth.lock();
-        let mut lost = truth.nodes[node_index(NodeId(receipt.node))]
-            .lost_copies
-            .iter();
+        let mut lost = truth.nodes[node_index(NodeId(receipt.node))].lost_copies.iter();
         match lost.find(|it| {
             replicas.contains(&it.to)
                 && it.at + estimate < started
@@ -251,13 +240,10 @@ impl World {
         let is_measurable = !truth.is_degraded()
             && !self.plan.settings.has_regions
             && truth.stable_for() > CLOCK_DETECTION_TIME + started.elapsed();
-        for at in replicas
-            .into_iter()
-            .filter(|at| is_measurable && state.is_connected(leader, *at))
+        for at in replicas.into_iter().filter(|at| is_measurable && state.is_connected(leader, *at))
         {
-            let offset_ms = truth.nodes[at]
-                .clock_offset_ms
-                .abs_diff(truth.nodes[leader].clock_offset_ms);
+            let offset_ms =
+                truth.nodes[at].clock_offset_ms.abs_diff(truth.nodes[leader].clock_offset_ms);
             if offset_ms > self.plan.lease_bound_ms() + CLOCK_MEASUREMENT_ERROR_MS {
                 return Err(format!(
                     "lease read although the clock of node {} is {offset_ms} ms off",

@@ -46,9 +46,7 @@ impl World {
 
     /// Partitions a node's region from the others for `duration`.
     pub(crate) async fn isolate_region(&self, at: usize, duration: Duration) {
-        let sides = self
-            .all()
-            .partition(|other| region_of(*other) == region_of(at));
+        let sides = self.all().partition(|other| region_of(*other) == region_of(at));
         self.partition_for(sides, true, duration).await;
     }
 
@@ -59,21 +57,15 @@ impl World {
         let Some((range, primaries)) = ranges.get(range as usize % ranges.len().max(1)) else {
             return;
         };
-        let leads = |at: &&usize| {
-            self.group(**at, *range)
-                .is_some_and(|group| group.is_leader())
-        };
+        let leads = |at: &&usize| self.group(**at, *range).is_some_and(|group| group.is_leader());
         let Some(&leader) = primaries.iter().find(leads) else {
             return;
         };
         let others: Vec<usize> = self.all().filter(|at| *at != leader).collect();
         let ahead = self.plan.settings.clock_error_ms.cast_signed();
-        others
-            .iter()
-            .for_each(|at| self.set_clock_offset(*at, ahead));
+        others.iter().for_each(|at| self.set_clock_offset(*at, ahead));
         self.set_clock_offset(leader, 0);
-        self.partition_for((vec![leader], others), true, duration)
-            .await;
+        self.partition_for((vec![leader], others), true, duration).await;
         self.all().for_each(|at| self.set_clock_offset(at, 0));
     }
 }

@@ -32,10 +32,7 @@ use crate::world::{SharedWorld, World};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for all nodes to notice a fault.
 const DETECTION_TIME: Duration = Duration::from_secs(4);
-const STRICT_ONE: Level = Level::Eventual {
-    copies: v1::Copies::One,
-    strict: true,
-};
+const STRICT_ONE: Level = Level::Eventual { copies: v1::Copies::One, strict: true };
 
 /// A plan with the keyspace of `workload`, the simplest settings and no faults.
 fn plan(nodes: usize, workload: Workload) -> Plan {
@@ -46,9 +43,7 @@ fn plan(nodes: usize, workload: Workload) -> Plan {
         ..Options::default()
     };
     let mut plan = Plan::from_seed(1, &options);
-    plan.settings = SETTINGS
-        .iter()
-        .fold(plan.settings, |all, it| all.with_simplest(it));
+    plan.settings = SETTINGS.iter().fold(plan.settings, |all, it| all.with_simplest(it));
     plan
 }
 
@@ -87,32 +82,21 @@ impl Cluster {
     /// The range of a key, and its primaries.
     fn locate(&self, key: i64) -> (RangeId, Vec<usize>) {
         let catalog = self.any_process().unwrap().raft.catalog();
-        let (range, _) = catalog
-            .keyspace(self.keyspace())
-            .unwrap()
-            .route(&encode_key(key));
-        (
-            range.id,
-            range.replicas.iter().copied().map(node_index).collect(),
-        )
+        let (range, _) = catalog.keyspace(self.keyspace()).unwrap().route(&encode_key(key));
+        (range.id, range.replicas.iter().copied().map(node_index).collect())
     }
 
     fn leader(&self, range: RangeId) -> Option<usize> {
-        self.all()
-            .find(|at| self.group(*at, range).is_some_and(|it| it.is_leader()))
+        self.all().find(|at| self.group(*at, range).is_some_and(|it| it.is_leader()))
     }
 
     /// The first node that is not a primary of key 0.
     fn stand_in(&self) -> usize {
-        self.all()
-            .find(|at| !self.locate(0).1.contains(at))
-            .unwrap()
+        self.all().find(|at| !self.locate(0).1.contains(at)).unwrap()
     }
 
     async fn until(&self, description: &str, condition: impl FnMut() -> bool) {
-        self.eventually(description, TIMEOUT, condition)
-            .await
-            .unwrap();
+        self.eventually(description, TIMEOUT, condition).await.unwrap();
     }
 
     async fn try_put(
@@ -131,10 +115,7 @@ impl Cluster {
 
     /// Puts a key linearizably, and returns the revision.
     async fn put(&self, at: usize, key: i64, value: i64) -> u64 {
-        self.try_put(at, key, value, Level::Linearizable)
-            .await
-            .unwrap()
-            .revision
+        self.try_put(at, key, value, Level::Linearizable).await.unwrap().revision
     }
 
     /// Starts moving a replica of the range of key 0, as soon as the cluster allows it.
@@ -144,10 +125,7 @@ impl Cluster {
             from: node_id(from).0,
             to: node_id(to).0,
         };
-        let (gateway, deadline) = (
-            self.any_process().unwrap().gateway,
-            Instant::now() + TIMEOUT,
-        );
+        let (gateway, deadline) = (self.any_process().unwrap().gateway, Instant::now() + TIMEOUT);
         while let Err(error) = gateway.boxed().move_range(&request, deadline).await {
             assert!(Instant::now() < deadline, "{error}");
             sleep(Duration::from_millis(10)).await;
@@ -165,8 +143,7 @@ impl Cluster {
     fn withhold_fills(&self) {
         let is_repair = |body: &Body| matches!(body, Body::Eventual(it) if matches!(it.request, Some(eventual_request::Request::TreeRoot(_) | eventual_request::Request::TreeLeaves(_) | eventual_request::Request::TreeKeys(_))));
         for at in self.all() {
-            self.network
-                .lose_matching(node_id(at), is_repair, 6 * TIMEOUT);
+            self.network.lose_matching(node_id(at), is_repair, 6 * TIMEOUT);
         }
     }
 }
@@ -193,9 +170,7 @@ fn node_reports_a_replica_whose_log_cannot_be_read() {
         }
         world.restart(2).await;
         let has_failed = |at| world.process(at).unwrap().raft.failed().is_some();
-        world
-            .until("a replica fails", || has_failed(0) || has_failed(1))
-            .await;
+        world.until("a replica fails", || has_failed(0) || has_failed(1)).await;
     });
 }
 
@@ -211,25 +186,17 @@ fn lost_message_is_not_delivered_after_later_ones() {
             ..FaultRates::default()
         });
         network.watch(|_, _, _, envelope, event| {
-            DELIVERED
-                .lock()
-                .extend((event == DeliveryEvent::Delivered).then_some(envelope.id));
+            DELIVERED.lock().extend((event == DeliveryEvent::Delivered).then_some(envelope.id));
         });
         let link = network.link(node_id(0));
         for id in 0..100 {
-            let envelope = Envelope {
-                id,
-                ..Envelope::default()
-            };
+            let envelope = Envelope { id, ..Envelope::default() };
             link.send(node_id(1), Class::Consensus, envelope).unwrap();
         }
         sleep(TIMEOUT).await;
     });
     let delivered = DELIVERED.lock();
-    assert!(
-        (50..150).contains(&delivered.len()) && delivered.is_sorted(),
-        "{delivered:?}"
-    );
+    assert!((50..150).contains(&delivered.len()) && delivered.is_sorted(), "{delivered:?}");
 }
 
 /// A node whose clock was seconds behind permanently rejected a resumed watch, because its position appeared to be
@@ -251,21 +218,11 @@ fn watch_resumes_at_a_position_ahead_of_the_clock() {
         };
         let rejection = opens(revision, Vec::new()).await.unwrap_err();
         assert!(rejection.message().contains("future"), "{rejection}");
-        let position = v1::WatchPosition {
-            range,
-            revision,
-            key: None,
-        };
+        let position = v1::WatchPosition { range, revision, key: None };
         opens(0, vec![position.clone()]).await.unwrap();
         sleep(DETECTION_TIME).await;
-        world
-            .request_split(process, world.keyspace(), encode_key(5))
-            .await;
-        world
-            .until("the range splits", || {
-                world.range_count(world.keyspace()) == 2
-            })
-            .await;
+        world.request_split(process, world.keyspace(), encode_key(5)).await;
+        world.until("the range splits", || world.range_count(world.keyspace()) == 2).await;
         opens(0, vec![position]).await.unwrap();
     });
 }
@@ -286,12 +243,7 @@ fn corrupt_node_stays_down_after_healing() {
 fn joining_node_owes_no_service() {
     let mut plan = plan(4, Workload::Registers);
     let (at, duration) = (Duration::ZERO, Duration::ZERO);
-    plan.faults = vec![ScheduledFault {
-        number: 0,
-        at,
-        duration,
-        fault: Fault::Join,
-    }];
+    plan.faults = vec![ScheduledFault { number: 0, at, duration, fault: Fault::Join }];
     script(plan, async |world| {
         world.kill(0);
         world.kill(1);
@@ -319,20 +271,14 @@ fn cache_shrinks_while_its_first_replica_is_being_filled() {
             6 * TIMEOUT,
         );
         for key in 1..100 {
-            world
-                .try_put(primaries[1], key, 1 << 40, Level::ONE)
-                .await
-                .unwrap();
+            world.try_put(primaries[1], key, 1 << 40, Level::ONE).await.unwrap();
         }
         sleep(DETECTION_TIME).await;
         assert_eq!(world.locate(0).1[0], new);
         assert!(!world.process(new).unwrap().eventual.is_filled(range));
         let oldest = Request::Get(get_request(world.keyspace(), 1, Level::ONE));
         let got = world.serve(primaries[1], TIMEOUT, oldest).await;
-        assert!(
-            matches!(&got, Ok(Response::Get(it)) if !it.found),
-            "{got:?}"
-        );
+        assert!(matches!(&got, Ok(Response::Get(it)) if !it.found), "{got:?}");
     });
 }
 
@@ -373,29 +319,18 @@ fn range_that_returns_to_a_node_keeps_its_values() {
         };
         add_sibling(1).await;
         world.move_replica(node, other).await;
-        world
-            .until("the replica has moved", || {
-                !world.locate(0).1.contains(&node)
-            })
-            .await;
+        world.until("the replica has moved", || !world.locate(0).1.contains(&node)).await;
         let is_log = |body: &Body| matches!(body, Body::Append(_) | Body::Snapshot(_));
         world.network.lose_matching(node_id(node), is_log, TIMEOUT);
         world.move_replica(other, node).await;
         add_sibling(2).await;
         assert!(!world.group(node, range).unwrap().has_applied_own_addition());
-        world
-            .until("the replica has returned", || {
-                world.locate(0).1.contains(&node)
-            })
-            .await;
+        world.until("the replica has returned", || world.locate(0).1.contains(&node)).await;
         sleep(DETECTION_TIME).await;
         for at in world.all() {
             let get = Request::Get(get_request(world.keyspace(), 0, Level::ONE));
             let got = world.serve(at, TIMEOUT, get).await;
-            assert!(
-                matches!(&got, Ok(Response::Get(it)) if it.siblings.len() == 1),
-                "{got:?}"
-            );
+            assert!(matches!(&got, Ok(Response::Get(it)) if it.siblings.len() == 1), "{got:?}");
         }
     });
 }
@@ -442,10 +377,7 @@ fn write_prefers_a_relayed_replica_to_a_stalled_one() {
     script(plan(4, Workload::Siblings), async |world| {
         let (stalled, gateway) = (world.locate(0).1[0], world.stand_in());
         world.set_stalled(stalled, true);
-        world
-            .try_put(world.locate(0).1[1], 0, 1, Level::ONE)
-            .await
-            .unwrap();
+        world.try_put(world.locate(0).1[1], 0, 1, Level::ONE).await.unwrap();
         world.block(|from, to| [from, to].contains(&gateway) && ![from, to].contains(&stalled));
         sleep(DETECTION_TIME).await;
         let (raft, started) = (world.process(gateway).unwrap().raft, Instant::now());
@@ -462,17 +394,10 @@ fn quota_applies_to_the_first_write_of_a_new_leader() {
     script(plan(3, Workload::Registers), async |world| {
         let gateway = world.process(0).unwrap().gateway;
         let request = Workload::Quota.create_request(&world.plan.settings);
-        gateway
-            .boxed()
-            .create_keyspace(request, Instant::now() + TIMEOUT)
-            .await
-            .unwrap();
+        gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
         let mut put = put_request(Workload::Quota.keyspace(), 0, 0, Level::Linearizable);
         put.value = vec![b'1'; 2_000].into();
-        let failure = world
-            .serve(0, TIMEOUT, Request::Put(put))
-            .await
-            .unwrap_err();
+        let failure = world.serve(0, TIMEOUT, Request::Put(put)).await.unwrap_err();
         assert_eq!(failure.reason, Some(Reason::QuotaExceeded));
     });
 }
@@ -485,19 +410,12 @@ fn unique_term_is_taken_after_its_release_despite_clock_skew() {
     plan.settings.ranges = 2;
     script(plan, async |world| {
         Workers::prepare(&world, Workload::Unique).await;
-        let other = (1..)
-            .find(|key| world.locate(*key).0 != world.locate(0).0)
-            .unwrap();
+        let other = (1..).find(|key| world.locate(*key).0 != world.locate(0).0).unwrap();
         for (at, key) in [(0, 0), (1, other)] {
             let range = world.locate(key).0;
             let group = world.group(world.leader(range).unwrap(), range).unwrap();
-            group
-                .transfer_leadership(node_id(at), Instant::now() + TIMEOUT)
-                .await
-                .unwrap();
-            world
-                .until("leadership has moved", || world.leader(range) == Some(at))
-                .await;
+            group.transfer_leadership(node_id(at), Instant::now() + TIMEOUT).await.unwrap();
+            world.until("leadership has moved", || world.leader(range) == Some(at)).await;
         }
         world.put(0, 0, 100_000).await;
         // Node 2 does not learn the release's revision from the log.
@@ -525,22 +443,12 @@ fn explain_notices_a_leader_that_only_hears_a_majority() {
         let leader = world.leader(range).unwrap();
         let follower = (leader + 1) % 5;
         let group = world.group(follower, range).unwrap();
-        world
-            .until("the range quiesces", || group.is_quiesced())
-            .await;
+        world.until("the range quiesces", || group.is_quiesced()).await;
         world.block(|from, to| to != leader && (from, to) != (leader, follower));
         sleep(DETECTION_TIME).await;
         assert_eq!(group.leader(), Some(node_id(leader)));
-        let request = v1::ExplainRequest {
-            keyspace: world.keyspace().to_owned(),
-            key: None,
-        };
-        let explained = world
-            .process(follower)
-            .unwrap()
-            .gateway
-            .admin()
-            .explain(&request);
+        let request = v1::ExplainRequest { keyspace: world.keyspace().to_owned(), key: None };
+        let explained = world.process(follower).unwrap().gateway.admin().explain(&request);
         let linearizable = &explained.unwrap().levels[0];
         assert!(!linearizable.servable, "{linearizable:?}");
     });
@@ -558,34 +466,23 @@ fn ended_replica_frees_its_memory_while_it_cannot_be_removed() {
         // No leader learns of this node's writes, so it must keep the parent's replica.
         for at in world.all() {
             let is_eventual = |body: &Body| matches!(body, Body::Eventual(_));
-            world
-                .network
-                .lose_matching(node_id(at), is_eventual, 10 * TIMEOUT);
+            world.network.lose_matching(node_id(at), is_eventual, 10 * TIMEOUT);
         }
         world.block(|from, to| from == 2 || to == 2);
         sleep(DETECTION_TIME).await;
-        world
-            .request_split(world.process(0).unwrap(), world.keyspace(), encode_key(50))
-            .await;
-        world
-            .until("the split", || world.locate(0).0 != parent)
-            .await;
+        world.request_split(world.process(0).unwrap(), world.keyspace(), encode_key(50)).await;
+        world.until("the split", || world.locate(0).0 != parent).await;
         for key in 0..100 {
             world.try_put(2, key, key, Level::ONE).await.unwrap();
         }
         let unflushed = || lagging.raft.engine().backlog_bytes();
         let before = unflushed();
         world.network.heal();
-        world
-            .until("the parent ends", || !lagging.raft.catalog().serves(parent))
-            .await;
+        world.until("the parent ends", || !lagging.raft.catalog().serves(parent)).await;
         assert!(unflushed() > before / 2);
 
         let is_flushed = || unflushed() < before / 2;
-        world
-            .eventually("a flush", 4 * TIMEOUT, is_flushed)
-            .await
-            .unwrap();
+        world.eventually("a flush", 4 * TIMEOUT, is_flushed).await.unwrap();
         assert!(lagging.eventual.has_replica(parent));
     });
 }

@@ -35,27 +35,14 @@ pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec
     let mut faults = Vec::new();
     if rng.percent(percent) {
         let node = rng.next_u64();
-        faults.push(one_of(
-            &mut rng,
-            &[Fault::Outage(node), Fault::LoseNode(node)],
-        ));
+        faults.push(one_of(&mut rng, &[Fault::Outage(node), Fault::LoseNode(node)]));
     }
-    let loses_copy = planned
-        .iter()
-        .map(|it| it.fault)
-        .chain(faults.clone())
-        .any(Fault::corrupts_data);
-    let factors: &[u32] = if loses_copy {
-        &[3, 4, 5]
-    } else {
-        &[1, 1, 2, 3, 4, 5]
-    };
+    let loses_copy =
+        planned.iter().map(|it| it.fault).chain(faults.clone()).any(Fault::corrupts_data);
+    let factors: &[u32] = if loses_copy { &[3, 4, 5] } else { &[1, 1, 2, 3, 4, 5] };
     if rng.percent(percent) {
         for _ in 0..2 + rng.below(5) {
-            faults.push(Fault::SetReplication(
-                rng.below(2),
-                one_of(&mut rng, factors),
-            ));
+            faults.push(Fault::SetReplication(rng.below(2), one_of(&mut rng, factors)));
         }
     }
     let numbered = faults.into_iter().zip(planned.len()..);
@@ -74,10 +61,7 @@ impl Plan {
     pub(crate) fn rebuild_after(&self) -> Option<Duration> {
         let needs_rebuild =
             |it: &ScheduledFault| matches!(it.fault, Fault::Outage(_) | Fault::LoseNode(_));
-        self.faults
-            .iter()
-            .any(needs_rebuild)
-            .then_some(REBUILD_AFTER)
+        self.faults.iter().any(needs_rebuild).then_some(REBUILD_AFTER)
     }
 
     fn selected_keyspace(&self, choice: u64) -> &'static str {
@@ -108,8 +92,7 @@ impl World {
     /// Requests another replication factor, unless a corrupt node could block the change.
     pub(crate) async fn change_replication(&self, keyspace: u64, replicas: u32) {
         if !self.has_corrupt_node() || self.lost.get().is_some() {
-            self.request_replication(self.plan.selected_keyspace(keyspace), replicas, None)
-                .await;
+            self.request_replication(self.plan.selected_keyspace(keyspace), replicas, None).await;
         }
     }
 
@@ -125,23 +108,15 @@ impl World {
         };
         let request = v1::AlterKeyspaceRequest {
             name: name.to_owned(),
-            options: Some(v1::KeyspaceOptions {
-                replication,
-                ..v1::KeyspaceOptions::default()
-            }),
+            options: Some(v1::KeyspaceOptions { replication, ..v1::KeyspaceOptions::default() }),
             geography,
             ..v1::AlterKeyspaceRequest::default()
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let altered = process
-            .gateway
-            .boxed()
-            .alter_keyspace(request, deadline)
-            .await;
+        let altered = process.gateway.boxed().alter_keyspace(request, deadline).await;
         self.reach_if(altered.is_ok(), Situation::ReplicationChanged);
         let status = altered.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
-        self.trace
-            .line(|| format!("replication {replication} for keyspace {name}: {status}"));
+        self.trace.line(|| format!("replication {replication} for keyspace {name}: {status}"));
     }
 
     /// See [`Fault::Outage`].
@@ -198,50 +173,26 @@ impl World {
     async fn remove_lost(&self, lost: usize) -> Result<(), String> {
         let process = self.any_process().ok_or("no node is running")?;
         let deadline = || Instant::now() + REQUEST_TIMEOUT;
-        let catalog = process
-            .raft
-            .confirmed_catalog(deadline())
-            .await
-            .ok_or("the catalog is unavailable")?;
+        let catalog =
+            process.raft.confirmed_catalog(deadline()).await.ok_or("the catalog is unavailable")?;
         if catalog.node(node_id(lost)).is_none() {
             return Ok(());
         }
         let gateway = process.gateway.boxed();
-        for node in catalog
-            .nodes()
-            .iter()
-            .filter(|it| it.draining && node_index(it.id) != lost)
-        {
-            let request = v1::DrainNodeRequest {
-                node: node.id.0,
-                cancel: true,
-            };
-            gateway
-                .drain_node(&request, deadline())
-                .await
-                .map_err(|error| error.to_string())?;
+        for node in catalog.nodes().iter().filter(|it| it.draining && node_index(it.id) != lost) {
+            let request = v1::DrainNodeRequest { node: node.id.0, cancel: true };
+            gateway.drain_node(&request, deadline()).await.map_err(|error| error.to_string())?;
         }
         let remaining = catalog.nodes().len() as u32 - 1;
-        for keyspace in catalog
-            .keyspaces()
-            .iter()
-            .filter(|it| u32::from(it.options.replication) > remaining)
+        for keyspace in
+            catalog.keyspaces().iter().filter(|it| u32::from(it.options.replication) > remaining)
         {
-            let no_goal = v1::Geography {
-                survive: Some(String::new()),
-                ..v1::Geography::default()
-            };
-            self.request_replication(&keyspace.name, remaining, Some(no_goal))
-                .await;
+            let no_goal =
+                v1::Geography { survive: Some(String::new()), ..v1::Geography::default() };
+            self.request_replication(&keyspace.name, remaining, Some(no_goal)).await;
         }
-        let request = v1::RemoveNodeRequest {
-            node: node_id(lost).0,
-            force: true,
-        };
-        gateway
-            .remove_node(&request, deadline())
-            .await
-            .map_err(|error| error.to_string())?;
+        let request = v1::RemoveNodeRequest { node: node_id(lost).0, force: true };
+        gateway.remove_node(&request, deadline()).await.map_err(|error| error.to_string())?;
         self.reach(Situation::LostNodeRemoved);
         Ok(())
     }

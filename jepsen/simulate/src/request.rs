@@ -60,18 +60,12 @@ impl std::fmt::Display for Level {
 
 impl Level {
     /// `eventual:one`.
-    pub(crate) const ONE: Level = Level::Eventual {
-        copies: v1::Copies::One,
-        strict: false,
-    };
+    pub(crate) const ONE: Level = Level::Eventual { copies: v1::Copies::One, strict: false };
 
     /// The level without the options that apply only to writes.
     pub(crate) const fn for_reads(self) -> Level {
         match self {
-            Level::Eventual { copies, .. } => Level::Eventual {
-                copies,
-                strict: false,
-            },
+            Level::Eventual { copies, .. } => Level::Eventual { copies, strict: false },
             other => other,
         }
     }
@@ -99,10 +93,7 @@ impl Level {
             }
             Level::Stale => rung.set_level(v1::Level::Stale),
         }
-        Some(v1::Consistency {
-            rungs: vec![rung],
-            ..v1::Consistency::default()
-        })
+        Some(v1::Consistency { rungs: vec![rung], ..v1::Consistency::default() })
     }
 }
 
@@ -117,9 +108,7 @@ pub(crate) fn encode_value(value: i64) -> Bytes {
 pub(crate) fn decode_value(value: &[u8]) -> i64 {
     let unpadded = value.split(|byte| *byte == b' ').next().unwrap_or_default();
     // Map an unparsable value to one that no client writes.
-    String::from_utf8_lossy(unpadded)
-        .parse()
-        .unwrap_or(i64::MIN)
+    String::from_utf8_lossy(unpadded).parse().unwrap_or(i64::MIN)
 }
 
 pub(crate) fn get_request(keyspace: &str, key: i64, level: Level) -> v1::GetRequest {
@@ -202,21 +191,13 @@ impl World {
         timeout: Duration,
         request: Request,
     ) -> Result<Response, Failure> {
-        self.trace
-            .keep(|| TraceEvent::Request(describe_request(node, &request)));
+        self.trace.keep(|| TraceEvent::Request(describe_request(node, &request)));
         let started = Instant::now();
         let result = self.serve_unchecked(node, timeout, request.clone()).await;
-        let exchange = Exchange {
-            node,
-            started,
-            request: &request,
-            result: &result,
-        };
+        let exchange = Exchange { node, started, request: &request, result: &result };
         self.trace.keep(|| {
-            let (operation, target) = (
-                describe_operation(&request),
-                describe_request(node, &request),
-            );
+            let (operation, target) =
+                (describe_operation(&request), describe_request(node, &request));
             TraceEvent::Receipt(format!(
                 "{operation} {target}, after {:?}: {}",
                 started.elapsed(),
@@ -248,9 +229,8 @@ impl World {
                 ..v1::Error::default()
             }),
         };
-        let mut process = self
-            .process(node)
-            .ok_or_else(|| failure("the node is not running", Effect::None))?;
+        let mut process =
+            self.process(node).ok_or_else(|| failure("the node is not running", Effect::None))?;
         let served =
             tokio::time::timeout(timeout + OVERRUN_MAX, process.serve(request, timeout)).await;
         let served = served.map_err(|_| {
@@ -268,14 +248,14 @@ impl World {
                 node + 1
             ));
         }
-        served
-            .ok_or_else(|| failure("the node stopped", Effect::Unknown))?
-            .map_err(|error| Failure {
+        served.ok_or_else(|| failure("the node stopped", Effect::Unknown))?.map_err(|error| {
+            Failure {
                 message: chain(&error),
                 reason: error.reason(),
                 may_have_effect: error.effect() != Effect::None,
                 wire: Box::new(error.into()),
-            })
+            }
+        })
     }
 
     /// Reads all pages of a prefix, at the strongest level of a workload's keyspace.
@@ -294,9 +274,8 @@ impl World {
             consistency: workload.strongest_level().for_reads().to_proto(),
             ..v1::ScanRequest::default()
         };
-        while let Response::Scan(page) = self
-            .serve(node, timeout, Request::Scan(request.clone()))
-            .await?
+        while let Response::Scan(page) =
+            self.serve(node, timeout, Request::Scan(request.clone())).await?
         {
             rows.extend(page.entries);
             request.page_token = page.next_page_token;
@@ -309,9 +288,7 @@ impl World {
 
     /// Reads a whole keyspace of the healed cluster. If that fails, the run is inconclusive.
     pub(crate) async fn final_scan(&self, workload: Workload) -> Option<Vec<v1::KeyValue>> {
-        let rows = self
-            .scan(self.healthy_node(), workload, "", FINAL_READ_TIMEOUT)
-            .await;
+        let rows = self.scan(self.healthy_node(), workload, "", FINAL_READ_TIMEOUT).await;
         rows.map_err(|failure| {
             self.report_inconclusive(format!("a final scan failed: {}", failure.message))
         })

@@ -74,9 +74,7 @@ pub struct RunHandle {
 impl RunHandle {
     /// Creates a handle for a run that has not started. If `keep_lines` is set, the trace keeps readable lines.
     pub fn new(keep_lines: bool) -> RunHandle {
-        RunHandle {
-            trace: Trace::new(keep_lines),
-        }
+        RunHandle { trace: Trace::new(keep_lines) }
     }
 
     /// The trace's lines, oldest first.
@@ -107,10 +105,7 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
             };
             aborted_outcome(&handle.trace, violations)
         });
-    let texts = outcome
-        .violations
-        .iter()
-        .map(|violations| violations.text.clone());
+    let texts = outcome.violations.iter().map(|violations| violations.text.clone());
     outcome.problems = texts.collect();
     outcome
 }
@@ -121,10 +116,7 @@ fn aborted_outcome(trace: &Trace, violations: Vec<Violation>) -> Outcome {
         inconclusive: vec!["the run did not complete".to_owned()],
         violations,
         hash: trace.hash(),
-        stats: RunStats {
-            messages: trace.messages(),
-            ..RunStats::default()
-        },
+        stats: RunStats { messages: trace.messages(), ..RunStats::default() },
     }
 }
 
@@ -139,9 +131,7 @@ fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
     seed_thread(None);
     simulate_in_thread(None);
     plant_in_thread(Bugs::default());
-    outcome
-        .violations
-        .extend(take_panics().into_iter().map(Violation::other));
+    outcome.violations.extend(take_panics().into_iter().map(Violation::other));
     outcome
 }
 
@@ -185,13 +175,7 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     violations.extend(world.violations().into_iter().map(Violation::other));
     world.stop_all();
     violations.extend(leaked_tasks(world).await.map(Violation::other));
-    Outcome {
-        problems: Vec::new(),
-        inconclusive,
-        violations,
-        hash: trace.hash(),
-        stats,
-    }
+    Outcome { problems: Vec::new(), inconclusive, violations, hash: trace.hash(), stats }
 }
 
 /// Returns the number of successful calls, and the violations in their histories.
@@ -296,19 +280,12 @@ async fn inspect(world: SharedWorld) {
 
 /// Reports tasks that keep running after all processes have ended.
 async fn leaked_tasks(world: SharedWorld) -> Option<String> {
-    let alive = || {
-        tokio::runtime::Handle::current()
-            .metrics()
-            .num_alive_tasks()
-    };
+    let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     drop(world);
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     while alive() > 0 {
         if Instant::now() >= deadline {
-            return Some(format!(
-                "{} tasks are still running after shutdown",
-                alive()
-            ));
+            return Some(format!("{} tasks are still running after shutdown", alive()));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -55,10 +55,7 @@ pub fn record_panics() {
             let location = info.location().map_or(String::new(), ToString::to_string);
             // Ignore expected panics. openraft's core panics when its disk is gone, but its process is dead
             // by then. redb panics on a corrupt file, which the engine catches and reports.
-            if !["openraft", "redb-"]
-                .iter()
-                .any(|name| location.contains(name))
-            {
+            if !["openraft", "redb-"].iter().any(|name| location.contains(name)) {
                 PANICS.with_borrow_mut(|panics| panics.push(format!("panicked at {location}")));
                 print(info);
             }
@@ -99,13 +96,9 @@ pub fn run_isolated<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static
     };
     // Reuse the thread: a new one would have to allocate all its memory from the system again.
     let thread = WORKER.take().unwrap_or_else(start_thread);
-    thread
-        .send(Box::new(job))
-        .expect("the worker thread outlives its sender");
+    thread.send(Box::new(job)).expect("the worker thread outlives its sender");
     // A thread that panics exits without sending a result.
-    let result = receiver
-        .recv()
-        .expect("the job panicked on the worker thread");
+    let result = receiver.recv().expect("the job panicked on the worker thread");
     if result.is_some() {
         WORKER.set(Some(thread));
     }
@@ -116,9 +109,7 @@ pub fn run_isolated<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static
 fn start_thread() -> Sender<Job> {
     let (sender, jobs) = mpsc::channel::<Job>();
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-    thread
-        .spawn(move || jobs.into_iter().for_each(|job| job()))
-        .expect("failed to start a thread");
+    thread.spawn(move || jobs.into_iter().for_each(|job| job())).expect("failed to start a thread");
     sender
 }
 

@@ -347,10 +347,7 @@ mod tests {
             let (simplest, value) =
                 Setting::parse(&format!("{}={}", setting.name, setting.simplest))
                     .unwrap_or_else(|problem| panic!("{problem}"));
-            assert_eq!(
-                initial.with_simplest(setting),
-                initial.with(simplest, value)
-            );
+            assert_eq!(initial.with_simplest(setting), initial.with(simplest, value));
         }
         let mut changed = initial.with_simplest(&SETTINGS[10]);
         changed.replication = 7;

@@ -46,14 +46,11 @@ impl FailureClass {
     /// failure by its message without digits.
     pub fn classify(problem: &str) -> FailureClass {
         let names = Workload::ALL.map(Workload::name);
-        let checked = names
-            .iter()
-            .chain(&["liveness", "receipt"])
-            .find_map(|name| {
-                let rest = problem.strip_prefix(name)?.strip_prefix(": ")?;
-                let anomaly = rest.split([' ', ':']).next()?;
-                Some(format!("{name}: {anomaly}"))
-            });
+        let checked = names.iter().chain(&["liveness", "receipt"]).find_map(|name| {
+            let rest = problem.strip_prefix(name)?.strip_prefix(": ")?;
+            let anomaly = rest.split([' ', ':']).next()?;
+            Some(format!("{name}: {anomaly}"))
+        });
         let words = || problem.chars().filter(|letter| !letter.is_ascii_digit());
         FailureClass(checked.unwrap_or_else(|| words().collect()))
     }
@@ -86,10 +83,7 @@ pub fn shrink(
 ) -> ShrinkResult {
     let mut search = Search {
         best: plan.clone(),
-        classes: problems
-            .iter()
-            .map(|problem| FailureClass::classify(problem))
-            .collect(),
+        classes: problems.iter().map(|problem| FailureClass::classify(problem)).collect(),
         runs: 0,
         runs_max: budget.runs_max,
         is_over: false,
@@ -101,10 +95,7 @@ pub fn shrink(
         let before = search.best.clone();
         search.all_passes();
         if search.best == before || search.is_over() {
-            return ShrinkResult {
-                plan: search.best,
-                runs: search.runs,
-            };
+            return ShrinkResult { plan: search.best, runs: search.runs };
         }
     }
 }
@@ -148,10 +139,7 @@ where
             if self.is_over() {
                 return false;
             }
-            let plan = Plan {
-                execution_seed,
-                ..candidate.clone()
-            };
+            let plan = Plan { execution_seed, ..candidate.clone() };
             let Some(problems) = (self.run_plan)(&plan) else {
                 self.is_over = true;
                 return false;
@@ -197,23 +185,14 @@ where
             classes.any(|class| class.0.starts_with(&format!("{}: ", work.name())))
         };
         let some: Vec<Workload> = self.best.workloads.iter().copied().filter(named).collect();
-        let work = if some.is_empty() {
-            self.best.workloads.clone()
-        } else {
-            some
-        };
+        let work = if some.is_empty() { self.best.workloads.clone() } else { some };
         sets.retain(|faults| faults.len() < self.best.faults.len() || self.best.faults.is_empty());
         // Stand-ins exist only if there are more nodes than replicas.
         let nodes = [3, 4].into_iter().filter(|nodes| *nodes <= self.best.nodes);
         for nodes in nodes.collect::<Vec<_>>() {
-            for (faults, work) in sets
-                .iter()
-                .flat_map(|set| work.iter().map(move |one| (set, one)))
+            for (faults, work) in sets.iter().flat_map(|set| work.iter().map(move |one| (set, one)))
             {
-                let candidate = Plan {
-                    nodes,
-                    ..very_small(&self.best, *work, faults)
-                };
+                let candidate = Plan { nodes, ..very_small(&self.best, *work, faults) };
                 if self.attempt_seeds(candidate, TINY_EXECUTION_SEEDS) {
                     return;
                 }
@@ -392,10 +371,7 @@ mod tests {
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;
         let left: Vec<_> = small.faults.iter().map(|planned| planned.fault).collect();
         assert_eq!(left, [one, other]);
-        assert_eq!(
-            (small.nodes, small.clients, small.workloads.len()),
-            (3, 1, 1)
-        );
+        assert_eq!((small.nodes, small.clients, small.workloads.len()), (3, 1, 1));
         assert_eq!(small.settings.keys, 1);
         assert!(small.time < Duration::from_millis(500), "{:?}", small.time);
     }
@@ -407,10 +383,7 @@ mod tests {
         let fails = |tried: &Plan| failures(*tried == plan || tried.execution_seed % 10 == 2);
         let problems = fails(&plan).unwrap();
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;
-        assert_eq!(
-            (small.execution_seed, small.nodes, small.clients),
-            (2, 3, 1)
-        );
+        assert_eq!((small.execution_seed, small.nodes, small.clients), (2, 3, 1));
         assert!(small.faults.is_empty());
     }
 
@@ -428,14 +401,8 @@ mod tests {
         let class = FailureClass::classify;
         assert_eq!(class("mixed: lost 3: of 4"), class("mixed: lost 12: of 7"));
         assert_ne!(class("mixed: lost 3: of 4"), class("mixed: stale 3: of 4"));
-        assert_ne!(
-            class("mixed: lost 3: of 4"),
-            class("siblings: lost 3: of 4")
-        );
-        assert_eq!(
-            class("node 3 keeps 2 hints"),
-            class("node 12 keeps 1 hints")
-        );
+        assert_ne!(class("mixed: lost 3: of 4"), class("siblings: lost 3: of 4"));
+        assert_eq!(class("node 3 keeps 2 hints"), class("node 12 keeps 1 hints"));
     }
 
     #[test]

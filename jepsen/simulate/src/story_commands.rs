@@ -89,23 +89,13 @@ fn consistency(text: &str, fence: bool) -> Result<v1::Consistency, String> {
                 }
             }
         };
-        v1::Rung {
-            budget_ms: rung.budget.map_or(0, |budget| budget.as_millis() as u32),
-            ..wire
-        }
+        v1::Rung { budget_ms: rung.budget.map_or(0, |budget| budget.as_millis() as u32), ..wire }
     });
-    Ok(v1::Consistency {
-        rungs: rungs.collect(),
-        fence,
-        ..v1::Consistency::default()
-    })
+    Ok(v1::Consistency { rungs: rungs.collect(), fence, ..v1::Consistency::default() })
 }
 
 fn rung_of(level: v1::Level) -> v1::Rung {
-    v1::Rung {
-        level: level as i32,
-        ..v1::Rung::default()
-    }
+    v1::Rung { level: level as i32, ..v1::Rung::default() }
 }
 
 /// The parsed form of `put KEYSPACE KEY=VALUE at NODE [fenced] [within DURATION] LEVEL`.
@@ -130,10 +120,7 @@ impl<'a> RequestCommand<'a> {
         let (timeout, level) = match rest.strip_prefix("within ") {
             Some(rest) => {
                 let (timeout, level) = rest.split_once(' ').ok_or(usage)?;
-                (
-                    parse_duration(timeout).map_err(|error| chain(&error))?,
-                    level,
-                )
+                (parse_duration(timeout).map_err(|error| chain(&error))?, level)
             }
             None => (REQUEST_TIMEOUT, rest),
         };
@@ -189,18 +176,12 @@ impl StoryCluster {
     }
 
     fn world(&self) -> Result<SharedWorld, String> {
-        self.world
-            .clone()
-            .ok_or_else(|| "there is no cluster yet".to_owned())
+        self.world.clone().ok_or_else(|| "there is no cluster yet".to_owned())
     }
 
     /// `cluster nodes=3 keyspaces=mixed,registers [SETTING=N …]`
     async fn cluster(&mut self, rest: &str) -> Lines {
-        let mut options = Options {
-            family: Family::Calm,
-            nodes: Some(3),
-            ..Options::default()
-        };
+        let mut options = Options { family: Family::Calm, nodes: Some(3), ..Options::default() };
         for word in rest.split(' ') {
             match word.split_once('=') {
                 Some(("nodes", number)) => {
@@ -218,9 +199,7 @@ impl StoryCluster {
         let simplest = SETTINGS.iter().fold(plan.settings, simplest);
         let overrides = options.settings.iter();
         let plan = Plan {
-            settings: overrides.fold(simplest, |settings, (one, value)| {
-                settings.with(one, *value)
-            }),
+            settings: overrides.fold(simplest, |settings, (one, value)| settings.with(one, *value)),
             ..plan
         };
         let world = World::start(plan, self.trace.clone()).await?;
@@ -252,22 +231,11 @@ impl StoryCluster {
 
     async fn request(&mut self, name: &str, rest: &str) -> Lines {
         let command = RequestCommand::parse(rest)?;
-        let (key, value) = command
-            .argument
-            .split_once('=')
-            .unwrap_or((command.argument, ""));
-        let (keyspace, key) = (
-            command.keyspace.to_owned(),
-            key.to_owned().into_bytes().into(),
-        );
+        let (key, value) = command.argument.split_once('=').unwrap_or((command.argument, ""));
+        let (keyspace, key) = (command.keyspace.to_owned(), key.to_owned().into_bytes().into());
         let consistency = Some(command.consistency);
         let request = match name {
-            "get" => Request::Get(v1::GetRequest {
-                keyspace,
-                key,
-                consistency,
-                at_revision: 0,
-            }),
+            "get" => Request::Get(v1::GetRequest { keyspace, key, consistency, at_revision: 0 }),
             "put" => Request::Put(v1::PutRequest {
                 keyspace,
                 key,
@@ -291,11 +259,8 @@ impl StoryCluster {
                 let values: Vec<String> = entries
                     .map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
                     .collect();
-                let values = if values.is_empty() {
-                    "nothing".to_owned()
-                } else {
-                    values.join(" and ")
-                };
+                let values =
+                    if values.is_empty() { "nothing".to_owned() } else { values.join(" and ") };
                 format!("{values}: {}", self.receipt(got.receipt))
             }
             Ok(Response::Put(done)) => format!("done: {}", self.receipt(done.receipt)),
@@ -311,10 +276,7 @@ impl StoryCluster {
     fn receipt(&mut self, receipt: Option<v1::Receipt>) -> String {
         let receipt = receipt.unwrap_or_default();
         let level = receipt.level.unwrap_or_default();
-        let level = format_level(&v1::Rung {
-            budget_ms: 0,
-            ..level
-        });
+        let level = format_level(&v1::Rung { budget_ms: 0, ..level });
         let role = match receipt.role() {
             v1::Role::Leader => " as leader",
             v1::Role::Follower => " as follower",
@@ -406,24 +368,15 @@ impl StoryCluster {
         let (range, primaries, _) = self.locate(keyspace)?;
         let to = *nodes(node)?.first().ok_or("expected a node")?;
         let world = self.world()?;
-        let leads = |at: usize| {
-            world
-                .group(at, range)
-                .is_some_and(|group| group.is_leader())
-        };
+        let leads = |at: usize| world.group(at, range).is_some_and(|group| group.is_leader());
         if leads(to) {
             return no_output();
         }
         let mut groups = primaries.iter().filter_map(|at| world.group(*at, range));
         let leader = groups.find(|group| group.is_leader()).ok_or("no leader")?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        leader
-            .transfer_leadership(node_id(to), deadline)
-            .await
-            .map_err(|error| chain(&error))?;
-        world
-            .eventually("the node becomes leader", AWAIT_TIMEOUT, || leads(to))
-            .await?;
+        leader.transfer_leadership(node_id(to), deadline).await.map_err(|error| chain(&error))?;
+        world.eventually("the node becomes leader", AWAIT_TIMEOUT, || leads(to)).await?;
         no_output()
     }
 
@@ -446,9 +399,7 @@ impl StoryCluster {
                 let among = nodes(among)?;
                 let leader = || {
                     let mut groups = among.iter().filter_map(|at| world.group(*at, range));
-                    groups
-                        .find(|group| group.is_leader())
-                        .and_then(|group| group.leader())
+                    groups.find(|group| group.is_leader()).and_then(|group| group.leader())
                 };
                 world
                     .eventually("a leader is elected", AWAIT_TIMEOUT, || leader().is_some())
@@ -486,10 +437,7 @@ impl StoryCluster {
             if hints > 0 {
                 text += &format!(", {hints} hints");
             }
-            let rows = process
-                .eventual
-                .report(range)
-                .map(|report| report.overlay_rows);
+            let rows = process.eventual.report(range).map(|report| report.overlay_rows);
             if let Some(rows) = rows.ok().filter(|rows| *rows > 0) {
                 text += &format!(", {rows} overlay rows");
             }
@@ -523,18 +471,12 @@ impl StoryCluster {
                     .iter()
                     .map(|(_, one)| String::from_utf8_lossy(&one.payload).into_owned())
                     .collect();
-                let live = if live.is_empty() {
-                    "nothing".to_owned()
-                } else {
-                    live.join(" and ")
-                };
+                let live = if live.is_empty() { "nothing".to_owned() } else { live.join(" and ") };
                 parts.push(format!("committed: {live}"));
             }
             if keyspace != Workload::Registers.keyspace() && primaries.contains(&at) {
-                parts.push(format!(
-                    "view: {}",
-                    self.eventual_view(&process, range, &encoded).await
-                ));
+                parts
+                    .push(format!("view: {}", self.eventual_view(&process, range, &encoded).await));
             }
             if !parts.is_empty() {
                 lines.push(format!("{name}: {}", parts.join(", ")));
@@ -546,15 +488,9 @@ impl StoryCluster {
     async fn eventual_view(&self, process: &Process, range: RangeId, key: &bytes::Bytes) -> String {
         use wire::eventual_request::Request as Asks;
         use wire::eventual_response::Response as Answers;
-        let fetch = wire::Fetch {
-            key: key.clone(),
-            wanted: Dots::new().to_bytes(),
-            ..Default::default()
-        };
-        let request = wire::EventualRequest {
-            generation: None,
-            request: Some(Asks::Fetch(fetch)),
-        };
+        let fetch =
+            wire::Fetch { key: key.clone(), wanted: Dots::new().to_bytes(), ..Default::default() };
+        let request = wire::EventualRequest { generation: None, request: Some(Asks::Fetch(fetch)) };
         let me = process.raft.node_id();
         match process.eventual.handle(me, range, request).await.response {
             Some(Answers::Fetched(fetched)) => self.trace.state(&fetched.state),
@@ -582,17 +518,10 @@ impl StoryCluster {
             let entries = entries.map_err(|error| chain(&error))?;
             let entries = entries.into_iter().map(|entry| {
                 let (term, index) = (entry.term, entry.index);
-                let text = self.trace.entry(&wire::Entry {
-                    term,
-                    index,
-                    payload: entry.payload,
-                });
+                let text = self.trace.entry(&wire::Entry { term, index, payload: entry.payload });
                 format!("{index} (term {term}) {text}")
             });
-            lines.push(format!(
-                "{name}: {}",
-                entries.collect::<Vec<_>>().join(", ")
-            ));
+            lines.push(format!("{name}: {}", entries.collect::<Vec<_>>().join(", ")));
         }
         Ok(lines)
     }

@@ -54,14 +54,10 @@ struct SummaryLine {
 
 /// Summarizes the trace lines that are relevant to the first of these violations.
 pub(crate) fn summarize(lines: &[Line], names: &Names, violations: &[Violation]) -> Vec<String> {
-    let key = violations
-        .iter()
-        .find_map(|violations| violations.key.clone());
+    let key = violations.iter().find_map(|violations| violations.key.clone());
     let range = match &key {
         Some(key) => range_of(lines, names, key),
-        None => violations
-            .iter()
-            .find_map(|violations| range_in_message(&violations.text)),
+        None => violations.iter().find_map(|violations| range_in_message(&violations.text)),
     };
     let mut summarizer = Summarizer::new(names, key, range);
     summarizer.add_lines(lines);
@@ -83,9 +79,7 @@ fn cited(violations: &[Violation]) -> BTreeSet<u64> {
         let text = text.trim_start_matches('s').trim_start();
         let end = text.find(|letter: char| !letter.is_ascii_digit() && letter != '–');
         let numbers = text[..end.unwrap_or(text.len())].split('–');
-        numbers
-            .filter_map(|number| number.parse().ok())
-            .collect::<Vec<u64>>()
+        numbers.filter_map(|number| number.parse().ok()).collect::<Vec<u64>>()
     });
     numbers.collect()
 }
@@ -114,9 +108,7 @@ fn range_of(lines: &[Line], names: &Names, key: &str) -> Option<u64> {
         TraceEvent::Message(sent) => match &sent.envelope.body {
             Some(body @ (Body::Append(_) | Body::Eventual(_))) => {
                 let keys = names.body(body).keys;
-                keys.iter()
-                    .any(|one| one == key)
-                    .then_some(sent.envelope.group)
+                keys.iter().any(|one| one == key).then_some(sent.envelope.group)
             }
             Some(_) | None => None,
         },
@@ -193,15 +185,10 @@ impl<'a> Summarizer<'a> {
         let mut answered: Option<&str> = None;
         // Receipts stand in for the calls of a key that has no history.
         let has_calls = |key: &String| {
-            lines
-                .iter()
-                .any(|it| matches!(&it.event, TraceEvent::Call(call) if call.key == *key))
+            lines.iter().any(|it| matches!(&it.event, TraceEvent::Call(call) if call.key == *key))
         };
-        let receipts_of = self
-            .key
-            .as_ref()
-            .filter(|key| !has_calls(key))
-            .map(|key| format!("{key} "));
+        let receipts_of =
+            self.key.as_ref().filter(|key| !has_calls(key)).map(|key| format!("{key} "));
         for (at, line) in lines.iter().enumerate() {
             match &line.event {
                 TraceEvent::Event(text) => self.event(line.micros, text.clone()),
@@ -283,10 +270,8 @@ impl<'a> Summarizer<'a> {
         match self.entries.last_mut() {
             Some(entry) if entry.text.starts_with(&begin) => {
                 let request_text = entry.text.split_off(begin.len());
-                entry.text = format!(
-                    "[{}–{number}] {client}: {request_text}; result: {text}",
-                    number - 1
-                );
+                entry.text =
+                    format!("[{}–{number}] {client}: {request_text}; result: {text}", number - 1);
                 entry.calls.push(number);
             }
             _ => {
@@ -341,19 +326,12 @@ impl<'a> Summarizer<'a> {
 
     /// Handles the late delivery of a duplicate.
     fn on_duplicate(&mut self, micros: u64, sent: &MessageEvent) {
-        let description = sent
-            .envelope
-            .body
-            .as_ref()
-            .map(|body| self.names.body(body));
+        let description = sent.envelope.body.as_ref().map(|body| self.names.body(body));
         if let Some(description) =
             description.filter(|description| self.concerns(&description.keys))
         {
             let (from, to) = (sent.from, sent.to);
-            let text = format!(
-                "n{to} receives a duplicate from n{from}: {}",
-                description.text
-            );
+            let text = format!("n{to} receives a duplicate from n{from}: {}", description.text);
             self.push_line(micros, Priority::Normal, text);
         }
     }
@@ -374,9 +352,8 @@ impl<'a> Summarizer<'a> {
         }
         let committed = append.committed.map_or(0, |committed| committed.index);
         let newly_committed = self.watched.range(..=committed).map(|(index, _)| *index);
-        let newly_committed: Vec<u64> = newly_committed
-            .filter(|index| self.committed.insert(*index))
-            .collect();
+        let newly_committed: Vec<u64> =
+            newly_committed.filter(|index| self.committed.insert(*index)).collect();
         for index in newly_committed {
             let text = format!("n{} reports index {index} committed", sent.from);
             self.push_line(micros, Priority::Normal, text);
@@ -425,10 +402,7 @@ impl<'a> Summarizer<'a> {
             let concerned = self.concerns(&entry.description.keys);
             let replaces = known.is_some_and(|known| known != term);
             if concerned || replaces {
-                texts.push(format!(
-                    "{index} of term {term}: {}",
-                    entry.description.text
-                ));
+                texts.push(format!("{index} of term {term}: {}", entry.description.text));
                 indices.push(index.to_string());
             }
             if concerned {
@@ -454,11 +428,7 @@ impl<'a> Summarizer<'a> {
         let same = copies.find(|(_, entry)| entry.from == Some(from) && entry.text == text);
         let same = same.map(|(line, entry)| {
             let is_new = entry.to.iter().all(|(node, _)| *node != to.0);
-            (
-                line,
-                is_new && micros - entry.micros <= GROUPING_WINDOW_MICROS,
-                is_new,
-            )
+            (line, is_new && micros - entry.micros <= GROUPING_WINDOW_MICROS, is_new)
         });
         match same {
             Some((line, true, _)) => {
@@ -506,11 +476,7 @@ impl<'a> Summarizer<'a> {
             Body::VoteResponse(_) => "yes".to_owned(),
             body => self.names.body(body).text,
         };
-        let lost = if sent.passage == DeliveryEvent::Lost {
-            " (lost)"
-        } else {
-            ""
-        };
+        let lost = if sent.passage == DeliveryEvent::Lost { " (lost)" } else { "" };
         let text = format!("{text}{lost}");
         let entry = &self.entries[line];
         let mut between = self.entries[line..].iter();
@@ -544,9 +510,7 @@ impl<'a> Summarizer<'a> {
     /// those far from the cited calls.
     fn render(&self, lines_max: usize, cited: &BTreeSet<u64>) -> Vec<String> {
         let at_least = |min_priority: Priority| {
-            self.entries
-                .iter()
-                .filter(move |entry| entry.priority >= min_priority)
+            self.entries.iter().filter(move |entry| entry.priority >= min_priority)
         };
         let min_priority = if at_least(Priority::Low).count() > lines_max {
             Priority::Normal
@@ -584,11 +548,8 @@ fn nearest(entry: &[&SummaryLine], lines_max: usize, cited: &BTreeSet<u64>) -> B
     let is_cited = |entry: &&SummaryLine| entry.calls.iter().any(|call| cited.contains(call));
     let is_fault = |entry: &&SummaryLine| entry.text.starts_with("fault ");
     let indexed = entry.iter().enumerate();
-    let mut anchors: Vec<usize> = indexed
-        .clone()
-        .filter(|(_, one)| is_cited(one))
-        .map(|at| at.0)
-        .collect();
+    let mut anchors: Vec<usize> =
+        indexed.clone().filter(|(_, one)| is_cited(one)).map(|at| at.0).collect();
     anchors.extend(indexed.filter(|(_, one)| is_fault(one)).map(|at| at.0));
     anchors.truncate(lines_max / 4);
     anchors.push(entry.len() - 1);
@@ -612,9 +573,7 @@ fn nearest(entry: &[&SummaryLine], lines_max: usize, cited: &BTreeSet<u64>) -> B
 
 /// The number of gaps between and around the kept lines.
 fn gaps(kept: &BTreeSet<usize>, len: usize) -> usize {
-    let ends = kept
-        .iter()
-        .filter(|at| **at + 1 < len && !kept.contains(&(**at + 1)));
+    let ends = kept.iter().filter(|at| **at + 1 < len && !kept.contains(&(**at + 1)));
     ends.count() + usize::from(!kept.contains(&0))
 }
 

@@ -54,8 +54,7 @@ impl World {
             Err(error) => error.to_string(),
         };
         let v1::MoveRangeRequest { range, from, to } = request;
-        self.trace
-            .line(|| format!("move range {range} from node {from} to node {to}: {status}"));
+        self.trace.line(|| format!("move range {range} from node {from} to node {to}: {status}"));
     }
 
     /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `filter`.
@@ -84,11 +83,8 @@ impl World {
         let Some(keyspace) = name.and_then(|name| catalog.keyspace(name)) else {
             return;
         };
-        let mut starts: Vec<&Bytes> = keyspace
-            .ranges
-            .iter()
-            .map(|range| &range.interval.start)
-            .collect();
+        let mut starts: Vec<&Bytes> =
+            keyspace.ranges.iter().map(|range| &range.interval.start).collect();
         starts.sort_unstable();
         let Some(boundary) = boundary.checked_rem(starts.len().saturating_sub(1) as u64) else {
             return;
@@ -98,26 +94,19 @@ impl World {
             key: starts[boundary as usize + 1].slice(KEYSPACE_BYTES..),
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let status = match process
-            .gateway
-            .boxed()
-            .merge_range(&request, deadline)
-            .await
-        {
+        let status = match process.gateway.boxed().merge_range(&request, deadline).await {
             Ok(response) => response.step,
             Err(error) => error.to_string(),
         };
         let v1::MergeRangeRequest { keyspace, key } = request;
-        self.trace
-            .line(|| format!("merge keyspace {keyspace} at {key:?}: {status}"));
+        self.trace.line(|| format!("merge keyspace {keyspace} at {key:?}: {status}"));
     }
 
     /// Starts splitting a range at one of the keys that clients use.
     pub(crate) async fn begin_split(&self, keyspace: u64, key: u64) {
-        if let (Some(process), Some(keyspace)) = (
-            self.any_process(),
-            self.choose_splittable(keyspace, |_| true),
-        ) {
+        if let (Some(process), Some(keyspace)) =
+            (self.any_process(), self.choose_splittable(keyspace, |_| true))
+        {
             let key = (key % SPLIT_KEYS) as i64;
             let key = if keyspace == Workload::Watches.keyspace() {
                 watched_key(key).into()
@@ -133,30 +122,18 @@ impl World {
         if self.has_corrupt_node() {
             return;
         }
-        let request = v1::SplitRangeRequest {
-            keyspace: keyspace.to_owned(),
-            key: key.clone(),
-        };
+        let request = v1::SplitRangeRequest { keyspace: keyspace.to_owned(), key: key.clone() };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let status = match process
-            .gateway
-            .boxed()
-            .split_range(&request, deadline)
-            .await
-        {
+        let status = match process.gateway.boxed().split_range(&request, deadline).await {
             Ok(response) => response.step,
             Err(error) => error.to_string(),
         };
-        self.trace
-            .line(|| format!("split keyspace {keyspace} at {key:?}: {status}"));
+        self.trace.line(|| format!("split keyspace {keyspace} at {key:?}: {status}"));
     }
 
     /// The number of ranges in a keyspace, according to a running node.
     pub(crate) fn range_count(&self, keyspace: &str) -> usize {
-        let catalog = self
-            .any_process()
-            .map(|it| it.raft.catalog())
-            .unwrap_or_default();
+        let catalog = self.any_process().map(|it| it.raft.catalog()).unwrap_or_default();
         catalog.keyspace(keyspace).map_or(0, |it| it.ranges.len())
     }
 
@@ -165,10 +142,7 @@ impl World {
         let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return;
         };
-        let request = v1::DrainNodeRequest {
-            node: node_id(at).0,
-            cancel: !begin,
-        };
+        let request = v1::DrainNodeRequest { node: node_id(at).0, cancel: !begin };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         // The request is rejected if no other node can take over.
         let _ = process.gateway.boxed().drain_node(&request, deadline).await;
@@ -215,10 +189,7 @@ impl World {
         };
         let catalog = process.raft.catalog();
         let keyspaces = catalog.keyspaces();
-        let ranges = keyspaces
-            .iter()
-            .flat_map(|it| it.all_ranges())
-            .map(|range| range.id);
+        let ranges = keyspaces.iter().flat_map(|it| it.all_ranges()).map(|range| range.id);
         let counts = ranges.chain([RangeId::META]).map(|range| {
             let moves = catalog.moves(range);
             u64::from(moves.count) - u64::from(moves.current.is_some())
@@ -230,10 +201,7 @@ impl World {
         });
         let initial: u64 = initial.sum();
         let current: usize = keyspaces.iter().map(|keyspace| keyspace.ranges.len()).sum();
-        let allocated = catalog
-            .wire()
-            .next_range
-            .saturating_sub(1 + RangeId::META.0 + initial);
+        let allocated = catalog.wire().next_range.saturating_sub(1 + RangeId::META.0 + initial);
         let splits = (allocated + current as u64).saturating_sub(initial) / 3;
         [counts.sum(), splits, allocated.saturating_sub(2 * splits)]
     }

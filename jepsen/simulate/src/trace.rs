@@ -207,10 +207,7 @@ impl Trace {
     pub fn summary(&self, violations: &[Violation]) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
-            (
-                state.lines.iter().cloned().collect::<Vec<_>>(),
-                state.names.clone(),
-            )
+            (state.lines.iter().cloned().collect::<Vec<_>>(), state.names.clone())
         };
         crate::summary::summarize(&lines, &names, violations)
     }
@@ -240,10 +237,7 @@ impl Trace {
     ) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
-            (
-                state.lines.iter().cloned().collect::<Vec<_>>(),
-                state.names.clone(),
-            )
+            (state.lines.iter().cloned().collect::<Vec<_>>(), state.names.clone())
         };
         crate::summary::messages_since(&lines, len, &names, range, key)
     }
@@ -286,11 +280,7 @@ impl State {
         let text = match &line.event {
             TraceEvent::Receipt(text) | TraceEvent::Event(text) => text.clone(),
             TraceEvent::Call(call) => {
-                let label = if call.is_invocation {
-                    "invokes"
-                } else {
-                    "receives"
-                };
+                let label = if call.is_invocation { "invokes" } else { "receives" };
                 let (number, client, text) = (call.number, call.client, &call.text);
                 format!("[{number}] client {client} {label}: {text}")
             }

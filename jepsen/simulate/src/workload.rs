@@ -190,16 +190,9 @@ impl Workers {
 
     /// Returns the violations in the workload's history.
     pub(crate) fn check_history(&self) -> Vec<Violation> {
-        let Shared {
-            world,
-            recorder,
-            workload,
-            ..
-        } = &*self.shared;
+        let Shared { world, recorder, workload, .. } = &*self.shared;
         // Of the other workloads only `Etcd` records a history. The rest check their responses, or the ledger does.
-        let model = workload
-            .as_ref()
-            .map_or_else(register::model, |it| it.model());
+        let model = workload.as_ref().map_or_else(register::model, |it| it.model());
         recorder.check_history(world, model)
     }
 }
@@ -207,9 +200,7 @@ impl Workers {
 impl Client {
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let pause = self
-                .rng
-                .below(self.world.plan.settings.pause_max.as_micros() as u64);
+            let pause = self.rng.below(self.world.plan.settings.pause_max.as_micros() as u64);
             tokio::time::sleep(Duration::from_micros(pause)).await;
             if self.rng.percent(OBSERVE_PERCENT) {
                 self.observe().await;
@@ -230,11 +221,7 @@ impl Client {
                 Workload::Etcd => self.etcd_register().await,
                 Workload::Sequential => self.write_during_scan().await,
                 _ => {
-                    let workload = self
-                        .shared
-                        .workload
-                        .as_ref()
-                        .expect("all others are shared");
+                    let workload = self.shared.workload.as_ref().expect("all others are shared");
                     workload.step(&mut self.caller).await;
                 }
             }
@@ -257,11 +244,7 @@ impl Client {
     }
 
     fn any_write_level(&mut self) -> Level {
-        if self.rng.percent(35) {
-            Level::Linearizable
-        } else {
-            self.eventual()
-        }
+        if self.rng.percent(35) { Level::Linearizable } else { self.eventual() }
     }
 
     /// Sends a request to a random node. A put, delete or update gets a request ID.
@@ -293,10 +276,7 @@ impl Client {
     /// Scans a prefix at a random node. `None` if that fails.
     async fn scan(&mut self, prefix: &str) -> Option<Vec<KeyValue>> {
         let (at, timeout) = (self.node(), self.random_timeout());
-        self.world
-            .scan(at, self.shared.recorder.workload(), prefix, timeout)
-            .await
-            .ok()
+        self.world.scan(at, self.shared.recorder.workload(), prefix, timeout).await.ok()
     }
 
     /// Reports a violation. Its first word names the anomaly.

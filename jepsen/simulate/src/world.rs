@@ -163,13 +163,8 @@ impl World {
             }
             disk.lie_about_sync(plan.planted.has(Bug::LyingSyncs));
         }
-        let member = || {
-            Mutex::new(Member {
-                started_at: Instant::now(),
-                redelivers: false,
-                corrupt: false,
-            })
-        };
+        let member =
+            || Mutex::new(Member { started_at: Instant::now(), redelivers: false, corrupt: false });
         let network = &cluster.network;
         let observer = trace.clone();
         let snapshots = Snapshots::default();
@@ -178,9 +173,7 @@ impl World {
         let situations = Arc::new(Mutex::new(Situations::default()));
         let (observed, reached) = (truth.clone(), situations.clone());
         network.watch(move |from, to, _, envelope, passage| {
-            observed
-                .lock()
-                .observe(node_index(from), node_index(to), envelope, passage);
+            observed.lock().observe(node_index(from), node_index(to), envelope, passage);
             observer.message(from, to, envelope, passage);
             match (&envelope.body, passage) {
                 (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) => {
@@ -218,9 +211,7 @@ impl World {
             joins: AtomicBool::new(false),
             finished: AtomicBool::new(false),
         });
-        world
-            .all()
-            .for_each(|at| world.delay_inbound(at, Duration::ZERO));
+        world.all().for_each(|at| world.delay_inbound(at, Duration::ZERO));
         for at in world.all() {
             world.restart(at).await;
         }
@@ -232,28 +223,19 @@ impl World {
         self.await_keyspace(DEFAULT_KEYSPACE).await?;
         for work in &self.plan.workloads {
             let name = work.keyspace();
-            if self
-                .process(0)
-                .is_some_and(|it| it.raft.catalog().keyspace(name).is_some())
-            {
+            if self.process(0).is_some_and(|it| it.raft.catalog().keyspace(name).is_some()) {
                 continue;
             }
             let geography = self.geography(*work);
             let is_known =
                 |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
-            self.eventually(
-                "all nodes support regions and splits",
-                READY_TIMEOUT,
-                || {
-                    geography.is_none() && self.plan.settings.split_bytes == 0
-                        || self.process(0).is_some_and(is_known)
-                },
-            )
+            self.eventually("all nodes support regions and splits", READY_TIMEOUT, || {
+                geography.is_none() && self.plan.settings.split_bytes == 0
+                    || self.process(0).is_some_and(is_known)
+            })
             .await?;
-            let request = v1::CreateKeyspaceRequest {
-                geography,
-                ..work.create_request(&self.plan.settings)
-            };
+            let request =
+                v1::CreateKeyspaceRequest { geography, ..work.create_request(&self.plan.settings) };
             self.create_keyspace(request).await?;
         }
         let has_leader = |(range, primaries): (RangeId, Vec<usize>)| {
@@ -287,12 +269,7 @@ impl World {
             .chain([DEFAULT_KEYSPACE])
             .filter_map(|name| catalog.keyspace(name))
             .flat_map(KeyspaceView::all_ranges)
-            .map(|range| {
-                (
-                    range.id,
-                    range.replicas.iter().copied().map(node_index).collect(),
-                )
-            })
+            .map(|range| (range.id, range.replicas.iter().copied().map(node_index).collect()))
             .collect();
         ranges.sort();
         ranges.dedup();
@@ -356,11 +333,8 @@ impl World {
 
     /// The links for whose sender and receiver `is_selected` returns true.
     pub(crate) fn links_where(&self, is_selected: impl Fn(usize, usize) -> bool) -> Links {
-        let all = self
-            .all()
-            .flat_map(|from| self.all().map(move |to| (from, to)));
-        all.filter(|(from, to)| from != to && is_selected(*from, *to))
-            .collect()
+        let all = self.all().flat_map(|from| self.all().map(move |to| (from, to)));
+        all.filter(|(from, to)| from != to && is_selected(*from, *to)).collect()
     }
 
     /// Blocks links for `duration`. Other partitions are unaffected.
@@ -379,11 +353,7 @@ impl World {
 
     pub(crate) fn blocked_links(&self) -> Links {
         let partitions = self.partitions.lock();
-        partitions
-            .iter()
-            .flat_map(|(_, links)| links)
-            .copied()
-            .collect()
+        partitions.iter().flat_map(|(_, links)| links).copied().collect()
     }
 
     fn apply_partitions(&self) {
@@ -525,8 +495,7 @@ impl World {
             Err(_) if self.disk(at).is_powered_off() => {}
             Err(problem) if self.is_corrupt(at) => {
                 let name = node_id(at);
-                self.trace
-                    .line(|| format!("node {name} refuses to start: {problem}"));
+                self.trace.line(|| format!("node {name} refuses to start: {problem}"));
             }
             // Act as an operator who repairs the disk and restarts the server.
             Err(_) if self.disk(at).has_faults() => {
@@ -612,11 +581,7 @@ impl World {
             let used = data.iter().rposition(|byte| *byte != 0)? as u64;
             // Corruption at the very end of a log is indistinguishable from a torn write.
             let is_end = part == Part::Log && Some(name) == last;
-            let used = if is_end {
-                used.saturating_sub(LOG_END_BYTES)
-            } else {
-                used
-            };
+            let used = if is_end { used.saturating_sub(LOG_END_BYTES) } else { used };
             (used > 0).then_some((path, used))
         };
         let files: Vec<_> = names.into_iter().filter_map(used).collect();

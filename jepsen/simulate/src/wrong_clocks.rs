@@ -16,14 +16,8 @@ use crate::world::{DEFAULT_KEYSPACE, World};
 
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 1_440 * MINUTE_MS;
-const ERRORS_MS: [i64; 6] = [
-    MINUTE_MS,
-    DAY_MS,
-    365 * DAY_MS,
-    3_650 * DAY_MS,
-    -DAY_MS,
-    -18_000 * DAY_MS,
-];
+const ERRORS_MS: [i64; 6] =
+    [MINUTE_MS, DAY_MS, 365 * DAY_MS, 3_650 * DAY_MS, -DAY_MS, -18_000 * DAY_MS];
 /// Other clock faults move revisions by less than this.
 const SMALL_LEAD_MAX: Duration = Duration::from_secs(10);
 const RESTART_DELAY: Duration = Duration::from_millis(100);
@@ -53,11 +47,7 @@ pub(crate) fn plan(
         // Its last watchers read the whole history, which rightly ends when all clocks pass it.
         error_ms = error_ms.min(MINUTE_MS);
     }
-    let wrong = if is_everywhere {
-        0..NODES.1
-    } else {
-        node..node + 1
-    };
+    let wrong = if is_everywhere { 0..NODES.1 } else { node..node + 1 };
     let mut faults = Vec::new();
     for node in wrong {
         faults.push((Fault::ClockSkew(node, error_ms), duration));
@@ -67,14 +57,12 @@ pub(crate) fn plan(
         // Of three nodes, only one is left to contradict the wrong clock.
         faults.push((Fault::Kill(node + 1), duration));
     }
-    let planned = (first..)
-        .zip(faults)
-        .map(|(number, (fault, duration))| ScheduledFault {
-            number,
-            at,
-            duration,
-            fault,
-        });
+    let planned = (first..).zip(faults).map(|(number, (fault, duration))| ScheduledFault {
+        number,
+        at,
+        duration,
+        fault,
+    });
     planned.filter(|_| is_enabled).collect()
 }
 
@@ -91,10 +79,7 @@ impl World {
             return Ok(());
         }
         let processes = self.healthy_nodes().filter_map(|at| self.process(at));
-        let lead = processes
-            .map(|it| it.raft.expiry_clock().lead)
-            .max()
-            .unwrap_or_default();
+        let lead = processes.map(|it| it.raft.expiry_clock().lead).max().unwrap_or_default();
         if lead > SMALL_LEAD_MAX && !self.may_follow_wrong_clocks() {
             return Err(format!("one wrong clock moved revisions ahead by {lead:?}"));
         }
@@ -123,11 +108,7 @@ impl World {
         };
         self.serve_with_retries(Request::Put(put)).await?;
         let deadline = Instant::now() + TTL + SMALL_LEAD_MAX;
-        let get = Request::Get(get_request(
-            DEFAULT_KEYSPACE,
-            PROBE_KEY,
-            Level::Linearizable,
-        ));
+        let get = Request::Get(get_request(DEFAULT_KEYSPACE, PROBE_KEY, Level::Linearizable));
         while matches!(self.serve_with_retries(get.clone()).await?, Response::Get(got) if got.found)
         {
             if Instant::now() > deadline {
@@ -146,10 +127,7 @@ impl World {
     async fn serve_with_retries(&self, request: Request) -> Result<Response, String> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            match self
-                .serve(self.healthy_node(), REQUEST_TIMEOUT, request.clone())
-                .await
-            {
+            match self.serve(self.healthy_node(), REQUEST_TIMEOUT, request.clone()).await {
                 Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 result => return result.map_err(|failure| failure.message),
             }

@@ -26,20 +26,13 @@ enum Symptom {
 
 /// Runs seeds with a planted bug until one exposes it.
 fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug, symptom: Symptom) {
-    let options = Options {
-        family,
-        workloads: vec![work],
-        planted: bug.into(),
-        ..Options::default()
-    };
+    let options =
+        Options { family, workloads: vec![work], planted: bug.into(), ..Options::default() };
     find_failing_seed(first.., &options, symptom);
 }
 
 fn find_failing_seed(seeds: impl Iterator<Item = u64>, options: &Options, symptom: Symptom) {
-    let without_bug = Options {
-        planted: Bugs::default(),
-        ..options.clone()
-    };
+    let without_bug = Options { planted: Bugs::default(), ..options.clone() };
     for seed in seeds.take(SEEDS_MAX) {
         let problems_of = |options: &Options| {
             run(&Plan::from_seed(seed, options), &RunHandle::new(false)).problems
@@ -47,9 +40,7 @@ fn find_failing_seed(seeds: impl Iterator<Item = u64>, options: &Options, sympto
         let problems = problems_of(options);
         let found = match symptom {
             Text(text) => problems.iter().find(|it| it.contains(text)),
-            OnlyWithBug => problems
-                .first()
-                .filter(|_| problems_of(&without_bug).is_empty()),
+            OnlyWithBug => problems.first().filter(|_| problems_of(&without_bug).is_empty()),
         };
         if let Some(problem) = found {
             println!("seed {seed}: {problem}");
@@ -73,27 +64,17 @@ fn problems_with_settings(extra: &[&str], faults: &[Fault], planted: Bugs) -> Ve
         clients: Some(6),
         time: Some(Duration::from_secs(5)),
         workloads: vec![Workload::Registers],
-        settings: settings
-            .iter()
-            .chain(extra)
-            .map(|text| Setting::parse(text).unwrap())
-            .collect(),
+        settings: settings.iter().chain(extra).map(|text| Setting::parse(text).unwrap()).collect(),
         planted,
         ..Options::default()
     };
-    let scheduled = faults
-        .iter()
-        .enumerate()
-        .map(|(number, fault)| ScheduledFault {
-            number,
-            at: Duration::from_millis(500),
-            duration: Duration::from_secs(4),
-            fault: *fault,
-        });
-    let plan = Plan {
-        faults: scheduled.collect(),
-        ..Plan::from_seed(0, &options)
-    };
+    let scheduled = faults.iter().enumerate().map(|(number, fault)| ScheduledFault {
+        number,
+        at: Duration::from_millis(500),
+        duration: Duration::from_secs(4),
+        fault: *fault,
+    });
+    let plan = Plan { faults: scheduled.collect(), ..Plan::from_seed(0, &options) };
     run(&plan, &RunHandle::new(false)).problems
 }
 
@@ -101,22 +82,13 @@ fn problems_with_settings(extra: &[&str], faults: &[Fault], planted: Bugs) -> Ve
 fn ignoring_future_revisions_is_detected() {
     let faults = [0, 1, 2].map(|node| Fault::ClockSkew(node, HOUR_MS));
     let problems = problems_with(&faults, Bug::IgnoreFutureRevisions.into());
-    assert!(
-        problems.iter().any(|it| it.starts_with("corrected clocks")),
-        "{problems:?}"
-    );
+    assert!(problems.iter().any(|it| it.starts_with("corrected clocks")), "{problems:?}");
     assert_eq!(problems_with(&faults, Bugs::default()), [""; 0]);
 }
 
 #[test]
 fn single_lying_sync_is_detected() {
-    assert_detected(
-        26,
-        Family::All,
-        Workload::Registers,
-        Bug::LyingSync,
-        OnlyWithBug,
-    );
+    assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync, OnlyWithBug);
 }
 
 /// An isolated leader whose clock is set back keeps trusting its lease.
@@ -127,13 +99,9 @@ fn wall_clock_lease_is_detected() {
     let has_stale_read = |node: &u64| {
         let problems = problems_with(&faults(*node), bug);
         println!("node {node}: {problems:?}");
-        problems
-            .iter()
-            .any(|it| it.starts_with("receipt: staleness of 0 ms"))
+        problems.iter().any(|it| it.starts_with("receipt: staleness of 0 ms"))
     };
-    let leader = (0..3)
-        .find(has_stale_read)
-        .expect("a stale linearizable read");
+    let leader = (0..3).find(has_stale_read).expect("a stale linearizable read");
     // It takes both the bug and the wrong clock.
     assert_eq!(problems_with(&faults(leader), Bugs::default()), [""; 0]);
     assert_eq!(problems_with(&[Fault::Isolate(leader)], bug), [""; 0]);
@@ -142,24 +110,12 @@ fn wall_clock_lease_is_detected() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
-    assert_detected(
-        119,
-        Family::All,
-        Workload::Siblings,
-        Bug::ReviveCollected,
-        OnlyWithBug,
-    );
+    assert_detected(119, Family::All, Workload::Siblings, Bug::ReviveCollected, OnlyWithBug);
 }
 
 #[test]
 fn reused_replica_number_is_detected() {
-    assert_detected(
-        0,
-        Family::Topology,
-        Workload::Registers,
-        Bug::ReuseReplicaNumber,
-        OnlyWithBug,
-    );
+    assert_detected(0, Family::Topology, Workload::Registers, Bug::ReuseReplicaNumber, OnlyWithBug);
 }
 
 #[test]
@@ -181,13 +137,7 @@ fn unreserved_compare_keys_are_detected() {
 
 #[test]
 fn inconsistent_indexes_are_detected() {
-    assert_detected(
-        0,
-        Family::All,
-        Workload::Index,
-        Bug::IndexAfterValue,
-        Text("the index lacks"),
-    );
+    assert_detected(0, Family::All, Workload::Index, Bug::IndexAfterValue, Text("the index lacks"));
     assert_detected(
         0,
         Family::All,
@@ -236,19 +186,13 @@ fn lease_read_despite_a_wrong_clock_is_detected() {
     let problems_of =
         |planted| problems_with_settings(&settings, &[Fault::ClockSkew(1, 400)], planted);
     let problems = problems_of(Bug::LeaseDespiteWrongClock.into());
-    assert!(
-        problems.iter().any(|it| it.contains("lease read although")),
-        "{problems:?}"
-    );
+    assert!(problems.iter().any(|it| it.contains("lease read although")), "{problems:?}");
     assert_eq!(problems_of(Bugs::default()), [""; 0]);
 }
 
 /// Searches the default sweep. If the bug needs one of `needed`, skips the seeds without these workloads.
 fn assert_default_sweep_detects(first: u64, bug: Bug, needed: &[Workload], symptom: Symptom) {
-    let options = Options {
-        planted: bug.into(),
-        ..Options::default()
-    };
+    let options = Options { planted: bug.into(), ..Options::default() };
     let seeds = (first..).filter(|seed| {
         let workloads = Plan::from_seed(*seed, &options).workloads;
         needed.is_empty() || needed.iter().any(|it| workloads.contains(it))

@@ -21,10 +21,7 @@ fn problems_with(faults: &[(u64, u64, Fault)]) -> Vec<String> {
         duration: Duration::from_millis(*duration_ms),
         fault: *fault,
     });
-    let plan = Plan {
-        faults: scheduled.collect(),
-        ..Plan::from_seed(0, &options)
-    };
+    let plan = Plan { faults: scheduled.collect(), ..Plan::from_seed(0, &options) };
     run(&plan, &RunHandle::new(false)).problems
 }
 

@@ -20,10 +20,7 @@ fn difference(expected: &str, actual: &str) -> String {
     let lines = (0..longest).map(|at| (at, line(expected, at), line(actual, at)));
     let mut differ = lines.filter(|(_, expected, actual)| expected != actual);
     let message = differ.next().map(|(at, expected, actual)| {
-        format!(
-            "line {}\n  expected {expected}\n  actual   {actual}",
-            at + 1
-        )
+        format!("line {}\n  expected {expected}\n  actual   {actual}", at + 1)
     });
     message.unwrap_or_else(|| "line endings differ".to_owned())
 }
@@ -53,15 +50,7 @@ fn every_story_starts_with_a_description() {
         let comment = story.text.lines().take_while(|line| line.starts_with('#'));
         let words: Vec<&str> = comment.collect();
         let sentences = words.join(" ").matches(['.', ':']).count();
-        assert!(
-            sentences >= 3,
-            "the description of {} is too short",
-            story.name
-        );
-        assert!(
-            story.text.contains("\n---\n"),
-            "{} has no output",
-            story.name
-        );
+        assert!(sentences >= 3, "the description of {} is too short", story.name);
+        assert!(story.text.contains("\n---\n"), "{} has no output", story.name);
     }
 }

@@ -14,19 +14,12 @@ fn run_seed(seed: u64, options: &Options) -> Outcome {
 }
 
 fn sweep(family: Family) {
-    let options = Options {
-        family,
-        ..Options::default()
-    };
+    let options = Options { family, ..Options::default() };
     let mut failed = Vec::new();
     for seed in seeds(3) {
         let started = std::time::Instant::now();
         let outcome = run_seed(seed, &options);
-        println!(
-            "seed {seed}: {:?} in {:?}",
-            outcome.stats,
-            started.elapsed()
-        );
+        println!("seed {seed}: {:?} in {:?}", outcome.stats, started.elapsed());
         if !outcome.problems.is_empty() {
             println!("seed {seed} failed: {:#?}", outcome.problems);
             failed.push(seed);
@@ -54,11 +47,7 @@ fn runs_are_deterministic() {
     for seed in seeds(1) {
         let once = run_seed(seed, &Options::default());
         let again = run_seed(seed, &Options::default());
-        assert_eq!(
-            once.hash, again.hash,
-            "seed {seed}: {:?}, {:?}",
-            once.stats, again.stats
-        );
+        assert_eq!(once.hash, again.hash, "seed {seed}: {:?}, {:?}", once.stats, again.stats);
     }
 }
 
@@ -67,12 +56,7 @@ fn runs_are_deterministic() {
 #[ignore = "slow: several seeds"]
 fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
     // Liveness is not checked, because a node rejects requests while its clock is wrong.
-    let settings = [
-        "lease-bound-millis=200",
-        "clock-error-millis=2500",
-        "liveness=0",
-        "ranges=1",
-    ];
+    let settings = ["lease-bound-millis=200", "clock-error-millis=2500", "liveness=0", "ranges=1"];
     let parse = |text| Setting::parse(text).unwrap_or_else(|problem| panic!("{problem}"));
     let options = Options {
         family: Family::Regions,
@@ -86,9 +70,5 @@ fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
         assert_eq!(outcome.problems, [""; 0], "seed {seed}");
         reached.merge(&outcome.stats.situations);
     }
-    assert!(
-        reached
-            .counts()
-            .any(|(name, count)| name == "read served by lease" && count > 0)
-    );
+    assert!(reached.counts().any(|(name, count)| name == "read served by lease" && count > 0));
 }

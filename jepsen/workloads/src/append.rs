@@ -43,10 +43,7 @@ async fn read_lists(
     options: WriteOptions,
 ) -> Result<BTreeMap<i64, (Vec<i64>, Option<Entry>)>, ClientError> {
     let gets = keys.iter().map(|key| Operation::get(name(*key)));
-    let txn = Txn {
-        then: gets.collect(),
-        ..Txn::default()
-    };
+    let txn = Txn { then: gets.collect(), ..Txn::default() };
     let done = client.txn(txn, options).await?;
     let entries = done.results.into_iter().map(|result| {
         let entry = result.entry.filter(|_| result.found);
@@ -71,10 +68,8 @@ async fn transact(
         // Nothing has been written yet, so this is a definite failure.
         Err(error) => return Ok(Response::Failed(problem(&error))),
     };
-    let mut lists: BTreeMap<i64, Vec<i64>> = found
-        .iter()
-        .map(|(key, (list, _))| (*key, list.clone()))
-        .collect();
+    let mut lists: BTreeMap<i64, Vec<i64>> =
+        found.iter().map(|(key, (list, _))| (*key, list.clone())).collect();
     let mut completed = Vec::new();
     let mut changed = BTreeMap::new();
     for step in steps {
@@ -112,11 +107,7 @@ pub fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
     let count = 1 + random.below(STEPS_MAX);
     let step = |_| {
         let key = keys.key(random);
-        if random.percent(50) {
-            Step::Append(key, keys.value())
-        } else {
-            Step::Read(key)
-        }
+        if random.percent(50) { Step::Append(key, keys.value()) } else { Step::Read(key) }
     };
     (0..count).map(step).collect()
 }
@@ -125,9 +116,7 @@ pub fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
 pub fn final_reads(keys: &Keys) -> Vec<Vec<Step>> {
     const KEYS_PER_READ: usize = 4;
     let used = keys.used();
-    used.chunks(KEYS_PER_READ)
-        .map(|keys| keys.iter().copied().map(Step::Read).collect())
-        .collect()
+    used.chunks(KEYS_PER_READ).map(|keys| keys.iter().copied().map(Step::Read).collect()).collect()
 }
 
 /// The steps as the value of an invocation.
@@ -161,10 +150,7 @@ impl Workload for Append {
     }
 
     fn model(&self) -> (Model, Options) {
-        let options = Options {
-            closed: true,
-            ..Options::default()
-        };
+        let options = Options { closed: true, ..Options::default() };
         (Model::ListAppend, options)
     }
 }

@@ -67,9 +67,7 @@ fn account(number: usize) -> String {
 
 async fn balances(client: &Client, accounts: usize) -> Result<Response<()>, ClientError> {
     let txn = Txn {
-        then: (0..accounts)
-            .map(|number| Operation::get(account(number)))
-            .collect(),
+        then: (0..accounts).map(|number| Operation::get(account(number))).collect(),
         ..Txn::default()
     };
     let done = client.txn(txn, WriteOptions::default()).await?;
@@ -77,10 +75,7 @@ async fn balances(client: &Client, accounts: usize) -> Result<Response<()>, Clie
         let balance = result.entry.map(|entry| number(&entry.value));
         (index.to_string(), json!(balance))
     });
-    Ok(Response::Done(
-        Json::Object(balances.collect::<Map<_, _>>()),
-        (),
-    ))
+    Ok(Response::Done(Json::Object(balances.collect::<Map<_, _>>()), ()))
 }
 
 async fn transfer(
@@ -89,18 +84,12 @@ async fn transfer(
     value: Json,
     is_atomic: bool,
 ) -> Result<Response<()>, ClientError> {
-    let read = Txn::default()
-        .then(Operation::get(account(from)))
-        .then(Operation::get(account(to)));
+    let read = Txn::default().then(Operation::get(account(from))).then(Operation::get(account(to)));
     let done = match client.txn(read, WriteOptions::default()).await {
         Ok(done) => done,
         Err(error) => return Ok(Response::Failed(problem(&error))),
     };
-    let values: Vec<_> = done
-        .results
-        .into_iter()
-        .filter_map(|result| result.entry)
-        .collect();
+    let values: Vec<_> = done.results.into_iter().filter_map(|result| result.entry).collect();
     let [source, target] = values.as_slice() else {
         return Ok(Response::Refused);
     };
@@ -111,14 +100,8 @@ async fn transfer(
     let mut txn = Txn::default()
         .compare(account(from), Expect::Value(source.value.clone()))
         .compare(account(to), Expect::Revision(target.revision))
-        .then(Operation::put(
-            account(from),
-            (source_balance - amount).to_string(),
-        ))
-        .then(Operation::put(
-            account(to),
-            (target_balance + amount).to_string(),
-        ));
+        .then(Operation::put(account(from), (source_balance - amount).to_string()))
+        .then(Operation::put(account(to), (target_balance + amount).to_string()));
     if !is_atomic {
         let credit = Txn {
             compare: txn.compare.split_off(1),
@@ -135,17 +118,13 @@ async fn transfer(
 impl Workload for Bank {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
         for number in 0..self.accounts() {
-            client
-                .put(account(number), INITIAL_BALANCE.to_string())
-                .await?;
+            client.put(account(number), INITIAL_BALANCE.to_string()).await?;
         }
         let admin = client.admin();
         for boundary in (1..self.ranges).map(|range| account(2 * range)) {
             for _ in 0..POLLS_MAX {
                 // A split is rejected while the range is moving.
-                let split = admin
-                    .split_range(client.keyspace_name(), boundary.clone())
-                    .await;
+                let split = admin.split_range(client.keyspace_name(), boundary.clone()).await;
                 if split.is_ok_and(|split| split.done) {
                     break;
                 }

@@ -80,10 +80,7 @@ impl Workload for Batch {
     }
 
     fn model(&self) -> (Model, Options) {
-        let options = Options {
-            closed: true,
-            ..Options::default()
-        };
+        let options = Options { closed: true, ..Options::default() };
         (Model::RwRegister, options)
     }
 }

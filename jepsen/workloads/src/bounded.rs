@@ -32,10 +32,7 @@ impl Bounded {
             Some(Level::Bounded(age)) => age,
             Some(_) | None => DEFAULT_AGE,
         };
-        Self {
-            age,
-            versions: Versions::default(),
-        }
+        Self { age, versions: Versions::default() }
     }
 }
 

@@ -49,9 +49,7 @@ pub struct Event<'a> {
 impl Event<'_> {
     /// Formats the event as entry `index` of a history, with the type `kind`.
     pub fn to_json(&self, index: u64, kind: &str) -> Json {
-        let Self {
-            process, f, value, ..
-        } = self;
+        let Self { process, f, value, .. } = self;
         let mut event =
             json!({"index": index, "process": process, "type": kind, "f": f, "value": value});
         if let Some(key) = self.key {
@@ -103,11 +101,7 @@ pub enum Response<T> {
 impl Response<()> {
     /// The response to a conditional write.
     pub fn done_if(succeeded: bool, result: Json) -> Self {
-        if succeeded {
-            Self::Done(result, ())
-        } else {
-            Self::Refused
-        }
+        if succeeded { Self::Done(result, ()) } else { Self::Refused }
     }
 }
 
@@ -210,25 +204,17 @@ impl Caller {
         operation: impl Future<Output = Result<Response<T>, ClientError>>,
     ) -> Option<T> {
         let call = self.begin(f, key, value);
-        let response = operation
-            .await
-            .unwrap_or_else(|error| match error.effect() {
-                Effect::None => Response::Failed(problem(&error)),
-                // A partly applied write may still complete or be lost.
-                Effect::Applied | Effect::Unknown => Response::Unknown(problem(&error)),
-            });
+        let response = operation.await.unwrap_or_else(|error| match error.effect() {
+            Effect::None => Response::Failed(problem(&error)),
+            // A partly applied write may still complete or be lost.
+            Effect::Applied | Effect::Unknown => Response::Unknown(problem(&error)),
+        });
         self.end(call, response)
     }
 
     /// Records the invocation of a call to any store.
     pub fn begin<'a>(&self, f: &'a str, key: Option<i64>, value: Json) -> Event<'a> {
-        let call = Event {
-            process: self.process,
-            node: self.selected,
-            f,
-            key,
-            value,
-        };
+        let call = Event { process: self.process, node: self.selected, f, key, value };
         self.harness.begin(&call);
         call
     }

@@ -45,9 +45,7 @@ pub fn check(
     }
     let requested = rungs.get(rung).map_or(default, level_from_wire);
     if let Some(requested) = requested.filter(|requested| *requested != delivered) {
-        return Err(format!(
-            "{requested} was requested, but {delivered} was delivered"
-        ));
+        return Err(format!("{requested} was requested, but {delivered} was delivered"));
     }
     if failures != rung {
         return Err(format!("rung {rung} was used after {failures} failures"));
@@ -63,9 +61,7 @@ pub fn check(
         let staleness_ms = receipt.staleness_ms.or((!needs_staleness).then_some(0));
         let staleness_ms = staleness_ms.ok_or("no staleness is reported")?;
         if Duration::from_millis(staleness_ms) > age {
-            return Err(format!(
-                "a staleness of {staleness_ms} ms exceeds {delivered}"
-            ));
+            return Err(format!("a staleness of {staleness_ms} ms exceeds {delivered}"));
         }
     }
     let has_session = consistency_of(request).is_some_and(|it| !it.session_token.is_empty());
@@ -87,10 +83,8 @@ fn check_copies(receipt: &v1::Receipt, level: Level, replication: usize) -> Resu
         Copies::Count(count) => usize::from(count),
     };
     let (replicas, stand_ins) = (&receipt.replicas, &receipt.stand_ins);
-    let counted: BTreeSet<_> = replicas
-        .iter()
-        .chain(stand_ins.iter().filter(|_| !strict))
-        .collect();
+    let counted: BTreeSet<_> =
+        replicas.iter().chain(stand_ins.iter().filter(|_| !strict)).collect();
     if counted.len() < needed {
         return Err(format!(
             "{level} needs {needed} copies, but has replicas {replicas:?} and stand-ins {stand_ins:?}"

@@ -41,10 +41,7 @@ impl Expiring {
     async fn write(&self, caller: &mut Caller, key: i64, ttl: Option<Duration>) -> bool {
         self.persistent.lock().remove(&key);
         let (client, version) = (caller.client(RANDOM_NODE_PERCENT), self.versions.next(key));
-        let options = WriteOptions {
-            ttl,
-            ..write_at(Level::Linearizable)
-        };
+        let options = WriteOptions { ttl, ..write_at(Level::Linearizable) };
         let written = write_version(caller, client, key, version, None, options).await;
         if written.is_some() && ttl.is_none() {
             self.persistent.lock().insert(key);

@@ -26,10 +26,7 @@ pub struct Fence {
 
 impl Fence {
     async fn read(&self, caller: &mut Caller, key: i64) {
-        let options = ReadOptions {
-            fence: self.fenced,
-            ..read_at(Level::Linearizable)
-        };
+        let options = ReadOptions { fence: self.fenced, ..read_at(Level::Linearizable) };
         register::read(caller, key, options, 100).await;
     }
 }

@@ -26,11 +26,8 @@ use crate::{Caller, Harness, Keys, Response, Workload, name};
 const INDEX: &str = "by-value";
 /// Rows per page. It is small so that queries span many pages.
 const PAGE_ROWS: u32 = 5;
-const SNAPSHOT_LEVELS: [Level; 3] = [
-    Level::Linearizable,
-    Level::Bounded(Duration::from_secs(1)),
-    Level::Stale,
-];
+const SNAPSHOT_LEVELS: [Level; 3] =
+    [Level::Linearizable, Level::Bounded(Duration::from_secs(1)), Level::Stale];
 /// Maximum time for a healthy cluster to build the index and serve a query.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,11 +93,7 @@ impl Index {
         if let Indexed::Unique(register) = &mut indexed {
             register.has_terms = true;
         }
-        Self {
-            indexed,
-            rebuilds,
-            comparisons: AtomicU64::new(0),
-        }
+        Self { indexed, rebuilds, comparisons: AtomicU64::new(0) }
     }
 
     fn base(&self) -> (&dyn Workload, &Keys) {
@@ -118,11 +111,7 @@ impl Index {
     /// Whether the index is ready. Starts building it if it does not exist.
     async fn is_ready(&self, client: &Client) -> Result<bool, ClientError> {
         let unique = matches!(self.indexed, Indexed::Unique(_));
-        let mut options = IndexOptions::on(if unique {
-            "substr(value, 1, 5)"
-        } else {
-            "value"
-        });
+        let mut options = IndexOptions::on(if unique { "substr(value, 1, 5)" } else { "value" });
         options.unique = unique;
         let admin = client.admin();
         let index = admin.create_index(client.keyspace_name(), INDEX, options);
@@ -247,10 +236,7 @@ impl Workload for Index {
             (_, 10..13) if self.rebuilds => {
                 let client = caller.client(100);
                 if matches!(self.is_ready(&client).await, Ok(true)) && caller.random.percent(4) {
-                    _ = client
-                        .admin()
-                        .drop_index(client.keyspace_name(), INDEX)
-                        .await;
+                    _ = client.admin().drop_index(client.keyspace_name(), INDEX).await;
                 }
             }
             (Registers(register) | Manual(register), 55..) => {
@@ -272,20 +258,14 @@ impl Workload for Index {
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        let level = if self.has_siblings() {
-            ONE
-        } else {
-            Level::Linearizable
-        };
+        let level = if self.has_siblings() { ONE } else { Level::Linearizable };
         let (client, deadline) = (caller.client(0), Instant::now() + READY_TIMEOUT);
         while !matches!(self.is_ready(&client).await, Ok(true))
             || self.compare(caller, level, true).await.is_none()
         {
             if Instant::now() >= deadline {
-                let violation = format!(
-                    "node {} served no query",
-                    caller.selected.unwrap_or_default()
-                );
+                let violation =
+                    format!("node {} served no query", caller.selected.unwrap_or_default());
                 return caller.harness.report_violation(violation);
             }
             sleep(POLL_INTERVAL).await;

@@ -23,12 +23,7 @@ pub struct Keys {
 impl Keys {
     /// Uses `active_keys` keys at a time, each for about `calls_per_key` calls.
     pub fn new(active_keys: u64, calls_per_key: u64) -> Self {
-        Self {
-            active_keys,
-            calls_per_key,
-            calls: Arc::default(),
-            values: Arc::default(),
-        }
+        Self { active_keys, calls_per_key, calls: Arc::default(), values: Arc::default() }
     }
 
     /// A key for the next call.
@@ -95,10 +90,7 @@ mod tests {
         let mut random = Random::new(1, 0);
         let generated: Vec<i64> = (0..12).map(|_| keys.key(&mut random)).collect();
         assert!(generated[..6].iter().all(|key| *key < 2), "{generated:?}");
-        assert!(
-            generated[6..].iter().all(|key| (2..4).contains(key)),
-            "{generated:?}"
-        );
+        assert!(generated[6..].iter().all(|key| (2..4).contains(key)), "{generated:?}");
         assert_eq!(keys.used(), [0, 1, 2, 3]);
     }
 }

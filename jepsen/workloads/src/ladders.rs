@@ -60,10 +60,7 @@ impl Ladders {
         let offset = caller.random.below(RECENT_KEYS);
         let key = newest - i64::try_from(offset).expect("the offset is below RECENT_KEYS");
         let was_strong = self.strong.lock().contains(&key);
-        let options = ReadOptions {
-            ladder: Some(ladder(READ)),
-            ..ReadOptions::default()
-        };
+        let options = ReadOptions { ladder: Some(ladder(READ)), ..ReadOptions::default() };
         let Ok(response) = client.get_with(name(key), options).await else {
             return;
         };

@@ -55,20 +55,12 @@ impl LeaseLock {
             });
         }
         let lease = client.grant_lease(TTL, None).await.ok()?.id;
-        let put = Operation::Put {
-            key: LOCK.into(),
-            value: owner.into(),
-            ttl: None,
-            lease: Some(lease),
-        };
+        let put =
+            Operation::Put { key: LOCK.into(), value: owner.into(), ttl: None, lease: Some(lease) };
         let txn = Txn::default().compare(LOCK, Expect::Absent).then(put);
         let options = write_with_any_id(caller, Level::Linearizable);
         let done = client.txn(txn, options).await.ok()?;
-        done.succeeded.then_some(Holder {
-            token: done.revision,
-            lease,
-            guard: None,
-        })
+        done.succeeded.then_some(Holder { token: done.revision, lease, guard: None })
     }
 }
 

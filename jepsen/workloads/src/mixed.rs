@@ -26,14 +26,7 @@ pub struct Mixed {
 
 async fn write_strongly(caller: &mut Caller, key: i64, value: i64) {
     let Some(second) = second_key(key, &mut caller.random) else {
-        write(
-            caller,
-            "write",
-            key,
-            Some(value),
-            Level::Linearizable.into(),
-        )
-        .await;
+        write(caller, "write", key, Some(value), Level::Linearizable.into()).await;
         return;
     };
     // A transaction replaces only committed values and carries no causal context.

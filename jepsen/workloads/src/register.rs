@@ -25,10 +25,7 @@ pub struct Register {
 
 /// The model of independent registers.
 pub fn model() -> (Model, Options) {
-    let options = Options {
-        independent: true,
-        ..Options::default()
-    };
+    let options = Options { independent: true, ..Options::default() };
     (Model::CasRegister, options)
 }
 
@@ -103,15 +100,7 @@ impl Workload for Register {
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (65.., Some(seen)) => self.compare_and_set(caller, key, &seen).await,
             (40..65, _) => _ = self.write(caller, key).await,
-            _ => {
-                read(
-                    caller,
-                    key,
-                    read_at(Level::Linearizable),
-                    RANDOM_NODE_PERCENT,
-                )
-                .await
-            }
+            _ => read(caller, key, read_at(Level::Linearizable), RANDOM_NODE_PERCENT).await,
         }
     }
 

@@ -12,11 +12,8 @@ use crate::random::Random;
 /// `eventual:one`.
 pub(crate) const ONE: Level = Level::eventual(Copies::One);
 /// A strict quorum, so that any two quorums intersect.
-pub(crate) const QUORUM: Level = Level::Eventual {
-    copies: Copies::Quorum,
-    strict: true,
-    ack: Ack::Disk,
-};
+pub(crate) const QUORUM: Level =
+    Level::Eventual { copies: Copies::Quorum, strict: true, ack: Ack::Disk };
 
 /// The eventual levels that a workload uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +34,7 @@ impl EventualLevels {
             (_, 0..4) => Copies::Quorum,
             (_, _) => Copies::All,
         };
-        Level::Eventual {
-            copies,
-            strict: random.percent(40),
-            ack: Ack::Disk,
-        }
+        Level::Eventual { copies, strict: random.percent(40), ack: Ack::Disk }
     }
 }
 
@@ -51,18 +44,12 @@ pub(crate) fn read_at(level: Level) -> ReadOptions {
         Level::Eventual { copies, .. } => Level::eventual(copies),
         Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => level,
     };
-    ReadOptions {
-        ladder: Some(level.into()),
-        ..ReadOptions::default()
-    }
+    ReadOptions { ladder: Some(level.into()), ..ReadOptions::default() }
 }
 
 /// The options of a write at a level or ladder.
 pub(crate) fn write_at(ladder: impl Into<Ladder>) -> WriteOptions {
-    WriteOptions {
-        ladder: Some(ladder.into()),
-        ..WriteOptions::default()
-    }
+    WriteOptions { ladder: Some(ladder.into()), ..WriteOptions::default() }
 }
 
 /// Like [`write_at`], but half the writes that will not be retried leave their request ID to the gateway.

@@ -65,19 +65,11 @@ pub(crate) async fn write_version(
 impl Sessions {
     /// Half the calls use the `eventual` levels, if there are any. The negative control has no `tokens`.
     pub fn new(eventual: Option<EventualLevels>, tokens: bool) -> Self {
-        Self {
-            eventual,
-            tokens,
-            versions: Versions::default(),
-        }
+        Self { eventual, tokens, versions: Versions::default() }
     }
 
     fn token(&self, caller: &Caller) -> Bytes {
-        if self.tokens {
-            caller.token.clone()
-        } else {
-            Bytes::new()
-        }
+        if self.tokens { caller.token.clone() } else { Bytes::new() }
     }
 
     fn eventual_level(&self, caller: &mut Caller) -> Option<Level> {
@@ -103,20 +95,10 @@ impl Sessions {
     async fn write(&self, caller: &mut Caller, key: i64) -> Option<Receipt> {
         let level = self.eventual_level(caller).unwrap_or(Level::Linearizable);
         let second = second_key(key, &mut caller.random).filter(|_| !level.is_eventual());
-        let options = WriteOptions {
-            token: self.token(caller),
-            ..write_with_any_id(caller, level)
-        };
+        let options =
+            WriteOptions { token: self.token(caller), ..write_with_any_id(caller, level) };
         let client = caller.client(RANDOM_NODE_PERCENT);
-        write_version(
-            caller,
-            client,
-            key,
-            self.versions.next(key),
-            second,
-            options,
-        )
-        .await
+        write_version(caller, client, key, self.versions.next(key), second, options).await
     }
 }
 

@@ -28,10 +28,7 @@ pub struct Set {
 
 /// The `set-full` model with linearizable reads: no element may be lost, and no read may be stale.
 pub(crate) fn model_without_stale_reads() -> (Model, Options) {
-    let options = Options {
-        consistency: Some("linearizable".to_owned()),
-        ..Options::default()
-    };
+    let options = Options { consistency: Some("linearizable".to_owned()), ..Options::default() };
     (Model::SetFull, options)
 }
 

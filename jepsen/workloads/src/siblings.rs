@@ -50,10 +50,7 @@ pub(crate) async fn write(
         Some(value) => json!({"value": value, "context": seen.values}),
         None => json!({"context": seen.values}),
     };
-    let options = WriteOptions {
-        context: Some(seen.context),
-        ..write_at(ladder)
-    };
+    let options = WriteOptions { context: Some(seen.context), ..write_at(ladder) };
     let write = caller.call(f, Some(key), invoked.clone(), async {
         match value {
             Some(value) => _ = put(&client, key, value, None, options).await?,

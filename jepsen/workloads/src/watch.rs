@@ -313,8 +313,7 @@ impl Workload for Watch {
         }
         if self.begin(caller, &mut watcher).await {
             let (until, goal) = (Instant::now() + STEP_TIMEOUT, || Revision(u64::MAX));
-            self.events(caller, &mut watcher, "events", until, goal)
-                .await;
+            self.events(caller, &mut watcher, "events", until, goal).await;
         }
         self.watchers.lock().insert(watcher.number, watcher);
     }

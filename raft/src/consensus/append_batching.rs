@@ -112,11 +112,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for CoalescedAppends<S> {
             }
         }
         let Some((_, timer)) = &mut this.held else {
-            return if this.ended {
-                Poll::Ready(None)
-            } else {
-                Poll::Pending
-            };
+            return if this.ended { Poll::Ready(None) } else { Poll::Pending };
         };
         // Do not hold a request once the stream has ended.
         let should_wait = !this.ended && !this.has_subscribers.load(Ordering::Relaxed);
@@ -170,10 +166,7 @@ impl<S: Stream<Item = Request> + Unpin> PacedAppends<S> {
     fn must_wait(&mut self, cx: &mut Context<'_>) -> bool {
         self.in_flight.waker.register(cx.waker());
         self.in_flight.appends.load(Ordering::Acquire) > 0
-            && self
-                .delay
-                .as_mut()
-                .is_some_and(|delay| delay.as_mut().poll(cx).is_pending())
+            && self.delay.as_mut().is_some_and(|delay| delay.as_mut().poll(cx).is_pending())
     }
 }
 
@@ -193,9 +186,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
             this.appends_sent.increment(1);
             this.entries_sent.increment(request.entries.len() as u64);
             this.in_flight.appends.fetch_add(1, Ordering::AcqRel);
-            this.delay = Some(Box::pin(tokio::time::sleep(
-                this.congestion.entries_delay(),
-            )));
+            this.delay = Some(Box::pin(tokio::time::sleep(this.congestion.entries_delay())));
             let guard = InFlightGuard(this.in_flight.clone());
             Some((request, Some(guard)))
         })
@@ -224,10 +215,7 @@ mod tests {
     fn request(term: u64, previous: u64, committed: u64, entries: usize) -> Request {
         let entry = |at| openraft::Entry::new_blank(log_id(term, at));
         let first = previous + 1;
-        let vote = quorate_proto::internal::Vote {
-            term,
-            ..Default::default()
-        };
+        let vote = quorate_proto::internal::Vote { term, ..Default::default() };
         AppendEntriesRequest {
             vote: vote_from_wire(&vote),
             prev_log_id: Some(log_id(term, previous)),
@@ -238,11 +226,7 @@ mod tests {
 
     fn summary(request: &Request) -> (u64, u64, usize) {
         let index = |id: &Option<crate::consensus::types::LogId>| id.as_ref().unwrap().index;
-        (
-            index(&request.prev_log_id),
-            index(&request.leader_commit),
-            request.entries.len(),
-        )
+        (index(&request.prev_log_id), index(&request.leader_commit), request.entries.len())
     }
 
     #[tokio::test(start_paused = true)]
@@ -297,19 +281,13 @@ mod tests {
         // The stream moves back to an earlier position, then the term changes.
         for fields in [(1, 9, 9, 0), (1, 4, 9, 2), (1, 6, 9, 0), (2, 6, 9, 0)] {
             let (term, previous, committed, entries) = fields;
-            sender
-                .send(request(term, previous, committed, entries))
-                .unwrap();
+            sender.send(request(term, previous, committed, entries)).unwrap();
         }
         drop(sender);
         let started = tokio::time::Instant::now();
         let all: Vec<_> = merged.by_ref().map(|next| summary(&next)).collect().await;
         assert_eq!(all, [(9, 9, 0), (4, 9, 2), (6, 9, 0), (6, 9, 0)]);
-        assert_eq!(
-            started.elapsed(),
-            Duration::ZERO,
-            "a closed stream must not hold requests"
-        );
+        assert_eq!(started.elapsed(), Duration::ZERO, "a closed stream must not hold requests");
     }
 
     #[tokio::test(start_paused = true)]
@@ -326,15 +304,9 @@ mod tests {
             drop(first);
         };
         let (second, ()) = futures::join!(paced.next(), respond);
-        assert!(
-            started.elapsed() < ENTRIES_DELAY_MIN,
-            "the response releases the next request"
-        );
+        assert!(started.elapsed() < ENTRIES_DELAY_MIN, "the response releases the next request");
         let third = paced.next().await.unwrap();
-        assert!(
-            started.elapsed() >= ENTRIES_DELAY_MIN,
-            "a request is in flight"
-        );
+        assert!(started.elapsed() >= ENTRIES_DELAY_MIN, "a request is in flight");
         drop((second, third));
         let before = tokio::time::Instant::now();
         assert_eq!(summary(&paced.next().await.unwrap().0), (7, 3, 1));

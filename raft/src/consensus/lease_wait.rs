@@ -38,11 +38,7 @@ fn decode_read_lease(command: &CommandBytes) -> Option<ReadLease> {
 
 impl LeaseWait {
     pub(crate) fn new(clock: Arc<NodeClock>, voted_term: Arc<AtomicU64>) -> LeaseWait {
-        LeaseWait {
-            clock,
-            voted_term,
-            last_awaited_expiry: 0,
-        }
+        LeaseWait { clock, voted_term, last_awaited_expiry: 0 }
     }
 
     /// How long to wait before applying `batch`, given the `lease` in force before it. Even with a slow

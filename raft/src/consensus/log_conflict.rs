@@ -32,10 +32,8 @@ impl LogConflict {
         // Read the commit index before the vote, so that it was committed no later than the vote's term.
         let committed = log.committed()?;
         let leader_ids = append.previous.iter().copied();
-        let entries = append.entries.iter().map(|entry| wire::LogId {
-            term: entry.term,
-            index: entry.index,
-        });
+        let entries =
+            append.entries.iter().map(|entry| wire::LogId { term: entry.term, index: entry.index });
         let mut leader_ids = leader_ids
             .chain(entries)
             .take_while(|leader_id| leader_id.index <= committed.index)

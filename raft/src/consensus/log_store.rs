@@ -84,11 +84,7 @@ impl LogStore {
     /// Entries that the table lacks were purged from the log, which means that engine files are lost.
     pub(crate) fn check_no_gap(&self, table: Option<Position>) -> Result<(), io::Error> {
         let durable_index = table.map_or(0, |position| position.index);
-        match self
-            .log
-            .purged()
-            .filter(|purged| purged.index > durable_index)
-        {
+        match self.log.purged().filter(|purged| purged.index > durable_index) {
             Some(purged) => Err(io::Error::other(format!(
                 "the log is purged up to entry {}, but the engine only has entries up to {durable_index}",
                 purged.index
@@ -99,10 +95,7 @@ impl LogStore {
 }
 
 fn decode(entries: Vec<LogEntry>) -> Result<Vec<Entry>, io::Error> {
-    entries
-        .into_iter()
-        .map(|e| types::decode_entry(e.term, e.index, e.payload))
-        .collect()
+    entries.into_iter().map(|e| types::decode_entry(e.term, e.index, e.payload)).collect()
 }
 
 /// A callback that hands the result of a sync to an awaiting task.
@@ -169,12 +162,8 @@ impl RaftLogReader<Consensus> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = self.bounds(range);
-        let chunks = Chunks {
-            store: self.clone(),
-            next: start,
-            end,
-            ready: Vec::new().into_iter(),
-        };
+        let chunks =
+            Chunks { store: self.clone(), next: start, end, ready: Vec::new().into_iter() };
         futures::stream::iter(chunks)
     }
 
@@ -182,10 +171,7 @@ impl RaftLogReader<Consensus> for LogStore {
         // openraft restores the lease of a committed vote.
         let keeps_lease = !is_planted(Bug::LeaseReads);
         let stored = self.log.vote().map(vote_from_disk);
-        Ok(stored.map(|vote| Vote {
-            committed: vote.committed && keeps_lease,
-            ..vote
-        }))
+        Ok(stored.map(|vote| Vote { committed: vote.committed && keeps_lease, ..vote }))
     }
 }
 
@@ -222,10 +208,7 @@ impl RaftLogStorage<Consensus> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<Consensus>, io::Error> {
         let last_purged_log_id = self.log.purged().map(log_id_from_disk);
         let last_log_id = self.log.last().map(log_id_from_disk);
-        Ok(LogState {
-            last_purged_log_id,
-            last_log_id,
-        })
+        Ok(LogState { last_purged_log_id, last_log_id })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -233,8 +216,7 @@ impl RaftLogStorage<Consensus> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.voted_term
-            .fetch_max(vote_to_disk(vote).term, Ordering::Release);
+        self.voted_term.fetch_max(vote_to_disk(vote).term, Ordering::Release);
         if is_planted(Bug::ForgetVotes) {
             return Ok(());
         }
@@ -244,8 +226,7 @@ impl RaftLogStorage<Consensus> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.log
-            .save_committed(committed.as_ref().map(log_id_to_disk));
+        self.log.save_committed(committed.as_ref().map(log_id_to_disk));
         Ok(())
     }
 

@@ -175,10 +175,7 @@ impl RaftNetworkFactory<Consensus> for NetworkFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
-        Network {
-            sends_heartbeats: true,
-            ..self.network(target)
-        }
+        Network { sends_heartbeats: true, ..self.network(target) }
     }
 }
 
@@ -231,9 +228,7 @@ impl Network {
         timeout: Duration,
     ) -> Result<Body, CallError> {
         let to = (self.target, self.generation);
-        self.calls
-            .call_replica(to, class, self.range.0, body, timeout)
-            .await
+        self.calls.call_replica(to, class, self.range.0, body, timeout).await
     }
 
     /// Like [`Network::call`], for data: see [`Calls::transfer`].
@@ -244,9 +239,7 @@ impl Network {
         timeout: Duration,
     ) -> Result<Body, CallError> {
         let to = (self.target, self.generation);
-        self.calls
-            .transfer(to, class, self.range.0, body, timeout)
-            .await
+        self.calls.transfer(to, class, self.range.0, body, timeout).await
     }
 
     pub(super) async fn append(
@@ -268,9 +261,7 @@ impl Network {
         let (previous, last) = (request.prev_log_id, request.last_log_id());
         let request = append_to_wire(&request);
         let committed = request.committed.map_or(0, |id| id.index);
-        self.replication
-            .sent_commit_index
-            .fetch_max(committed, Ordering::SeqCst);
+        self.replication.sent_commit_index.fetch_max(committed, Ordering::SeqCst);
         let bytes: usize = request.entries.iter().map(|e| e.payload.len()).sum();
         let write_time = Duration::from_millis((bytes / APPEND_BYTES_PER_MILLISECOND) as u64);
         let body = Body::Append(request);
@@ -278,21 +269,17 @@ impl Network {
         let response = if self.sends_heartbeats {
             self.call(Class::Consensus, body, timeout).await
         } else {
-            self.transfer(Class::Consensus, body, timeout + write_time)
-                .await
+            self.transfer(Class::Consensus, body, timeout + write_time).await
         };
         match response {
             Ok(Body::AppendResponse(response)) => {
                 self.congestion.record(sent_at.elapsed());
                 if bytes > 0 {
                     let is_congested = self.congestion.is_congested();
-                    self.replication
-                        .is_congested
-                        .store(is_congested, Ordering::Relaxed);
+                    self.replication.is_congested.store(is_congested, Ordering::Relaxed);
                 }
                 let has_subscribers = response.is_followed;
-                self.has_subscribers
-                    .store(has_subscribers, Ordering::Relaxed);
+                self.has_subscribers.store(has_subscribers, Ordering::Relaxed);
                 self.replication.record_report(self.target, &response);
                 append_result_from_wire(&response, previous, last)
             }
@@ -357,11 +344,7 @@ pub(crate) fn append_result_to_wire(result: &AppendResult<Consensus>) -> wire::A
         Err(AppendError::Conflict { .. }) => (Kind::Conflict, None),
         Err(AppendError::HigherVote(vote)) => (Kind::HigherVote, Some(vote_to_wire(vote))),
     };
-    wire::AppendResponse {
-        kind: kind.into(),
-        vote,
-        ..wire::AppendResponse::default()
-    }
+    wire::AppendResponse { kind: kind.into(), vote, ..wire::AppendResponse::default() }
 }
 
 /// Interprets the response to a request for the entries after `previous`, up to `last`.
@@ -379,9 +362,9 @@ fn append_result_from_wire(
                 .ok_or_else(|| unreachable_error("conflict at the start of the log"))?,
             hint: None,
         }),
-        Kind::HigherVote => Err(AppendError::HigherVote(vote_from_wire(
-            &response.vote.unwrap_or_default(),
-        ))),
+        Kind::HigherVote => {
+            Err(AppendError::HigherVote(vote_from_wire(&response.vote.unwrap_or_default())))
+        }
     })
 }
 
@@ -406,10 +389,7 @@ pub(crate) fn vote_request_from_wire(
     own_vote: &Vote,
 ) -> VoteRequest<Consensus> {
     let vote = request.vote.unwrap_or_default();
-    let leader = wire::Vote {
-        committed: true,
-        ..vote_to_wire(own_vote)
-    };
+    let leader = wire::Vote { committed: true, ..vote_to_wire(own_vote) };
     let is_transfer = request.leadership_transfer && vote.term.checked_sub(1) == Some(leader.term);
     VoteRequest {
         vote: vote_from_wire(&vote),
@@ -492,19 +472,10 @@ impl RaftNetworkV2<Consensus> for Network {
         let term = vote_to_wire(&request.vote).term;
         election.lock().record_candidacy(term, request.last_log_id);
         let body = Body::Vote(vote_request_to_wire(&request, false));
-        match self
-            .call(
-                Class::Consensus,
-                body,
-                pace::scale_timeout(option.hard_ttl()),
-            )
-            .await
-        {
+        match self.call(Class::Consensus, body, pace::scale_timeout(option.hard_ttl())).await {
             Ok(Body::VoteResponse(response)) => {
                 let response = vote_response_from_wire(&response);
-                election
-                    .lock()
-                    .record_response(self.target, response.last_log_id);
+                election.lock().record_response(self.target, response.last_log_id);
                 Ok(response)
             }
             other => Err(unexpected(other)),
@@ -517,14 +488,7 @@ impl RaftNetworkV2<Consensus> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Consensus>, RPCError<Consensus>> {
         let body = Body::Vote(vote_request_to_wire(&request, true));
-        match self
-            .call(
-                Class::Consensus,
-                body,
-                pace::scale_timeout(option.hard_ttl()),
-            )
-            .await
-        {
+        match self.call(Class::Consensus, body, pace::scale_timeout(option.hard_ttl())).await {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
                 response.granted &= !self.replication.tiebreak.is_yielding(term);
@@ -558,14 +522,7 @@ impl RaftNetworkV2<Consensus> for Network {
             to: *request.to_node_id(),
             last: request.last_log_id().map(log_id_to_wire),
         });
-        match self
-            .call(
-                Class::Consensus,
-                body,
-                pace::scale_timeout(option.hard_ttl()),
-            )
-            .await
-        {
+        match self.call(Class::Consensus, body, pace::scale_timeout(option.hard_ttl())).await {
             Ok(Body::TransferLeaderResponse(response)) if response.accepted => Ok(Ok(())),
             Ok(Body::TransferLeaderResponse(response)) => Err(unreachable_error(&response.problem)),
             other => Err(unexpected(other)),

@@ -127,11 +127,7 @@ impl Pace {
 
     fn stretch(&self) -> f64 {
         let stretch = f64::from_bits(self.stretch.load(Ordering::Relaxed));
-        if self.is_idle.load(Ordering::Relaxed) {
-            stretch * IDLE_STRETCH
-        } else {
-            stretch
-        }
+        if self.is_idle.load(Ordering::Relaxed) { stretch * IDLE_STRETCH } else { stretch }
     }
 
     /// Scales a configured duration.
@@ -185,8 +181,7 @@ pub(crate) fn scale_sleep(duration: Duration) -> Duration {
 
 /// Scales and extends an openraft RPC timeout for the current task.
 pub(crate) fn scale_timeout(duration: Duration) -> Duration {
-    PACE.try_with(|pace| pace.stretched(duration) + pace.rpc_margin())
-        .unwrap_or(duration)
+    PACE.try_with(|pace| pace.stretched(duration) + pace.rpc_margin()).unwrap_or(duration)
 }
 
 /// openraft's instant type. Durations added to it are scaled by the current task's pace.
@@ -241,11 +236,7 @@ impl Sub for PacedInstant {
     fn sub(self, earlier: Self) -> Duration {
         let elapsed = self.0 - earlier.0;
         let stretch = current_stretch();
-        if stretch > 1.0 {
-            elapsed.div_f64(stretch)
-        } else {
-            elapsed
-        }
+        if stretch > 1.0 { elapsed.div_f64(stretch) } else { elapsed }
     }
 }
 
@@ -263,10 +254,7 @@ impl RoundTrips {
     /// Records the RTT of heartbeat `echo`. Messages queued during a partition arrive in a burst, or echo the
     /// same heartbeat many times, and count as one sample.
     pub(crate) fn record(&mut self, round_trip: Duration, echo: u64) {
-        if self
-            .last
-            .is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN)
-        {
+        if self.last.is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN) {
             return;
         }
         self.last = Some((echo, tokio::time::Instant::now()));
@@ -343,11 +331,7 @@ mod tests {
         let pace = Arc::new(Pace::default());
         pace.update(ms(120), ms(200), ms(60));
         let started = PacedInstant::now();
-        assert_eq!(
-            (started + ms(100)).0 - started.0,
-            ms(100),
-            "unscaled outside a paced task"
-        );
+        assert_eq!((started + ms(100)).0 - started.0, ms(100), "unscaled outside a paced task");
         with_pace(pace.clone(), async {
             assert_eq!((started + ms(100)).0 - started.0, ms(200));
             assert_eq!((started + ms(100)) - started, ms(100));
@@ -375,9 +359,7 @@ mod tests {
     async fn sleep_stretch_is_capped() {
         let pace = Arc::new(Pace::default());
         pace.update(ms(3_000), ms(3_000), ms(60));
-        let pauses = with_pace(pace, async {
-            (scale_sleep(ms(10)), scale_sleep(ms(1_000)))
-        });
+        let pauses = with_pace(pace, async { (scale_sleep(ms(10)), scale_sleep(ms(1_000))) });
         assert_eq!(pauses.await, (ms(500), ms(2_000)));
     }
 
@@ -408,17 +390,9 @@ mod tests {
         let mut samples = RoundTrips::default();
         record_heartbeats(&mut samples, 0..10, 5).await;
         (10..50).for_each(|echo| samples.record(ms(3_000), echo));
-        assert_eq!(
-            samples.median(),
-            Some(ms(5)),
-            "a burst counts as one sample"
-        );
+        assert_eq!(samples.median(), Some(ms(5)), "a burst counts as one sample");
         record_heartbeats(&mut samples, [50; 40], 3_000).await;
-        assert_eq!(
-            samples.median(),
-            Some(ms(5)),
-            "repeated echoes count as one sample"
-        );
+        assert_eq!(samples.median(), Some(ms(5)), "repeated echoes count as one sample");
     }
 
     #[test]

@@ -38,11 +38,7 @@ impl Election {
     /// Records that this replica is requesting votes.
     pub(super) fn record_candidacy(&mut self, term: u64, own_last: Option<LogId>) {
         if term > self.term {
-            *self = Election {
-                term,
-                own_last,
-                voter_last: BTreeMap::new(),
-            };
+            *self = Election { term, own_last, voter_last: BTreeMap::new() };
         }
     }
 
@@ -85,11 +81,7 @@ impl Network {
         if request.entries.is_empty() {
             return Ok(false);
         }
-        let likely_match = self
-            .replication
-            .election
-            .lock()
-            .likely_match(term, self.target);
+        let likely_match = self.replication.election.lock().likely_match(term, self.target);
         let Some(likely_match) = likely_match.filter(|it| it.index >= last.index + SKIPPED_MIN)
         else {
             return Ok(false);

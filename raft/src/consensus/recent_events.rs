@@ -62,10 +62,7 @@ impl Event {
 
     /// The position just after this event.
     pub fn position(&self) -> EventPosition {
-        EventPosition {
-            revision: self.revision,
-            key: Some(self.key.clone()),
-        }
+        EventPosition { revision: self.revision, key: Some(self.key.clone()) }
     }
 }
 
@@ -81,10 +78,7 @@ pub struct EventPosition {
 impl EventPosition {
     /// The position after all events of a revision.
     pub const fn after(revision: Revision) -> EventPosition {
-        EventPosition {
-            revision,
-            key: None,
-        }
+        EventPosition { revision, key: None }
     }
 
     /// Whether the given event comes after this position.
@@ -139,11 +133,7 @@ pub struct EventFilter<'a> {
 impl EventFilter<'_> {
     /// Whether an event passes the filter.
     pub fn matches(&self, key: &[u8], is_delete: bool) -> bool {
-        let is_excluded = if is_delete {
-            self.no_deletes
-        } else {
-            self.no_puts
-        };
+        let is_excluded = if is_delete { self.no_deletes } else { self.no_puts };
         !is_excluded && self.interval.contains(key)
     }
 }
@@ -194,11 +184,8 @@ impl Window {
 
     /// Frees the window if it has had no subscriber for the linger time.
     fn free_if_unused(&mut self, now: Instant) {
-        let linger = if self.has_backup_reader {
-            LINGER * BACKUP_WINDOW_FACTOR.into()
-        } else {
-            LINGER
-        };
+        let linger =
+            if self.has_backup_reader { LINGER * BACKUP_WINDOW_FACTOR.into() } else { LINGER };
         let lingered = |left: Instant| now.saturating_duration_since(left) >= linger;
         if self.is_active && self.left_at.is_some_and(lingered) {
             self.is_active = false;
@@ -219,15 +206,11 @@ impl Window {
         }
         self.end = self.end.max(end);
         debug_assert!(
-            self.events
-                .back()
-                .is_none_or(|event| event.revision <= self.end),
+            self.events.back().is_none_or(|event| event.revision <= self.end),
             "a range is complete only up to its oldest reservation: watches must see no later event"
         );
         debug_assert!(
-            self.withheld
-                .first()
-                .is_none_or(|event| event.revision > end),
+            self.withheld.first().is_none_or(|event| event.revision > end),
             "the window of recent events has every event up to its end: none may be withheld"
         );
         while self.events.len() > events_max || (self.bytes > bytes_max && self.events.len() > 1) {
@@ -262,11 +245,7 @@ impl Window {
         let first_withheld = self.withheld.partition_point(|event| event.revision <= end);
         let later = self.withheld.split_off(first_withheld);
         let events_out = std::mem::replace(&mut self.withheld, later);
-        if let Some(last) = self
-            .withheld
-            .last()
-            .filter(|_| self.withheld.len() > withheld_max)
-        {
+        if let Some(last) = self.withheld.last().filter(|_| self.withheld.len() > withheld_max) {
             let closed = last.revision;
             self.restart(closed, end);
             return Vec::new();
@@ -278,19 +257,14 @@ impl Window {
         if !self.is_active || from.complete_revision() < self.start {
             return WindowRead::Behind;
         }
-        let first = self
-            .events
-            .partition_point(|event| !from.is_before(event.revision, &event.key));
+        let first =
+            self.events.partition_point(|event| !from.is_before(event.revision, &event.key));
         let mut found = Vec::new();
         let (mut position, mut bytes) = (from.clone(), 0);
         for (examined, event) in self.events.iter().skip(first).enumerate() {
             let is_full = found.len() >= filter.events_max || bytes >= filter.bytes_max;
             if is_full || examined >= EXAMINED_MAX {
-                return WindowRead::Events {
-                    events: found,
-                    position,
-                    more: true,
-                };
+                return WindowRead::Events { events: found, position, more: true };
             }
             position = event.position();
             if filter.matches(&event.key, event.version.is_none()) {
@@ -301,11 +275,7 @@ impl Window {
         let end = EventPosition::after(self.end);
         WindowRead::Events {
             events: found,
-            position: if from.complete_revision() < self.end {
-                end
-            } else {
-                from.clone()
-            },
+            position: if from.complete_revision() < self.end { end } else { from.clone() },
             more: false,
         }
     }
@@ -335,10 +305,7 @@ impl Default for EventBudget {
 impl EventBudget {
     /// Creates a budget with `events_max` events per range.
     pub(crate) fn new(events_max: usize) -> EventBudget {
-        EventBudget {
-            events_max,
-            bytes: Arc::default(),
-        }
+        EventBudget { events_max, bytes: Arc::default() }
     }
 }
 
@@ -366,23 +333,13 @@ impl EventFeed {
             let all = self.budget.bytes.load(Memory::Relaxed);
             let is_over_budget = all > WINDOWS_BYTES_MAX;
             let can_enlarge = window.has_backup_reader && all < WINDOWS_BYTES_MAX / 2;
-            let factor = if can_enlarge {
-                BACKUP_WINDOW_FACTOR.into()
-            } else {
-                1
-            };
-            let bytes_max = if is_over_budget {
-                WINDOW_BYTES_OVER_BUDGET
-            } else {
-                WINDOW_BYTES_MAX
-            };
+            let factor = if can_enlarge { BACKUP_WINDOW_FACTOR.into() } else { 1 };
+            let bytes_max =
+                if is_over_budget { WINDOW_BYTES_OVER_BUDGET } else { WINDOW_BYTES_MAX };
             window.push(
                 events,
                 end,
-                (
-                    self.budget.events_max.saturating_mul(factor),
-                    bytes_max * factor,
-                ),
+                (self.budget.events_max.saturating_mul(factor), bytes_max * factor),
             );
         });
     }
@@ -422,9 +379,7 @@ impl EventFeed {
         let after = window.bytes;
         drop(window);
         // Wrapping arithmetic also handles a decrease.
-        self.budget
-            .bytes
-            .fetch_add(after.wrapping_sub(before), Memory::Relaxed);
+        self.budget.bytes.fetch_add(after.wrapping_sub(before), Memory::Relaxed);
     }
 }
 
@@ -502,12 +457,8 @@ mod tests {
     use super::*;
 
     fn event(revision: u64, key: &'static str) -> Event {
-        let version = Version {
-            revision,
-            expiry: None,
-            value: Bytes::from_static(b"v"),
-            causal: None,
-        };
+        let version =
+            Version { revision, expiry: None, value: Bytes::from_static(b"v"), causal: None };
         Event {
             author: Author::NONE,
             key: Bytes::from_static(key.as_bytes()),
@@ -517,10 +468,7 @@ mod tests {
     }
 
     fn delete(revision: u64, key: &'static str) -> Event {
-        Event {
-            version: None,
-            ..event(revision, key)
-        }
+        Event { version: None, ..event(revision, key) }
     }
 
     fn window(events: Vec<Event>, end: u64) -> Window {
@@ -559,12 +507,7 @@ mod tests {
     ) -> Option<(Vec<String>, EventPosition)> {
         let mut names = Vec::new();
         loop {
-            let WindowRead::Events {
-                events,
-                position,
-                more,
-            } = window.read(&from, filter)
-            else {
+            let WindowRead::Events { events, position, more } = window.read(&from, filter) else {
                 return None;
             };
             let name = |e: &Event| format!("{}{}", e.revision, String::from_utf8_lossy(&e.key));
@@ -599,18 +542,9 @@ mod tests {
         let window = window(vec![event(11, "a"), delete(12, "a"), event(13, "b")], 13);
         let interval = KeyInterval::with_prefix(b"b");
         let only = |wanted| all(&window, at(10, None), wanted).unwrap().0;
-        let puts = EventFilter {
-            no_deletes: true,
-            ..filter(9)
-        };
-        let deletes = EventFilter {
-            no_puts: true,
-            ..filter(9)
-        };
-        let prefix = EventFilter {
-            interval: &interval,
-            ..filter(9)
-        };
+        let puts = EventFilter { no_deletes: true, ..filter(9) };
+        let deletes = EventFilter { no_puts: true, ..filter(9) };
+        let prefix = EventFilter { interval: &interval, ..filter(9) };
         assert_eq!(only(puts), ["11a", "13b"]);
         assert_eq!(only(deletes), ["12a"]);
         assert_eq!(only(prefix), ["13b"]);
@@ -652,10 +586,7 @@ mod tests {
         // A restarted window has no earlier events.
         window.add_subscriber(Revision(12), Revision(12));
         assert_eq!(all(&window, at(11, None), filter(9)), None);
-        assert_eq!(
-            all(&window, at(12, None), filter(9)),
-            Some((vec![], at(12, None)))
-        );
+        assert_eq!(all(&window, at(12, None), filter(9)), Some((vec![], at(12, None))));
     }
 
     #[test]
@@ -671,18 +602,11 @@ mod tests {
         assert_eq!(events_out.1, at(17, None));
         // All in one batch, then a window that starts while a transaction is prepared.
         window.push(vec![event(20, "a"), event(19, "b")], Revision(20), MAX);
-        assert_eq!(
-            all(&window, at(17, None), filter(9)).unwrap().0,
-            ["19b", "20a"]
-        );
+        assert_eq!(all(&window, at(17, None), filter(9)).unwrap().0, ["19b", "20a"]);
         let mut late = Window::default();
         late.add_subscriber(Revision(30), Revision(25));
         late.push(vec![event(28, "a"), event(31, "b")], Revision(31), MAX);
-        assert_eq!(
-            all(&late, at(25, None), filter(9)),
-            None,
-            "must be read from history"
-        );
+        assert_eq!(all(&late, at(25, None), filter(9)), None, "must be read from history");
         assert_eq!(all(&late, at(30, None), filter(9)).unwrap().0, ["31b"]);
         // Withheld events that exceed the window's capacity must be read from history.
         let many = (40..50).map(|revision| event(revision, "a")).collect();
@@ -703,10 +627,7 @@ mod tests {
             };
             events[1..].iter().map(name).collect::<Vec<_>>()
         };
-        assert_eq!(
-            events_out(vec![event(2, "b"), event(2, "a")], true),
-            ["+a", "+b"]
-        );
+        assert_eq!(events_out(vec![event(2, "b"), event(2, "a")], true), ["+a", "+b"]);
         let twice = vec![event(2, "a"), event(2, "b"), event(2, "a")];
         assert_eq!(events_out(twice, true), ["+a", "+b"]);
         let gone = vec![event(2, "a"), delete(2, "a"), delete(2, "b")];

@@ -68,9 +68,7 @@ impl SnapshotData {
         position: Position,
     ) -> Result<SnapshotData, EngineError> {
         match table.export() {
-            Ok(export) => Ok(SnapshotData::Outgoing(Arc::new(Outgoing::new(
-                position, export,
-            )))),
+            Ok(export) => Ok(SnapshotData::Outgoing(Arc::new(Outgoing::new(position, export)))),
             Err(EngineError::Ended { .. }) => Ok(SnapshotData::Ended),
             Err(error) => Err(error),
         }
@@ -92,24 +90,14 @@ struct OutgoingState {
 
 impl std::fmt::Debug for Outgoing {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Outgoing")
-            .field("id", &self.id)
-            .finish_non_exhaustive()
+        f.debug_struct("Outgoing").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
 impl Outgoing {
     pub(crate) fn new(position: Position, export: Export) -> Outgoing {
         let id = format!("{}-{}", position.term, position.index);
-        Outgoing {
-            position,
-            id,
-            state: Mutex::new(OutgoingState {
-                export,
-                next: 0,
-                last: None,
-            }),
-        }
+        Outgoing { position, id, state: Mutex::new(OutgoingState { export, next: 0, last: None }) }
     }
 
     /// The log position that the snapshot covers.
@@ -129,10 +117,7 @@ impl Outgoing {
             return Ok(state.last.clone());
         }
         if number != state.next {
-            return Err(SnapshotError::OutOfOrder {
-                requested: number,
-                expected: state.next,
-            });
+            return Err(SnapshotError::OutOfOrder { requested: number, expected: state.next });
         }
         let chunk = state.export.next().transpose()?;
         state.next += 1;
@@ -183,12 +168,7 @@ impl Spool {
         if !file.is_empty()? {
             file.set_len(0)?;
         }
-        Ok(Spool {
-            disk,
-            path,
-            file,
-            state: Mutex::default(),
-        })
+        Ok(Spool { disk, path, file, state: Mutex::default() })
     }
 
     /// Appends chunk `number` if it is the next one. Returns the number of the next expected chunk.
@@ -224,9 +204,7 @@ impl Spool {
                 return None;
             }
             let read = self.read(offset);
-            offset = read
-                .as_ref()
-                .map_or(total, |data| offset + LENGTH_BYTES + data.len() as u64);
+            offset = read.as_ref().map_or(total, |data| offset + LENGTH_BYTES + data.len() as u64);
             Some(read.map_err(|source| EngineError::Io {
                 action: "read a snapshot's spool file",
                 source: Arc::new(source),
@@ -239,9 +217,7 @@ impl Spool {
         self.file.read_at(&mut length, offset)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > CHUNK_BYTES_MAX {
-            return Err(std::io::Error::other(format!(
-                "snapshot chunk too large: {length} bytes"
-            )));
+            return Err(std::io::Error::other(format!("snapshot chunk too large: {length} bytes")));
         }
         let mut data = vec![0; length];
         self.file.read_at(&mut data, offset + LENGTH_BYTES)?;

@@ -30,9 +30,7 @@ impl Network {
     ) -> Result<SnapshotResponse<Consensus>, StreamingError<Consensus>> {
         let is_near = |id: &u64| {
             node_of(*id) != self.target
-                && self
-                    .distances
-                    .are_in_same_remote_region(node_of(*id), self.target)
+                && self.distances.are_in_same_remote_region(node_of(*id), self.target)
         };
         let near = snapshot.meta.last_membership.voter_ids().filter(is_near);
         let sender = near.max_by_key(|id| self.replication.match_index(node_of(*id)));
@@ -55,10 +53,8 @@ impl Network {
             attempt: self.calls.next_id(),
         };
         loop {
-            let (to, body) = (
-                (node_of(sender), generation_of(sender)),
-                Body::SendSnapshot(request),
-            );
+            let (to, body) =
+                ((node_of(sender), generation_of(sender)), Body::SendSnapshot(request));
             match self
                 .calls
                 .call_replica(to, Class::Consensus, self.range.0, body, DELEGATE_TIMEOUT)

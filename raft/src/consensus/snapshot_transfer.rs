@@ -100,16 +100,9 @@ impl OutgoingTransfer<'_> {
         number: u64,
     ) -> Result<Option<wire::SnapshotResponse>, StreamingError<Consensus>> {
         let chunk = self.chunk(number).map_err(|e| unreachable(&e))?;
-        self.network
-            .distances
-            .throttle(self.network.target, chunk.data.len())
-            .await;
+        self.network.distances.throttle(self.network.target, chunk.data.len()).await;
         let body = Body::Snapshot(Box::new(chunk));
-        match self
-            .network
-            .transfer(Class::Bulk, body, CHUNK_TIMEOUT)
-            .await
-        {
+        match self.network.transfer(Class::Bulk, body, CHUNK_TIMEOUT).await {
             Ok(Body::SnapshotResponse(response)) => {
                 self.last_response_at = Instant::now();
                 Ok(Some(response))
@@ -134,10 +127,7 @@ impl OutgoingTransfer<'_> {
         let position = self.export.position();
         Ok(wire::SnapshotChunk {
             vote: Some(vote_to_wire(&self.vote)),
-            last: Some(wire::LogId {
-                term: position.term,
-                index: position.index,
-            }),
+            last: Some(wire::LogId { term: position.term, index: position.index }),
             membership: Some(self.membership.clone()),
             snapshot_id: self.attempt.clone(),
             number,

@@ -73,11 +73,7 @@ impl<'a> StagedStore<'a> {
         let Some(mut events) = self.events.take() else {
             return Ok(());
         };
-        let changes = self
-            .entry_changes
-            .iter()
-            .map(change_to_event)
-            .collect::<Vec<_>>();
+        let changes = self.entry_changes.iter().map(change_to_event).collect::<Vec<_>>();
         let existed = |key: &Bytes| {
             // Read the state before this entry: its own changes are not visible yet.
             self.publish();
@@ -114,29 +110,20 @@ impl<'a> StagedStore<'a> {
     /// Makes the changes of all completed entries visible.
     pub(super) fn publish(&mut self) {
         if let Some(position) = self.position.take() {
-            self.table
-                .apply(position, std::mem::take(&mut self.completed));
+            self.table.apply(position, std::mem::take(&mut self.completed));
         }
     }
 }
 
 fn change_to_event(change: &Change) -> Event {
     match change {
-        Change::Put {
-            key,
-            version,
-            author,
-        } => Event {
+        Change::Put { key, version, author } => Event {
             author: *author,
             key: key.clone(),
             revision: Revision(version.revision),
             version: Some(version.clone()),
         },
-        Change::Delete {
-            key,
-            revision,
-            author,
-        } => Event {
+        Change::Delete { key, revision, author } => Event {
             author: *author,
             key: key.clone(),
             revision: Revision(*revision),
@@ -167,11 +154,7 @@ impl StagedStore<'_> {
 
 impl Store for StagedStore<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
-        match self
-            .entry_changes_by_key
-            .get(key)
-            .and_then(|at| self.entry_changes.get(*at))
-        {
+        match self.entry_changes_by_key.get(key).and_then(|at| self.entry_changes.get(*at)) {
             Some(Change::Put { version, .. }) => return Ok(Some(version.clone())),
             Some(Change::Delete { .. }) => return Ok(None),
             None => self.publish(),
@@ -253,23 +236,13 @@ impl Store for StagedStore<'_> {
 
     fn put(&mut self, key: Bytes, version: Version) {
         self.io_bytes += key.len() + version.bytes();
-        self.entry_changes_by_key
-            .insert(key.clone(), self.entry_changes.len());
-        self.entry_changes.push(Change::Put {
-            key,
-            version,
-            author: self.author,
-        });
+        self.entry_changes_by_key.insert(key.clone(), self.entry_changes.len());
+        self.entry_changes.push(Change::Put { key, version, author: self.author });
     }
 
     fn delete(&mut self, key: Bytes, revision: Revision) {
-        self.entry_changes_by_key
-            .insert(key.clone(), self.entry_changes.len());
-        self.entry_changes.push(Change::Delete {
-            key,
-            author: self.author,
-            revision: revision.0,
-        });
+        self.entry_changes_by_key.insert(key.clone(), self.entry_changes.len());
+        self.entry_changes.push(Change::Delete { key, author: self.author, revision: revision.0 });
     }
 
     fn collect_below(&mut self, floor: Revision) {
@@ -309,19 +282,11 @@ mod tests {
         let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
         let put = |number| Change::Put {
             key: key(number),
-            version: Version {
-                revision: 1,
-                expiry: None,
-                value: Bytes::new(),
-                causal: None,
-            },
+            version: Version { revision: 1, expiry: None, value: Bytes::new(), causal: None },
             author: Author::NONE,
         };
-        let delete = |number| Change::Delete {
-            key: key(number),
-            revision: 2,
-            author: Author::NONE,
-        };
+        let delete =
+            |number| Change::Delete { key: key(number), revision: 2, author: Author::NONE };
         let at = |index| Position { term: 1, index };
         table.apply(at(1), (0..DELETED + 3).map(put).collect());
         table.apply(at(2), (0..DELETED).map(delete).collect());

@@ -217,23 +217,17 @@ impl RangeMachine {
 
     /// Applies planted bugs to a command.
     fn apply_planted_bugs(&self, machine: &Machine, command: &mut Command) {
-        if let (true, Some(command::Operation::Expire(expire)), Some(clock)) = (
-            is_planted(Bug::ExpireByOwnClock),
-            &mut command.operation,
-            &self.clock,
-        ) {
+        if let (true, Some(command::Operation::Expire(expire)), Some(clock)) =
+            (is_planted(Bug::ExpireByOwnClock), &mut command.operation, &self.clock)
+        {
             expire.items.retain(|item| item.at <= clock.local_now().0);
         }
-        if let (true, Some(command::Operation::LeaseRenew(renew)), Some(clock)) = (
-            is_planted(Bug::RenewByOwnClock),
-            &mut command.operation,
-            &self.clock,
-        ) {
+        if let (true, Some(command::Operation::LeaseRenew(renew)), Some(clock)) =
+            (is_planted(Bug::RenewByOwnClock), &mut command.operation, &self.clock)
+        {
             let now = clock.local_now().0;
             let is_expired = |lease: &Lease| lease.renewed.0 + lease.ttl <= now;
-            renew
-                .ids
-                .retain(|id| !machine.leases().get(LeaseId(*id)).is_some_and(is_expired));
+            renew.ids.retain(|id| !machine.leases().get(LeaseId(*id)).is_some_and(is_expired));
         }
     }
 
@@ -245,9 +239,7 @@ impl RangeMachine {
     fn reload(&mut self) -> Result<(), io::Error> {
         let table = &self.shared.table;
         let stored = table.meta_scan(b"").map_err(io::Error::other)?;
-        let membership = stored
-            .iter()
-            .find(|(name, _)| name.as_ref() == META_MEMBERSHIP);
+        let membership = stored.iter().find(|(name, _)| name.as_ref() == META_MEMBERSHIP);
         self.membership = match membership {
             Some((_, value)) => {
                 let wire = wire::Membership::decode(value.clone()).map_err(io::Error::other)?;
@@ -283,10 +275,7 @@ impl RangeMachine {
         if let Some(clock) = &self.clock {
             clock.observe_revision(machine.closed().into());
         }
-        let (term, index) = self
-            .applied
-            .as_ref()
-            .map_or((0, 0), |id| (log_id_term(id), id.index));
+        let (term, index) = self.applied.as_ref().map_or((0, 0), |id| (log_id_term(id), id.index));
         let at = AppliedState {
             term,
             index,
@@ -314,10 +303,8 @@ impl RangeMachine {
         batch: &mut Vec<EntryResponder<Consensus>>,
     ) -> Result<(), io::Error> {
         let lease = self.shared.machine.lock().read_lease();
-        if let Some(remaining) = self
-            .lease_wait
-            .as_mut()
-            .and_then(|wait| wait.delay_before(lease, batch))
+        if let Some(remaining) =
+            self.lease_wait.as_mut().and_then(|wait| wait.delay_before(lease, batch))
         {
             tokio::time::sleep(remaining).await;
         }
@@ -382,17 +369,10 @@ impl RangeMachine {
                         self.closing_entries += 1;
                     }
                     if twice {
-                        let without_request_id = Command {
-                            client: 0,
-                            ..command.clone()
-                        };
-                        machine
-                            .apply(without_request_id, &mut store)
-                            .map_err(io::Error::other)?;
+                        let without_request_id = Command { client: 0, ..command.clone() };
+                        machine.apply(without_request_id, &mut store).map_err(io::Error::other)?;
                     }
-                    let results = responder
-                        .as_ref()
-                        .map_or(Results::Unwanted, |_| Results::Wanted);
+                    let results = responder.as_ref().map_or(Results::Unwanted, |_| Results::Wanted);
                     let applied = machine
                         .apply_for(results, command, &mut store)
                         .map_err(io::Error::other)?;
@@ -447,10 +427,7 @@ impl RangeMachine {
     /// Waits for a flush if `percent_max` of the memory is used. A slow follower, or a node replaying its log at
     /// startup, cannot apply backpressure by rejecting clients.
     async fn flush_if_full(&mut self, percent_max: usize) -> Result<(), io::Error> {
-        if let Some(applied) = self
-            .applied
-            .filter(|_| self.shared.table.must_wait(percent_max))
-        {
+        if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait(percent_max)) {
             self.freeze();
             let table = &self.shared.table;
             let waited = table.wait_for_memory(position(&applied), percent_max).await;
@@ -468,10 +445,7 @@ impl RangeMachine {
 }
 
 fn position(id: &LogId) -> Position {
-    Position {
-        term: log_id_term(id),
-        index: id.index,
-    }
+    Position { term: log_id_term(id), index: id.index }
 }
 
 impl RaftStateMachine<Consensus> for RangeMachine {
@@ -519,14 +493,11 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let imported = self
-            .shared
-            .table
-            .import_in_background(|table| match snapshot {
-                SnapshotData::Incoming(spool) => table.import(spool.chunks()),
-                SnapshotData::Outgoing(outgoing) => table.import(outgoing.chunks()),
-                SnapshotData::Ended => Err(EngineError::Ended { range: table.id() }),
-            });
+        let imported = self.shared.table.import_in_background(|table| match snapshot {
+            SnapshotData::Incoming(spool) => table.import(spool.chunks()),
+            SnapshotData::Outgoing(outgoing) => table.import(outgoing.chunks()),
+            SnapshotData::Ended => Err(EngineError::Ended { range: table.id() }),
+        });
         imported.await.map_err(io::Error::other)?;
         self.reload()?;
         if is_planted(Bug::SnapshotWithoutClock) {
@@ -550,10 +521,7 @@ impl RaftStateMachine<Consensus> for RangeMachine {
             && !self.shared.table.has_space_to_flush()
         {
             let (meta, snapshot) = (SnapshotMeta::clone(&meta), SnapshotData::Ended);
-            return Ok(meta
-                .last_log_id
-                .is_some()
-                .then_some(Snapshot { meta, snapshot }));
+            return Ok(meta.last_log_id.is_some().then_some(Snapshot { meta, snapshot }));
         }
         let Some(applied) = self.applied else {
             return Ok(None);
@@ -591,9 +559,6 @@ impl RaftSnapshotBuilder<Consensus> for FlushingSnapshotBuilder {
         }
         let covered = covered.unwrap_or_default();
         let snapshot = SnapshotData::from_table(&self.table, covered).map_err(io::Error::other)?;
-        Ok(Snapshot {
-            meta: self.meta.clone(),
-            snapshot,
-        })
+        Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }

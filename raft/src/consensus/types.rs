@@ -77,9 +77,7 @@ impl CommandBytes {
     pub fn encode(command: &wire::Command) -> CommandBytes {
         let mut buffer = Vec::with_capacity(1 + command.encoded_len());
         buffer.push(PAYLOAD_COMMAND);
-        command
-            .encode(&mut buffer)
-            .expect("encoding into a Vec cannot run out of space");
+        command.encode(&mut buffer).expect("encoding into a Vec cannot run out of space");
         CommandBytes(buffer.into())
     }
 
@@ -111,11 +109,7 @@ pub struct Reply {
 
 impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.applied.is_some() {
-            "applied"
-        } else {
-            "nothing"
-        })
+        f.write_str(if self.applied.is_some() { "applied" } else { "nothing" })
     }
 }
 
@@ -135,10 +129,7 @@ pub(crate) fn log_id_term(id: &LogId) -> u64 {
 }
 
 pub(crate) fn log_id_to_wire(id: &LogId) -> wire::LogId {
-    wire::LogId {
-        term: log_id_term(id),
-        index: id.index,
-    }
+    wire::LogId { term: log_id_term(id), index: id.index }
 }
 
 pub(crate) fn log_id_from_wire(id: &wire::LogId) -> LogId {
@@ -146,10 +137,7 @@ pub(crate) fn log_id_from_wire(id: &wire::LogId) -> LogId {
 }
 
 pub(crate) fn log_id_to_disk(id: &LogId) -> disk::LogId {
-    disk::LogId {
-        term: log_id_term(id),
-        index: id.index,
-    }
+    disk::LogId { term: log_id_term(id), index: id.index }
 }
 
 pub(crate) fn log_id_from_disk(id: disk::LogId) -> LogId {
@@ -181,34 +169,20 @@ pub(crate) fn vote_from_disk(vote: disk::Vote) -> Vote {
 }
 
 fn make_vote(term: u64, node: u64, committed: bool) -> Vote {
-    if committed {
-        Vote::new_committed(term, node)
-    } else {
-        Vote::new(term, node)
-    }
+    if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }
 
 pub(crate) fn membership_to_wire(stored: &StoredMembership) -> wire::Membership {
-    let (term, index) = stored
-        .log_id()
-        .as_ref()
-        .map_or((0, 0), |id| (log_id_term(id), id.index));
+    let (term, index) = stored.log_id().as_ref().map_or((0, 0), |id| (log_id_term(id), id.index));
     let configuration = plain_membership_to_wire(stored.membership());
-    wire::Membership {
-        term,
-        index,
-        present: stored.log_id().is_some(),
-        ..configuration
-    }
+    wire::Membership { term, index, present: stored.log_id().is_some(), ..configuration }
 }
 
 fn plain_membership_to_wire(membership: &Membership) -> wire::Membership {
     let voters = membership
         .get_joint_config()
         .iter()
-        .map(|set| wire::VoterSet {
-            nodes: set.iter().copied().collect(),
-        });
+        .map(|set| wire::VoterSet { nodes: set.iter().copied().collect() });
     wire::Membership {
         voters: voters.collect(),
         learners: membership.non_write_voter_ids().collect(),
@@ -222,11 +196,8 @@ pub(crate) fn membership_from_wire(wire: &wire::Membership) -> StoredMembership 
 }
 
 fn plain_membership_from_wire(wire: &wire::Membership) -> Membership {
-    let configuration: Vec<_> = wire
-        .voters
-        .iter()
-        .map(|set| set.nodes.iter().copied().collect())
-        .collect();
+    let configuration: Vec<_> =
+        wire.voters.iter().map(|set| set.nodes.iter().copied().collect()).collect();
     if configuration.is_empty() {
         return Membership::default();
     }

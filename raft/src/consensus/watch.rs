@@ -103,10 +103,7 @@ impl<T> Drop for Sender<T> {
 impl<T> Receiver<T> {
     fn new(shared: &Arc<Shared<T>>, seen_version: u64) -> Receiver<T> {
         shared.receivers.fetch_add(1, Ordering::SeqCst);
-        Receiver {
-            shared: shared.clone(),
-            seen_version,
-        }
+        Receiver { shared: shared.clone(), seen_version }
     }
 
     async fn wait_for_change(&mut self) -> Result<(), RecvError> {

@@ -278,10 +278,7 @@ mod tests {
     const MANY: u32 = 1_000_000;
 
     fn open(memory_bytes_max: usize) -> (WriteThrottle, RangeTable) {
-        let options = EngineOptions {
-            memory_bytes_max,
-            ..EngineOptions::default()
-        };
+        let options = EngineOptions { memory_bytes_max, ..EngineOptions::default() };
         let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
         let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
         (WriteThrottle::new(engine), table)
@@ -311,10 +308,7 @@ mod tests {
     }
 
     fn followers(followers_percent: u32) -> RangePressure {
-        RangePressure {
-            followers_percent,
-            is_draining: false,
-        }
+        RangePressure { followers_percent, is_draining: false }
     }
 
     /// How many sequential writes are admitted in one second.
@@ -372,10 +366,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_drain_delays_many_writers_without_rejecting_them() {
         let (backlog, _table) = open(EngineOptions::default().memory_bytes_max);
-        let draining = RangePressure {
-            is_draining: true,
-            ..RangePressure::default()
-        };
+        let draining = RangePressure { is_draining: true, ..RangePressure::default() };
         let started = Instant::now();
         let writer = async |_| {
             for _ in 0..10 {
@@ -390,10 +381,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_long_drain_rejects_no_small_writes() {
         let (backlog, table) = open(MEMORY_BYTES);
-        let draining = RangePressure {
-            is_draining: true,
-            ..RangePressure::default()
-        };
+        let draining = RangePressure { is_draining: true, ..RangePressure::default() };
         for _ in 0..30 {
             let deadline = Instant::now() + Duration::from_secs(5);
             assert!((0..500).all(|_| backlog.admit(350, draining, deadline).is_ok()));
@@ -422,24 +410,15 @@ mod tests {
             admitted.push(admitted_per_second(&backlog, followers(0)).await);
         }
         assert_eq!((admitted[0], admitted[4]), (MANY, 0), "{admitted:?}");
-        assert!(
-            admitted.is_sorted_by(|more, less| more > less),
-            "{admitted:?}"
-        );
-        assert!(
-            admitted[3] > 0,
-            "no write is rejected before memory is full"
-        );
+        assert!(admitted.is_sorted_by(|more, less| more > less), "{admitted:?}");
+        assert!(admitted[3] > 0, "no write is rejected before memory is full");
         // The disk has caught up.
         table.flush_all(vec![]).await.unwrap();
         assert_eq!(admitted_per_second(&backlog, followers(50)).await, MANY);
         // The followers needed for a majority also throttle writes.
         let held = admitted_per_second(&backlog, followers(100)).await;
         assert!(held > 0 && held < admitted[2], "{held} of {admitted:?}");
-        let draining = RangePressure {
-            is_draining: true,
-            ..RangePressure::default()
-        };
+        let draining = RangePressure { is_draining: true, ..RangePressure::default() };
         let drained = admitted_per_second(&backlog, draining).await;
         assert!(drained > 0 && drained < held / 2, "{drained} of {held}");
     }

@@ -67,9 +67,7 @@ impl PageBuilder {
         let event = Event {
             key: written.key.clone(),
             revision: Revision(written.revision),
-            version: (written.revision > after)
-                .then(|| written.version())
-                .flatten(),
+            version: (written.revision > after).then(|| written.version()).flatten(),
             author: written.author(),
         };
         self.bytes += event.bytes() + ROW_OVERHEAD_BYTES;
@@ -95,11 +93,7 @@ impl PageBuilder {
                 }
             })?;
             if let Some((key, revision)) = &mut found.next {
-                if found
-                    .events
-                    .last_key_value()
-                    .is_some_and(|((last, _), _)| last != key)
-                {
+                if found.events.last_key_value().is_some_and(|((last, _), _)| last != key) {
                     *revision = 0;
                 }
                 return Ok(found);
@@ -138,15 +132,11 @@ impl SharedState {
         };
         let floor = changes.above();
         if floor > through {
-            return Err(EngineError::BelowFloor {
-                asked: through,
-                floor,
-            });
+            return Err(EngineError::BelowFloor { asked: through, floor });
         }
         let PageBuilder { events, next, .. } = PageBuilder::scan(&changes, query).await?;
-        let (kept, new): (Vec<_>, Vec<_>) = events
-            .into_values()
-            .partition(|event| event.revision.0 <= after);
+        let (kept, new): (Vec<_>, Vec<_>) =
+            events.into_values().partition(|event| event.revision.0 <= after);
         let sweep = (after > 0 && floor > after).then(|| Sweep {
             start: sweep_boundary(&query.keys.start, query.first_revision()),
             end: match &next {
@@ -214,21 +204,10 @@ impl SharedState {
         query: PageQuery<'_>,
     ) -> Result<SavedPage, EngineError> {
         let mut page = SavedPage::default();
-        for Event {
-            key,
-            revision,
-            version,
-            author,
-        } in events
-        {
+        for Event { key, revision, version, author } in events {
             page.rows.push(SavedRow {
                 values: saved_values(&live_values(&key, version)?),
-                lease: self
-                    .machine
-                    .lock()
-                    .leases()
-                    .lease_at(&key, revision)
-                    .map_or(0, |id| id.0),
+                lease: self.machine.lock().leases().lease_at(&key, revision).map_or(0, |id| id.0),
                 key: key.slice(query.partitioning.prefix_bytes()..),
                 revision: revision.0,
                 author: author.0,
@@ -237,11 +216,7 @@ impl SharedState {
         }
         let (request, machine) = (query.request, self.machine.lock());
         page.etcd_revision = machine.etcd().map_or(0, |counter| counter.current());
-        if request
-            .from
-            .as_ref()
-            .is_none_or(|from| from.range != self.table.id())
-        {
+        if request.from.as_ref().is_none_or(|from| from.range != self.table.id()) {
             let granted_after = if request.all_leases { 0 } else { request.after };
             page.leases = machine.leases().saved(request.after, granted_after);
         }
@@ -287,18 +262,12 @@ impl Group {
         };
         let mut from = EventPosition::after(Revision(after));
         loop {
-            let WindowRead::Events {
-                events,
-                position,
-                more,
-            } = subscriber.read(&from, filter)
+            let WindowRead::Events { events, position, more } = subscriber.read(&from, filter)
             else {
                 return None;
             };
             found.extend(
-                events
-                    .into_iter()
-                    .filter(|event| query.matches(&event.key, event.revision.0)),
+                events.into_iter().filter(|event| query.matches(&event.key, event.revision.0)),
             );
             if position.complete_revision().0 >= through {
                 return Some(found);

@@ -65,11 +65,7 @@ pub struct ClaimGuard<'a> {
 impl ClaimGuard<'_> {
     /// The Raft term and deadline within which a check made under these claims is valid.
     pub fn check(&self) -> UniqueCheck {
-        UniqueCheck {
-            term: self.term,
-            until: self.until.0,
-            ..UniqueCheck::default()
-        }
+        UniqueCheck { term: self.term, until: self.until.0, ..UniqueCheck::default() }
     }
 
     /// Sets whether the write may still commit. If so, the claims outlive this guard.
@@ -112,18 +108,9 @@ impl Group {
         let mut table = self.claims.0.lock();
         table.next += 1;
         let number = table.next;
-        let numbered = claims
-            .iter()
-            .map(|claim| ((claim.clone(), number), attempt));
+        let numbered = claims.iter().map(|claim| ((claim.clone(), number), attempt));
         table.claims.extend(numbered);
-        Some(ClaimGuard {
-            group: self,
-            number,
-            claims,
-            term,
-            until,
-            is_in_flight: false,
-        })
+        Some(ClaimGuard { group: self, number, claims, term, until, is_in_flight: false })
     }
 
     /// Returns the claims and reservations made before this call, except those of the attempt `except`. Any
@@ -151,15 +138,7 @@ impl Group {
         let table = self.claims.0.lock();
         let is_claimed = |queried_claim: &Claim| {
             let key = Bytes::new();
-            let from = table.claims.range(
-                (
-                    Claim {
-                        key,
-                        ..queried_claim.clone()
-                    },
-                    0,
-                )..,
-            );
+            let from = table.claims.range((Claim { key, ..queried_claim.clone() }, 0)..);
             from.take_while(|((claim, _), _)| {
                 claim.index == queried_claim.index && claim.term == queried_claim.term
             })
@@ -172,11 +151,7 @@ impl Group {
         let machine = self.shared.machine.lock();
         Ok(PendingTerms {
             is_claimed,
-            reserved: machine
-                .transactions()
-                .reserved_puts(except)
-                .cloned()
-                .collect(),
+            reserved: machine.transactions().reserved_puts(except).cloned().collect(),
         })
     }
 

@@ -36,9 +36,7 @@ impl Group {
                 return Err(ReadError::NotLeader { hint: None });
             }
             Some(leader) => {
-                let body = Body::CloseAt(wire::CloseAt {
-                    revision: revision.0,
-                });
+                let body = Body::CloseAt(wire::CloseAt { revision: revision.0 });
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let group = (&self.raft, &*self.calls, self.range);
                 leader_calls::call_leader(group, leader, body, remaining).await?;
@@ -110,10 +108,7 @@ impl Group {
         deadline: Instant,
     ) -> Result<(), ReadError> {
         let operation = Some(command::Operation::Ceiling(revision.0));
-        let command = Command {
-            operation,
-            ..Command::default()
-        };
+        let command = Command { operation, ..Command::default() };
         match self.propose(command, deadline).await {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader { hint }) => Err(ReadError::NotLeader { hint }),

@@ -63,8 +63,7 @@ impl Group {
         let members = &metrics.committed_membership_config;
         let is_applied = members.nodes().any(|(id, _)| *id == self.id)
             && metrics.last_applied >= *members.log_id();
-        self.is_addition_applied
-            .fetch_or(is_applied, Ordering::Relaxed);
+        self.is_addition_applied.fetch_or(is_applied, Ordering::Relaxed);
         is_applied
     }
 
@@ -137,9 +136,8 @@ impl Group {
 
     /// Requests a flush of the applied state, without waiting for it to finish.
     pub async fn flush(&self) {
-        let frozen = self
-            .raft
-            .with_state_machine(|machine| Box::pin(async move { machine.freeze() }));
+        let frozen =
+            self.raft.with_state_machine(|machine| Box::pin(async move { machine.freeze() }));
         if let Err(error) = frozen.await {
             tracing::debug!(range = %self.range, %error, "failed to request a flush");
         }

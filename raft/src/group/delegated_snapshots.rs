@@ -32,9 +32,7 @@ impl Group {
         counts: wire::SendSnapshot,
     ) -> wire::SnapshotResponse {
         let mut transfers = self.delegated_transfers.0.lock();
-        if let Some(transfer) = transfers
-            .get(&counts.to)
-            .filter(|it| it.attempt == counts.attempt)
+        if let Some(transfer) = transfers.get(&counts.to).filter(|it| it.attempt == counts.attempt)
         {
             let outcome = transfer.outcome.get();
             let vote = outcome.and_then(|vote| vote.as_ref().map(vote_to_wire));
@@ -49,26 +47,18 @@ impl Group {
         let (group, task_outcome) = (self.clone(), outcome.clone());
         let task =
             tokio::spawn(async move { task_outcome.set(group.send_own_snapshot(counts).await) });
-        let transfer = DelegatedTransfer {
-            attempt: counts.attempt,
-            task: task.abort_handle(),
-            outcome,
-        };
+        let transfer =
+            DelegatedTransfer { attempt: counts.attempt, task: task.abort_handle(), outcome };
         if let Some(previous) = transfers.insert(counts.to, transfer) {
             previous.task.abort();
         }
-        wire::SnapshotResponse {
-            installing: true,
-            ..wire::SnapshotResponse::default()
-        }
+        wire::SnapshotResponse { installing: true, ..wire::SnapshotResponse::default() }
     }
 
     async fn send_own_snapshot(&self, counts: wire::SendSnapshot) -> Option<Vote> {
         let vote = counts.vote?;
-        let applied = self.wait_applied_until(
-            |at| at.index >= counts.index,
-            Instant::now() + DELEGATE_TIMEOUT,
-        );
+        let applied = self
+            .wait_applied_until(|at| at.index >= counts.index, Instant::now() + DELEGATE_TIMEOUT);
         applied.await.ok()?;
         let snapshot = self.raft.get_snapshot().await.ok()??;
         // A replica must never have entries from a term later than its vote's.

@@ -32,9 +32,7 @@ impl Group {
         let candidates = self.expiry_candidates(clock, sweep).into_iter();
         let items = candidates.filter_map(|(at, key)| {
             let current = self.shared.table.get(&key).ok()?;
-            let matching = current
-                .as_ref()
-                .filter(|version| version.expiry == Some(at));
+            let matching = current.as_ref().filter(|version| version.expiry == Some(at));
             let revision = matching.map_or(0, |version| version.revision);
             let item = expire::Item { key, revision, at };
             (at <= clock.wall().0 || is_due(&item, current, clock, whole_counters)).then_some(item)
@@ -79,8 +77,6 @@ fn is_due(
             live.iter().map(|(_, value)| value.lifetime()).collect()
         };
         lifetimes.retain(|lifetime| lifetime.expiry == Some(Timestamp(item.at)));
-        lifetimes
-            .into_iter()
-            .all(|lifetime| clock.has_expired(lifetime))
+        lifetimes.into_iter().all(|lifetime| clock.has_expired(lifetime))
     })
 }

@@ -30,11 +30,7 @@ pub(super) struct FaultyLeases {
 
 impl FaultyLeases {
     pub(super) fn new(clock: Arc<NodeClock>) -> FaultyLeases {
-        FaultyLeases {
-            clock,
-            confirmed: Mutex::default(),
-            expires_at: Mutex::default(),
-        }
+        FaultyLeases { clock, confirmed: Mutex::default(), expires_at: Mutex::default() }
     }
 
     /// Whether any of these bugs is enabled.
@@ -59,11 +55,7 @@ impl FaultyLeases {
             return Ok(Barrier {
                 term: 0,
                 // The metrics lag. Only a wrong clock may make reads by the wall-clock lease stale.
-                read_index: if is_planted(Bug::LeaseByWallClock) {
-                    commit_index
-                } else {
-                    index
-                },
+                read_index: if is_planted(Bug::LeaseByWallClock) { commit_index } else { index },
             });
         }
         // The lease starts before the round, so it expires long before any follower votes.

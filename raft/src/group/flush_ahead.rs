@@ -110,8 +110,7 @@ impl Group {
             };
             condition.is_met(own, &reports, followers.len().div_ceil(2))
         };
-        self.flush_until(FLUSH_AHEAD_MAX, || self.is_flushed_enough() && is_drained())
-            .await;
+        self.flush_until(FLUSH_AHEAD_MAX, || self.is_flushed_enough() && is_drained()).await;
         if is_drained() {
             return;
         }
@@ -168,14 +167,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_range_waits_a_limited_time_for_the_flushes_of_other_ranges() {
         let idle = ReplicaBacklog::default();
-        let busy = ReplicaBacklog {
-            flushing_bytes: 24 << 20,
-            ..idle
-        };
-        let behind = ReplicaBacklog {
-            range_bytes: 24 << 20,
-            ..idle
-        };
+        let busy = ReplicaBacklog { flushing_bytes: 24 << 20, ..idle };
+        let behind = ReplicaBacklog { range_bytes: 24 << 20, ..idle };
         let mut condition = EndCondition::default();
         assert!(!condition.is_met(behind, &[idle, idle], 1));
         for has_waited in [false, true] {

@@ -117,11 +117,7 @@ impl Group {
         let mut transfer = self.leadership.transfer.lock();
         let earlier = transfer.filter(|earlier| earlier.term == term);
         let started = earlier.map_or_else(Instant::now, |earlier| earlier.started);
-        *transfer = Some(Transfer {
-            term,
-            target,
-            started,
-        });
+        *transfer = Some(Transfer { term, target, started });
     }
 
     /// Whether a leadership transfer from this replica is in progress.
@@ -152,15 +148,8 @@ impl Group {
     fn step_down(&self, transfer: Transfer) {
         tracing::info!(range = %self.range, target = %node_of(transfer.target), "leadership transfer timed out, stepping down");
         let request = wire::VoteRequest {
-            vote: Some(wire::Vote {
-                term: transfer.term + 1,
-                node: NO_MEMBER,
-                committed: false,
-            }),
-            last: Some(wire::LogId {
-                term: transfer.term,
-                index: u64::MAX,
-            }),
+            vote: Some(wire::Vote { term: transfer.term + 1, node: NO_MEMBER, committed: false }),
+            last: Some(wire::LogId { term: transfer.term, index: u64::MAX }),
             leadership_transfer: true,
             pre_vote: false,
         };
@@ -180,20 +169,13 @@ impl Group {
         let is_waiting = leader_lacks_quorum
             || metrics.current_leader.is_none()
             || metrics.last_log_index > applied;
-        let is_voter = metrics
-            .membership_config
-            .voter_ids()
-            .any(|id| id == self.id);
+        let is_voter = metrics.membership_config.voter_ids().any(|id| id == self.id);
         drop(metrics);
         let mut progress = self.leadership.progress.lock();
         let is_stalled = is_voter && is_waiting && applied == progress.applied && !self.has_ended();
         *progress = Progress {
             applied,
-            stalled_checks: if is_stalled {
-                progress.stalled_checks.saturating_add(1)
-            } else {
-                0
-            },
+            stalled_checks: if is_stalled { progress.stalled_checks.saturating_add(1) } else { 0 },
         };
     }
 

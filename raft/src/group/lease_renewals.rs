@@ -61,11 +61,7 @@ impl Renewals {
             ids += renewal.ids.len();
             ids <= KEEP_ALIVES_MAX
         };
-        let count = state
-            .waiting
-            .iter()
-            .take_while(|renewal| fits(renewal))
-            .count();
+        let count = state.waiting.iter().take_while(|renewal| fits(renewal)).count();
         // Always take at least one, or an oversized request would wait forever.
         let count = count.max(1).min(state.waiting.len());
         let batch = state.waiting.drain(..count).collect::<Vec<_>>();
@@ -111,9 +107,7 @@ impl Group {
             if batch.is_empty() {
                 return;
             }
-            let ids = batch
-                .iter()
-                .flat_map(|renewal| renewal.ids.iter().map(|id| id.0));
+            let ids = batch.iter().flat_map(|renewal| renewal.ids.iter().map(|id| id.0));
             let committed = self.commit_renewals(ids.collect()).await;
             respond_all(batch, committed);
         }
@@ -124,9 +118,7 @@ impl Group {
             operation: Some(command::Operation::LeaseRenew(LeaseRenew { ids })),
             ..Command::default()
         };
-        let proposed = self
-            .propose(command, Instant::now() + COMMIT_TIMEOUT)
-            .await?;
+        let proposed = self.propose(command, Instant::now() + COMMIT_TIMEOUT).await?;
         match proposed.applied.outcome {
             ApplyOutcome::Renewed(ttls) => Ok(ttls),
             _ => Err(ProposeError::Unknown),
@@ -139,10 +131,9 @@ fn respond_all(batch: Vec<PendingRenewal>, committed: RenewalResult) {
     for renewal in batch {
         let count = renewal.ids.len();
         let response = match &committed {
-            Ok(ttls) => ttls
-                .get(offset..offset + count)
-                .map(<[u64]>::to_vec)
-                .ok_or(ProposeError::Unknown),
+            Ok(ttls) => {
+                ttls.get(offset..offset + count).map(<[u64]>::to_vec).ok_or(ProposeError::Unknown)
+            }
             Err(error) => Err(error.clone()),
         };
         offset += count;

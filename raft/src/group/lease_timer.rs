@@ -96,11 +96,8 @@ impl LeaseTimer {
             }
             let step = first_checkpoint(Duration::from_micros(lease.ttl));
             let expires_at = now + remaining;
-            let running = Timer {
-                renewed: lease.renewed,
-                expires_at,
-                check_at: expires_at.min(now + step),
-            };
+            let running =
+                Timer { renewed: lease.renewed, expires_at, check_at: expires_at.min(now + step) };
             if let Some(before) = self.timers.insert(id, running) {
                 self.order.remove(&(before.check_at, id));
             }
@@ -162,10 +159,7 @@ struct Batches {
 
 impl Batches {
     fn expire(&mut self, id: LeaseId, renewed: Revision, keys: usize) {
-        let item = lease_expire::Item {
-            id: id.0,
-            renewed: renewed.0,
-        };
+        let item = lease_expire::Item { id: id.0, renewed: renewed.0 };
         match self.due.expire.last_mut() {
             Some(last)
                 if last.items.len() < EXPIRE_LEASES_MAX && self.keys + keys <= EXPIRE_KEYS_MAX =>
@@ -228,10 +222,7 @@ mod tests {
         }
 
         fn apply(&mut self, operation: Operation) -> ApplyOutcome {
-            let command = Command {
-                operation: Some(operation),
-                ..Command::default()
-            };
+            let command = Command { operation: Some(operation), ..Command::default() };
             let applied = self.machine.apply(command, &mut self.store);
             applied.unwrap().outcome
         }
@@ -242,11 +233,7 @@ mod tests {
         }
 
         fn put(&mut self, key: &'static str, lease: u64) -> ApplyOutcome {
-            self.apply(Operation::Put(Write {
-                key: key.into(),
-                lease,
-                ..Write::default()
-            }))
+            self.apply(Operation::Put(Write { key: key.into(), lease, ..Write::default() }))
         }
 
         fn renew(&mut self, ids: &[u64]) -> ApplyOutcome {
@@ -275,18 +262,9 @@ mod tests {
         }
     }
 
-    const DONE: ApplyOutcome = ApplyOutcome::Written {
-        deleted: 0,
-        unseen: 0,
-    };
-    const GRANTED: ApplyOutcome = ApplyOutcome::Compared {
-        succeeded: true,
-        current: None,
-    };
-    const IN_USE: ApplyOutcome = ApplyOutcome::Compared {
-        succeeded: false,
-        current: None,
-    };
+    const DONE: ApplyOutcome = ApplyOutcome::Written { deleted: 0, unseen: 0 };
+    const GRANTED: ApplyOutcome = ApplyOutcome::Compared { succeeded: true, current: None };
+    const IN_USE: ApplyOutcome = ApplyOutcome::Compared { succeeded: false, current: None };
     const NOT_FOUND: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::LeaseNotFound);
 
     #[test]
@@ -301,10 +279,7 @@ mod tests {
         }
         range.put("b", 0);
         range.put("c", 6);
-        range.apply(Operation::Delete(Write {
-            key: "d".into(),
-            ..Write::default()
-        }));
+        range.apply(Operation::Delete(Write { key: "d".into(), ..Write::default() }));
         range.put("d", 0);
         range.advance(Duration::ZERO);
         range.advance(10 * SECOND - Duration::from_micros(1));
@@ -312,10 +287,7 @@ mod tests {
         range.advance(Duration::from_micros(1));
         assert_eq!(range.keys(), [b"b", b"c", b"d"]);
         assert_eq!(range.put("late", 5), NOT_FOUND);
-        assert_eq!(
-            range.renew(&[5, 6]),
-            ApplyOutcome::Renewed(vec![0, 60_000_000])
-        );
+        assert_eq!(range.renew(&[5, 6]), ApplyOutcome::Renewed(vec![0, 60_000_000]));
     }
 
     #[test]
@@ -349,10 +321,7 @@ mod tests {
             range.advance(SECOND);
         }
         let remaining = range.machine.leases().get(LeaseId(5)).unwrap().remaining;
-        assert!(
-            (20_000_000..=31_000_000).contains(&remaining),
-            "{remaining}"
-        );
+        assert!((20_000_000..=31_000_000).contains(&remaining), "{remaining}");
         range.term += 1;
         range.advance(Duration::ZERO);
         for _ in 0..20 {
@@ -397,17 +366,12 @@ mod tests {
             }
             Machine::restore(stored.clone()).unwrap()
         };
-        assert_eq!(
-            persist_and_restore(&mut range.machine).leases(),
-            range.machine.leases()
-        );
+        assert_eq!(persist_and_restore(&mut range.machine).leases(), range.machine.leases());
         range.put("a", 6);
         range.renew(&[6]);
         range.put("c", 5);
         range.put("c", 0);
-        range.apply(Operation::LeaseRevoke(
-            quorate_proto::internal::LeaseRevoke { id: 5 },
-        ));
+        range.apply(Operation::LeaseRevoke(quorate_proto::internal::LeaseRevoke { id: 5 }));
         let restored = persist_and_restore(&mut range.machine);
         assert_eq!(restored.leases(), range.machine.leases());
         assert!(restored.leases().get(LeaseId(5)).is_none());
@@ -437,11 +401,7 @@ mod tests {
         range.grant(5, 60 * SECOND);
         for key in 0..quorate_types::limits::LEASE_KEYS_MAX as u64 {
             let key = Bytes::copy_from_slice(&key.to_be_bytes());
-            let write = Write {
-                key,
-                lease: 5,
-                ..Write::default()
-            };
+            let write = Write { key, lease: 5, ..Write::default() };
             assert_eq!(range.apply(Operation::Put(write)), DONE);
         }
         let full = ApplyOutcome::Refused(ApplyRefusal::LeaseFull);

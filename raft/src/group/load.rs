@@ -162,16 +162,10 @@ impl Load {
             Some(Operation::Batch(batch)) => self.count_operations(&batch.operations),
             Some(Operation::Transaction(part)) => self.count_transaction(part),
             Some(Operation::Prepare(prepare)) => {
-                prepare
-                    .part
-                    .iter()
-                    .for_each(|part| self.count_transaction(part));
+                prepare.part.iter().for_each(|part| self.count_transaction(part));
             }
             Some(Operation::Decide(decide)) => {
-                decide
-                    .part
-                    .iter()
-                    .for_each(|part| self.count_transaction(part));
+                decide.part.iter().for_each(|part| self.count_transaction(part));
             }
             Some(Operation::DeleteInterval(_)) => {
                 self.count();
@@ -294,11 +288,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rate_tracks_requests() {
         let load = simulate_load(3_000, |turn| format!("{:03}", turn % 1_000)).await;
-        assert!(
-            (2_850.0..=3_000.0).contains(&load.rate()),
-            "{}",
-            load.rate()
-        );
+        assert!((2_850.0..=3_000.0).contains(&load.rate()), "{}", load.rate());
         assert!(load.busy_for() > Duration::from_secs(5));
         for _ in 0..40 {
             simulate_second(&load, 0, |_| unreachable!()).await;
@@ -314,10 +304,8 @@ mod tests {
         for keys in [16, 100, 1_000] {
             let load = simulate_load(3_000, |turn| format!("{:03}", turn % keys)).await;
             assert_eq!(load.hot_key(), None);
-            let find_split_key: u64 = std::str::from_utf8(&load.split_key().unwrap())
-                .unwrap()
-                .parse()
-                .unwrap();
+            let find_split_key: u64 =
+                std::str::from_utf8(&load.split_key().unwrap()).unwrap().parse().unwrap();
             assert!(
                 (keys / 3..=keys * 2 / 3).contains(&find_split_key),
                 "{find_split_key} of {keys}"

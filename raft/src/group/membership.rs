@@ -130,9 +130,7 @@ impl Group {
         let now = metrics.borrow_watched();
         let applied = now.last_applied.as_ref();
         match applied.filter(|id| log_id_term(id) == now.current_term && self.is_leader()) {
-            Some(id) => Ok(Precondition::CommittedLeaderId {
-                committed_leader_id: id.leader_id,
-            }),
+            Some(id) => Ok(Precondition::CommittedLeaderId { committed_leader_id: id.leader_id }),
             None => Err("the leader has not committed an entry in its term yet".to_string()),
         }
     }
@@ -149,8 +147,7 @@ impl Group {
         // A removed voter stays a learner while it has data to hand off.
         let retain_as_learners = !self.kept_learners.lock().is_subset(desired);
         let change =
-            self.raft
-                .change_membership_if(desired.clone(), retain_as_learners, [as_leader]);
+            self.raft.change_membership_if(desired.clone(), retain_as_learners, [as_leader]);
         change.await.map_err(|error| error.to_string())?;
         // This includes learners left over from abandoned changes.
         let unneeded = self.unneeded_learners();
@@ -166,10 +163,7 @@ impl Group {
     async fn await_catch_up(&self, new: &[u64], desired: &BTreeSet<u64>) -> Result<(), String> {
         let (_, target) = self.replication_progress(None);
         let mut last_connected = Instant::now();
-        while new
-            .iter()
-            .any(|id| self.replication_progress(Some(*id)).0 < target)
-        {
+        while new.iter().any(|id| self.replication_progress(Some(*id)).0 < target) {
             let is_connected = |id: &u64| self.calls.transport().connected(node_of(*id));
             if new.iter().all(is_connected) {
                 last_connected = Instant::now();

@@ -257,9 +257,7 @@ quorate_types::send_and_sync!(
 
 impl std::fmt::Debug for Group {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Group")
-            .field("range", &self.range)
-            .finish_non_exhaustive()
+        f.debug_struct("Group").field("range", &self.range).finish_non_exhaustive()
     }
 }
 
@@ -294,9 +292,7 @@ impl Group {
     /// The presumed leader.
     pub fn leader(&self) -> Option<NodeId> {
         // A leader ID for this node's lost disk refers to a replica that no longer exists.
-        let leader = self
-            .leader_id()
-            .filter(|id| *id == self.id || node_of(*id) != self.node);
+        let leader = self.leader_id().filter(|id| *id == self.id || node_of(*id) != self.node);
         leader.map(node_of)
     }
 
@@ -362,9 +358,7 @@ impl Group {
         }
         // Subscribe under the lock, so that the subscriber never sees part of a batch.
         let machine = self.shared.machine.lock();
-        self.shared
-            .feed
-            .subscribe(machine.closed(), machine.complete_revision())
+        self.shared.feed.subscribe(machine.closed(), machine.complete_revision())
     }
 
     /// Whether the range has subscribers, or had some recently.
@@ -411,13 +405,8 @@ impl Group {
             && self.range != RangeId::META
             && command.operation.as_ref().is_some_and(adds_data);
         drop(command);
-        let admission = Admission {
-            needs_space,
-            is_throttled,
-            is_queued,
-            is_gated,
-            waits_for_keys,
-        };
+        let admission =
+            Admission { needs_space, is_throttled, is_queued, is_gated, waits_for_keys };
         self.commit_proposal(bytes, admission, started, deadline)
     }
 
@@ -440,25 +429,18 @@ impl Group {
                 is_draining: self.split_state.is_draining.load(Ordering::Relaxed),
             };
             let held = self.backlog.throttle(bytes.len(), pressure, deadline);
-            held.await.map_err(|full| ProposeError::Overloaded {
-                limit_bytes: full.limit_bytes,
-            })?;
+            held.await
+                .map_err(|full| ProposeError::Overloaded { limit_bytes: full.limit_bytes })?;
         }
         if admission.needs_space {
             Box::pin(self.admit_data(bytes.len(), deadline)).await?;
         }
-        let _permit = if admission.is_gated {
-            Some(self.admit_write(started, deadline).await)
-        } else {
-            None
-        };
+        let _permit =
+            if admission.is_gated { Some(self.admit_write(started, deadline).await) } else { None };
         let mut refusals = 0;
         let mut ticket: Option<QueueTicket<'_>> = None;
         if admission.is_queued {
-            ticket = Some(
-                self.wait_in_queue(&bytes, admission, None, deadline)
-                    .await?,
-            );
+            ticket = Some(self.wait_in_queue(&bytes, admission, None, deadline).await?);
         }
         loop {
             let submit = async {
@@ -479,10 +461,8 @@ impl Group {
                 // Commands after the range's end have no effect.
                 Ok((applied, _)) if applied.outcome == ENDED => return Err(ProposeError::Stopped),
                 Ok((applied, _)) if applied.outcome == RESERVED => {
-                    ticket = Some(
-                        self.wait_in_queue(&bytes, admission, ticket.take(), deadline)
-                            .await?,
-                    );
+                    ticket =
+                        Some(self.wait_in_queue(&bytes, admission, ticket.take(), deadline).await?);
                 }
                 Ok((applied, entry)) => {
                     return Ok(CommittedProposal {
@@ -621,8 +601,7 @@ impl Group {
         if barrier.is_reached(&at) {
             return Ok(at);
         }
-        self.wait_applied_until(|at| barrier.is_reached(at), deadline)
-            .await
+        self.wait_applied_until(|at| barrier.is_reached(at), deadline).await
     }
 
     /// Waits until the applied position satisfies `predicate`.
@@ -785,7 +764,5 @@ fn to_submit_error(forward: &ForwardToLeader<Consensus>) -> SubmitError {
     if matches!(forward.reason, ForwardReason::LeaseExpired) {
         return SubmitError::LeaseExpired;
     }
-    SubmitError::Final(ProposeError::NotLeader {
-        hint: forward.leader_id.map(node_of),
-    })
+    SubmitError::Final(ProposeError::NotLeader { hint: forward.leader_id.map(node_of) })
 }

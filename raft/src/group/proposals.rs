@@ -79,9 +79,7 @@ impl Drop for InFlightGuard<'_> {
 impl Proposals {
     pub(crate) fn new(raft: RangeRaft) -> Proposals {
         let (state, due) = (Mutex::default(), Notify::new());
-        Proposals {
-            inner: Arc::new(Inner { raft, state, due }),
-        }
+        Proposals { inner: Arc::new(Inner { raft, state, due }) }
     }
 
     /// Submits a command. Returns `None` if the replica has stopped, in which case the command has no effect.

@@ -120,14 +120,9 @@ impl QuotaClaim<'_> {
         let mut claims = self.group.quota_claims.lock();
         let account = claims.accounts.entry(key_of(limit)).or_default();
         account.share = share;
-        if let Some(requested) = account
-            .allowance
-            .take_if(|it| it.checked_by == Some(self.number))
+        if let Some(requested) = account.allowance.take_if(|it| it.checked_by == Some(self.number))
         {
-            account.allowance = fits.then_some(Allowance {
-                checked_by: None,
-                ..requested
-            });
+            account.allowance = fits.then_some(Allowance { checked_by: None, ..requested });
         }
     }
 
@@ -152,9 +147,7 @@ impl Drop for QuotaClaim<'_> {
         for (key, amount) in &self.amounts {
             if let Some(account) = claims.accounts.get_mut(key) {
                 account.claimed -= amount;
-                account
-                    .allowance
-                    .take_if(|it| it.checked_by == Some(self.number));
+                account.allowance.take_if(|it| it.checked_by == Some(self.number));
             }
         }
     }
@@ -172,10 +165,7 @@ impl Group {
         let Some(options) = options.as_deref() else {
             return Vec::new();
         };
-        let whole = QuotaLimit {
-            max: options.quota,
-            ..QuotaLimit::default()
-        };
+        let whole = QuotaLimit { max: options.quota, ..QuotaLimit::default() };
         let mut limits = Vec::from_iter(filter(&whole.prefix).then_some(whole));
         for prefix in options.prefixes.iter().filter(|it| filter(&it.prefix)) {
             for (counts_keys, max) in [(true, prefix.max_keys), (false, prefix.max_bytes)] {
@@ -219,22 +209,14 @@ impl Group {
         let term = self.leader_term();
         let at = self.confirm_read(deadline).await?;
         if term.is_none() || self.leader_term() != term || at.has_ended {
-            return Err(ReadError::NotLeader {
-                hint: self.leader(),
-            });
+            return Err(ReadError::NotLeader { hint: self.leader() });
         }
         // Read in the order in which an amount moves: allowance, claim, row.
         let (mut usages, unsettled) = {
             let mut claims = self.quota_claims.lock();
-            let usages: Vec<_> = query
-                .limits
-                .iter()
-                .map(|limit| claims.usage(limit, query.revokes))
-                .collect();
-            (
-                usages,
-                (claims.abandoned > claims.settled).then_some(claims.abandoned),
-            )
+            let usages: Vec<_> =
+                query.limits.iter().map(|limit| claims.usage(limit, query.revokes)).collect();
+            (usages, (claims.abandoned > claims.settled).then_some(claims.abandoned))
         };
         let options = self.limited_options.lock().clone();
         // This entry follows the abandoned writes, and makes a new range count its usage.
@@ -245,9 +227,7 @@ impl Group {
                 operation: Some(command::Operation::Options(*options)),
                 ..Command::default()
             };
-            self.propose(command, deadline)
-                .await
-                .map_err(|_| ReadError::TimedOut)?;
+            self.propose(command, deadline).await.map_err(|_| ReadError::TimedOut)?;
             let mut claims = self.quota_claims.lock();
             claims.settled = claims.settled.max(unsettled.unwrap_or(0));
         }
@@ -268,9 +248,7 @@ impl QuotaClaims {
         let Some(account) = self.accounts.get_mut(&key_of(limit)) else {
             return QuotaUsage::default();
         };
-        account
-            .allowance
-            .take_if(|it| revokes || it.expires <= Instant::now());
+        account.allowance.take_if(|it| revokes || it.expires <= Instant::now());
         QuotaUsage {
             claimed: account.claimed,
             allowance: account.allowance.as_ref().map_or(0, |it| it.amount),

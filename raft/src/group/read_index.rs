@@ -65,10 +65,7 @@ pub(crate) struct Barrier {
 
 impl Barrier {
     fn at(read_log_id: &LogId) -> Barrier {
-        Barrier {
-            term: log_id_term(read_log_id),
-            read_index: read_log_id.index,
-        }
+        Barrier { term: log_id_term(read_log_id), read_index: read_log_id.index }
     }
 
     /// Whether a read may be served at `at`. An applied entry from a later term also suffices, because it
@@ -129,10 +126,7 @@ impl Member {
             (applied.term, applied.index) == (last.term, last.index)
         };
         let is_current = last.term == term && self.voted_term.load(Ordering::Acquire) == term;
-        (is_applied && is_current).then_some(Barrier {
-            term,
-            read_index: last.index,
-        })
+        (is_applied && is_current).then_some(Barrier { term, read_index: last.index })
     }
 }
 
@@ -287,16 +281,9 @@ impl ReadRounds {
         &self,
         request: &wire::ReadIndexRequest,
     ) -> Result<Barrier, ReadError> {
-        let leader = self
-            .inner
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .current_leader;
+        let leader = self.inner.raft.server_metrics().borrow_watched().current_leader;
         if leader != Some(self.inner.member.id) {
-            return Err(ReadError::NotLeader {
-                hint: leader.map(node_of),
-            });
+            return Err(ReadError::NotLeader { hint: leader.map(node_of) });
         }
         match self.inner.confirm_by_request(request).await {
             Some(barrier) => Ok(barrier),
@@ -364,11 +351,8 @@ impl Inner {
         if FaultyLeases::are_planted() {
             let applied = self.member.applied.borrow().index;
             let commit_index = applied.max(self.replication.sent_commit_index());
-            Box::pin(
-                self.faulty_leases
-                    .wrap_round(&self.raft, self.member.id, commit_index, round),
-            )
-            .await
+            Box::pin(self.faulty_leases.wrap_round(&self.raft, self.member.id, commit_index, round))
+                .await
         } else {
             round.await
         }
@@ -379,8 +363,7 @@ impl Inner {
         if self.replication.is_muted.load(Ordering::Relaxed) || FaultyLeases::are_planted() {
             return None;
         }
-        self.leader_state()
-            .filter(|state| state.is_confirmed_by(self.member.id, request))
+        self.leader_state().filter(|state| state.is_confirmed_by(self.member.id, request))
     }
 
     /// Returns the read index without a round, if a follower's request confirms this leader.
@@ -456,9 +439,9 @@ impl Inner {
         match self.raft.get_read_linearizer(within_lease).await {
             Ok(read) => Ok(Barrier::at(read.read_log_id().log_id())),
             Err(RaftError::APIError(error)) => Err(match error {
-                LinearizableReadError::ForwardToLeader(forward) => ReadError::NotLeader {
-                    hint: forward.leader_id.map(node_of),
-                },
+                LinearizableReadError::ForwardToLeader(forward) => {
+                    ReadError::NotLeader { hint: forward.leader_id.map(node_of) }
+                }
                 LinearizableReadError::QuorumNotEnough(_) => ReadError::NoMajority,
             }),
             Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
@@ -497,9 +480,7 @@ impl Inner {
                     if is_spare {
                         tokio::time::sleep(HEDGE_DELAY + 2 * self.pace.majority_round_trip()).await;
                     }
-                    let response = self
-                        .calls
-                        .call_replica(to, class, self.range.0, body, timeout);
+                    let response = self.calls.call_replica(to, class, self.range.0, body, timeout);
                     (voter, response.await)
                 }
             })
@@ -537,10 +518,7 @@ impl Inner {
             voted_term: self.member.voted_term.load(Ordering::Acquire),
         });
         let response = leader_calls::call_leader(group, leader, request, timeout).await?;
-        let wire::LogId {
-            term,
-            index: read_index,
-        } = response.log_id.unwrap_or_default();
+        let wire::LogId { term, index: read_index } = response.log_id.unwrap_or_default();
         Ok(Barrier { term, read_index })
     }
 }
@@ -559,17 +537,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_log_end_is_the_read_index_only_for_an_idle_and_current_leader() {
-        let identity = LogIdentity {
-            cluster: [0; 16],
-            node: 1,
-        };
+        let identity = LogIdentity { cluster: [0; 16], node: 1 };
         let (disk, options) = (Arc::new(SimDisk::new()), LogOptions::small(64 << 10));
         let log = NodeLog::open(disk, Path::new("/log"), identity, options).unwrap();
-        let entry = LogEntry {
-            term: 7,
-            index: 5,
-            payload: Bytes::new(),
-        };
+        let entry = LogEntry { term: 7, index: 5, payload: Bytes::new() };
         log.group(1).append(vec![entry], Box::new(drop));
         let read_index = |term, voted_term, (applied_term, index)| {
             let applied = watch::Sender::new(AppliedState {
@@ -619,20 +590,10 @@ mod tests {
         for (voters, member, expected) in cases {
             let leader = LeaderState {
                 vote: Vote::new_committed(7, 1),
-                voters: voters
-                    .iter()
-                    .map(|set| set.iter().copied().collect())
-                    .collect(),
+                voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
             };
-            let request = wire::ReadIndexRequest {
-                member,
-                voted_term: 7,
-            };
-            assert_eq!(
-                leader.is_confirmed_by(1, &request),
-                expected,
-                "{voters:?}, {member}"
-            );
+            let request = wire::ReadIndexRequest { member, voted_term: 7 };
+            assert_eq!(leader.is_confirmed_by(1, &request), expected, "{voters:?}, {member}");
         }
     }
 }

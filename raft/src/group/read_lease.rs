@@ -30,10 +30,7 @@ pub(crate) struct ReadLeaseState {
 
 impl ReadLeaseState {
     pub(crate) fn new(duration: Duration) -> ReadLeaseState {
-        ReadLeaseState {
-            duration,
-            state: Mutex::default(),
-        }
+        ReadLeaseState { duration, state: Mutex::default() }
     }
 }
 
@@ -55,10 +52,7 @@ struct HeldLease {
 }
 
 fn lease_command(lease: ReadLease) -> Command {
-    Command {
-        operation: Some(command::Operation::ReadLease(lease)),
-        ..Command::default()
-    }
+    Command { operation: Some(command::Operation::ReadLease(lease)), ..Command::default() }
 }
 
 impl Group {
@@ -88,21 +82,10 @@ impl Group {
         self.wake();
         // A follower may apply a committed entry before the leader does.
         let index = self.replication.sent_commit_index();
-        Some(
-            match self
-                .await_applied(
-                    Barrier {
-                        term: 0,
-                        read_index: index,
-                    },
-                    deadline,
-                )
-                .await
-            {
-                Ok(at) => self.await_transactions(key, at, deadline).await,
-                Err(error) => Err(error),
-            },
-        )
+        Some(match self.await_applied(Barrier { term: 0, read_index: index }, deadline).await {
+            Ok(at) => self.await_transactions(key, at, deadline).await,
+            Err(error) => Err(error),
+        })
     }
 
     /// The nodes of all voters and learners: any of them may have to wait out the lease.
@@ -115,16 +98,13 @@ impl Group {
     /// Renews the lease while this replica is the leader and reads keep arriving.
     async fn run_lease_renewal(self: Arc<Self>) {
         loop {
-            let (started, leader_term) = (
-                Instant::now(),
-                self.leader_term().filter(|_| !self.has_ended()),
-            );
+            let (started, leader_term) =
+                (Instant::now(), self.leader_term().filter(|_| !self.has_ended()));
             let (term, bound) = {
                 let mut state = self.lease.state.lock();
                 let last_read = state.last_read.filter(|(at, _)| at.elapsed() < UNUSED_MAX);
-                let Some((term, (_, bound))) = leader_term
-                    .filter(|it| *it != state.released_term)
-                    .zip(last_read)
+                let Some((term, (_, bound))) =
+                    leader_term.filter(|it| *it != state.released_term).zip(last_read)
                 else {
                     state.last_read = None;
                     return;
@@ -132,10 +112,7 @@ impl Group {
                 (term, bound)
             };
             let duration = self.lease.duration;
-            let until = (
-                started + duration,
-                self.clock.local_now().saturating_add(duration),
-            );
+            let until = (started + duration, self.clock.local_now().saturating_add(duration));
             let proposed = ReadLease {
                 term,
                 ends: until.1.saturating_add(bound).0,
@@ -165,10 +142,7 @@ impl Group {
             state.held.take()
         };
         if held.is_some_and(|held| held.term == term && Instant::now() < held.until.0) {
-            let release = ReadLease {
-                term,
-                ..ReadLease::default()
-            };
+            let release = ReadLease { term, ..ReadLease::default() };
             // If this fails, the next leader waits for the lease to expire.
             let _ = self.propose(lease_command(release), deadline).await;
         }

@@ -86,17 +86,11 @@ impl SplitState {
     pub(crate) fn is_due(&self, epoch: u64, all_know: impl Fn(u64) -> bool) -> bool {
         let mut noticed = self.noticed.lock();
         let now = Instant::now();
-        let notice = noticed.get_or_insert(Notice {
-            epoch,
-            since: now,
-            all_known_since: None,
-        });
+        let notice = noticed.get_or_insert(Notice { epoch, since: now, all_known_since: None });
         if notice.all_known_since.is_none() && all_know(notice.epoch) {
             notice.all_known_since = Some(now);
         }
-        notice
-            .all_known_since
-            .is_some_and(|since| since.elapsed() >= NOTICE_DELAY)
+        notice.all_known_since.is_some_and(|since| since.elapsed() >= NOTICE_DELAY)
             || notice.since.elapsed() >= NOTICE_MAX
     }
 }
@@ -168,12 +162,7 @@ impl IdleTracker {
     pub(crate) fn check(&self, applied: u64, after: Duration) -> CandidateState {
         let mut since = self.0.lock();
         let now = Instant::now();
-        let fresh = IdlePeriod {
-            idle_since: now,
-            last_check: now,
-            applied,
-            bytes: None,
-        };
+        let fresh = IdlePeriod { idle_since: now, last_check: now, applied, bytes: None };
         let period = since.get_or_insert(fresh);
         let entries = applied.saturating_sub(period.applied) as f64;
         if entries > (now - period.last_check).as_secs_f64().max(1.0) * ENTRIES_PER_SECOND_MAX {
@@ -282,9 +271,8 @@ impl OriginCounts {
         let before = self.busiest_region.take();
         let (region, _) =
             busiest.filter(|(_, count)| *count >= WRITES_MIN.max(local * WRITE_RATIO_MIN))?;
-        let checks = 1 + before
-            .filter(|(previous, _)| previous == region)
-            .map_or(0, |(_, checks)| checks);
+        let checks =
+            1 + before.filter(|(previous, _)| previous == region).map_or(0, |(_, checks)| checks);
         self.busiest_region = Some((region.to_owned(), checks));
         (checks >= CHECKS_MIN).then(|| region.to_owned())
     }
@@ -353,28 +341,16 @@ mod tests {
         assert_eq!(checks(1, 100).await, CandidateState::Unmeasured);
         tracker.record_size(7);
         assert_eq!(checks(1, 100).await, CandidateState::Measured(7));
-        assert_eq!(
-            checks(1, 1_000).await,
-            CandidateState::Busy,
-            "writes have resumed"
-        );
+        assert_eq!(checks(1, 1_000).await, CandidateState::Busy, "writes have resumed");
         assert_eq!(checks(12, 0).await, CandidateState::Unmeasured);
     }
 
     #[test]
     fn a_range_is_measured_when_it_may_have_grown_too_large() {
         let record_size = SizeEstimate::default();
-        assert_eq!(
-            record_size.suspected(0, 800),
-            Some(u64::MAX),
-            "nobody knows"
-        );
+        assert_eq!(record_size.suspected(0, 800), Some(u64::MAX), "nobody knows");
         let set = |bytes, flushed| {
-            *record_size.0.lock() = Some(Size {
-                bytes,
-                flushed,
-                is_split_attempted: false,
-            })
+            *record_size.0.lock() = Some(Size { bytes, flushed, is_split_attempted: false })
         };
         set(100, 5_000);
         assert_eq!(record_size.suspected(5_600, 800), None);
@@ -398,11 +374,7 @@ mod tests {
         assert!((0..10).all(|_| check(100, 150).is_none()));
         assert!((0..10).all(|_| check(0, 1).is_none()));
         let bursts = [(0, 500), (0, 500), (500, 0), (0, 500), (0, 500)];
-        assert!(
-            bursts
-                .into_iter()
-                .all(|(local, remote)| check(local, remote).is_none())
-        );
+        assert!(bursts.into_iter().all(|(local, remote)| check(local, remote).is_none()));
         assert_eq!(check(100, 200).as_deref(), Some("us"));
     }
 }

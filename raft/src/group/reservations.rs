@@ -59,10 +59,7 @@ impl ReservationQueue {
         waiting.next += 1;
         waiting.claims.insert(ticket, claims);
         drop(waiting);
-        QueueTicket {
-            queue: self,
-            ticket,
-        }
+        QueueTicket { queue: self, ticket }
     }
 
     /// Whether a waiter ahead of `ticket` conflicts with the operation.
@@ -140,9 +137,7 @@ impl Group {
             let is_done = |_: &AppliedState| {
                 let machine = self.shared.machine.lock();
                 let transactions = machine.transactions();
-                !awaited
-                    .iter()
-                    .any(|attempt| transactions.has_reserved(*attempt))
+                !awaited.iter().any(|attempt| transactions.has_reserved(*attempt))
             };
             at = self.wait_applied_until(is_done, deadline).await?;
             // The read may also see these transactions in other ranges, so no lower revision may be missing.
@@ -157,10 +152,7 @@ impl Group {
         if at.has_ended {
             return Err(ReadError::Stopped);
         }
-        Ok(ReadPoint {
-            revision: at.revision,
-            index: at.index,
-        })
+        Ok(ReadPoint { revision: at.revision, index: at.index })
     }
 
     /// The revision up to which this replica's applied state is complete.
@@ -198,10 +190,7 @@ impl Group {
         let machine = self.shared.machine.lock();
         let decided = machine.transactions().decided();
         let expired = decided.take_while(|(attempt, _)| attempt.until < now);
-        expired
-            .take(limit)
-            .map(|(attempt, decision)| (attempt, decision.clone()))
-            .collect()
+        expired.take(limit).map(|(attempt, decision)| (attempt, decision.clone())).collect()
     }
 
     /// Returns the outcome of an attempt whose home is this range. Only the leader can close the deadline of

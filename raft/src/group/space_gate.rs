@@ -65,10 +65,7 @@ impl GateState {
 
     fn can_bypass_exhausted(&self, replicas: &[NodeId]) -> bool {
         let connected = replicas.iter().filter_map(|node| self.reports.get(node));
-        connected
-            .filter(|report| report.is_none_or(|it| !it.is_exhausted))
-            .count()
-            * 2
+        connected.filter(|report| report.is_none_or(|it| !it.is_exhausted)).count() * 2
             > replicas.len()
     }
 
@@ -86,10 +83,7 @@ impl GateState {
 
 impl SpaceGate {
     pub(crate) fn update(&self, reports: BTreeMap<NodeId, Option<SpaceReport>>) {
-        let is_active = reports
-            .values()
-            .flatten()
-            .any(|it| it.headroom_bytes < PACED_BELOW_BYTES);
+        let is_active = reports.values().flatten().any(|it| it.headroom_bytes < PACED_BELOW_BYTES);
         self.state.lock().reports = reports;
         self.is_active.store(is_active, Ordering::Relaxed);
     }

@@ -68,10 +68,7 @@ impl WriteGate {
         if !state.pauses.is_empty() {
             let now = Instant::now();
             state.pauses.retain(|_, pause| pause.until > now);
-            let older = state
-                .pauses
-                .values()
-                .filter(|pause| pause.started <= started);
+            let older = state.pauses.values().filter(|pause| pause.started <= started);
             if let Some(until) = older.map(|pause| pause.until).min() {
                 return Err(until);
             }
@@ -209,8 +206,7 @@ impl Group {
         let close = async {
             if self.is_leader() && self.closed() < revision {
                 self.propose_ceiling(revision, deadline).await?;
-                self.wait_applied_until(|at| at.closed >= revision, deadline)
-                    .await?;
+                self.wait_applied_until(|at| at.closed >= revision, deadline).await?;
             }
             self.close_at(revision, deadline).await
         };
@@ -228,11 +224,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pause_holds_only_younger_writes_and_expires() {
         let (gate, start) = (WriteGate::default(), Instant::now());
-        gate.pause(WritePause {
-            id: 1,
-            started: start + MS,
-            until: start + 10 * WRITE_PAUSE_MAX,
-        });
+        gate.pause(WritePause { id: 1, started: start + MS, until: start + 10 * WRITE_PAUSE_MAX });
         assert!(gate.try_admit(start).is_ok());
         assert!(gate.admit_before(start + MS, start + MS).await.is_none());
         let admitted = gate.admit_before(start + MS, start + 10 * WRITE_PAUSE_MAX);

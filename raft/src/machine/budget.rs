@@ -31,16 +31,12 @@ pub struct ByteBudget {
 impl ByteBudget {
     /// Creates an unspent budget.
     pub fn new(max_bytes: usize) -> ByteBudget {
-        ByteBudget {
-            left_bytes: Some(max_bytes),
-        }
+        ByteBudget { left_bytes: Some(max_bytes) }
     }
 
     /// A budget for results; already exceeded if no caller waits for them.
     pub(super) fn for_results(results: Results, max_bytes: usize) -> ByteBudget {
-        ByteBudget {
-            left_bytes: (results == Results::Wanted).then_some(max_bytes),
-        }
+        ByteBudget { left_bytes: (results == Results::Wanted).then_some(max_bytes) }
     }
 
     /// Spends `bytes`. Returns whether they fit.
@@ -87,10 +83,7 @@ impl GetReader {
         key: &Bytes,
         read: impl FnOnce() -> Result<Option<Version>, E>,
     ) -> Result<TxnResult, E> {
-        let omitted = TxnResult {
-            is_omitted: true,
-            ..TxnResult::default()
-        };
+        let omitted = TxnResult { is_omitted: true, ..TxnResult::default() };
         if self.budget.is_exceeded() {
             return Ok(omitted);
         }

@@ -70,11 +70,8 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
     let Some(version) = version else {
         return Ok(Vec::new());
     };
-    let stored = StoredValue {
-        value: version.value,
-        expiry: version.expiry,
-        causal: version.causal,
-    };
+    let stored =
+        StoredValue { value: version.value, expiry: version.expiry, causal: version.causal };
     let live = stored.unpack(Revision(version.revision));
     live.map_err(|_| EngineError::corrupt(key, "invalid dots of live values"))
 }
@@ -87,9 +84,7 @@ fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
 
 /// The author of the latest newly added live value. If values were only removed, the author is unknown.
 fn author_of_new_values(before: &[Dot], live: &[(Dot, Value)]) -> Author {
-    let added = live
-        .iter()
-        .filter(|(dot, _)| before.binary_search(dot).is_err());
+    let added = live.iter().filter(|(dot, _)| before.binary_search(dot).is_err());
     let latest = added.max_by_key(|(dot, value)| (value.timestamp, *dot));
     latest.map_or(Author::NONE, |(_, value)| value.author)
 }
@@ -133,10 +128,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let items = absorb.items.iter();
-        let views: Vec<_> = items
-            .clone()
-            .map(|item| KeyState::decode(&item.state).ok())
-            .collect();
+        let views: Vec<_> = items.clone().map(|item| KeyState::decode(&item.state).ok()).collect();
         let base = Dots::from_bytes(&absorb.base).ok();
         let base = base.filter(|_| views.iter().all(Option::is_some));
         // The parts of a large key are joined in turn, and each needs the dots of the previous ones.
@@ -150,9 +142,8 @@ impl Machine {
             let Some(view) = view else { continue };
             let live = live_values(&item.key, store.get(&item.key)?)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
-            let joined = self
-                .causal
-                .join_before_merge(revision, &item.key, live, &view, &next_base);
+            let joined =
+                self.causal.join_before_merge(revision, &item.key, live, &view, &next_base);
             if let Some(live) = joined {
                 store.set_author(author_of_new_values(&before, &live));
                 self.write_live_values(revision, item.key, &live, store)?;
@@ -161,10 +152,7 @@ impl Machine {
         if let Some(base) = base {
             self.causal.merge(revision, &base);
         }
-        Ok(ApplyOutcome::Written {
-            deleted: 0,
-            unseen: 0,
-        })
+        Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
     }
 
     pub(super) fn tentative(
@@ -186,10 +174,7 @@ impl Machine {
             store.set_author(author);
             self.write_live_values(revision, key, &live, store)?;
         }
-        Ok(ApplyOutcome::Written {
-            deleted: 0,
-            unseen: 0,
-        })
+        Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
     }
 
     /// Writes a key's live values to the table.
@@ -264,12 +249,7 @@ impl Machine {
             live.iter().map(|(_, value)| value.expiry).collect()
         };
         let mut expiries = expiries.into_iter();
-        live.retain(|_| {
-            expiries
-                .next()
-                .flatten()
-                .is_none_or(|expiry| expiry.0 != at)
-        });
+        live.retain(|_| expiries.next().flatten().is_none_or(|expiry| expiry.0 != at));
         if live.len() == before {
             return Ok(None);
         }

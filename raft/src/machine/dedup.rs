@@ -96,11 +96,7 @@ impl Client {
 
     fn set(&mut self, result_key: ResultKey, result: DedupRecord) {
         let at = self.count_before(result_key);
-        match self
-            .results
-            .get_mut(at)
-            .filter(|(known, _)| *known == result_key)
-        {
+        match self.results.get_mut(at).filter(|(known, _)| *known == result_key) {
             Some((_, known)) => *known = result,
             None => self.results.insert(at, (result_key, result)),
         }
@@ -127,10 +123,7 @@ impl DedupWindows {
         parts: Vec<KeySpan>,
         stored: impl IntoIterator<Item = ClientWindow>,
     ) -> DedupWindows {
-        let clients = stored
-            .into_iter()
-            .map(|w| (ClientId(w.client), Client::from(w)))
-            .collect();
+        let clients = stored.into_iter().map(|w| (ClientId(w.client), Client::from(w))).collect();
         DedupWindows {
             clients,
             floor,
@@ -155,12 +148,7 @@ impl DedupWindows {
         write: DedupLookup,
         keys: impl FnOnce() -> Option<KeyInterval>,
     ) -> DedupVerdict {
-        let DedupLookup {
-            client,
-            sequence,
-            first_attempt,
-            digest,
-        } = write;
+        let DedupLookup { client, sequence, first_attempt, digest } = write;
         let known = self.clients.get(&client);
         let all = || known.into_iter().flat_map(|k| k.results_of(sequence));
         // After a merge, one request ID can have results of different writes, one from each range.
@@ -230,16 +218,10 @@ impl DedupWindows {
     }
 
     fn evict(&mut self) {
-        let mut by_age: Vec<(Revision, ClientId)> = self
-            .clients
-            .iter()
-            .map(|(id, c)| (c.last_used, *id))
-            .collect();
+        let mut by_age: Vec<(Revision, ClientId)> =
+            self.clients.iter().map(|(id, c)| (c.last_used, *id)).collect();
         by_age.sort_unstable();
-        for (last_used, id) in by_age
-            .into_iter()
-            .take(self.clients.len() - WINDOW_CLIENTS_KEPT)
-        {
+        for (last_used, id) in by_age.into_iter().take(self.clients.len() - WINDOW_CLIENTS_KEPT) {
             self.clients.remove(&id);
             self.floor = self.floor.max(last_used);
             self.dirty.insert(id);
@@ -251,9 +233,7 @@ impl DedupWindows {
     pub fn take_dirty(&mut self) -> Vec<(ClientId, Option<ClientWindow>)> {
         let mut ids: Vec<ClientId> = self.dirty.drain().collect();
         ids.sort_unstable();
-        ids.into_iter()
-            .map(|id| (id, self.clients.get(&id).map(|c| c.to_wire(id))))
-            .collect()
+        ids.into_iter().map(|id| (id, self.clients.get(&id).map(|c| c.to_wire(id)))).collect()
     }
 
     /// Checks the invariants.
@@ -334,10 +314,7 @@ pub(super) fn merge_windows(
         all.results.extend(window.results.into_iter().map(|result| {
             let part = parts.get(result.part as usize).copied();
             let part = part.filter(|_| !is_planted(Bug::DedupAcrossMergedRanges));
-            WireResult {
-                part: part.unwrap_or(0),
-                ..result
-            }
+            WireResult { part: part.unwrap_or(0), ..result }
         }));
     }
     // Both ranges inherit a common parent's results, which would otherwise double with each split and merge.
@@ -408,12 +385,7 @@ mod tests {
     }
 
     fn lookup(client: u64, sequence: u64, first_attempt: u64) -> DedupLookup {
-        DedupLookup {
-            client: ClientId(client),
-            sequence,
-            first_attempt,
-            digest: 0,
-        }
+        DedupLookup { client: ClientId(client), sequence, first_attempt, digest: 0 }
     }
 
     /// The verdict on write 5 of client 1 with this digest.
@@ -423,10 +395,7 @@ mod tests {
     }
 
     fn digested(revision: u64, digest: u32) -> DedupRecord {
-        DedupRecord {
-            digest,
-            ..result(revision)
-        }
+        DedupRecord { digest, ..result(revision) }
     }
 
     #[test]
@@ -458,14 +427,8 @@ mod tests {
         let (parts, numbers) = merge_parts(ranges);
         let mut windows =
             DedupWindows::restore(Revision::ZERO, parts, [merge_windows(stored, &numbers)]);
-        assert_eq!(
-            verdict_on(&windows, 7),
-            DedupVerdict::Committed(digested(50, 7))
-        );
-        assert_eq!(
-            verdict_on(&windows, 8),
-            DedupVerdict::Committed(digested(60, 8))
-        );
+        assert_eq!(verdict_on(&windows, 7), DedupVerdict::Committed(digested(50, 7)));
+        assert_eq!(verdict_on(&windows, 8), DedupVerdict::Committed(digested(60, 8)));
         assert_eq!(verdict_on(&windows, 9), DedupVerdict::Reused);
         // The first result leaves the window. Its retry must not be reported as having had no effect.
         windows.record(ClientId(1), 6, 1, result(70), 2);
@@ -476,32 +439,20 @@ mod tests {
     fn a_rejected_write_is_not_applied_after_its_client_is_evicted() {
         let mut windows = DedupWindows::default();
         windows.record(ClientId(1), 5, 1, digested(50, 7), 100);
-        let rejected = DedupLookup {
-            digest: 8,
-            ..lookup(1, 5, 1_000_000)
-        };
+        let rejected = DedupLookup { digest: 8, ..lookup(1, 5, 1_000_000) };
         windows.reject(rejected);
         for client in 2..=WINDOW_CLIENTS_MAX as u64 + 1 {
             windows.record(ClientId(client), 1, 1, result(2_000_000), 100);
         }
-        assert_eq!(
-            windows.verdict(rejected, || None),
-            DedupVerdict::BelowWindow
-        );
+        assert_eq!(windows.verdict(rejected, || None), DedupVerdict::BelowWindow);
     }
 
     #[test]
     fn a_repeated_write_is_committed_once() {
         let mut windows = DedupWindows::default();
-        assert_eq!(
-            windows.verdict(lookup(1, 7, 10), || None),
-            DedupVerdict::New
-        );
+        assert_eq!(windows.verdict(lookup(1, 7, 10), || None), DedupVerdict::New);
         windows.record(ClientId(1), 7, 10, result(20), 100);
-        assert_eq!(
-            windows.verdict(lookup(1, 7, 10), || None),
-            DedupVerdict::Committed(result(20))
-        );
+        assert_eq!(windows.verdict(lookup(1, 7, 10), || None), DedupVerdict::Committed(result(20)));
         assert_eq!(
             windows.verdict(lookup(1, 6, 10), || None),
             DedupVerdict::New,
@@ -527,14 +478,8 @@ mod tests {
         for sequence in 1..=150 {
             windows.record(ClientId(1), sequence, 1, result(sequence), 100);
         }
-        assert_eq!(
-            windows.verdict(lookup(1, 50, 1), || None),
-            DedupVerdict::BelowWindow
-        );
-        assert_eq!(
-            windows.verdict(lookup(1, 51, 1), || None),
-            DedupVerdict::Committed(result(51))
-        );
+        assert_eq!(windows.verdict(lookup(1, 50, 1), || None), DedupVerdict::BelowWindow);
+        assert_eq!(windows.verdict(lookup(1, 51, 1), || None), DedupVerdict::Committed(result(51)));
         windows.validate().unwrap();
     }
 
@@ -544,15 +489,9 @@ mod tests {
         for client in 0..=WINDOW_CLIENTS_MAX as u64 {
             windows.record(ClientId(client), 1, 900, result(1000 + client), 100);
         }
-        assert_eq!(
-            windows.verdict(lookup(0, 1, 900), || None),
-            DedupVerdict::BelowWindow
-        );
+        assert_eq!(windows.verdict(lookup(0, 1, 900), || None), DedupVerdict::BelowWindow);
         let late = windows.floor().0 + 1;
-        assert_eq!(
-            windows.verdict(lookup(0, 2, late), || None),
-            DedupVerdict::New
-        );
+        assert_eq!(windows.verdict(lookup(0, 2, late), || None), DedupVerdict::New);
         windows.validate().unwrap();
     }
 
@@ -564,10 +503,7 @@ mod tests {
         }
         let late = windows.floor().0 + 1;
         windows.record(ClientId(0), 2, late, result(late + 1), 100);
-        assert_eq!(
-            windows.verdict(lookup(0, 1, 900), || None),
-            DedupVerdict::BelowWindow
-        );
+        assert_eq!(windows.verdict(lookup(0, 1, 900), || None), DedupVerdict::BelowWindow);
     }
 
     #[test]
@@ -577,10 +513,7 @@ mod tests {
             let ahead = 400_000 + client;
             windows.record(ClientId(client), 1, ahead, result(1000 + client), 100);
         }
-        assert_eq!(
-            windows.verdict(lookup(0, 1, 400_000), || None),
-            DedupVerdict::BelowWindow
-        );
+        assert_eq!(windows.verdict(lookup(0, 1, 400_000), || None), DedupVerdict::BelowWindow);
     }
 
     #[test]
@@ -589,15 +522,9 @@ mod tests {
         for sequence in 1..=20 {
             windows.record(ClientId(sequence % 3), sequence, 1, result(sequence), 4);
         }
-        let stored: Vec<ClientWindow> = windows
-            .take_dirty()
-            .into_iter()
-            .filter_map(|(_, w)| w)
-            .collect();
-        assert_eq!(
-            DedupWindows::restore(windows.floor(), Vec::new(), stored),
-            windows
-        );
+        let stored: Vec<ClientWindow> =
+            windows.take_dirty().into_iter().filter_map(|(_, w)| w).collect();
+        assert_eq!(DedupWindows::restore(windows.floor(), Vec::new(), stored), windows);
     }
 
     fn keys(start: &str, end: &str) -> KeySpan {
@@ -643,11 +570,7 @@ mod tests {
         assert_eq!(verdict(&windows, 5, "b", "o"), DedupVerdict::BelowWindow);
         assert_eq!(verdict(&windows, 6, "n", "o"), committed(61));
         let whole = windows.verdict(lookup(1, 5, 1), || None);
-        assert_eq!(
-            whole,
-            committed(50),
-            "a transaction is decided by a single range"
-        );
+        assert_eq!(whole, committed(50), "a transaction is decided by a single range");
         windows.record(ClientId(1), 5, 1, result(70), 100);
         assert_eq!(verdict(&windows, 5, "n", "o"), committed(70));
         windows.validate().unwrap();

@@ -16,10 +16,7 @@ pub struct ExpiryIndex {
 impl ExpiryIndex {
     /// Rebuilds the index from stored entries (see [`ExpiryIndex::meta_key`]).
     pub fn restore(stored: impl IntoIterator<Item = (u64, Bytes)>) -> ExpiryIndex {
-        ExpiryIndex {
-            due: stored.into_iter().collect(),
-            ..ExpiryIndex::default()
-        }
+        ExpiryIndex { due: stored.into_iter().collect(), ..ExpiryIndex::default() }
     }
 
     /// Records that a value of `key` expires at `at`, in microseconds since the epoch.
@@ -43,12 +40,7 @@ impl ExpiryIndex {
 
     /// Up to `limit` entries that are due at `now`, soonest first.
     pub fn due(&self, now: u64, limit: usize) -> Vec<(u64, Bytes)> {
-        self.due
-            .iter()
-            .take_while(|(at, _)| *at <= now)
-            .take(limit)
-            .cloned()
-            .collect()
+        self.due.iter().take_while(|(at, _)| *at <= now).take(limit).cloned().collect()
     }
 
     /// The entries from `start` on that expire at or before `end`, soonest first.
@@ -68,13 +60,9 @@ impl ExpiryIndex {
 
     /// Returns the changes since the last call: entries to store (`true`) and to remove (`false`).
     pub fn take_changes(&mut self) -> Vec<(u64, Bytes, bool)> {
-        let added = std::mem::take(&mut self.added)
-            .into_iter()
-            .map(|(at, key)| (at, key, true));
+        let added = std::mem::take(&mut self.added).into_iter().map(|(at, key)| (at, key, true));
         let removed = std::mem::take(&mut self.removed).into_iter();
-        added
-            .chain(removed.map(|(at, key)| (at, key, false)))
-            .collect()
+        added.chain(removed.map(|(at, key)| (at, key, false))).collect()
     }
 
     /// The metadata key of an entry: `x`, then the expiry, then the key.

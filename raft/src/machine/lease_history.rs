@@ -53,10 +53,7 @@ impl LeaseHistory {
 
     /// Records the end of a lease.
     pub(super) fn ended(&mut self, id: LeaseId, lease: &Lease) {
-        self.ended.push_back(SavedLease {
-            ended: self.now.0,
-            ..saved(id, lease)
-        });
+        self.ended.push_back(SavedLease { ended: self.now.0, ..saved(id, lease) });
         self.prune(Revision::ZERO);
     }
 
@@ -90,17 +87,8 @@ impl Leases {
 
     /// Leases that ended after `ended_after`, followed by live leases granted after `granted_after`.
     pub(crate) fn saved(&self, ended_after: u64, granted_after: u64) -> Vec<SavedLease> {
-        let ended = self
-            .past
-            .ended
-            .iter()
-            .filter(|lease| lease.ended > ended_after);
-        let live = self
-            .renewed_after(Revision(granted_after))
-            .map(|(id, lease)| saved(id, lease));
-        ended
-            .copied()
-            .chain(live.filter(|lease| lease.granted > granted_after))
-            .collect()
+        let ended = self.past.ended.iter().filter(|lease| lease.ended > ended_after);
+        let live = self.renewed_after(Revision(granted_after)).map(|(id, lease)| saved(id, lease));
+        ended.copied().chain(live.filter(|lease| lease.granted > granted_after)).collect()
     }
 }

@@ -85,9 +85,7 @@ impl Leases {
     /// Leases that were granted or renewed after a revision, in revision order.
     pub fn renewed_after(&self, after: Revision) -> impl Iterator<Item = (LeaseId, &Lease)> {
         let from = (Revision(after.0.saturating_add(1)), LeaseId(0));
-        self.by_renewal
-            .range(from..)
-            .filter_map(|(_, id)| Some((*id, self.owned.get(id)?)))
+        self.by_renewal.range(from..).filter_map(|(_, id)| Some((*id, self.owned.get(id)?)))
     }
 
     /// The keys of this range that are attached to a lease, in key order.
@@ -115,23 +113,18 @@ impl Leases {
 
     /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
     pub fn all_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseKey> {
-        let first = LeaseKey {
-            id: from,
-            granted: Revision::ZERO,
-        };
-        let owned = self.owned.range(from..).map(|(id, lease)| LeaseKey {
-            id: *id,
-            granted: lease.granted,
-        });
+        let first = LeaseKey { id: from, granted: Revision::ZERO };
+        let owned = self
+            .owned
+            .range(from..)
+            .map(|(id, lease)| LeaseKey { id: *id, granted: lease.granted });
         let with_keys = self.keys.range(first..).map(|(name, _)| *name);
         let names: BTreeSet<LeaseKey> = owned.take(limit).chain(with_keys.take(limit)).collect();
         names.into_iter().take(limit).collect()
     }
 
     fn owns(&self, name: LeaseKey) -> bool {
-        self.owned
-            .get(&name.id)
-            .is_some_and(|lease| lease.granted == name.granted)
+        self.owned.get(&name.id).is_some_and(|lease| lease.granted == name.granted)
     }
 
     /// Resolves a write's lease. Returns `Ok(None)` if it has none.
@@ -144,10 +137,7 @@ impl Leases {
                 let granted = lease.granted;
                 LeaseKey { id, granted }
             }
-            (_, granted) => LeaseKey {
-                id,
-                granted: Revision(granted),
-            },
+            (_, granted) => LeaseKey { id, granted: Revision(granted) },
         };
         let is_new_key = self.attached.get(&write.key) != Some(&name);
         if is_new_key && self.count_keys(name) >= LEASE_KEYS_MAX {
@@ -306,15 +296,12 @@ pub(super) fn parse_lease_record(name: &[u8]) -> Option<LeaseId> {
 
 /// The attached key in a metadata key, if it is an attachment record.
 pub(super) fn parse_attachment_record(name: &[u8]) -> Option<&[u8]> {
-    name.strip_prefix(&[ATTACHED_PREFIX])?
-        .get(2 * size_of::<u64>()..)
+    name.strip_prefix(&[ATTACHED_PREFIX])?.get(2 * size_of::<u64>()..)
 }
 
 fn attached_key(name: LeaseKey, key: &[u8]) -> Bytes {
     let (id, granted) = (name.id.0.to_be_bytes(), name.granted.0.to_be_bytes());
-    [&[ATTACHED_PREFIX], &id[..], &granted[..], key]
-        .concat()
-        .into()
+    [&[ATTACHED_PREFIX], &id[..], &granted[..], key].concat().into()
 }
 
 impl Machine {
@@ -326,10 +313,7 @@ impl Machine {
     pub(super) fn grant(&mut self, revision: Revision, grant: LeaseGrant) -> ApplyOutcome {
         let id = LeaseId(grant.id);
         if self.leases.owned.contains_key(&id) {
-            return ApplyOutcome::Compared {
-                succeeded: false,
-                current: None,
-            };
+            return ApplyOutcome::Compared { succeeded: false, current: None };
         }
         if self.leases.len() >= LEASES_MAX {
             return ApplyOutcome::Refused(ApplyRefusal::TooManyLeases);
@@ -342,10 +326,7 @@ impl Machine {
             owner: Author(grant.owner),
         };
         self.leases.set(id, lease);
-        ApplyOutcome::Compared {
-            succeeded: true,
-            current: None,
-        }
+        ApplyOutcome::Compared { succeeded: true, current: None }
     }
 
     pub(super) fn renew(&mut self, revision: Revision, renew: LeaseRenew) -> ApplyOutcome {
@@ -354,11 +335,7 @@ impl Machine {
             let lease = self.leases.owned.get(&id).copied();
             ttls.push(lease.map_or(0, |lease| lease.ttl));
             if let Some(lease) = lease {
-                let renewed = Lease {
-                    renewed: revision,
-                    remaining: lease.ttl,
-                    ..lease
-                };
+                let renewed = Lease { renewed: revision, remaining: lease.ttl, ..lease };
                 self.leases.set(id, renewed);
             }
         }
@@ -372,10 +349,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let Some(name) = self.leases.end(LeaseId(revoke.id)) else {
-            return Ok(ApplyOutcome::Compared {
-                succeeded: false,
-                current: None,
-            });
+            return Ok(ApplyOutcome::Compared { succeeded: false, current: None });
         };
         let deleted = self.delete_attached_keys(revision, name, store)?;
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
@@ -399,10 +373,7 @@ impl Machine {
             }
             if let Some(name) = self.leases.end(id) {
                 debug_assert!(
-                    !self
-                        .leases
-                        .by_renewal
-                        .contains(&(Revision(item.renewed), id)),
+                    !self.leases.by_renewal.contains(&(Revision(item.renewed), id)),
                     "a lease expires through the log: an expired lease must not be timed again"
                 );
                 deleted += self.delete_attached_keys(revision, name, store)?;
@@ -432,10 +403,7 @@ impl Machine {
     ) -> Result<ApplyOutcome, EngineError> {
         let mut deleted = 0;
         for item in cut.items {
-            let name = LeaseKey {
-                id: LeaseId(item.id),
-                granted: Revision(item.granted),
-            };
+            let name = LeaseKey { id: LeaseId(item.id), granted: Revision(item.granted) };
             deleted += self.delete_attached_keys(revision, name, store)?;
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
@@ -466,19 +434,15 @@ impl Machine {
             let granted = self.leases.get(id)?.granted;
             Some(LeaseKey { id, granted })
         });
-        named
-            .flat_map(|name| self.leases.keys_of(name).cloned())
-            .collect()
+        named.flat_map(|name| self.leases.keys_of(name).cloned()).collect()
     }
 
     /// Like `keys_of_leases`, for foreign leases.
     pub(super) fn keys_of_foreign_leases(&self, cut: &LeaseCut) -> Vec<Bytes> {
-        let names = cut.items.iter().map(|item| LeaseKey {
-            id: LeaseId(item.id),
-            granted: Revision(item.granted),
-        });
-        names
-            .flat_map(|name| self.leases.keys_of(name).cloned())
-            .collect()
+        let names = cut
+            .items
+            .iter()
+            .map(|item| LeaseKey { id: LeaseId(item.id), granted: Revision(item.granted) });
+        names.flat_map(|name| self.leases.keys_of(name).cloned()).collect()
     }
 }

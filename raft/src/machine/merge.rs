@@ -65,11 +65,7 @@ pub fn merged_meta(
         options: left.options,
         guard: left.guard.max(right.guard),
         loaded: left.loaded.max(right.loaded),
-        parts: if windows.is_empty() {
-            Vec::new()
-        } else {
-            parts
-        },
+        parts: if windows.is_empty() { Vec::new() } else { parts },
         ..RangeMeta::default()
     };
     let mut records = vec![(Bytes::from_static(META_RECORD), meta.encode_to_vec().into())];
@@ -100,19 +96,11 @@ mod tests {
     }
 
     fn span(start: &str, end: &str) -> KeySpan {
-        KeySpan {
-            start: key(start),
-            end: key(end),
-        }
+        KeySpan { start: key(start), end: key(end) }
     }
 
     fn write(name: &str, lease: u64) -> Write {
-        Write {
-            key: key(name),
-            ttl: 5_000_000,
-            lease,
-            ..Write::default()
-        }
+        Write { key: key(name), ttl: 5_000_000, lease, ..Write::default() }
     }
 
     fn with_request_id(sequence: u64, proposed: u64, operation: Operation) -> Command {
@@ -132,16 +120,11 @@ mod tests {
         let put = |name: &&str| TransactionOperation {
             operation: Some(transaction_operation::Operation::Put(write(name, 0))),
         };
-        Operation::Batch(WriteBatch {
-            operations: name.iter().map(put).collect(),
-        })
+        Operation::Batch(WriteBatch { operations: name.iter().map(put).collect() })
     }
 
     fn internal(operation: Operation) -> Command {
-        Command {
-            operation: Some(operation),
-            ..Command::default()
-        }
+        Command { operation: Some(operation), ..Command::default() }
     }
 
     fn stored(machine: &mut Machine) -> Records {
@@ -155,18 +138,10 @@ mod tests {
         let mut store = PlainStore::default();
         let mut sides = [Machine::default(), Machine::default()];
         let lease = |first: u8| u64::from_be_bytes([first, 0, 0, 0, 0, 0, 0, 1]);
-        let successor = Heir {
-            range: 3,
-            start: key(""),
-            end: key("~"),
-        };
+        let successor = Heir { range: 3, start: key(""), end: key("~") };
         let commands = [
             vec![
-                internal(Operation::LeaseGrant(LeaseGrant {
-                    id: lease(b'a'),
-                    ttl: 9,
-                    owner: 7,
-                })),
+                internal(Operation::LeaseGrant(LeaseGrant { id: lease(b'a'), ttl: 9, owner: 7 })),
                 with_request_id(1, 100, Operation::Put(write("b", lease(b'a')))),
                 // A batch across both ranges whose other part was lost.
                 with_request_id(2, 200, batch(&["c", "d"])),
@@ -177,13 +152,8 @@ mod tests {
             for command in commands {
                 side.apply(command, &mut store).unwrap();
             }
-            let end = End {
-                heirs: vec![successor.clone()],
-                joined: vec![1, 2],
-                ..End::default()
-            };
-            side.apply(internal(Operation::End(end)), &mut store)
-                .unwrap();
+            let end = End { heirs: vec![successor.clone()], joined: vec![1, 2], ..End::default() };
+            side.apply(internal(Operation::End(end)), &mut store).unwrap();
             assert!(side.ended().is_some());
         }
         let last = sides[1].last_revision();
@@ -199,10 +169,7 @@ mod tests {
         let mut apply = |command| machine.apply(command, &mut store).unwrap();
         for (sequence, name) in [(1, "b"), (3, "x")] {
             let put = Operation::Put(write(name, 0));
-            assert!(
-                apply(with_request_id(sequence, 0, put)).replayed,
-                "write {sequence}"
-            );
+            assert!(apply(with_request_id(sequence, 0, put)).replayed, "write {sequence}");
         }
         let both = apply(with_request_id(2, 0, batch(&["c", "d", "y"])));
         let unknown = ApplyOutcome::Refused(ApplyRefusal::BelowWindow);
@@ -210,11 +177,7 @@ mod tests {
         let lost = apply(with_request_id(2, 0, batch(&["y"])));
         assert!(!lost.replayed && lost.revision > last);
         assert!(apply(with_request_id(2, 0, batch(&["y"]))).replayed);
-        let rest = DeleteInterval {
-            start: key("n"),
-            end: key("z"),
-            limit: 9,
-        };
+        let rest = DeleteInterval { start: key("n"), end: key("z"), limit: 9 };
         assert!(apply(with_request_id(2, 0, Operation::DeleteInterval(rest))).replayed);
         machine.validate().unwrap();
     }
@@ -240,11 +203,7 @@ mod tests {
             (held.number(), held.is_held())
         };
         assert_eq!(hold(5, false), (5, true));
-        assert_eq!(
-            hold(4, true),
-            (5, true),
-            "lifting another merge's hold has no effect"
-        );
+        assert_eq!(hold(4, true), (5, true), "lifting another merge's hold has no effect");
         assert_eq!(hold(5, true), (5, false));
         assert_eq!(hold(5, false), (5, false), "a late hold has no effect");
         assert_eq!(hold(8, false), (8, true));

@@ -190,10 +190,8 @@ impl Machine {
             // Successors restart their terms, and applying the end has already waited out the lease.
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
         };
-        let mut records = vec![(
-            Bytes::from_static(META_RECORD),
-            Some(meta.encode_to_vec().into()),
-        )];
+        let mut records =
+            vec![(Bytes::from_static(META_RECORD), Some(meta.encode_to_vec().into()))];
         for (client, window) in self.windows.take_dirty() {
             let mut name = vec![WINDOW_PREFIX];
             name.extend_from_slice(&client.0.to_be_bytes());
@@ -268,16 +266,8 @@ impl Machine {
         if self.ended.is_some() && !is_planted(Bug::ApplyAfterEnd) {
             return Ok(Applied::refused(self.last_revision, ApplyRefusal::Ended));
         }
-        let Command {
-            client,
-            sequence,
-            first_tried,
-            proposed,
-            operation,
-            author,
-            checked,
-            digest,
-        } = command;
+        let Command { client, sequence, first_tried, proposed, operation, author, checked, digest } =
+            command;
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
         let min_revision = min_revision(operation.as_ref());
@@ -292,12 +282,8 @@ impl Machine {
             return Ok(self.close_request(revision, request, first_tried, digest));
         }
         let has_request_id = client != 0 && !is_planted(Bug::ForgetRequestIds);
-        let write = DedupLookup {
-            client: ClientId(client),
-            sequence,
-            first_attempt: first_tried,
-            digest,
-        };
+        let write =
+            DedupLookup { client: ClientId(client), sequence, first_attempt: first_tried, digest };
         if has_request_id {
             let keys = || operation.as_ref().and_then(operations::partial_write_span);
             match self.windows.verdict(write, keys) {
@@ -320,8 +306,7 @@ impl Machine {
             let record = applied.to_dedup_record(digest);
             let client = ClientId(client);
             let window = self.options.window;
-            self.windows
-                .record(client, sequence, first_tried, record, window);
+            self.windows.record(client, sequence, first_tried, record, window);
             debug_assert!(
                 self.windows.verdict(write, || None) != DedupVerdict::New,
                 "a late duplicate of a write has no effect: an applied write must not look new"
@@ -351,27 +336,16 @@ impl Machine {
     ) -> Applied {
         let (client, sequence) = (ClientId(request.client), request.sequence);
         let keys = || request.keys.clone().map(KeyInterval::from);
-        let write = DedupLookup {
-            client,
-            sequence,
-            first_attempt: first_tried,
-            digest,
-        };
+        let write = DedupLookup { client, sequence, first_attempt: first_tried, digest };
         match self.windows.verdict(write, keys) {
             DedupVerdict::Reused => self.reject_reused(revision, write),
             DedupVerdict::Committed(result) => Applied::replayed(result),
             DedupVerdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
             DedupVerdict::New => {
-                let closed = DedupRecord {
-                    revision,
-                    succeeded: false,
-                    closed: true,
-                    count: 0,
-                    digest,
-                };
+                let closed =
+                    DedupRecord { revision, succeeded: false, closed: true, count: 0, digest };
                 let window = self.options.window;
-                self.windows
-                    .record(client, sequence, first_tried, closed, window);
+                self.windows.record(client, sequence, first_tried, closed, window);
                 debug_assert!(
                     self.windows.verdict(write, || None) != DedupVerdict::New,
                     "'not applied' stays true: a closed request ID must not look new"

@@ -20,10 +20,9 @@ use super::{
 /// The key span of a write that may be one of several per-range parts, or `None` if it is applied as a whole.
 pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
     match operation {
-        Operation::DeleteInterval(interval) => Some(KeyInterval::new(
-            interval.start.clone(),
-            interval.end.clone(),
-        )),
+        Operation::DeleteInterval(interval) => {
+            Some(KeyInterval::new(interval.start.clone(), interval.end.clone()))
+        }
         Operation::Put(_)
         | Operation::Delete(_)
         | Operation::Conditional(_)
@@ -121,10 +120,7 @@ impl Machine {
                 let mut results =
                     self.run_operations(revision, batch.operations, results, store)?;
                 results.resize_with(count, TxnResult::default);
-                ApplyOutcome::Transacted {
-                    succeeded: true,
-                    results,
-                }
+                ApplyOutcome::Transacted { succeeded: true, results }
             }
             Operation::Load(load) => self.load(revision, *load, store)?,
             // During a restore, a row of the key may still arrive with a revision older than this entry's.
@@ -254,10 +250,7 @@ impl Machine {
         let write = conditional.write.unwrap_or_default();
         let current = store.get(&write.key)?;
         if !holds(conditional.expect.as_ref(), current.as_ref()) {
-            return Ok(ApplyOutcome::Compared {
-                succeeded: false,
-                current,
-            });
+            return Ok(ApplyOutcome::Compared { succeeded: false, current });
         }
         if let Some(refusal) = self.leases.check_write(&write) {
             return Ok(ApplyOutcome::Refused(refusal));
@@ -281,10 +274,7 @@ impl Machine {
             self.leases.detach(&write.key);
             self.write_live_values(self.last_revision, write.key, &live, store)?;
         }
-        Ok(ApplyOutcome::Compared {
-            succeeded: true,
-            current: None,
-        })
+        Ok(ApplyOutcome::Compared { succeeded: true, current: None })
     }
 
     fn transact(
@@ -295,11 +285,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let succeeded = all_hold(&transaction.compare, store)?;
-        let operations = if succeeded {
-            transaction.then
-        } else {
-            transaction.otherwise
-        };
+        let operations = if succeeded { transaction.then } else { transaction.otherwise };
         if let Some(refusal) = operations.iter().find_map(|one| self.check_lease(one)) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
@@ -375,10 +361,7 @@ impl Machine {
                 Some(transaction_operation::Operation::Put(write)) => {
                     reader.invalidate(&write.key);
                     self.put(revision, entry, write, store);
-                    TxnResult {
-                        revision,
-                        ..TxnResult::default()
-                    }
+                    TxnResult { revision, ..TxnResult::default() }
                 }
                 Some(transaction_operation::Operation::Delete(key)) => {
                     reader.invalidate(&key);

@@ -143,11 +143,7 @@ pub struct TxnResult {
 impl Applied {
     /// A result that is not a replay.
     pub fn new(revision: Revision, outcome: ApplyOutcome) -> Applied {
-        Applied {
-            revision,
-            outcome,
-            replayed: false,
-        }
+        Applied { revision, outcome, replayed: false }
     }
 
     /// An entry without an effect on keys.
@@ -165,11 +161,7 @@ impl Applied {
             closed: result.closed,
             deleted: u64::from(result.count),
         };
-        Applied {
-            revision: result.revision,
-            outcome,
-            replayed: true,
-        }
+        Applied { revision: result.revision, outcome, replayed: true }
     }
 
     /// Whether the deduplication window must record this result.
@@ -190,14 +182,10 @@ impl Applied {
             ApplyOutcome::Written { deleted, unseen } => (true, *deleted.max(unseen)),
             ApplyOutcome::Compared { succeeded, .. } => (*succeeded, 0),
             ApplyOutcome::Transacted { succeeded, .. } => (*succeeded, 0),
-            ApplyOutcome::Updated {
-                is_linearizable,
-                has_deleted_key,
-                ..
-            } => (*is_linearizable, u64::from(*has_deleted_key)),
-            ApplyOutcome::Deduplicated {
-                succeeded, deleted, ..
-            } => (*succeeded, *deleted),
+            ApplyOutcome::Updated { is_linearizable, has_deleted_key, .. } => {
+                (*is_linearizable, u64::from(*has_deleted_key))
+            }
+            ApplyOutcome::Deduplicated { succeeded, deleted, .. } => (*succeeded, *deleted),
             ApplyOutcome::Renewed(_)
             | ApplyOutcome::Etcd(_)
             | ApplyOutcome::Refused(_)

@@ -27,12 +27,7 @@ impl Store for PlainStore {
         Ok(self.0.get(key).cloned())
     }
     fn keys(&mut self, from: &Bytes, _: &Bytes, limit: usize) -> Result<Vec<Bytes>, EngineError> {
-        Ok(self
-            .0
-            .range(from.clone()..)
-            .take(limit)
-            .map(|(key, _)| key.clone())
-            .collect())
+        Ok(self.0.range(from.clone()..).take(limit).map(|(key, _)| key.clone()).collect())
     }
     fn scan(
         &mut self,
@@ -49,11 +44,7 @@ impl Store for PlainStore {
         Ok(())
     }
     fn stored_bytes(&mut self) -> Result<u64, EngineError> {
-        Ok(self
-            .0
-            .iter()
-            .map(|(key, v)| (key.len() + v.value.len()) as u64)
-            .sum())
+        Ok(self.0.iter().map(|(key, v)| (key.len() + v.value.len()) as u64).sum())
     }
     fn term(&self) -> u64 {
         1

@@ -29,10 +29,7 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) fn restore(bytes: u64, counts: Vec<PrefixCount>, options: &RangeOptions) -> Usage {
-        Usage {
-            bytes: (options.quota > 0).then_some(bytes),
-            prefixes: counts,
-        }
+        Usage { bytes: (options.quota > 0).then_some(bytes), prefixes: counts }
     }
 
     pub(super) fn stored(&self) -> u64 {
@@ -271,9 +268,8 @@ Operation::Update(update) => vec![update.key.clone()],
         };
         let mut growth = 0;
         for branch in branches {
-            let mut sizes = self
-                .row_format()
-                .sizes(branch.iter().filter_map(written_key), store)?;
+            let mut sizes =
+                self.row_format().sizes(branch.iter().filter_map(written_key), store)?;
             let before = total(&sizes);
             simulate(&mut sizes, branch);
             growth = growth.max(total(&sizes).saturating_sub(before));
@@ -308,10 +304,7 @@ fn count_prefix(
     rows: RowFormat,
     store: &mut dyn Store,
 ) -> Result<PrefixCount, EngineError> {
-    let mut count = PrefixCount {
-        prefix: limits.prefix.clone(),
-        ..PrefixCount::default()
-    };
+    let mut count = PrefixCount { prefix: limits.prefix.clone(), ..PrefixCount::default() };
     let end = prefix_end(&limits.prefix);
     store.scan(&limits.prefix, &end, None, &mut |key, version| {
         let size = rows.size(&key, &version);
@@ -341,14 +334,8 @@ fn usage_after(
         total
     };
     let (removed, added) = (of_prefix(before), of_prefix(then));
-    usage_after.keys = usage_after
-        .keys
-        .saturating_sub(removed.0)
-        .saturating_add(added.0);
-    usage_after.bytes = usage_after
-        .bytes
-        .saturating_sub(removed.1)
-        .saturating_add(added.1);
+    usage_after.keys = usage_after.keys.saturating_sub(removed.0).saturating_add(added.0);
+    usage_after.bytes = usage_after.bytes.saturating_sub(removed.1).saturating_add(added.1);
     usage_after
 }
 
@@ -455,63 +442,30 @@ mod tests {
     use crate::machine::{ApplyOutcome, ApplyRefusal};
 
     fn put(sequence: u64, key: &'static str, bytes: usize) -> Command {
-        let write = Write {
-            key: key.into(),
-            value: vec![7; bytes].into(),
-            ..Write::default()
-        };
+        let write = Write { key: key.into(), value: vec![7; bytes].into(), ..Write::default() };
         let operation = Some(Operation::Put(write));
-        Command {
-            client: 1,
-            sequence,
-            first_tried: 1,
-            operation,
-            ..Command::default()
-        }
+        Command { client: 1, sequence, first_tried: 1, operation, ..Command::default() }
     }
 
     fn options(quota: u64) -> Command {
-        let options = RangeOptions {
-            history: 0,
-            quota,
-            window: 100,
-            prefixes: Vec::new(),
-        };
-        Command {
-            operation: Some(Operation::Options(options)),
-            ..Command::default()
-        }
+        let options = RangeOptions { history: 0, quota, window: 100, prefixes: Vec::new() };
+        Command { operation: Some(Operation::Options(options)), ..Command::default() }
     }
 
     #[test]
     fn quota_counts_live_data_and_rejects_excess() {
         let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |command| machine.apply(command, &mut store).unwrap().outcome;
-        let written = ApplyOutcome::Written {
-            deleted: 0,
-            unseen: 0,
-        };
+        let written = ApplyOutcome::Written { deleted: 0, unseen: 0 };
         let refused = ApplyOutcome::Refused(ApplyRefusal::QuotaExceeded);
         assert_eq!(apply(put(1, "a", 99)), written);
         apply(options(300));
         assert_eq!(apply(put(2, "b", 99)), written, "200 of 300");
         assert_eq!(apply(put(3, "c", 100)), refused, "301 of 300");
-        assert_eq!(
-            apply(put(4, "b", 199)),
-            written,
-            "the replaced value is freed"
-        );
+        assert_eq!(apply(put(4, "b", 199)), written, "the replaced value is freed");
         assert_eq!(apply(put(5, "c", 1)), refused, "302 of 300");
-        let closed = ApplyOutcome::Deduplicated {
-            succeeded: false,
-            closed: true,
-            deleted: 0,
-        };
-        assert_eq!(
-            apply(put(3, "c", 0)),
-            closed,
-            "a refused write stays refused"
-        );
+        let closed = ApplyOutcome::Deduplicated { succeeded: false, closed: true, deleted: 0 };
+        assert_eq!(apply(put(3, "c", 0)), closed, "a refused write stays refused");
         apply(options(0));
         assert_eq!(apply(put(6, "c", 1000)), written, "no quota");
     }
@@ -520,19 +474,14 @@ mod tests {
     fn untaken_branch_frees_no_quota() {
         let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine
-                .apply(without_request_id(operation), &mut store)
-                .unwrap();
+            let applied = machine.apply(without_request_id(operation), &mut store).unwrap();
             applied.outcome
         };
         apply(options(200).operation.unwrap());
         apply(Operation::Put(one("a", 149)));
         let transaction = |then: &[(&str, usize)], otherwise: &[(&str, usize)]| {
             Operation::Transaction(Transaction {
-                compare: vec![Compare {
-                    key: "b".into(),
-                    expect: absent(),
-                }],
+                compare: vec![Compare { key: "b".into(), expect: absent() }],
                 then: puts(then),
                 otherwise: puts(otherwise),
             })
@@ -561,27 +510,17 @@ mod tests {
             max_keys,
             max_bytes,
         };
-        let options = RangeOptions {
-            window: 100,
-            prefixes: vec![limits],
-            ..RangeOptions::default()
-        };
+        let options =
+            RangeOptions { window: 100, prefixes: vec![limits], ..RangeOptions::default() };
         without_request_id(Operation::Options(options))
     }
 
     fn without_request_id(operation: Operation) -> Command {
-        Command {
-            operation: Some(operation),
-            ..Command::default()
-        }
+        Command { operation: Some(operation), ..Command::default() }
     }
 
     fn one(key: &str, bytes: usize) -> Write {
-        Write {
-            key: key.to_owned().into(),
-            value: vec![7; bytes].into(),
-            ..Write::default()
-        }
+        Write { key: key.to_owned().into(), value: vec![7; bytes].into(), ..Write::default() }
     }
 
     fn puts(writes: &[(&str, usize)]) -> Vec<TransactionOperation> {
@@ -592,9 +531,7 @@ mod tests {
     }
 
     fn absent() -> Option<Expect> {
-        Some(Expect {
-            state: Some(State::Absent(true)),
-        })
+        Some(Expect { state: Some(State::Absent(true)) })
     }
 
     fn is_full(outcome: &ApplyOutcome) -> bool {
@@ -608,9 +545,7 @@ mod tests {
     fn prefix_quota_is_exact() {
         let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine
-                .apply(without_request_id(operation), &mut store)
-                .unwrap();
+            let applied = machine.apply(without_request_id(operation), &mut store).unwrap();
             applied.outcome
         };
         apply(Operation::Put(one("xp1", 10)));
@@ -638,9 +573,7 @@ mod tests {
     fn conditional_write_is_charged_by_its_effect() {
         let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine
-                .apply(without_request_id(operation), &mut store)
-                .unwrap();
+            let applied = machine.apply(without_request_id(operation), &mut store).unwrap();
             applied.outcome
         };
         apply(limited("xp", 1, 0).operation.unwrap());
@@ -655,19 +588,10 @@ mod tests {
         };
         assert!(is_full(&apply(conditional("xp2"))));
         let compared = apply(conditional("xp1"));
-        assert!(matches!(
-            compared,
-            ApplyOutcome::Compared {
-                succeeded: false,
-                ..
-            }
-        ));
+        assert!(matches!(compared, ApplyOutcome::Compared { succeeded: false, .. }));
         let transaction = |key: &'static str, then: &[(&str, usize)], otherwise: &[_]| {
             Operation::Transaction(Transaction {
-                compare: vec![Compare {
-                    key: key.into(),
-                    expect: absent(),
-                }],
+                compare: vec![Compare { key: key.into(), expect: absent() }],
                 then: puts(then),
                 otherwise: puts(otherwise),
             })
@@ -676,11 +600,7 @@ mod tests {
         let two = [("xp1", 1), ("xp2", 1)];
         assert!(!is_full(&apply(transaction("xp1", &two, &[("xp1", 2)]))));
         assert!(is_full(&apply(transaction("xp2", &two, &[]))));
-        assert!(is_full(&apply(transaction(
-            "xp2",
-            &[("xp2", 1)],
-            &[("xp1", 1)]
-        ))));
+        assert!(is_full(&apply(transaction("xp2", &[("xp2", 1)], &[("xp1", 1)]))));
         let mut moves = puts(&[("xp2", 1)]);
         moves.insert(
             0,
@@ -688,10 +608,7 @@ mod tests {
                 operation: Some(transaction_operation::Operation::Delete("xp1".into())),
             },
         );
-        let moves = Operation::Transaction(Transaction {
-            then: moves,
-            ..Transaction::default()
-        });
+        let moves = Operation::Transaction(Transaction { then: moves, ..Transaction::default() });
         assert!(!is_full(&apply(moves)), "one deleted, one added");
         assert_eq!(machine.prefix_usage()[0].keys, 1);
     }
@@ -702,9 +619,7 @@ mod tests {
         machine.apply(limited("xp", 6, 90), &mut store).unwrap();
         let mut rng_state: u64 = 1;
         let mut draw = |below: u64| {
-            rng_state = rng_state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
+            rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (rng_state >> 33) % below
         };
         let mut refused = 0;
@@ -722,10 +637,7 @@ mod tests {
                     siblings: Vec::new(),
                 }),
                 4 => Operation::Transaction(Transaction {
-                    compare: vec![Compare {
-                        key: key.clone().into(),
-                        expect: absent(),
-                    }],
+                    compare: vec![Compare { key: key.clone().into(), expect: absent() }],
                     then: puts(&[(&key, bytes), (&other, 3)]),
                     otherwise: puts(&[(&other, bytes)]),
                 }),
@@ -735,9 +647,7 @@ mod tests {
                     limit: 1,
                 }),
             };
-            let outcome = machine
-                .apply(without_request_id(operation), &mut store)
-                .unwrap();
+            let outcome = machine.apply(without_request_id(operation), &mut store).unwrap();
             refused += u64::from(is_full(&outcome.outcome));
             let limits = &machine.options.prefixes[0];
             let scanned = count_prefix(limits, RowFormat::Plain, &mut store).unwrap();

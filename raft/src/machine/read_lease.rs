@@ -60,11 +60,7 @@ mod tests {
     use super::*;
 
     fn lease(term: u64, ends: u64) -> Option<ReadLease> {
-        Some(ReadLease {
-            term,
-            ends,
-            lasts: 1,
-        })
+        Some(ReadLease { term, ends, lasts: 1 })
     }
 
     fn awaited(voted_term: u64, commands: &[(u64, Option<ReadLease>)]) -> Option<u64> {
@@ -76,10 +72,7 @@ mod tests {
         assert_eq!(awaited(1, &[(1, None)]), None);
         assert_eq!(awaited(2, &[]), None);
         assert_eq!(awaited(2, &[(1, None)]), Some(100));
-        assert_eq!(
-            awaited(2, &[(2, None), (2, lease(2, 900)), (2, None)]),
-            Some(100)
-        );
+        assert_eq!(awaited(2, &[(2, None), (2, lease(2, 900)), (2, None)]), Some(100));
         assert_eq!(awaited(2, &[(1, lease(1, 200)), (2, None)]), Some(200));
         assert_eq!(awaited(2, &[(1, lease(1, 50)), (2, None)]), Some(100));
     }

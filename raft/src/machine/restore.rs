@@ -35,11 +35,7 @@ impl Machine {
         load: Load,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let number = if load.seal.is_some() {
-            FINAL_STEP
-        } else {
-            load.number
-        };
+        let number = if load.seal.is_some() { FINAL_STEP } else { load.number };
         if number <= self.restore_step {
             return Ok(ApplyOutcome::Nothing);
         }
@@ -51,15 +47,10 @@ impl Machine {
         for row in load.rows {
             // Use this entry's dot. A replica that has not applied the entry treats all earlier dots as seen,
             // and would report the value to eventual reads as deleted.
-            let strong = if load.is_mixed {
-                entry
-            } else {
-                Revision(row.revision)
-            };
+            let strong = if load.is_mixed { entry } else { Revision(row.revision) };
             self.load_row(row, log_dot(strong), &mut dot_counter, store)?;
         }
-        self.causal
-            .merge(entry, &Dots::up_to(Actor::RESTORE, dot_counter));
+        self.causal.merge(entry, &Dots::up_to(Actor::RESTORE, dot_counter));
         for saved in load.leases {
             let lease = Lease {
                 granted: RESTORED_GRANT_REVISION,
@@ -107,10 +98,7 @@ impl Machine {
         if row.lease != 0 {
             self.leases.attach(
                 key.clone(),
-                LeaseKey {
-                    id: LeaseId(row.lease),
-                    granted: RESTORED_GRANT_REVISION,
-                },
+                LeaseKey { id: LeaseId(row.lease), granted: RESTORED_GRANT_REVISION },
             );
         }
         let live = row.values.into_iter().enumerate().map(|(index, value)| {
@@ -168,38 +156,23 @@ mod tests {
     fn late_steps_are_ignored_and_expiry_waits_for_the_seal() {
         let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut keys_after = |operation| {
-            let command = Command {
-                operation: Some(operation),
-                proposed: 100,
-                ..Command::default()
-            };
+            let command =
+                Command { operation: Some(operation), proposed: 100, ..Command::default() };
             machine.apply(command, &mut store).unwrap();
             store.0.len()
         };
         let step = |number, values| {
-            let value = SavedValue {
-                written_at: number,
-                expires_at: 9,
-                ..SavedValue::default()
-            };
+            let value = SavedValue { written_at: number, expires_at: 9, ..SavedValue::default() };
             let row = SavedRow {
                 key: "k".into(),
                 revision: number,
                 values: vec![value; values],
                 ..SavedRow::default()
             };
-            Operation::Load(Box::new(Load {
-                number,
-                rows: vec![row],
-                ..Load::default()
-            }))
+            Operation::Load(Box::new(Load { number, rows: vec![row], ..Load::default() }))
         };
         let expire = Operation::Expire(Expire {
-            items: vec![expire::Item {
-                key: "k".into(),
-                revision: 3,
-                at: 9,
-            }],
+            items: vec![expire::Item { key: "k".into(), revision: 3, at: 9 }],
             whole_counters: false,
         });
         assert_eq!(keys_after(step(1, 1)), 1);

@@ -105,11 +105,7 @@ pub(super) fn refusal(
         return Ok(Some(ApplyRefusal::Unchecked));
     }
     let is_then = check.then == check.otherwise || takes_then_branch(operation, store)?;
-    let reason = if is_then {
-        &check.then
-    } else {
-        &check.otherwise
-    };
+    let reason = if is_then { &check.then } else { &check.otherwise };
     if !check.sizes.is_empty() {
         let sizes = WriteSizes::new(operation).read_current(|key| store.get(key))?;
         // Replacing a larger value than assumed adds less, which only matters for a rejection.

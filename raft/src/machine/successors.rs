@@ -58,11 +58,8 @@ impl Machine {
     /// Applies a `Hold` command. If commands arrive out of order, the later merge wins.
     pub(super) fn hold_log(&mut self, hold: &Hold) {
         let is_held = !hold.lifts;
-        let applies = if is_held {
-            hold.number > self.hold.number
-        } else {
-            self.hold.is_for(hold.number)
-        };
+        let applies =
+            if is_held { hold.number > self.hold.number } else { self.hold.is_for(hold.number) };
         if applies {
             self.hold = LogHold::restore(hold.number, is_held);
             self.transactions.set_draining(is_held);
@@ -161,12 +158,7 @@ mod tests {
     }
 
     fn put(sequence: u64, name: &str, lease: u64) -> Command {
-        let write = Write {
-            key: key(name),
-            ttl: 5_000_000,
-            lease,
-            ..Write::default()
-        };
+        let write = Write { key: key(name), ttl: 5_000_000, lease, ..Write::default() };
         Command {
             checked: None,
             digest: 0,
@@ -180,10 +172,7 @@ mod tests {
     }
 
     fn internal(operation: Operation) -> Command {
-        Command {
-            operation: Some(operation),
-            ..Command::default()
-        }
+        Command { operation: Some(operation), ..Command::default() }
     }
 
     /// A lease ID that sorts before or after `m` as a key.
@@ -202,33 +191,18 @@ mod tests {
         let successors = [("", "m"), ("m", "")].map(|(start, end)| Heir {
             range: 1,
             start: key(start),
-            end: if end.is_empty() {
-                Bytes::from_static(&[0, 0, 0, 10])
-            } else {
-                key(end)
-            },
+            end: if end.is_empty() { Bytes::from_static(&[0, 0, 0, 10]) } else { key(end) },
         });
         let mut store = PlainStore::default();
         let mut parent = Machine::default();
         for id in [lease(b'a'), lease(b'z')] {
-            let grant = LeaseGrant {
-                id,
-                ttl: 9,
-                owner: 7,
-            };
-            parent
-                .apply(internal(Operation::LeaseGrant(grant)), &mut store)
-                .unwrap();
+            let grant = LeaseGrant { id, ttl: 9, owner: 7 };
+            parent.apply(internal(Operation::LeaseGrant(grant)), &mut store).unwrap();
         }
         parent.apply(put(1, "b", lease(b'a')), &mut store).unwrap();
         parent.apply(put(2, "x", lease(b'a')), &mut store).unwrap();
-        let end = End {
-            heirs: successors.to_vec(),
-            ..End::default()
-        };
-        parent
-            .apply(internal(Operation::End(end)), &mut store)
-            .unwrap();
+        let end = End { heirs: successors.to_vec(), ..End::default() };
+        parent.apply(internal(Operation::End(end)), &mut store).unwrap();
         // Commands after the end have no effect, and retries are not deduplicated either.
         let last = parent.last_revision();
         for command in [put(3, "c", 0), put(1, "b", 0)] {
@@ -237,15 +211,10 @@ mod tests {
         }
         assert_eq!(parent.last_revision(), last);
         let stored = parent.take_meta().into_iter();
-        let stored: Vec<_> = stored
-            .filter_map(|(name, value)| Some((name, value?)))
-            .collect();
+        let stored: Vec<_> = stored.filter_map(|(name, value)| Some((name, value?))).collect();
         assert!(Machine::restore(stored.clone()).unwrap().ended().is_some());
         let granted = parent.leases().get(LeaseId(lease(b'a'))).unwrap().granted;
-        let name = LeaseKey {
-            id: LeaseId(lease(b'a')),
-            granted,
-        };
+        let name = LeaseKey { id: LeaseId(lease(b'a')), granted };
         for (successor, (own, home)) in successors.iter().zip([("b", b'a'), ("x", b'z')]) {
             let mut machine =
                 Machine::restore(successor_meta(&stored, successor).unwrap()).unwrap();
@@ -256,10 +225,7 @@ mod tests {
             let attached: Vec<&Bytes> = machine.leases().keys_of(name).collect();
             assert_eq!(attached, [&key(own)]);
             let due = machine.expiry().due(u64::MAX, 9);
-            assert_eq!(
-                due.into_iter().map(|(_, key)| key).collect::<Vec<_>>(),
-                [key(own)]
-            );
+            assert_eq!(due.into_iter().map(|(_, key)| key).collect::<Vec<_>>(), [key(own)]);
             for sequence in [1, 2] {
                 let again = machine.apply(put(sequence, own, 0), &mut store).unwrap();
                 assert!(again.replayed, "write {sequence} of client {}", ClientId(7));

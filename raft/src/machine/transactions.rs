@@ -44,21 +44,13 @@ pub struct Attempt {
 
 impl From<&wire::Attempt> for Attempt {
     fn from(attempt: &wire::Attempt) -> Self {
-        Attempt {
-            until: Revision(attempt.until),
-            gateway: attempt.gateway,
-            number: attempt.number,
-        }
+        Attempt { until: Revision(attempt.until), gateway: attempt.gateway, number: attempt.number }
     }
 }
 
 impl From<Attempt> for wire::Attempt {
     fn from(attempt: Attempt) -> Self {
-        wire::Attempt {
-            gateway: attempt.gateway,
-            number: attempt.number,
-            until: attempt.until.0,
-        }
+        wire::Attempt { gateway: attempt.gateway, number: attempt.number, until: attempt.until.0 }
     }
 }
 
@@ -145,18 +137,12 @@ impl Transactions {
     /// The attempt that has reserved a key for writing, if any.
     pub fn writer_of(&self, key: &[u8]) -> Option<Attempt> {
         let holders = self.keys.get(key)?;
-        holders
-            .iter()
-            .find(|(_, writes)| *writes)
-            .map(|(holder, _)| *holder)
+        holders.iter().find(|(_, writes)| *writes).map(|(holder, _)| *holder)
     }
 
     /// The puts of all prepared attempts except `except`.
     pub fn reserved_puts(&self, except: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
-        let others = self
-            .reserved
-            .iter()
-            .filter(move |(holder, _)| Some(**holder) != except);
+        let others = self.reserved.iter().filter(move |(holder, _)| Some(**holder) != except);
         let branches = others.flat_map(|(_, item)| item.then.iter().chain(&item.otherwise));
         branches.filter_map(|item| match &item.operation {
             Some(transaction_operation::Operation::Put(write)) => Some(write),
@@ -167,8 +153,7 @@ impl Transactions {
     /// Bytes of the range's quota that are reserved for prepared writes.
     pub(super) fn reserved_bytes(&self) -> u64 {
         let kept = self.reserved.values().map(|item| item.room_bytes);
-        kept.filter(|_| !is_planted(Bug::QuotaIgnoresReserved))
-            .sum()
+        kept.filter(|_| !is_planted(Bug::QuotaIgnoresReserved)).sum()
     }
 
     /// Attempts that may write here.
@@ -215,10 +200,7 @@ impl Transactions {
             self.writing.insert((revision, attempt));
         }
         for (key, writes) in keys {
-            self.keys
-                .entry(key.clone())
-                .or_default()
-                .push((attempt, writes));
+            self.keys.entry(key.clone()).or_default().push((attempt, writes));
         }
         self.reserved.insert(attempt, reservation);
         self.dirty.insert((RESERVED_PREFIX, attempt));
@@ -226,8 +208,7 @@ impl Transactions {
 
     fn release(&mut self, attempt: Attempt) -> Option<Reservation> {
         let reservation = self.reserved.remove(&attempt)?;
-        self.writing
-            .remove(&(Revision(reservation.revision), attempt));
+        self.writing.remove(&(Revision(reservation.revision), attempt));
         let branches = reservation.then.iter().chain(&reservation.otherwise);
         let claimed = branches.filter_map(claim).map(|(key, _)| key);
         for key in reservation.compared.iter().chain(claimed) {
@@ -252,12 +233,7 @@ impl Transactions {
 
     /// Records a finished attempt until its deadline, and drops the records whose deadline has passed.
     fn mark_finished(&mut self, attempt: Attempt, now: Revision) {
-        while let Some(first) = self
-            .finished
-            .first()
-            .copied()
-            .filter(|item| item.until < now)
-        {
+        while let Some(first) = self.finished.first().copied().filter(|item| item.until < now) {
             self.finished.remove(&first);
             self.dirty.insert((FINISHED_PREFIX, first));
         }
@@ -310,17 +286,12 @@ impl Transactions {
         for (key, holders) in &self.keys {
             let writers = holders.iter().filter(|(_, writes)| *writes).count();
             if writers > 1 || (writers == 1 && holders.len() > 1) {
-                return Err(format!(
-                    "key {key:?} has a write reservation and other reservations"
-                ));
+                return Err(format!("key {key:?} has a write reservation and other reservations"));
             }
-            if let Some((holder, _)) = holders
-                .iter()
-                .find(|(holder, _)| !self.has_reserved(*holder))
+            if let Some((holder, _)) =
+                holders.iter().find(|(holder, _)| !self.has_reserved(*holder))
             {
-                return Err(format!(
-                    "key {key:?} is reserved by unknown attempt {holder:?}"
-                ));
+                return Err(format!("key {key:?} is reserved by unknown attempt {holder:?}"));
             }
         }
         Ok(())
@@ -340,12 +311,7 @@ fn claim(operation: &TransactionOperation) -> Option<(&Bytes, bool)> {
 /// keys in the range.
 pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
     fn part_claims(part: Option<&Transaction>) -> Vec<(&Bytes, bool)> {
-        let Some(Transaction {
-            compare,
-            then,
-            otherwise,
-        }) = part
-        else {
+        let Some(Transaction { compare, then, otherwise }) = part else {
             return Vec::new();
         };
         let compared = compare.iter().map(|compare| (&compare.key, false));
@@ -383,9 +349,7 @@ pub(super) fn decision_home(name: &[u8], value: &Bytes) -> Option<Result<Bytes, 
         return None;
     }
     let home = Decision::decode(value.clone()).map(|item| item.home);
-    Some(home.map_err(|_| CorruptMeta {
-        name: Bytes::copy_from_slice(name),
-    }))
+    Some(home.map_err(|_| CorruptMeta { name: Bytes::copy_from_slice(name) }))
 }
 
 /// Whether a record marks a finished attempt. All successors inherit these, to reject late steps.
@@ -427,10 +391,9 @@ impl Machine {
     /// The status of an attempt whose home is this range.
     pub fn verdict(&self, attempt: Attempt) -> Verdict {
         match self.transactions.decided.get(&attempt) {
-            Some(item) => Verdict::Decided {
-                revision: Revision(item.revision),
-                succeeded: item.succeeded,
-            },
+            Some(item) => {
+                Verdict::Decided { revision: Revision(item.revision), succeeded: item.succeeded }
+            }
             None if self.transactions.finished.contains(&attempt) => Verdict::Closed,
             None if self.closed() >= attempt.until => Verdict::Closed,
             None => Verdict::Pending,
@@ -443,10 +406,7 @@ impl Machine {
         if transactions.is_free() {
             return false;
         }
-        let any = |keys: Vec<Bytes>| {
-            keys.iter()
-                .any(|key| transactions.conflicts(key, true, None))
-        };
+        let any = |keys: Vec<Bytes>| keys.iter().any(|key| transactions.conflicts(key, true, None));
         match operation {
             Operation::DeleteInterval(interval) => {
                 let mut from = transactions.keys.range(interval.start.clone()..);
@@ -512,11 +472,7 @@ impl Machine {
         }
         let succeeded = all_hold(&part.compare, store)?;
         // After a failed compare the `then` branch does not run, whatever the other ranges find.
-        let then_results = if succeeded {
-            results
-        } else {
-            Results::Unwanted
-        };
+        let then_results = if succeeded { results } else { Results::Unwanted };
         let otherwise = dry_run(&part.otherwise, results, store)?;
         let mut results = dry_run(&part.then, then_results, store)?;
         results.extend(otherwise);
@@ -571,10 +527,7 @@ impl Machine {
     /// Pins the lease of each prepared put to its grant revision. If that lease ends before the commit, the
     /// key attached to it afterwards is still deleted.
     fn pin_leases(&self, reservation: &mut Reservation) {
-        let branches = reservation
-            .then
-            .iter_mut()
-            .chain(&mut reservation.otherwise);
+        let branches = reservation.then.iter_mut().chain(&mut reservation.otherwise);
         for item in branches {
             if let Some(transaction_operation::Operation::Put(write)) = &mut item.operation
                 && write.lease != 0
@@ -635,11 +588,7 @@ impl Machine {
             return Ok(ApplyOutcome::Nothing);
         };
         if finish.revision > 0 {
-            let branch = if finish.succeeded {
-                reservation.then
-            } else {
-                reservation.otherwise
-            };
+            let branch = if finish.succeeded { reservation.then } else { reservation.otherwise };
             let decided = Revision(finish.revision);
             debug_assert!(
                 decided <= revision || is_planted(Bug::FinishBelow),
@@ -657,9 +606,8 @@ impl Machine {
     /// The keys that an attempt may write here.
     pub(super) fn keys_of_attempt(&self, attempt: Option<&wire::Attempt>) -> Vec<Bytes> {
         let reserved = self.transactions.reserved.get(&Attempt::from_wire(attempt));
-        let branches = reserved
-            .into_iter()
-            .flat_map(|item| item.then.iter().chain(&item.otherwise));
+        let branches =
+            reserved.into_iter().flat_map(|item| item.then.iter().chain(&item.otherwise));
         let claims = branches.filter_map(claim).filter(|(_, writes)| *writes);
         claims.map(|(key, _)| key.clone()).collect()
     }
@@ -690,12 +638,8 @@ fn dry_run(
         let mut result = TxnResult::default();
         match &operation.operation {
             Some(transaction_operation::Operation::Put(write)) => {
-                let version = Version {
-                    revision: 0,
-                    expiry: None,
-                    value: write.value.clone(),
-                    causal: None,
-                };
+                let version =
+                    Version { revision: 0, expiry: None, value: write.value.clone(), causal: None };
                 reader.set(&write.key, Some(version));
             }
             Some(transaction_operation::Operation::Delete(key)) => {

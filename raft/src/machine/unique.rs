@@ -82,11 +82,8 @@ impl Machine {
         if checked.then.is_empty() && checked.otherwise.is_empty() {
             return Ok(None);
         }
-        let conflict = if takes_then_branch(operation, store)? {
-            &checked.then
-        } else {
-            &checked.otherwise
-        };
+        let conflict =
+            if takes_then_branch(operation, store)? { &checked.then } else { &checked.otherwise };
         Ok((!conflict.is_empty()).then(|| ApplyRefusal::Duplicate(conflict.clone())))
     }
 }
@@ -137,10 +134,7 @@ mod tests {
         let done = apply(put(), 3, Some(check(5, 1, 99, "")));
         assert!(matches!(done, ApplyOutcome::Written { .. }));
         let again = apply(put(), 3, Some(check(5, 1, 99, "taken since")));
-        assert!(matches!(
-            again,
-            ApplyOutcome::Deduplicated { closed: false, .. }
-        ));
+        assert!(matches!(again, ApplyOutcome::Deduplicated { closed: false, .. }));
         let duplicate = ApplyOutcome::Refused(ApplyRefusal::Duplicate("taken".to_owned()));
         assert_eq!(apply(put(), 4, Some(check(5, 1, 99, "taken"))), duplicate);
     }

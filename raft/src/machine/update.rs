@@ -25,10 +25,7 @@ impl Machine {
         let Some(write) = decode(&update, first) else {
             return Ok(ApplyOutcome::Nothing);
         };
-        let now = ExpiryClock {
-            now: first.into(),
-            lead: write.lead,
-        };
+        let now = ExpiryClock { now: first.into(), lead: write.lead };
         let key = update.key;
         let before = live_values(&key, store.get(&key)?)?;
         let whole_key = matches!(write.update, Change::Put(_) | Change::Delete)
@@ -36,19 +33,14 @@ impl Machine {
         let after = match self.causal.write(first, &key, before.clone(), write) {
             Ok(after) => after,
             Err(error) => {
-                return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(
-                    Box::new(error),
-                )));
+                return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(Box::new(error))));
             }
         };
         self.last_revision = after.revision;
         self.last_change = after.revision;
         if after.live != before {
             // A lease covers only the put that attached it.
-            if !before
-                .first()
-                .is_some_and(|leased| after.live.contains(leased))
-            {
+            if !before.first().is_some_and(|leased| after.live.contains(leased)) {
                 self.leases.detach(&key);
             }
             self.write_live_values(after.revision, key, &after.live, store)?;
@@ -69,21 +61,14 @@ impl Machine {
             replaced: Box::new(replaced),
             newest_replaced: newest_replaced.unwrap_or(Timestamp(0)),
             has_deleted_key: existed && after.live.is_empty(),
-            live: if matches!(results, Results::Wanted) {
-                after.live
-            } else {
-                Vec::new()
-            },
+            live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
         })
     }
 }
 
 fn decode(update: &Update, at: Revision) -> Option<LogWrite> {
     let deltas = |encoded: &[Bytes]| -> Option<Vec<Delta>> {
-        encoded
-            .iter()
-            .map(|delta| Delta::decode(delta).ok())
-            .collect()
+        encoded.iter().map(|delta| Delta::decode(delta).ok()).collect()
     };
     let ladder = LadderDeltas {
         prerequisites: deltas(&update.prerequisites)?,
@@ -93,12 +78,7 @@ fn decode(update: &Update, at: Revision) -> Option<LogWrite> {
     Some(LogWrite {
         policy: update.conflict.parse().ok()?,
         update: changes::from_wire(update.change.as_ref()).ok()?,
-        seen: update
-            .seen
-            .as_ref()
-            .map(Dots::from_bytes)
-            .transpose()
-            .ok()?,
+        seen: update.seen.as_ref().map(Dots::from_bytes).transpose().ok()?,
         expiry: (update.ttl > 0).then(|| Timestamp(at.0.saturating_add(update.ttl))),
         lead: Duration::from_micros(update.lead),
         ladder: (!ladder.deltas.is_empty()).then_some(ladder),

@@ -56,11 +56,7 @@ fn registration_in(catalog: &wire::Catalog, node: NodeId, own: &Disk) -> Registr
         None => {
             let has_replicas = catalog.meta_voters.contains(&node.0)
                 || catalog.ranges.iter().any(|r| r.replicas.contains(&node.0));
-            if has_replicas {
-                Registration::OtherDisk
-            } else {
-                Registration::Unregistered
-            }
+            if has_replicas { Registration::OtherDisk } else { Registration::Unregistered }
         }
     }
 }
@@ -226,10 +222,9 @@ impl Inner {
             0 => tracing::warn!(
                 "no --peer given: bootstrapping a single-node cluster, with one copy of each key"
             ),
-            others => tracing::info!(
-                others,
-                "all initial members are new: bootstrapping the cluster"
-            ),
+            others => {
+                tracing::info!(others, "all initial members are new: bootstrapping the cluster")
+            }
         }
         for (node, disk) in disks {
             self.disks.record_peer(node, disk);
@@ -244,9 +239,7 @@ impl Inner {
     /// Whether this node is new and is the only initial member.
     pub(crate) fn bootstraps_alone(&self) -> bool {
         let mut initial_members = self.options.bootstrap.iter();
-        let is_me = initial_members
-            .next()
-            .is_some_and(|node| node.id == self.node.0);
+        let is_me = initial_members.next().is_some_and(|node| node.id == self.node.0);
         is_me && initial_members.next().is_none() && self.catalog.borrow().epoch() == 0
     }
 
@@ -324,18 +317,13 @@ impl Inner {
             return false;
         }
         let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.updater
-            .fetch_latest_catalog(None, 0, deadline)
-            .await
-            .is_some()
+        self.updater.fetch_latest_catalog(None, 0, deadline).await.is_some()
     }
 
     /// Bars this node if the catalog's record of its disk does not match the actual disk.
     pub(crate) fn check_own_disk(&self, view: &CatalogView) {
         let own = self.disks.own();
-        let fault = view
-            .disk_of(self.node)
-            .and_then(|known| check_disk(&own, &known));
+        let fault = view.disk_of(self.node).and_then(|known| check_disk(&own, &known));
         if let Some(fault) = fault.filter(|_| self.is_member()) {
             self.bar(fault);
         }
@@ -369,19 +357,11 @@ mod tests {
     use super::*;
 
     fn disk(id: u64, added: u32) -> Disk {
-        Disk {
-            id,
-            added,
-            ..Disk::default()
-        }
+        Disk { id, added, ..Disk::default() }
     }
 
     fn nodes(count: u64) -> Vec<wire::CatalogNode> {
-        let node = |id| wire::CatalogNode {
-            id,
-            weight: 1,
-            ..wire::CatalogNode::default()
-        };
+        let node = |id| wire::CatalogNode { id, weight: 1, ..wire::CatalogNode::default() };
         (1..=count).map(node).collect()
     }
 
@@ -397,22 +377,10 @@ mod tests {
     #[test]
     fn new_directory_with_a_known_id_is_not_accepted() {
         let base = catalog();
-        assert_eq!(
-            registration_in(&base, NodeId(1), &disk(11, 0)),
-            Registration::ThisDisk
-        );
-        assert_eq!(
-            registration_in(&base, NodeId(1), &disk(99, 0)),
-            Registration::OtherDisk
-        );
-        assert_eq!(
-            registration_in(&base, NodeId(3), &disk(99, 0)),
-            Registration::OtherDisk
-        );
-        assert_eq!(
-            registration_in(&base, NodeId(4), &disk(99, 0)),
-            Registration::Unregistered
-        );
+        assert_eq!(registration_in(&base, NodeId(1), &disk(11, 0)), Registration::ThisDisk);
+        assert_eq!(registration_in(&base, NodeId(1), &disk(99, 0)), Registration::OtherDisk);
+        assert_eq!(registration_in(&base, NodeId(3), &disk(99, 0)), Registration::OtherDisk);
+        assert_eq!(registration_in(&base, NodeId(4), &disk(99, 0)), Registration::Unregistered);
         for id in [NodeId(1), NodeId(3)] {
             let me = &nodes(3)[id.0 as usize - 1];
             assert!(with_member(&base, me, &disk(99, 0), false).is_err());
@@ -424,10 +392,7 @@ mod tests {
         let base = catalog();
         let me = &nodes(3)[2];
         let next = with_member(&base, me, &disk(13, 0), true).unwrap();
-        assert_eq!(
-            registration_in(&next, NodeId(3), &disk(13, 0)),
-            Registration::ThisDisk
-        );
+        assert_eq!(registration_in(&next, NodeId(3), &disk(13, 0)), Registration::ThisDisk);
         assert!(with_member(&next, me, &disk(13, 0), true).is_err());
         assert!(with_member(&next, me, &disk(14, 0), true).is_err());
     }
@@ -441,11 +406,7 @@ mod tests {
             quorate_cluster::version::with_version_raised(&base, |_| Some(DISKS_VERSION)).unwrap();
         let next = with_next_disk(&base, &one, &own).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(99, 1)));
-        assert_eq!(
-            with_next_disk(&next, &one, &own),
-            None,
-            "already registered"
-        );
+        assert_eq!(with_next_disk(&next, &one, &own), None, "already registered");
         let next = with_next_disk(&next, &one, &disk(98, 0)).unwrap();
         assert_eq!(disk_in(&next, NodeId(1)), Some(disk(98, 2)));
         // This also works for a node that never registered a disk.

@@ -37,11 +37,7 @@ impl RaftNode {
     /// Returns a catalog with all changes acknowledged before this call, or `None` if the meta range does not
     /// respond.
     pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
-        let newest = self
-            .inner
-            .updater
-            .fetch_latest_catalog(None, 0, deadline)
-            .await?;
+        let newest = self.inner.updater.fetch_latest_catalog(None, 0, deadline).await?;
         if newest.epoch > self.catalog().epoch() {
             self.inner.catalog.adopt(newest);
         }
@@ -50,10 +46,7 @@ impl RaftNode {
 
     /// Waits until all reachable nodes have at least this catalog epoch, or until the deadline.
     pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
-        self.inner
-            .peers
-            .await_catalog_everywhere(epoch, deadline)
-            .await;
+        self.inner.peers.await_catalog_everywhere(epoch, deadline).await;
     }
 
     /// Updates the catalog by compare-and-set. `change` computes the next catalog from the current one, and

@@ -98,9 +98,6 @@ mod tests {
     #[test]
     fn format_is_compatible_across_versions() {
         assert_eq!(decode_checked(&catalog().encode_to_vec()), Ok(catalog()));
-        assert_eq!(
-            Catalog::decode(&encode_with_checksum(&catalog())[..]),
-            Ok(catalog())
-        );
+        assert_eq!(Catalog::decode(&encode_with_checksum(&catalog())[..]), Ok(catalog()));
     }
 }

@@ -52,9 +52,7 @@ impl RaftNode {
     /// Advances the revision time of the cluster to `time`, for data from a cluster whose revisions were ahead.
     /// This cannot be undone. Requires [`REVISION_LEAD_VERSION`].
     pub async fn advance_revision_time(&self, time: Timestamp) {
-        self.inner
-            .clock
-            .observe_revision(time.saturating_add(CLOCK_OFFSET_MAX));
+        self.inner.clock.observe_revision(time.saturating_add(CLOCK_OFFSET_MAX));
         tokio::time::sleep(self.scaled_timeout(HEARTBEATS_TO_SPREAD * HEARTBEAT_INTERVAL)).await;
     }
 }
@@ -95,14 +93,9 @@ impl ClockMonitor {
                  if the clock is right, run `quorate upgrade finish`"
             ))
         };
-        self.bad_heartbeats = if problem.is_some() {
-            self.bad_heartbeats + 1
-        } else {
-            0
-        };
+        self.bad_heartbeats = if problem.is_some() { self.bad_heartbeats + 1 } else { 0 };
         let is_lasting = self.bad_heartbeats > HEARTBEATS_BEFORE_ALARM;
-        node.alarms
-            .set(AlarmSubject::Clock, problem.filter(|_| is_lasting));
+        node.alarms.set(AlarmSubject::Clock, problem.filter(|_| is_lasting));
     }
 }
 

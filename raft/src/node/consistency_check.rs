@@ -48,12 +48,7 @@ struct Pass {
 
 impl Pass {
     fn new(due: Instant) -> Pass {
-        Pass {
-            next: Bytes::new(),
-            due,
-            is_suspected: false,
-            found_divergence: false,
-        }
+        Pass { next: Bytes::new(), due, is_suspected: false, found_divergence: false }
     }
 }
 
@@ -130,9 +125,7 @@ impl Inner {
             last = *range;
             // A restore in progress still writes to past revisions.
             let view = self.catalog.current();
-            let is_closed = view
-                .range(*range)
-                .is_some_and(|(keyspace, _)| keyspace.is_closed());
+            let is_closed = view.range(*range).is_some_and(|(keyspace, _)| keyspace.is_closed());
             if let Some(group) = led.get(range)
                 && !is_closed
             {
@@ -186,10 +179,7 @@ impl Inner {
 
     /// Returns `None` if the node does not respond, is lagging, or does not support the request.
     async fn request_hash(&self, node: NodeId, slice: wire::Slice) -> Option<(NodeId, Bytes)> {
-        let request = wire::StatusRequest {
-            slice: Some(slice),
-            ..wire::StatusRequest::default()
-        };
+        let request = wire::StatusRequest { slice: Some(slice), ..wire::StatusRequest::default() };
         let call = self.calls.request(node, NODE, request, RESPONSE_TIMEOUT);
         let hash = call.await.ok()?.slice_hash;
         (!hash.is_empty()).then_some((node, hash))
@@ -203,10 +193,7 @@ impl Inner {
         let at = Revision(slice.revision);
         let mut applied = group.watch_applied();
         let caught_up = applied.wait_for(|applied| applied.revision.min(applied.closed) >= at);
-        if !matches!(
-            tokio::time::timeout(CATCH_UP_MAX, caught_up).await,
-            Ok(Ok(_))
-        ) {
+        if !matches!(tokio::time::timeout(CATCH_UP_MAX, caught_up).await, Ok(Ok(_))) {
             return Bytes::new();
         }
         let bounds = (slice.start.clone(), slice.end.clone());
@@ -250,9 +237,7 @@ mod tests {
 
     fn described(hashes: &[&'static str]) -> String {
         let nodes = (1..).map(NodeId);
-        let hashes = hashes
-            .iter()
-            .map(|hash| Bytes::from_static(hash.as_bytes()));
+        let hashes = hashes.iter().map(|hash| Bytes::from_static(hash.as_bytes()));
         describe(RangeId(7), nodes.zip(hashes).collect())
     }
 

@@ -106,9 +106,8 @@ impl Inner {
                         .any(|node| self.peers.is_healthy(node) && self.peers.can_lead(group, node))
             });
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
-            let transfers = led
-                .iter()
-                .map(|it| self.rebalancer.transfer_group_leadership(it, deadline));
+            let transfers =
+                led.iter().map(|it| self.rebalancer.transfer_group_leadership(it, deadline));
             futures::future::join_all(transfers).await;
         }
     }
@@ -120,10 +119,7 @@ impl Inner {
         let is_affected = self.peers.is_disk_slow(self.node)
             || group.is_quorum(|node| self.peers.is_connected_to(node));
         self.disk_health.is_stalled()
-            || self
-                .throttle
-                .space
-                .bypasses(self.node, &group.voter_nodes())
+            || self.throttle.space.bypasses(self.node, &group.voter_nodes())
             || is_affected && !group.is_quorum(|node| self.peers.is_healthy(node))
     }
 }
@@ -147,10 +143,7 @@ mod tests {
 
     fn sample(detector: &mut Detector, count: u32, completed: u64, is_waiting: bool) {
         for _ in 0..count {
-            detector.sample(LogProgress {
-                completed,
-                is_waiting,
-            });
+            detector.sample(LogProgress { completed, is_waiting });
         }
     }
 

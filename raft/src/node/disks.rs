@@ -114,9 +114,7 @@ impl MemberStatus {
                 "start it with the peers of its own cluster, or with an empty data directory".to_string()
             }
         };
-        Some(format!(
-            "node {node} neither votes nor serves: {fault}; {remedy}"
-        ))
+        Some(format!("node {node} neither votes nor serves: {fault}; {remedy}"))
     }
 }
 
@@ -187,10 +185,7 @@ impl Disks {
 
     /// Bars a peer from participating.
     fn bar_peer(&self, peer: NodeId, fault: DiskFault) {
-        let fresh = || Barred {
-            fault,
-            unlogged_since: Some(Instant::now()),
-        };
+        let fresh = || Barred { fault, unlogged_since: Some(Instant::now()) };
         let mut peer_disks = self.peer_disk.lock();
         let barred = peer_disks.barred.entry(peer).or_insert_with(fresh);
         if barred.fault != fault {
@@ -237,13 +232,7 @@ impl Disks {
         if member && reported.id != 0 {
             let before = known.filter(|known| known.started == reported.started);
             let reached = reached.max(before.map_or(0, |known| known.reached));
-            self.record_peer(
-                peer,
-                Disk {
-                    reached,
-                    ..reported
-                },
-            );
+            self.record_peer(peer, Disk { reached, ..reported });
         }
         true
     }
@@ -251,9 +240,7 @@ impl Disks {
     /// Returns the peer disk records if they are due to be persisted.
     fn take_if_due(&self) -> Option<wire::MetDisks> {
         let mut peer_disks = self.peer_disk.lock();
-        let is_old = peer_disks
-            .saved
-            .is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
+        let is_old = peer_disks.saved.is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
         let is_due = peer_disks.has_changed || peer_disks.has_progress && is_old;
         if !is_due {
             return None;
@@ -261,9 +248,7 @@ impl Disks {
         (peer_disks.has_changed, peer_disks.has_progress) = (false, false);
         peer_disks.saved = Some(Instant::now());
         let disks = peer_disks.disks.iter().map(|(node, disk)| (node.0, *disk));
-        Some(wire::MetDisks {
-            disks: disks.collect(),
-        })
+        Some(wire::MetDisks { disks: disks.collect() })
     }
 }
 
@@ -305,11 +290,7 @@ impl Inner {
     /// Persists the disk ID and whether the node belongs to a cluster. Returns after the sync.
     pub(crate) async fn save_disk(&self, member: bool) -> Result<(), StartError> {
         let own = self.disks.own();
-        let vote = Vote {
-            term: own.id,
-            node: u64::from(own.added),
-            committed: member,
-        };
+        let vote = Vote { term: own.id, node: u64::from(own.added), committed: member };
         let (sender, synced) = oneshot::channel();
         let done = Box::new(move |result| {
             // The receiver waits below.
@@ -368,11 +349,8 @@ impl Inner {
     pub(crate) fn record_initial_disks(&self, first: &mut wire::Catalog) {
         let nodes: Vec<u64> = first.nodes.iter().map(|node| node.id).collect();
         for node in nodes.into_iter().map(NodeId) {
-            let disk = if node == self.node {
-                Some(self.disks.own())
-            } else {
-                self.disks.peer_disk(node)
-            };
+            let disk =
+                if node == self.node { Some(self.disks.own()) } else { self.disks.peer_disk(node) };
             if let Some(disk) = disk.filter(|disk| disk.id != 0) {
                 set_disk(first, node, &disk);
             }
@@ -396,15 +374,12 @@ impl Inner {
         }
         let is_valid = match heartbeat.disk {
             Some(reported) => {
-                self.disks
-                    .check_peer(from, reported, heartbeat.reached, heartbeat.member)
+                self.disks.check_peer(from, reported, heartbeat.reached, heartbeat.member)
             }
             None => true,
         };
         let own = self.disks.own();
-        let fault = heartbeat
-            .met
-            .and_then(|peer_disks| check_disk(&own, &peer_disks));
+        let fault = heartbeat.met.and_then(|peer_disks| check_disk(&own, &peer_disks));
         // Ignore reports from a peer whose own disk is invalid.
         if let Some(fault) = fault.filter(|_| is_valid) {
             self.bar(fault);
@@ -490,60 +465,30 @@ impl RaftNode {
 mod tests {
     use super::*;
 
-    const RECORDED: Disk = Disk {
-        id: 7,
-        added: 1,
-        reached: 100,
-        started: 5,
-    };
+    const RECORDED: Disk = Disk { id: 7, added: 1, reached: 100, started: 5 };
 
     #[test]
     fn directory_with_all_reported_writes_is_valid() {
-        let again = |reached| Disk {
-            reached,
-            started: 6,
-            ..RECORDED
-        };
+        let again = |reached| Disk { reached, started: 6, ..RECORDED };
         assert_eq!(check_disk(&again(100), &RECORDED), None);
         assert_eq!(check_disk(&again(101), &RECORDED), None);
         // In the same incarnation, the startup position may be below the recorded one.
-        let same_incarnation = Disk {
-            reached: 3,
-            ..RECORDED
-        };
+        let same_incarnation = Disk { reached: 3, ..RECORDED };
         assert_eq!(check_disk(&same_incarnation, &RECORDED), None);
     }
 
     #[test]
     fn old_copy_is_detected() {
-        let old = Disk {
-            reached: 99,
-            started: 6,
-            ..RECORDED
-        };
+        let old = Disk { reached: 99, started: 6, ..RECORDED };
         let (found, reached) = (99, 100);
-        assert_eq!(
-            check_disk(&old, &RECORDED),
-            Some(DiskFault::OldCopy { found, reached })
-        );
+        assert_eq!(check_disk(&old, &RECORDED), Some(DiskFault::OldCopy { found, reached }));
     }
 
     #[test]
     fn unknown_directory_is_rejected_but_next_disk_is_accepted() {
-        let reported = |id, added| Disk {
-            id,
-            added,
-            reached: 0,
-            started: 6,
-        };
-        assert_eq!(
-            check_disk(&reported(8, 1), &RECORDED),
-            Some(DiskFault::Unrecognized)
-        );
-        assert_eq!(
-            check_disk(&reported(8, 0), &RECORDED),
-            Some(DiskFault::Superseded)
-        );
+        let reported = |id, added| Disk { id, added, reached: 0, started: 6 };
+        assert_eq!(check_disk(&reported(8, 1), &RECORDED), Some(DiskFault::Unrecognized));
+        assert_eq!(check_disk(&reported(8, 0), &RECORDED), Some(DiskFault::Superseded));
         assert_eq!(check_disk(&reported(8, 2), &RECORDED), None);
         assert_eq!(check_disk(&Disk::default(), &RECORDED), None);
     }
@@ -553,18 +498,11 @@ mod tests {
         let disks = Disks::new();
         let peer = NodeId(3);
         assert!(disks.check_peer(peer, RECORDED, 120, true));
-        let old = Disk {
-            reached: 110,
-            started: 6,
-            ..RECORDED
-        };
+        let old = Disk { reached: 110, started: 6, ..RECORDED };
         assert!(!disks.check_peer(peer, old, 500, true));
         assert_eq!(disks.peer_disk(peer).unwrap().reached, 120);
         assert!(disks.peer_fault(peer).is_some());
-        let valid = Disk {
-            reached: 120,
-            ..old
-        };
+        let valid = Disk { reached: 120, ..old };
         assert!(disks.check_peer(peer, valid, 121, true));
         assert_eq!(disks.peer_fault(peer), None);
     }
@@ -572,16 +510,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_heartbeats_of_a_killed_process_are_rejected_silently() {
         let (disks, peer) = (Disks::new(), NodeId(3));
-        let is_logged = || {
-            disks.peer_disk.lock().barred[&peer]
-                .unlogged_since
-                .is_none()
-        };
-        let killed = Disk {
-            reached: 10,
-            started: 4,
-            ..RECORDED
-        };
+        let is_logged = || disks.peer_disk.lock().barred[&peer].unlogged_since.is_none();
+        let killed = Disk { reached: 10, started: 4, ..RECORDED };
         for _ in 0..3 {
             assert!(disks.check_peer(peer, RECORDED, 120, true));
             assert!(!disks.check_peer(peer, killed, 100, true));

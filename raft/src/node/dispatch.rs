@@ -106,11 +106,7 @@ impl Inner {
     fn handle_envelope(&self, from: NodeId, envelope: wire::Envelope) {
         let Some(body) = envelope.body else { return };
         let range = RangeId(envelope.group);
-        let barred = if is_replica_message(&body) {
-            self.disks.peer_fault(from)
-        } else {
-            None
-        };
+        let barred = if is_replica_message(&body) { self.disks.peer_fault(from) } else { None };
         match (barred, envelope.response) {
             // A barred peer's responses count neither as votes nor as acknowledgements.
             (Some(fault), true) => {
@@ -193,8 +189,7 @@ impl Inner {
     }
 
     pub(crate) fn refuse(&self, from: NodeId, range: RangeId, id: u64, problem: &str) {
-        self.calls
-            .respond(from, Class::Consensus, range.0, id, failure(problem));
+        self.calls.respond(from, Class::Consensus, range.0, id, failure(problem));
     }
 
     /// Each peer's AppendEntries requests go through one queue, in order, because openraft pipelines them.
@@ -225,15 +220,11 @@ impl Inner {
         }
         if request.is_confirmation && group.follows(&vote_from_wire(&vote)) {
             let success = Body::AppendResponse(append_result_to_wire(&Ok(None)));
-            return self
-                .calls
-                .respond(from, Class::Consensus, range.0, id, success);
+            return self.calls.respond(from, Class::Consensus, range.0, id, success);
         }
         let append = QueuedAppend::new(group, id, request);
         let mut append_queues = self.inbound.append_queues.lock();
-        let queue = append_queues
-            .entry(from)
-            .or_insert_with(|| self.spawn_append_queue(from));
+        let queue = append_queues.entry(from).or_insert_with(|| self.spawn_append_queue(from));
         // The lane ends with the node.
         let _ = queue.send(append);
     }
@@ -274,9 +265,7 @@ impl Inner {
             self.wake_for_candidate(&group, from);
         }
         if let Some(response) = try_serve(&group, &body) {
-            return self
-                .calls
-                .respond(from, Class::Consensus, range.0, id, response);
+            return self.calls.respond(from, Class::Consensus, range.0, id, response);
         }
         let calls = self.calls.clone();
         tokio::spawn(async move {
@@ -400,13 +389,9 @@ impl Inner {
         self.peers.notify_if_removed(from, heartbeat.catalog_epoch);
         let is_foreign = self.disks.peer_fault(from) == Some(DiskFault::OtherCluster);
         if !is_foreign && heartbeat.catalog_epoch > self.catalog.borrow().epoch() {
-            let request = wire::CatalogRequest {
-                epoch: self.catalog.borrow().epoch(),
-            };
+            let request = wire::CatalogRequest { epoch: self.catalog.borrow().epoch() };
             // If this request is lost, the next heartbeat triggers another.
-            let _ = self
-                .calls
-                .notify(from, Class::Bulk, 0, Body::CatalogRequest(request));
+            let _ = self.calls.notify(from, Class::Bulk, 0, Body::CatalogRequest(request));
         }
     }
 }

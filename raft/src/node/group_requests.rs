@@ -36,21 +36,13 @@ impl QueuedAppend {
         if has_woken_group {
             group.start_heartbeat_timer();
         }
-        QueuedAppend {
-            group,
-            id,
-            request,
-            has_woken_group,
-        }
+        QueuedAppend { group, id, request, has_woken_group }
     }
 }
 
 /// The response to a request that could not be served.
 pub(super) fn failure(problem: &str) -> Body {
-    Body::Failure(wire::Failure {
-        problem: problem.to_string(),
-        answer_bytes: 0,
-    })
+    Body::Failure(wire::Failure { problem: problem.to_string(), answer_bytes: 0 })
 }
 
 /// Returns the range, the request's ID and the response.
@@ -100,14 +92,10 @@ pub(super) async fn serve(group: &Arc<Group>, body: Body) -> Body {
         Body::CloseAt(request) => {
             group.replication.commit_demand.raise();
             let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
-            let raised = group
-                .raise_ceiling(Revision(request.revision), deadline)
-                .await;
+            let raised = group.raise_ceiling(Revision(request.revision), deadline).await;
             let at = raised.map(|()| group.applied());
-            let barrier = at.map(|AppliedState { term, index, .. }| Barrier {
-                term,
-                read_index: index,
-            });
+            let barrier =
+                at.map(|AppliedState { term, index, .. }| Barrier { term, read_index: index });
             read_index_response(group, barrier)
         }
         Body::SendSnapshot(request) => Body::SnapshotResponse(group.handle_send_snapshot(request)),
@@ -155,19 +143,13 @@ async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
 fn read_index_response(group: &Group, result: Result<Barrier, ReadError>) -> Body {
     let hint = || group.leader().map_or(0, |l| l.0);
     let response = match result {
-        Ok(Barrier {
-            term,
-            read_index: index,
-        }) => wire::ReadIndexResponse {
+        Ok(Barrier { term, read_index: index }) => wire::ReadIndexResponse {
             ok: true,
             log_id: Some(wire::LogId { term, index }),
             revision: group.applied_revision().0,
             leader_hint: 0,
         },
-        Err(_) => wire::ReadIndexResponse {
-            leader_hint: hint(),
-            ..Default::default()
-        },
+        Err(_) => wire::ReadIndexResponse { leader_hint: hint(), ..Default::default() },
     };
     Body::ReadIndexResponse(response)
 }

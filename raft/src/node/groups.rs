@@ -38,9 +38,7 @@ impl Groups {
     /// `is_wanted` must not take locks, because the groups lock is held.
     pub(crate) fn matching(&self, is_wanted: impl Fn(RangeId, &Group) -> bool) -> Vec<Arc<Group>> {
         let groups = self.0.read();
-        let wanted = groups
-            .iter()
-            .filter(|(range, group)| is_wanted(**range, group));
+        let wanted = groups.iter().filter(|(range, group)| is_wanted(**range, group));
         wanted.map(|(_, group)| group.clone()).collect()
     }
 

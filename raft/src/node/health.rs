@@ -40,11 +40,7 @@ impl TaskFailures {
         if let Some(error) = error {
             let latest = Instant::now();
             let first = earlier.map_or(latest, |earlier| earlier.first);
-            let failure = Failure {
-                first,
-                latest,
-                error,
-            };
+            let failure = Failure { first, latest, error };
             failures.insert((task, range), failure);
         }
     }
@@ -58,10 +54,7 @@ impl TaskFailures {
             .filter(|(_, failure)| failure.latest - failure.first >= TASK_ALARM_AFTER);
         let ((task, range), failure) = persistent.next()?;
         let others = and_others(persistent.count());
-        Some(format!(
-            "{task} keeps failing in range {range}{others}: {}",
-            failure.error
-        ))
+        Some(format!("{task} keeps failing in range {range}{others}: {}", failure.error))
     }
 }
 
@@ -110,8 +103,7 @@ impl Inner {
             .next()
             .map(|first| stall_alarm(first.range, stalled.count(), first.backlog.memory_percent()));
         self.alarms.set(AlarmSubject::RangeStalled, stalled);
-        self.alarms
-            .set(AlarmSubject::TaskFailing, self.task_failures.alarm());
+        self.alarms.set(AlarmSubject::TaskFailing, self.task_failures.alarm());
     }
 
     /// See [`RaftNode::record_task`].

@@ -101,19 +101,14 @@ impl Inner {
 
     /// The lowest match index among live followers, ignoring those that are far behind.
     fn lowest_match_index(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
-        let oldest_retained = log.first_within(
-            durable,
-            self.options.retained_bytes * LAGGING_RETENTION_FACTOR,
-        );
+        let oldest_retained =
+            log.first_within(durable, self.options.retained_bytes * LAGGING_RETENTION_FACTOR);
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten();
         let live = followers.filter(|(id, _)| self.peers.is_alive(node_of(**id)));
         let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
-        matched
-            .filter(|upto| *upto >= oldest_retained)
-            .min()
-            .unwrap_or(u64::MAX)
+        matched.filter(|upto| *upto >= oldest_retained).min().unwrap_or(u64::MAX)
     }
 }
 

@@ -83,9 +83,7 @@ impl Inner {
             for peer in peers {
                 let heartbeat = self.heartbeat_for(peer);
                 // Send errors are ignored: the failure detector notices unreachable peers.
-                let _ = self
-                    .calls
-                    .notify(peer, Class::Consensus, 0, Body::Beat(heartbeat));
+                let _ = self.calls.notify(peer, Class::Consensus, 0, Body::Beat(heartbeat));
                 self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
@@ -130,9 +128,7 @@ impl Inner {
             let due = self.groups.matching(|range, group| {
                 (range.0 + round).is_multiple_of(stride)
                     || !group.is_quiesced()
-                    || activity
-                        .get(&range)
-                        .is_some_and(|activity| activity.quiesce.is_some())
+                    || activity.get(&range).is_some_and(|activity| activity.quiesce.is_some())
             });
             let log_size = self.log_size();
             for group in due {
@@ -151,9 +147,7 @@ impl Inner {
             if check_all {
                 self.detect_failed_groups();
             }
-            let groups = self
-                .groups
-                .matching(|_, group| check_all || !group.is_quiesced());
+            let groups = self.groups.matching(|_, group| check_all || !group.is_quiesced());
             let catalog = self.catalog.current();
             for group in groups.iter().filter(|group| !group.has_ended()) {
                 let found = catalog.range(group.range);
@@ -251,10 +245,7 @@ impl Inner {
         let whole_counters = view.expires_whole_counters(keyspace.options.conflict);
         let items = group.expired_values(clock, whole_counters, sweep);
         if !items.is_empty() {
-            let operation = command::Operation::Expire(Expire {
-                items,
-                whole_counters,
-            });
+            let operation = command::Operation::Expire(Expire { items, whole_counters });
             self.propose_in_background(group, operation);
         }
     }
@@ -294,10 +285,7 @@ impl Inner {
     fn propose_in_background(&self, group: &Arc<Group>, operation: command::Operation) {
         let (group, node) = (group.clone(), self.weak.clone());
         tokio::spawn(async move {
-            let command = Command {
-                operation: Some(operation),
-                ..Command::default()
-            };
+            let command = Command { operation: Some(operation), ..Command::default() };
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             let error = group.propose(command, deadline).await.err();
             if let Some(node) = node.upgrade() {

@@ -187,9 +187,7 @@ impl Inner {
         let is_saved = self.catalog.saved_epoch() >= view.epoch();
         parents.retain(|it| !is_saved || view.range(*it).is_some());
         parents.insert(parent);
-        let file = SkippedFile {
-            parents: parents.into_iter().map(|it| it.0).collect(),
-        };
+        let file = SkippedFile { parents: parents.into_iter().map(|it| it.0).collect() };
         let (disk, path) = (self.env.disk.clone(), self.options.dir.join(FILE));
         let write = move || checksummed_file::write(&*disk, &path, &file);
         checksummed_file::write_in_background(&*self.env.disk, "skipped-splits", write).await

@@ -313,9 +313,7 @@ pub(crate) struct Inner {
 
 impl std::fmt::Debug for RaftNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftNode")
-            .field("node", &self.inner.node)
-            .finish_non_exhaustive()
+        f.debug_struct("RaftNode").field("node", &self.inner.node).finish_non_exhaustive()
     }
 }
 
@@ -342,10 +340,7 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         enable_leader_restore: Some(false),
         ..Config::default()
     };
-    config
-        .validate()
-        .map(Arc::new)
-        .map_err(|e| StartError::Settings(e.to_string()))
+    config.validate().map(Arc::new).map_err(|e| StartError::Settings(e.to_string()))
 }
 
 impl RaftNode {
@@ -419,9 +414,7 @@ impl RaftNode {
     /// Memory is full. The write may be retried later.
     pub async fn throttle_write(&self, bytes: usize, deadline: Instant) -> Result<(), MemoryFull> {
         let throttle = &self.inner.throttle;
-        throttle
-            .throttle(bytes, RangePressure::default(), deadline)
-            .await
+        throttle.throttle(bytes, RangePressure::default(), deadline).await
     }
 
     /// 64 random bits from the node's RNG.
@@ -578,15 +571,8 @@ impl Inner {
 
     pub(crate) fn stored_ranges(&self) -> Result<Vec<RangeId>, StartError> {
         let stored = self.engine.ranges();
-        let engine = |source| StartError::Engine {
-            range: RangeId::META,
-            source,
-        };
-        Ok(stored
-            .map_err(engine)?
-            .into_iter()
-            .map(|(range, _)| RangeId(range))
-            .collect())
+        let engine = |source| StartError::Engine { range: RangeId::META, source };
+        Ok(stored.map_err(engine)?.into_iter().map(|(range, _)| RangeId(range)).collect())
     }
 
     pub(crate) async fn open_meta(
@@ -595,8 +581,7 @@ impl Inner {
         initial_members: &[u64],
     ) -> Result<(), StartError> {
         let interval = quorate_types::keyspace_interval(quorate_types::KeyspaceId(0));
-        self.open_group(view, RangeId::META, &interval, initial_members)
-            .await
+        self.open_group(view, RangeId::META, &interval, initial_members).await
     }
 
     /// Opens a replica, and initializes its group if it is new.
@@ -639,13 +624,9 @@ impl Inner {
         let id = self.replica_id(view, range);
         let _startup = machine.begin_startup();
         let raft = RangeRaft::new(id, self.config.clone(), factory, store, machine);
-        let raft =
-            pace::with_pace(pace.clone(), raft)
-                .await
-                .map_err(|error| StartError::Consensus {
-                    range,
-                    problem: error.to_string(),
-                })?;
+        let raft = pace::with_pace(pace.clone(), raft)
+            .await
+            .map_err(|error| StartError::Consensus { range, problem: error.to_string() })?;
         let calls = self.calls.clone();
         let rounds = ReadRounds::new(
             raft.clone(),

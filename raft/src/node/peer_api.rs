@@ -42,15 +42,9 @@ impl RaftNode {
     ) -> Result<Q::Answer, CallError> {
         let (inner, class, body) = (&self.inner, request.class(), request.into_body());
         let response = if inner.peers.is_connected_to(to) {
-            inner
-                .peers
-                .call_direct(to, class, range, body, timeout)
-                .await?
+            inner.peers.call_direct(to, class, range, body, timeout).await?
         } else {
-            inner
-                .peers
-                .call_relayed(to, class, range, body, timeout)
-                .await?
+            inner.peers.call_relayed(to, class, range, body, timeout).await?
         };
         Q::expect_response(response)
     }
@@ -118,10 +112,7 @@ impl RaftNode {
 
     /// Whether `peer` reports that its replica of `range` makes no progress although it reaches a majority.
     pub fn is_stalled_at(&self, peer: NodeId, range: RangeId) -> bool {
-        self.inner
-            .peers
-            .route_to(peer)
-            .is_some_and(|it| it.stalled_ranges.contains(&range.0))
+        self.inner.peers.route_to(peer).is_some_and(|it| it.stalled_ranges.contains(&range.0))
     }
 
     /// Whether client requests reach `node` only through relays.

@@ -50,9 +50,7 @@ impl Inner {
         }
         let term = group.raft.metrics().borrow_watched().current_term;
         let has_leader = term == *group.quiesced_term.lock()
-            && group
-                .leader()
-                .is_some_and(|leader| self.peers.is_connected_to(leader));
+            && group.leader().is_some_and(|leader| self.peers.is_connected_to(leader));
         if !has_leader {
             group.start_timers();
         }
@@ -144,10 +142,7 @@ impl Inner {
         let is_ready = applied.index == last && followers.all(|id| is_caught_up(&id));
         is_ready.then_some(wire::Quiesce {
             term: metrics.current_term,
-            last: Some(wire::LogId {
-                term: log_id_term(&applied),
-                index: last,
-            }),
+            last: Some(wire::LogId { term: log_id_term(&applied), index: last }),
         })
     }
 
@@ -156,9 +151,7 @@ impl Inner {
     pub(crate) fn send_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
         for peer in group.raft.voter_ids().filter(|id| *id != group.id) {
             let body = Body::Quiesce(quiesce);
-            let _ = self
-                .calls
-                .notify(node_of(peer), Class::Consensus, group.range.0, body);
+            let _ = self.calls.notify(node_of(peer), Class::Consensus, group.range.0, body);
         }
     }
 }

@@ -63,8 +63,7 @@ impl Inner {
         let ranges = view.keyspaces().iter().flat_map(KeyspaceView::all_ranges);
         let ranges = ranges.filter(|range| range.lineage.parents.is_empty());
         for range in ranges.filter(|range| assigned.contains(&range.id)) {
-            self.open_group(&view, range.id, &range.interval, &range.initial_replica_ids)
-                .await?;
+            self.open_group(&view, range.id, &range.interval, &range.initial_replica_ids).await?;
         }
         self.open_successors(&view).await
     }
@@ -196,10 +195,7 @@ impl Inner {
 
     async fn create_initial_catalog(&self) {
         let missing = self.catalog.borrow().epoch() == 0;
-        let is_leader = self
-            .groups
-            .get(RangeId::META)
-            .is_some_and(|g| g.is_leader());
+        let is_leader = self.groups.get(RangeId::META).is_some_and(|g| g.is_leader());
         if !missing || !is_leader || self.options.bootstrap.is_empty() {
             return;
         }
@@ -227,14 +223,8 @@ impl Inner {
         view: &CatalogView,
         keyspace: &KeyspaceView,
     ) -> RangeOptions {
-        let window = view
-            .wire()
-            .settings
-            .get(SETTING_WINDOW)
-            .and_then(|w| w.parse().ok());
-        let is_kept = view
-            .retained_from(keyspace, self.clock.expiry_clock())
-            .is_some();
+        let window = view.wire().settings.get(SETTING_WINDOW).and_then(|w| w.parse().ok());
+        let is_kept = view.retained_from(keyspace, self.clock.expiry_clock()).is_some();
         let history = keyspace.options.history.as_micros().max(is_kept.into());
         let mut options = RangeOptions {
             history: u64::try_from(history).unwrap_or(u64::MAX),
@@ -262,10 +252,7 @@ impl Inner {
                     continue;
                 }
                 let operation = Some(command::Operation::Options(wanted.clone()));
-                let command = Command {
-                    operation,
-                    ..Command::default()
-                };
+                let command = Command { operation, ..Command::default() };
                 let deadline = Instant::now() + OPTIONS_TIMEOUT;
                 if let Err(error) = group.propose(command, deadline).await {
                     tracing::debug!(range = %range.id, %error, "failed to set range options");
@@ -279,10 +266,7 @@ impl Inner {
 fn range_quota(view: &CatalogView, keyspace: &KeyspaceView) -> u64 {
     let is_shared = view.shares_quotas(keyspace);
     let ranges = if is_shared { 1 } else { keyspace.ranges.len() }.max(1) as u64;
-    keyspace
-        .write_options()
-        .quota_bytes
-        .map_or(0, |quota| (quota / ranges).max(1))
+    keyspace.write_options().quota_bytes.map_or(0, |quota| (quota / ranges).max(1))
 }
 
 /// Every range of a keyspace tracks all its prefix quotas. A grant on a prefix includes
@@ -297,9 +281,8 @@ fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<
         history_of: Bytes::copy_from_slice(history_of.as_bytes()),
     };
     let quotas = options.quotas.iter();
-    let mut limits: Vec<PrefixLimits> = quotas
-        .map(|(prefix, quota)| limits_of(prefix.as_bytes(), *quota, ""))
-        .collect();
+    let mut limits: Vec<PrefixLimits> =
+        quotas.map(|(prefix, quota)| limits_of(prefix.as_bytes(), *quota, "")).collect();
     if version < HISTORY_QUOTAS_VERSION {
         return limits;
     }

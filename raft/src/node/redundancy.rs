@@ -22,14 +22,9 @@ pub struct Redundancy {
 
 /// Whether a range is about to tolerate a failure, but does not yet.
 fn is_becoming_tolerant(view: &CatalogView, range: RangeId) -> bool {
-    let complete = view
-        .replicas(range)
-        .len()
-        .saturating_sub(view.moves(range).is_growing.into());
-    let will_grow = || {
-        view.range(range)
-            .is_some_and(|(it, _)| view.grown_replication(it).is_some())
-    };
+    let complete = view.replicas(range).len().saturating_sub(view.moves(range).is_growing.into());
+    let will_grow =
+        || view.range(range).is_some_and(|(it, _)| view.grown_replication(it).is_some());
     complete < TOLERANT_REPLICAS
         && (view.wanted_replicas(range) >= TOLERANT_REPLICAS || will_grow())
 }
@@ -55,11 +50,7 @@ impl RaftNode {
             }
         }
         for (group, index) in awaited {
-            if group
-                .wait_applied_until(|at| at.index >= index, deadline)
-                .await
-                .is_err()
-            {
+            if group.wait_applied_until(|at| at.index >= index, deadline).await.is_err() {
                 return Some(group.range);
             }
         }
@@ -67,16 +58,11 @@ impl RaftNode {
         if self.catalog().epoch() > view.epoch() || !inner.peers.has_confirmed_catalog() {
             return Some(RangeId::META);
         }
-        all_ranges(&view)
-            .into_iter()
-            .find(|range| is_becoming_tolerant(&view, *range))
+        all_ranges(&view).into_iter().find(|range| is_becoming_tolerant(&view, *range))
     }
 
     fn is_store_filled(&self, range: RangeId) -> bool {
-        self.inner
-            .eventual
-            .get()
-            .is_none_or(|store| store.is_filled(range))
+        self.inner.eventual.get().is_none_or(|store| store.is_filled(range))
     }
 
     /// Returns a range that should tolerate a failure, but would lose its majority if another node stopped.
@@ -84,18 +70,12 @@ impl RaftNode {
     pub fn find_fragile_range(&self) -> Option<RangeId> {
         let view = self.catalog();
         let (live, ranges) = (self.live_nodes(&view), all_ranges(&view));
-        if !ranges
-            .iter()
-            .any(|range| view.replicas(*range).contains(&self.inner.node))
-        {
+        if !ranges.iter().any(|range| view.replicas(*range).contains(&self.inner.node)) {
             return None;
         }
         ranges.into_iter().find(|range| {
             let replicas = view.replicas(*range).len();
-            let remaining = self
-                .live_voters(&view, *range, &live)
-                .len()
-                .saturating_sub(1);
+            let remaining = self.live_voters(&view, *range, &live).len().saturating_sub(1);
             replicas >= TOLERANT_REPLICAS && remaining * 2 <= replicas
         })
     }
@@ -105,18 +85,13 @@ impl RaftNode {
         let mut reachable: Vec<NodeId> = view.nodes().iter().map(|node| node.id).collect();
         reachable.retain(|node| self.is_routable(*node) && self.inner.is_valid_member(*node));
         let gate = &self.inner.throttle.space;
-        reachable
-            .iter()
-            .copied()
-            .filter(|node| !gate.bypasses(*node, &reachable))
-            .collect()
+        reachable.iter().copied().filter(|node| !gate.bypasses(*node, &reachable)).collect()
     }
 
     fn live_voters(&self, view: &CatalogView, range: RangeId, live: &[NodeId]) -> Vec<NodeId> {
         // During a move, the log is ahead of the catalog.
-        let group = self
-            .group(range)
-            .filter(|it| view.moves(range).current.is_none() && !it.is_filling());
+        let group =
+            self.group(range).filter(|it| view.moves(range).current.is_none() && !it.is_filling());
         let mut voters = view.replicas(range).to_vec();
         voters.retain(|node| {
             let id = view.replica_id(range, *node);

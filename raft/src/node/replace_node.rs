@@ -84,10 +84,7 @@ impl ProgressReporter<'_> {
             replacement: self.replacement,
             total: self.total,
             done: self.done,
-            step: format!(
-                "range {}: copying to node {}{detail}",
-                self.range, self.replacement
-            ),
+            step: format!("range {}: copying to node {}{detail}", self.range, self.replacement),
         };
         // The receiver may be gone.
         let _ = self.progress.send(step).await;
@@ -108,15 +105,9 @@ impl RaftNode {
         if self.inner.is_valid_member(old) && self.inner.is_running(old).await {
             return Err(ReplaceError::Alive(old));
         }
-        let replacement = self
-            .inner
-            .choose_replacement(&view, old, replacement)
-            .await?;
+        let replacement = self.inner.choose_replacement(&view, old, replacement).await?;
         let record = |base: &wire::Catalog| with_replacement(base, old, replacement);
-        let view = match self
-            .update_catalog(Instant::now() + CATALOG_TIMEOUT, record)
-            .await
-        {
+        let view = match self.update_catalog(Instant::now() + CATALOG_TIMEOUT, record).await {
             Err(UpdateError::Refused(why)) => {
                 return Err(ReplaceError::Unsuitable(why.to_string()));
             }
@@ -124,20 +115,13 @@ impl RaftNode {
         };
         let view = self.await_rebuild(view, old).await?;
         let mut ranges = Vec::new();
-        if view
-            .meta_voters()
-            .iter()
-            .any(|n| *n == old || *n == replacement)
-        {
+        if view.meta_voters().iter().any(|n| *n == old || *n == replacement) {
             ranges.push(RangeId::META);
         }
         let is_affected =
             |r: &&RangeView| r.replicas.iter().any(|n| *n == old || *n == replacement);
         ranges.extend(
-            view.keyspaces()
-                .iter()
-                .flat_map(|k| k.ranges.iter().filter(is_affected))
-                .map(|r| r.id),
+            view.keyspaces().iter().flat_map(|k| k.ranges.iter().filter(is_affected)).map(|r| r.id),
         );
         for (done, range) in ranges.iter().enumerate().filter(|_| !view.is_dead(old)) {
             let reporter = ProgressReporter {
@@ -148,24 +132,14 @@ impl RaftNode {
                 done,
             };
             reporter.report("").await;
-            self.inner
-                .replace_in_range(*range, old, replacement, &reporter)
-                .await?;
+            self.inner.replace_in_range(*range, old, replacement, &reporter).await?;
         }
         self.inner.await_eventual_data(replacement).await;
         let deadline = Instant::now() + CATALOG_TIMEOUT;
-        self.update_catalog(deadline, |base| Ok(catalog::with_node_removed(base, old)))
-            .await?;
+        self.update_catalog(deadline, |base| Ok(catalog::with_node_removed(base, old))).await?;
         let step = format!("node {old} was permanently removed");
         let (total, done) = (ranges.len(), ranges.len());
-        let _ = progress
-            .send(ReplaceStep {
-                replacement,
-                total,
-                done,
-                step,
-            })
-            .await;
+        let _ = progress.send(ReplaceStep { replacement, total, done, step }).await;
         Ok(replacement)
     }
 
@@ -215,10 +189,7 @@ impl Inner {
         loop {
             for node in &candidates {
                 if self.peers.is_connected_to(*node)
-                    && self
-                        .request_report(*node, node_only_request())
-                        .await
-                        .is_some()
+                    && self.request_report(*node, node_only_request()).await.is_some()
                 {
                     return Ok(*node);
                 }
@@ -237,10 +208,7 @@ impl Inner {
     async fn is_running(&self, node: NodeId) -> bool {
         let deadline = Instant::now() + LIVENESS_TIMEOUT;
         while node == self.node || self.peers.is_alive(node) {
-            if self
-                .request_report(node, node_only_request())
-                .await
-                .is_some()
+            if self.request_report(node, node_only_request()).await.is_some()
                 || Instant::now() >= deadline
             {
                 return true;
@@ -267,9 +235,8 @@ impl Inner {
         let mut hint = None;
         while Instant::now() < deadline {
             let members = self.members(range, old);
-            let Some(to) = hint
-                .take()
-                .or_else(|| members.get(attempt % members.len().max(1)).copied())
+            let Some(to) =
+                hint.take().or_else(|| members.get(attempt % members.len().max(1)).copied())
             else {
                 break;
             };
@@ -332,10 +299,7 @@ impl Inner {
         request: wire::ReplaceVoter,
     ) -> Result<wire::ReplaceVoterResponse, String> {
         if to == self.node {
-            let group = self
-                .groups
-                .get(range)
-                .ok_or("this node has no replica yet")?;
+            let group = self.groups.get(range).ok_or("this node has no replica yet")?;
             return Ok(group.serve_replace(&request).await);
         }
         let call = self.calls.request(to, range, request, STALL_TIMEOUT);

@@ -24,10 +24,7 @@ impl RaftNode {
         let transfers = groups.iter().filter(|g| g.is_leader()).map(|group| {
             let inner = self.inner.clone();
             async move {
-                inner
-                    .rebalancer
-                    .transfer_group_leadership(group, deadline)
-                    .await;
+                inner.rebalancer.transfer_group_leadership(group, deadline).await;
                 !group.is_leader()
             }
         });
@@ -64,10 +61,8 @@ impl RaftNode {
         let groups = self.inner.groups.all();
         let stops = groups.iter().map(|group| async move {
             let freeze = |m: &mut crate::consensus::state_machine::RangeMachine| m.freeze();
-            let frozen = group
-                .raft
-                .with_state_machine(move |m| Box::pin(async move { freeze(m) }))
-                .await;
+            let frozen =
+                group.raft.with_state_machine(move |m| Box::pin(async move { freeze(m) })).await;
             if let Err(error) = frozen {
                 tracing::debug!(range = %group.range, %error, "failed to flush on shutdown");
             }

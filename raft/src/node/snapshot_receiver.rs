@@ -109,12 +109,8 @@ impl Inner {
         range: RangeId,
         chunk: &wire::SnapshotChunk,
     ) -> Result<ChunkOutcome, SnapshotError> {
-        let request_chunk = |next| {
-            Ok(ChunkOutcome::Respond(wire::SnapshotResponse {
-                next,
-                ..Default::default()
-            }))
-        };
+        let request_chunk =
+            |next| Ok(ChunkOutcome::Respond(wire::SnapshotResponse { next, ..Default::default() }));
         let mut incoming = self.inbound.snapshots.lock();
         let period = incoming.get(&(range, from));
         let period = period.filter(|period| period.attempt == chunk.snapshot_id);
@@ -134,11 +130,7 @@ impl Inner {
                 let stage = Stage::Collecting(spool.clone());
                 incoming.insert(
                     (range, from),
-                    IncomingTransfer {
-                        attempt,
-                        stage,
-                        last_chunk_at: Instant::now(),
-                    },
+                    IncomingTransfer { attempt, stage, last_chunk_at: Instant::now() },
                 );
                 spool
             }
@@ -200,10 +192,7 @@ impl Inner {
 }
 
 fn installing() -> wire::SnapshotResponse {
-    wire::SnapshotResponse {
-        installing: true,
-        ..Default::default()
-    }
+    wire::SnapshotResponse { installing: true, ..Default::default() }
 }
 
 async fn install(
@@ -218,10 +207,7 @@ async fn install(
         last_log_id: chunk.last.as_ref().map(log_id_from_wire),
         last_membership: membership_from_wire(&membership),
     };
-    let snapshot = openraft::storage::Snapshot {
-        meta,
-        snapshot: SnapshotData::Incoming(spool),
-    };
+    let snapshot = openraft::storage::Snapshot { meta, snapshot: SnapshotData::Incoming(spool) };
     // openraft acknowledges a second copy of a snapshot while the first is still being installed, and can
     // apply entries ahead of a snapshot that is queued after another.
     let _installing = group.installing.lock().await;

@@ -60,10 +60,7 @@ impl RaftNode {
 
     /// One node's status without its replicas, or `None` if it does not respond.
     pub async fn node_status(&self, node: NodeId) -> Option<NodeStatus> {
-        self.inner
-            .request_report(node, node_only_request())
-            .await?
-            .node
+        self.inner.request_report(node, node_only_request()).await?.node
     }
 
     /// The part of a peer's clock offset that message delay cannot explain, milliseconds.
@@ -268,9 +265,7 @@ impl RaftNode {
 
     /// Raises the alarm about an expired certificate with this message, or clears it.
     pub fn set_certificate_problem(&self, problem: Option<String>) {
-        self.inner
-            .alarms
-            .set(AlarmSubject::CertificateExpired, problem);
+        self.inner.alarms.set(AlarmSubject::CertificateExpired, problem);
     }
 
     /// The message of the alarm about an expired certificate, if it is raised.

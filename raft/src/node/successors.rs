@@ -84,10 +84,7 @@ impl Inner {
     /// all of them are `wanted` on this node. Otherwise they would need snapshots from another node.
     pub(crate) async fn await_successors_created(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
         let end = group.shared.machine.lock().ended().cloned();
-        let Some(End {
-            heirs: successors, ..
-        }) = end.filter(|end| end.joined.is_empty())
-        else {
+        let Some(End { heirs: successors, .. }) = end.filter(|end| end.joined.is_empty()) else {
             return;
         };
         let is_missing = |successor: &Heir| {
@@ -130,9 +127,7 @@ impl Inner {
         }
         let successors = view.range(range).into_iter();
         for successor in successors.flat_map(|(_, parent)| parent.lineage.successors.clone()) {
-            let parents = view
-                .range(successor)
-                .map(|(_, successor)| &successor.lineage.parents);
+            let parents = view.range(successor).map(|(_, successor)| &successor.lineage.parents);
             // After a merge, the left range's leader campaigns.
             let first = parents.and_then(|parents| parents.first().copied());
             if let (Some(parent), Some(successor)) =
@@ -157,8 +152,7 @@ impl Inner {
             let is_dropped = |parent: &RangeId| self.has_dropped_skipped(*parent);
             let may_open = exists || successor.lineage.parents.iter().all(is_dropped);
             if may_open && view.replica_role(range, self.node).is_some() {
-                self.open_group(view, range, &successor.interval, &[])
-                    .await?;
+                self.open_group(view, range, &successor.interval, &[]).await?;
             }
         }
         Ok(())
@@ -173,10 +167,7 @@ impl Inner {
         let [Some(left), Some(right)] = parents.map(|parent| self.groups.get(parent)) else {
             return Ok(());
         };
-        if ![&left, &right]
-            .iter()
-            .all(|one| one.table().is_awaiting_merge())
-        {
+        if ![&left, &right].iter().all(|one| one.table().is_awaiting_merge()) {
             return Ok(());
         }
         let range = successor.id;
@@ -189,13 +180,7 @@ impl Inner {
         };
         let both = [stored(&left)?, stored(&right)?];
         // The `End` entry is the same on all nodes, whatever follows it in either log.
-        let ended = left
-            .shared
-            .machine
-            .lock()
-            .ended()
-            .cloned()
-            .unwrap_or_default();
+        let ended = left.shared.machine.lock().ended().cloned().unwrap_or_default();
         let span = Heir {
             range: range.0,
             start: successor.interval.start.clone(),
@@ -204,10 +189,7 @@ impl Inner {
         let meta = merged_meta(both, &span);
         let mut meta = meta.map_err(|error| restore(std::io::Error::other(error)))?;
         let members: BTreeSet<u64> = ended.members.into_iter().collect();
-        meta.push(members_record(Membership::new_with_defaults(
-            vec![members],
-            [],
-        )));
+        meta.push(members_record(Membership::new_with_defaults(vec![members], [])));
         let merged_range = quorate_storage::engine::Successor {
             range: range.0,
             interval: (span.start, span.end),
@@ -219,10 +201,7 @@ impl Inner {
 }
 
 fn pending_successors(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
-    let found = view
-        .splitting()
-        .iter()
-        .filter_map(|range| view.range(*range));
+    let found = view.splitting().iter().filter_map(|range| view.range(*range));
     let successors = found.filter(|(_, range)| !range.lineage.parents.is_empty());
     successors.map(|(_, range)| (range.id, range))
 }

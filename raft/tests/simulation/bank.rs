@@ -76,10 +76,7 @@ async fn create_keyspace(world: &SharedWorld, replication: u8) {
         views.all(|view| view.keyspace(BANK).is_some())
     };
     while !is_known() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting for the keyspace"
-        );
+        assert!(Instant::now() < deadline, "timed out waiting for the keyspace");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -209,10 +206,7 @@ impl Bank {
             write(&to, number(&payee.value) + amount),
         ];
         let command = transaction(compare, then);
-        group
-            .propose(command, deadline_in(REQUEST_TIMEOUT))
-            .await
-            .map(drop)
+        group.propose(command, deadline_in(REQUEST_TIMEOUT)).await.map(drop)
     }
 
     /// Repeatedly scans all ranges at one revision, and rereads one range of an earlier scan.
@@ -252,8 +246,7 @@ impl Bank {
             }
         }
         if total != BALANCE * ACCOUNTS as u64 {
-            self.world
-                .report_violation(format!("at {at} the total is {total}"));
+            self.world.report_violation(format!("at {at} the total is {total}"));
         }
         self.scans.fetch_add(1, Ordering::Relaxed);
         self.world.count_completed();
@@ -269,11 +262,7 @@ impl Bank {
                 tokio::time::sleep(Duration::from_micros(100)).await;
                 continue;
             };
-            if group
-                .close_at(at, deadline_in(REQUEST_TIMEOUT))
-                .await
-                .is_err()
-            {
+            if group.close_at(at, deadline_in(REQUEST_TIMEOUT)).await.is_err() {
                 self.pause(SCAN_PAUSE_MAX_MICROSECONDS).await;
                 continue;
             }
@@ -281,8 +270,7 @@ impl Bank {
                 Ok(rows) => return Some(self.check(node, range, at, &rows)),
                 Err(EngineError::BelowFloor { .. }) => return None,
                 Err(error) => {
-                    self.world
-                        .report_violation(format!("node {}: {error}", node + 1));
+                    self.world.report_violation(format!("node {}: {error}", node + 1));
                     return None;
                 }
             }
@@ -315,33 +303,18 @@ impl Bank {
 fn unchanged(key: &Bytes, version: &Version) -> Compare {
     Compare {
         key: key.clone(),
-        expect: Some(Expect {
-            state: Some(State::Revision(version.revision)),
-        }),
+        expect: Some(Expect { state: Some(State::Revision(version.revision)) }),
     }
 }
 
 fn write(key: &Bytes, amount: u64) -> TransactionOperation {
-    let write = Write {
-        key: key.clone(),
-        value: balance(amount),
-        ..Write::default()
-    };
-    TransactionOperation {
-        operation: Some(transaction_operation::Operation::Put(write)),
-    }
+    let write = Write { key: key.clone(), value: balance(amount), ..Write::default() };
+    TransactionOperation { operation: Some(transaction_operation::Operation::Put(write)) }
 }
 
 fn transaction(compare: Vec<Compare>, then: Vec<TransactionOperation>) -> Command {
-    let transaction = Transaction {
-        compare,
-        then,
-        otherwise: Vec::new(),
-    };
-    Command {
-        operation: Some(command::Operation::Transaction(transaction)),
-        ..Command::default()
-    }
+    let transaction = Transaction { compare, then, otherwise: Vec::new() };
+    Command { operation: Some(command::Operation::Transaction(transaction)), ..Command::default() }
 }
 
 fn rows_at(group: &Group, at: Revision) -> Result<Vec<Row>, EngineError> {
@@ -353,9 +326,7 @@ fn rows_at(group: &Group, at: Revision) -> Result<Vec<Row>, EngineError> {
     };
     let page = group.table().scan(&request)?;
     let rows = page.rows.into_iter();
-    Ok(rows
-        .map(|(key, v)| (key, v.revision, number(&v.value)))
-        .collect())
+    Ok(rows.map(|(key, v)| (key, v.revision, number(&v.value))).collect())
 }
 
 fn digest(rows: &[Row]) -> u64 {

@@ -22,10 +22,8 @@ async fn write(world: &SharedWorld, writers: u64) -> (u64, Duration) {
         for _ in 0..PUTS {
             tokio::time::sleep(Duration::from_millis(world.random_below(8))).await;
             let started = Instant::now();
-            let proposed = group.propose(
-                put(key.clone(), "value".into()),
-                deadline_in(RECOVERY_TIMEOUT),
-            );
+            let proposed =
+                group.propose(put(key.clone(), "value".into()), deadline_in(RECOVERY_TIMEOUT));
             proposed.await.unwrap();
             latency += started.elapsed();
             world.count_completed();

@@ -27,15 +27,8 @@ pub fn deadline_in(time: Duration) -> Instant {
 }
 
 pub fn put(key: Bytes, value: Bytes) -> Command {
-    let write = Write {
-        key,
-        value,
-        ..Write::default()
-    };
-    Command {
-        operation: Some(command::Operation::Put(write)),
-        ..Command::default()
-    }
+    let write = Write { key, value, ..Write::default() };
+    Command { operation: Some(command::Operation::Put(write)), ..Command::default() }
 }
 
 /// A register's key on the default keyspace.
@@ -44,9 +37,7 @@ fn name(register: usize) -> String {
 }
 
 fn number(value: &[u8]) -> u64 {
-    value
-        .first_chunk()
-        .map_or(u64::MAX, |head| u64::from_be_bytes(*head))
+    value.first_chunk().map_or(u64::MAX, |head| u64::from_be_bytes(*head))
 }
 
 /// Keys and their numeric values.
@@ -137,18 +128,12 @@ impl Clients {
     /// Waits until a node serves, and returns its applied index and its rows.
     async fn rows(&self, node: usize) -> Option<(u64, Rows)> {
         let world = &self.world;
-        let timeout = if world.is_corrupt(node) {
-            Duration::from_secs(3)
-        } else {
-            RECOVERY_TIMEOUT
-        };
+        let timeout =
+            if world.is_corrupt(node) { Duration::from_secs(3) } else { RECOVERY_TIMEOUT };
         let deadline = deadline_in(timeout);
         loop {
             if let Some(group) = world.group(node)
-                && group
-                    .read_barrier(deadline_in(REQUEST_TIMEOUT))
-                    .await
-                    .is_ok()
+                && group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await.is_ok()
             {
                 let before = group.applied().index;
                 match all_rows(&group) {
@@ -175,13 +160,7 @@ impl Clients {
             let key = name(index);
             let found = rows.iter().find(|(k, _)| k.ends_with(key.as_bytes()));
             let bound = ReadBound::now(register);
-            bound.check(
-                &self.world,
-                node,
-                index,
-                found.map_or(0, |(_, v)| *v),
-                register,
-            );
+            bound.check(&self.world, node, index, found.map_or(0, |(_, v)| *v), register);
         }
         if rows.len() > self.registers.len() {
             let node = node + 1;
@@ -209,9 +188,7 @@ struct ReadBound {
 
 impl ReadBound {
     fn now(register: &Register) -> ReadBound {
-        ReadBound {
-            min: register.acknowledged.load(Ordering::Relaxed),
-        }
+        ReadBound { min: register.acknowledged.load(Ordering::Relaxed) }
     }
 
     fn check(&self, world: &World, node: usize, index: usize, seen: u64, register: &Register) {
@@ -308,10 +285,7 @@ impl Client {
 
     fn padded(&self, value: u64) -> Bytes {
         let mut bytes = value.to_be_bytes().to_vec();
-        bytes.resize(
-            8 + self.world.random_below(VALUE_BYTES_MAX) as usize,
-            value as u8,
-        );
+        bytes.resize(8 + self.world.random_below(VALUE_BYTES_MAX) as usize, value as u8);
         bytes.into()
     }
 

@@ -32,10 +32,8 @@ async fn put(world: &SharedWorld, name: &str) -> Bytes {
             ttl: TTL.as_micros() as u64,
             ..Write::default()
         };
-        let command = Command {
-            operation: Some(command::Operation::Put(write)),
-            ..Command::default()
-        };
+        let command =
+            Command { operation: Some(command::Operation::Put(write)), ..Command::default() };
         match group.propose(command, deadline_in(REQUEST_TIMEOUT)).await {
             Ok(_) => return key,
             Err(error) => assert!(Instant::now() < deadline, "put failed: {error}"),
@@ -76,9 +74,7 @@ async fn lead_with_a_wrong_clock(world: &SharedWorld, offset: i64) -> usize {
         assert!(Instant::now() < deadline, "the node did not become leader");
         let leader = world.group(world.await_leader().await).unwrap();
         // Fails while the target is lagging.
-        let _ = leader
-            .transfer_leadership(node_id(wrong), deadline_in(REQUEST_TIMEOUT))
-            .await;
+        let _ = leader.transfer_leadership(node_id(wrong), deadline_in(REQUEST_TIMEOUT)).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     wrong
@@ -89,10 +85,7 @@ fn check_range(world: &SharedWorld, wrong: usize) {
     let right = (wrong + 1) % world.all().count();
     let now = world.clock(right).now().0;
     let at = world.group(wrong).unwrap().applied();
-    assert!(
-        at.revision.0 <= now + OFFSET_MAX_MICROSECONDS,
-        "{at:?} at {now}"
-    );
+    assert!(at.revision.0 <= now + OFFSET_MAX_MICROSECONDS, "{at:?} at {now}");
     assert!(at.floor.0 <= now - HISTORY_MICROSECONDS, "{at:?} at {now}");
 }
 
@@ -108,19 +101,10 @@ async fn one_skewed_clock(world: SharedWorld, offset: i64) {
     };
     let after = put(&world, "after").await;
     tokio::time::sleep(TTL / 2).await;
-    assert_eq!(
-        (
-            replicas_with_key(&world, &before),
-            replicas_with_key(&world, &after)
-        ),
-        (3, 3)
-    );
+    assert_eq!((replicas_with_key(&world, &before), replicas_with_key(&world, &after)), (3, 3));
     check_range(&world, wrong);
     let alarm = alarm_text(&world, wrong).await;
-    assert!(
-        alarm.contains("clock") && alarm.contains("3600."),
-        "{alarm:?}"
-    );
+    assert!(alarm.contains("clock") && alarm.contains("3600."), "{alarm:?}");
     assert_eq!(alarm_text(&world, (wrong + 1) % 3).await, "");
     await_expiry(&world, &before, TTL).await;
     await_expiry(&world, &after, TTL).await;
@@ -133,18 +117,14 @@ async fn one_skewed_clock(world: SharedWorld, offset: i64) {
 #[test]
 fn leader_an_hour_ahead_expires_nothing_early() {
     for seed in 0..4 {
-        run(seed, Settings::default(), |world| {
-            one_skewed_clock(world, HOUR_MICROSECONDS)
-        });
+        run(seed, Settings::default(), |world| one_skewed_clock(world, HOUR_MICROSECONDS));
     }
 }
 
 #[test]
 fn leader_an_hour_behind_does_not_delay_expiry() {
     for seed in 0..4 {
-        run(seed, Settings::default(), |world| {
-            one_skewed_clock(world, -HOUR_MICROSECONDS)
-        });
+        run(seed, Settings::default(), |world| one_skewed_clock(world, -HOUR_MICROSECONDS));
     }
 }
 
@@ -156,25 +136,17 @@ fn future_revision_cannot_be_closed() {
         let follower = world.group((leader + 1) % 3).unwrap();
         let now = world.clock(leader).now();
         let ahead = now.0 + HOUR_MICROSECONDS as u64;
-        let closed = follower
-            .close_at(Revision(ahead), deadline_in(REQUEST_TIMEOUT))
-            .await;
+        let closed = follower.close_at(Revision(ahead), deadline_in(REQUEST_TIMEOUT)).await;
         assert!(closed.is_err());
         assert!(follower.closed().0 < ahead);
-        follower
-            .close_at(Revision(now.0), deadline_in(REQUEST_TIMEOUT))
-            .await
-            .unwrap();
+        follower.close_at(Revision(now.0), deadline_in(REQUEST_TIMEOUT)).await.unwrap();
     });
 }
 
 /// Two clocks have no majority: the one that is ahead expires nothing, and both nodes raise an alarm.
 #[test]
 fn faster_of_two_clocks_expires_nothing() {
-    let settings = Settings {
-        nodes: 2,
-        ..Settings::default()
-    };
+    let settings = Settings { nodes: 2, ..Settings::default() };
     run(0, settings, async |world| {
         let key = put(&world, "key").await;
         let leader = world.await_leader().await;
@@ -234,10 +206,7 @@ fn revisions_and_expiry_follow_the_clocks_after_a_sleep_or_a_shutdown() {
 /// A single node can only use its own clock.
 #[test]
 fn single_node_uses_its_own_clock() {
-    let settings = Settings {
-        nodes: 1,
-        ..Settings::default()
-    };
+    let settings = Settings { nodes: 1, ..Settings::default() };
     run(0, settings, async |world| {
         let key = put(&world, "key").await;
         tokio::time::sleep(TTL / 2).await;

@@ -75,12 +75,7 @@ async fn corrupt_one_node(world: SharedWorld) {
 #[test]
 fn corrupt_data_is_never_returned() {
     let settings = Settings::default();
-    run_all(
-        "corrupt_data_is_never_returned",
-        5,
-        &settings,
-        corrupt_one_node,
-    );
+    run_all("corrupt_data_is_never_returned", 5, &settings, corrupt_one_node);
 }
 
 /// One replica lags, one is corrupt, and the only intact one goes down. The other two must not overwrite the

@@ -75,10 +75,7 @@ async fn propose(world: &SharedWorld, request: Request) -> Option<EtcdOutcome> {
         })),
         ..Command::default()
     };
-    let proposed = world
-        .group(node)?
-        .propose(command, deadline_in(REQUEST_TIMEOUT))
-        .await;
+    let proposed = world.group(node)?.propose(command, deadline_in(REQUEST_TIMEOUT)).await;
     match proposed.ok()?.applied.outcome {
         ApplyOutcome::Etcd(outcome) => Some(*outcome),
         other => {
@@ -89,21 +86,14 @@ async fn propose(world: &SharedWorld, request: Request) -> Option<EtcdOutcome> {
 }
 
 fn put(key: Bytes, value: Bytes) -> PutRequest {
-    PutRequest {
-        key,
-        value,
-        ..PutRequest::default()
-    }
+    PutRequest { key, value, ..PutRequest::default() }
 }
 
 async fn change(world: &SharedWorld, ledger: &Ledger, value: Bytes) {
     let key = key(world.random_below(KEYS));
     match world.random_below(8) {
         0 => {
-            let delete = DeleteRangeRequest {
-                key: key.clone(),
-                ..DeleteRangeRequest::default()
-            };
+            let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
             let Some(outcome) = propose(world, Request::DeleteRange(delete)).await else {
                 return;
             };
@@ -132,9 +122,7 @@ async fn change(world: &SharedWorld, ledger: &Ledger, value: Bytes) {
             let put_request = request_op::Request::RequestPut(put(key.clone(), value.clone()));
             let txn = TxnRequest {
                 compare: vec![guard],
-                success: vec![RequestOp {
-                    request: Some(put_request),
-                }],
+                success: vec![RequestOp { request: Some(put_request) }],
                 failure: Vec::new(),
             };
             let Some(outcome) = propose(world, Request::Txn(txn)).await else {
@@ -161,11 +149,7 @@ async fn check_read(world: &SharedWorld, ledger: &Ledger) {
     let Some(group) = world.group(world.any_node()) else {
         return;
     };
-    if group
-        .read_barrier(deadline_in(REQUEST_TIMEOUT))
-        .await
-        .is_ok()
-    {
+    if group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await.is_ok() {
         let seen = group.etcd(Revisions::current);
         if seen < acknowledged {
             world.report_violation(format!(
@@ -188,24 +172,12 @@ async fn write(world: SharedWorld, ledger: Arc<Ledger>, writer: u64) {
 
 /// Puts a key that soon expires with its lease.
 async fn put_leased(world: &SharedWorld, id: u64) -> Option<EtcdOutcome> {
-    let grant = LeaseGrant {
-        id,
-        ttl: 200_000,
-        owner: 0,
-    };
-    let command = Command {
-        operation: Some(Operation::LeaseGrant(grant)),
-        ..Command::default()
-    };
+    let grant = LeaseGrant { id, ttl: 200_000, owner: 0 };
+    let command = Command { operation: Some(Operation::LeaseGrant(grant)), ..Command::default() };
     let group = world.group(world.leader()?)?;
-    group
-        .propose(command, deadline_in(REQUEST_TIMEOUT))
-        .await
-        .ok()?;
-    let leased = PutRequest {
-        lease: id.cast_signed(),
-        ..put(key(KEYS + id % LEASED_KEYS), Bytes::new())
-    };
+    group.propose(command, deadline_in(REQUEST_TIMEOUT)).await.ok()?;
+    let leased =
+        PutRequest { lease: id.cast_signed(), ..put(key(KEYS + id % LEASED_KEYS), Bytes::new()) };
     propose(world, Request::Put(leased)).await
 }
 
@@ -213,9 +185,7 @@ async fn put_leased(world: &SharedWorld, id: u64) -> Option<EtcdOutcome> {
 fn check_count(world: &SharedWorld, node: usize) -> Option<()> {
     let (group, prefix) = (world.group(node)?, prefix(world, node)?);
     let age = world.random_below(KEPT_REVISIONS).cast_signed();
-    let at = group
-        .etcd(|it| it.to_log_revision(it.current() - age))
-        .ok()?;
+    let at = group.etcd(|it| it.to_log_revision(it.current() - age)).ok()?;
     let stored = |number| Bytes::from([&prefix[..], &key(number)[..]].concat());
     let (first, mut expected) = (world.random_below(KEYS), 0);
     for number in first..KEYS + LEASED_KEYS {
@@ -228,9 +198,7 @@ fn check_count(world: &SharedWorld, node: usize) -> Option<()> {
         }
     };
     if count != expected {
-        world.report_violation(format!(
-            "node {node} counts {count} keys at {at}, not {expected}"
-        ));
+        world.report_violation(format!("node {node} counts {count} keys at {at}, not {expected}"));
     }
     Some(())
 }
@@ -276,9 +244,7 @@ fn check_replica(world: &SharedWorld, node: usize, group: &Group, ledger: &Ledge
         };
         let stored: Bytes = [&prefix[..], &key[..]].concat().into();
         let version = group.table().get_at(&stored, log_revision.0);
-        let shown = version
-            .unwrap()
-            .map(|version| key_value(key.clone(), version).unwrap());
+        let shown = version.unwrap().map(|version| key_value(key.clone(), version).unwrap());
         let actual = shown.as_ref().map(|row| (row.mod_revision, &row.value));
         let expected = value.as_ref().map(|value| (*revision, value));
         if actual != expected {
@@ -320,10 +286,7 @@ async fn etcd(world: SharedWorld) {
     };
     // Proposals that have timed out may still commit.
     let applied = |node| world.group(node).map_or(0, |group| group.applied().index);
-    while !world
-        .all()
-        .all(|node| applied(node) >= last && applied(node) == applied(0))
-    {
+    while !world.all().all(|node| applied(node) >= last && applied(node) == applied(0)) {
         if Instant::now() > deadline {
             return world.report_violation("the replicas did not reach the same index".to_owned());
         }
@@ -345,20 +308,12 @@ async fn etcd(world: SharedWorld) {
 
 #[test]
 fn acknowledged_etcd_revisions_never_change() {
-    run_all(
-        "acknowledged_etcd_revisions_never_change",
-        8,
-        &Settings::default(),
-        etcd,
-    );
+    run_all("acknowledged_etcd_revisions_never_change", 8, &Settings::default(), etcd);
 }
 
 #[test]
 fn unpersisted_revision_counter_is_detected() {
-    let settings = Settings {
-        planted: Bug::ForgetRevisions.into(),
-        ..Settings::default()
-    };
+    let settings = Settings { planted: Bug::ForgetRevisions.into(), ..Settings::default() };
     let went_back = |it: &str| it.contains("revision") && it.contains("was acknowledged");
     assert_detected(10, &settings, went_back, etcd);
 }

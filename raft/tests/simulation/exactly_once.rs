@@ -27,13 +27,10 @@ async fn limit_window(world: &SharedWorld) {
     let change = |base: &quorate_proto::internal::Catalog| {
         let mut next = base.clone();
         next.epoch += 1;
-        next.settings
-            .insert("window-results".to_owned(), WINDOW.to_string());
+        next.settings.insert("window-results".to_owned(), WINDOW.to_string());
         Ok(next)
     };
-    raft.update_catalog(deadline_in(RECOVERY_TIMEOUT), change)
-        .await
-        .unwrap();
+    raft.update_catalog(deadline_in(RECOVERY_TIMEOUT), change).await.unwrap();
     // The leader checks the catalog a few times per second.
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
@@ -89,13 +86,8 @@ async fn retries(world: SharedWorld) {
     let progress = Arc::<Progress>::default();
     let sender = |client| Sender::new(&world, client, &progress);
     let putters: Vec<_> = (1..=3).map(sender).collect();
-    let puts: Vec<_> = putters
-        .iter()
-        .map(|putter| tokio::spawn(putter.clone().run()))
-        .collect();
-    let counts: Vec<_> = (11..=12)
-        .map(|client| tokio::spawn(sender(client).count()))
-        .collect();
+    let puts: Vec<_> = putters.iter().map(|putter| tokio::spawn(putter.clone().run())).collect();
+    let counts: Vec<_> = (11..=12).map(|client| tokio::spawn(sender(client).count())).collect();
     let wanted = number_from("QUORATE_OPERATIONS").unwrap_or(OPERATIONS_DEFAULT);
     let done = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     while done(&progress.puts) < wanted || done(&progress.increments) < wanted {
@@ -143,16 +135,8 @@ fn print_outcomes(putters: &[Arc<Sender>]) {
 async fn check_puts(world: &SharedWorld, node: usize, putters: &[Arc<Sender>]) {
     let deadline = deadline_in(RECOVERY_TIMEOUT);
     let group = world.group(node).unwrap();
-    while group
-        .read_barrier(deadline_in(REQUEST_TIMEOUT))
-        .await
-        .is_err()
-    {
-        assert!(
-            Instant::now() < deadline,
-            "node {} does not serve",
-            node + 1
-        );
+    while group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await.is_err() {
+        assert!(Instant::now() < deadline, "node {} does not serve", node + 1);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for putter in putters {
@@ -179,10 +163,5 @@ async fn check_puts(world: &SharedWorld, node: usize, putters: &[Arc<Sender>]) {
 #[test]
 fn writes_with_request_ids_are_applied_once() {
     let settings = Settings::default();
-    run_all(
-        "writes_with_request_ids_are_applied_once",
-        2,
-        &settings,
-        retries,
-    );
+    run_all("writes_with_request_ids_are_applied_once", 2, &settings, retries);
 }

@@ -52,24 +52,14 @@ pub fn deliver(
     body: Body,
 ) {
     let response = matches!(body, Body::ReadIndexResponse(_) | Body::AppendResponse(_));
-    let envelope = wire::Envelope {
-        group: range.0,
-        id,
-        response,
-        added: 0,
-        body: Some(body),
-    };
+    let envelope = wire::Envelope { group: range.0, id, response, added: 0, body: Some(body) };
     let handler = world.raft(to).unwrap().peer_handler().upgrade().unwrap();
     handler.receive(node_id(from), vec![envelope]);
 }
 
 /// The vote of the leader of `term`.
 pub fn vote(term: u64, leader: usize) -> Option<wire::Vote> {
-    Some(wire::Vote {
-        term,
-        node: node_id(leader).0,
-        committed: true,
-    })
+    Some(wire::Vote { term, node: node_id(leader).0, committed: true })
 }
 
 pub async fn wait_until(description: &str, predicate: impl AsyncFn() -> bool) {
@@ -99,9 +89,7 @@ async fn snapshot_covered_by_unsynced_log(world: SharedWorld) {
     wait_until("the follower has the entry", async || {
         let report = world.raft(follower).unwrap().local_report(false, "").await;
         let replicas = report.replicas.iter().filter(|r| r.range == range.0);
-        let committed = replicas
-            .filter_map(|r| r.replica.as_ref())
-            .map(|r| r.committed);
+        let committed = replicas.filter_map(|r| r.replica.as_ref()).map(|r| r.committed);
         committed.max() >= Some(last.index)
     })
     .await;
@@ -112,22 +100,11 @@ async fn snapshot_covered_by_unsynced_log(world: SharedWorld) {
         end: true,
         ..wire::SnapshotChunk::default()
     };
-    deliver(
-        &world,
-        (leader, follower),
-        range,
-        1,
-        Body::Snapshot(Box::new(chunk)),
-    );
+    deliver(&world, (leader, follower), range, 1, Body::Snapshot(Box::new(chunk)));
     tokio::time::sleep(SHORT_WAIT).await;
-    assert!(
-        !is_acknowledged.load(Ordering::Relaxed),
-        "the disk has not synced yet"
-    );
-    wait_until("the snapshot is acknowledged", async || {
-        is_acknowledged.load(Ordering::Relaxed)
-    })
-    .await;
+    assert!(!is_acknowledged.load(Ordering::Relaxed), "the disk has not synced yet");
+    wait_until("the snapshot is acknowledged", async || is_acknowledged.load(Ordering::Relaxed))
+        .await;
 }
 
 #[test]
@@ -164,16 +141,10 @@ async fn a_read_of_a_lost_index(world: SharedWorld) {
     world.network.block(node_id(leader), node_id(follower));
     let reader = group.clone();
     let read = tokio::spawn(async move { reader.read_barrier(deadline_in(SHORT_WAIT)).await });
-    wait_until("the follower sends ReadIndex", async || {
-        request_id.lock().is_some()
-    })
-    .await;
+    wait_until("the follower sends ReadIndex", async || request_id.lock().is_some()).await;
     let response = wire::ReadIndexResponse {
         ok: true,
-        log_id: Some(wire::LogId {
-            term: last.term - 1,
-            index: last.index + 1_000,
-        }),
+        log_id: Some(wire::LogId { term: last.term - 1, index: last.index + 1_000 }),
         ..wire::ReadIndexResponse::default()
     };
     let id = request_id.lock().unwrap();
@@ -216,9 +187,7 @@ async fn delayed_append_responses(world: SharedWorld) {
     wait_until("both followers have the entry", async || {
         let logs = others.iter().filter_map(|node| world.raft(*node));
         let last = |raft: RaftNode| raft.log().group(range.0).last().map(|id| id.index);
-        logs.filter(|raft| last(raft.clone()) > Some(first.index))
-            .count()
-            == 2
+        logs.filter(|raft| last(raft.clone()) > Some(first.index)).count() == 2
     })
     .await;
     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -235,10 +204,7 @@ async fn delayed_append_responses(world: SharedWorld) {
         false
     })
     .await;
-    assert!(
-        group.is_leader(),
-        "the old leader has not learned of the new one"
-    );
+    assert!(group.is_leader(), "the old leader has not learned of the new one");
     let read = tokio::spawn(async move { group.read_barrier(deadline_in(SHORT_WAIT)).await });
     for (from, responses) in responses {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -257,15 +223,8 @@ fn earlier_responses_do_not_confirm_a_read() {
 
 /// An append that conflicts with a committed entry.
 fn conflicting_append(last: wire::LogId, term: u64, leader: usize) -> Body {
-    let previous = wire::LogId {
-        term: last.term - 1,
-        index: last.index,
-    };
-    let entry = wire::Entry {
-        term,
-        index: last.index + 1,
-        payload: Bytes::from_static(&[0]),
-    };
+    let previous = wire::LogId { term: last.term - 1, index: last.index };
+    let entry = wire::Entry { term, index: last.index + 1, payload: Bytes::from_static(&[0]) };
     Body::Append(wire::AppendRequest {
         vote: vote(term, leader),
         previous: Some(previous),
@@ -280,34 +239,24 @@ async fn leader_with_conflicting_log(world: SharedWorld) {
     let follower = (leader + 1) % 3;
     let range = world.group(follower).unwrap().range_id();
     let log = world.raft(follower).unwrap().log().group(range.0);
-    wait_until(
-        "the follower knows that the entry is committed",
-        async || log.committed().is_some_and(|id| id.index >= last.index),
-    )
+    wait_until("the follower knows that the entry is committed", async || {
+        log.committed().is_some_and(|id| id.index >= last.index)
+    })
     .await;
     let stale = conflicting_append(last, last.term - 1, leader);
     deliver(&world, (leader, follower), range, 1, stale);
     tokio::time::sleep(SHORT_WAIT).await;
-    assert!(
-        world.group(follower).is_some(),
-        "a stale leader is only rejected"
-    );
+    assert!(world.group(follower).is_some(), "a stale leader is only rejected");
     let before = log.last();
     let append = conflicting_append(last, last.term, leader);
     deliver(&world, (leader, follower), range, 2, append);
     tokio::time::sleep(SHORT_WAIT).await;
-    assert!(
-        world.group(follower).is_none(),
-        "the replica must have stopped"
-    );
+    assert!(world.group(follower).is_none(), "the replica must have stopped");
     assert_eq!(log.last(), before, "the log must be unchanged");
     let report = world.raft(follower).unwrap().local_report(false, "").await;
     let alarm = report.node.unwrap().trouble;
     let index = format!("index {}", last.index);
-    assert!(
-        alarm.contains("has stopped") && alarm.contains(&index),
-        "{alarm:?}"
-    );
+    assert!(alarm.contains("has stopped") && alarm.contains(&index), "{alarm:?}");
     let (_, next) = put_on_leader(&world, "others go on").await;
     // The append was fabricated, so the data on disk is correct.
     world.kill(follower);
@@ -359,24 +308,14 @@ async fn one_write_is_lost(world: SharedWorld) {
     let group = world.group(loser).unwrap();
     let at = group.applied();
     // Make the engine skip the next entry as already applied.
-    let next = Position {
-        term: at.term,
-        index: at.index + 1,
-    };
+    let next = Position { term: at.term, index: at.index + 1 };
     group.table().apply(next, Vec::new());
     for key in 0..20 {
         put_on_leader(&world, &format!("key-{key}")).await;
     }
-    let others: Vec<String> = world
-        .all()
-        .filter(|n| *n != loser)
-        .map(|n| node_id(n).to_string())
-        .collect();
-    let expected = format!(
-        "node {} has diverged from nodes {}",
-        node_id(loser),
-        others.join(", ")
-    );
+    let others: Vec<String> =
+        world.all().filter(|n| *n != loser).map(|n| node_id(n).to_string()).collect();
+    let expected = format!("node {} has diverged from nodes {}", node_id(loser), others.join(", "));
     wait_until("an alarm names the diverged replica", async || {
         let mut alarm = String::new();
         for raft in world.all().filter_map(|node| world.raft(node)) {

@@ -56,13 +56,8 @@ async fn check_latencies(world: SharedWorld, round_trip: Duration) {
     let group = world.group(leader).unwrap();
     let mut slowest = Duration::ZERO;
     for at in 0..SAMPLES {
-        let read = timed(async {
-            group
-                .read_barrier(deadline_in(RECOVERY_TIMEOUT))
-                .await
-                .unwrap()
-        })
-        .await;
+        let read =
+            timed(async { group.read_barrier(deadline_in(RECOVERY_TIMEOUT)).await.unwrap() }).await;
         slowest = slowest.max(read);
         tokio::time::sleep(Duration::from_millis(37 * at as u64 % 500)).await;
     }
@@ -99,13 +94,8 @@ async fn fail_over(world: &SharedWorld, leader: usize, round_trip: Duration) {
 
 fn at(name: &str, round_trip_ms: u64) {
     let round_trip = Duration::from_millis(round_trip_ms);
-    let settings = Settings {
-        distance: round_trip / 2,
-        ..Settings::default()
-    };
-    run_all(name, 3, &settings, |world| {
-        check_latencies(world, round_trip)
-    });
+    let settings = Settings { distance: round_trip / 2, ..Settings::default() };
+    run_all(name, 3, &settings, |world| check_latencies(world, round_trip));
 }
 
 #[test]
@@ -125,10 +115,7 @@ fn nodes_250_ms_apart() {
 
 #[test]
 fn two_survivors_avoid_split_votes() {
-    let settings = Settings {
-        distance: Duration::from_millis(40),
-        ..Settings::default()
-    };
+    let settings = Settings { distance: Duration::from_millis(40), ..Settings::default() };
     let name = "two_survivors_avoid_split_votes";
     run_all(name, 1, &settings, |world| async move {
         let mut splits = 0;
@@ -155,10 +142,7 @@ fn two_survivors_avoid_split_votes() {
 #[test]
 fn a_follower_waits_for_no_leader_that_has_been_replaced() {
     let round_trip = Duration::from_millis(80);
-    let settings = Settings {
-        distance: round_trip / 2,
-        ..Settings::default()
-    };
+    let settings = Settings { distance: round_trip / 2, ..Settings::default() };
     let name = "a_follower_waits_for_no_leader_that_has_been_replaced";
     run_all(name, 3, &settings, |world| async move {
         let leader = world.await_leader().await;
@@ -171,17 +155,11 @@ fn a_follower_waits_for_no_leader_that_has_been_replaced() {
         let is_replaced = || group.leader().is_some_and(|now| now != node_id(leader));
         let reads = async {
             tokio::time::sleep(Duration::from_millis(600)).await;
-            group
-                .read_barrier(deadline_in(RECOVERY_TIMEOUT))
-                .await
-                .unwrap_err();
+            group.read_barrier(deadline_in(RECOVERY_TIMEOUT)).await.unwrap_err();
         };
         let closes = async {
             let revision = Revision(world.clock_now());
-            group
-                .close_at(revision, deadline_in(RECOVERY_TIMEOUT))
-                .await
-                .unwrap_err();
+            group.close_at(revision, deadline_in(RECOVERY_TIMEOUT)).await.unwrap_err();
         };
         let elects = async {
             while !is_replaced() {
@@ -191,9 +169,7 @@ fn a_follower_waits_for_no_leader_that_has_been_replaced() {
         let (read, closed, elected) = futures::join!(timed(reads), timed(closes), timed(elects));
         println!("elected after {elected:?}; reads waited for {read:?}, closing for {closed:?}");
         if read.max(closed) > elected + OVERHEAD {
-            world.report_violation(format!(
-                "{read:?} and {closed:?}, elected after {elected:?}"
-            ));
+            world.report_violation(format!("{read:?} and {closed:?}, elected after {elected:?}"));
         }
     });
 }
@@ -201,11 +177,8 @@ fn a_follower_waits_for_no_leader_that_has_been_replaced() {
 #[test]
 fn new_leader_avoids_binary_search_of_a_long_log() {
     let round_trip = Duration::from_millis(80);
-    let settings = Settings {
-        distance: round_trip / 2,
-        purge_entries: 100_000,
-        ..Settings::default()
-    };
+    let settings =
+        Settings { distance: round_trip / 2, purge_entries: 100_000, ..Settings::default() };
     let name = "new_leader_avoids_binary_search_of_a_long_log";
     run_all(name, 2, &settings, |world| async move {
         let leader = world.await_leader().await;
@@ -213,9 +186,8 @@ fn new_leader_avoids_binary_search_of_a_long_log() {
             join_all((0..256).map(|_| timed_put(&world, leader))).await;
         }
         let (group, next) = (world.group(leader).unwrap(), (leader + 1) % 3);
-        let transferred = group
-            .transfer_leadership(node_id(next), deadline_in(RECOVERY_TIMEOUT))
-            .await;
+        let transferred =
+            group.transfer_leadership(node_id(next), deadline_in(RECOVERY_TIMEOUT)).await;
         transferred.unwrap();
         while !world.group(next).unwrap().is_leader() {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -46,9 +46,7 @@ async fn put_one(world: &SharedWorld, key: &str, round: u64) -> u64 {
 fn stored(world: &SharedWorld) -> (u64, u64) {
     let rafts = world.all().map(|node| world.raft(node).unwrap());
     let sizes = rafts.map(|raft| raft.engine().stored_history().unwrap());
-    sizes.fold((0, 0), |(blocks, bytes), size| {
-        (blocks + size.blocks, bytes + size.bytes)
-    })
+    sizes.fold((0, 0), |(blocks, bytes), size| (blocks + size.blocks, bytes + size.bytes))
 }
 
 /// Waits until the stored history satisfies `predicate`.
@@ -85,28 +83,18 @@ async fn collect_old_versions(world: SharedWorld) {
     let started = Instant::now();
     let first = overwrite(&world).await;
     let superseded = world.all().count() as u64 * KEYS * (ROUNDS - 1);
-    await_stored(&world, "flushed", |(_, bytes)| {
-        bytes >= superseded * VALUE_BYTES as u64
-    })
-    .await;
+    await_stored(&world, "flushed", |(_, bytes)| bytes >= superseded * VALUE_BYTES as u64).await;
     let history = KeyspaceOptions::default().history;
     tokio::time::sleep_until(started + history.mul_f64(0.9)).await;
     read_at(&world, first, |found| matches!(found, Ok(0)));
     // Writes have stopped. The range is quiesced, but must still collect garbage.
     tokio::time::sleep(history.mul_f64(0.2)).await;
     await_stored(&world, "collected", |stored| stored == (0, 0)).await;
-    read_at(&world, first, |found| {
-        matches!(found, Err(EngineError::BelowFloor { .. }))
-    });
+    read_at(&world, first, |found| matches!(found, Err(EngineError::BelowFloor { .. })));
 }
 
 #[test]
 fn old_versions_are_removed_after_retention() {
     let settings = Settings::default();
-    run_all(
-        "old_versions_are_removed_after_retention",
-        1,
-        &settings,
-        collect_old_versions,
-    );
+    run_all("old_versions_are_removed_after_retention", 1, &settings, collect_old_versions);
 }

@@ -63,10 +63,7 @@ fn leader(world: &SharedWorld) -> Option<Arc<Group>> {
 
 async fn propose(world: &SharedWorld, operation: Operation) -> Result<ApplyOutcome, ProposeError> {
     let group = leader(world).ok_or(ProposeError::Stopped)?;
-    let command = Command {
-        operation: Some(operation),
-        ..Command::default()
-    };
+    let command = Command { operation: Some(operation), ..Command::default() };
     let proposed = group.propose(command, deadline_in(REQUEST_TIMEOUT)).await?;
     Ok(proposed.applied.outcome)
 }
@@ -77,23 +74,11 @@ async fn acquire(world: &SharedWorld, ledger: &Ledger) -> Option<HeldLease> {
     ledger.ids.lock().push(id);
     let ttl = Duration::from_secs(1 + world.random_below(TTL_MAX_SECONDS));
     let sent = Instant::now();
-    let grant = LeaseGrant {
-        id,
-        ttl: ttl.as_micros() as u64,
-        owner: 0,
-    };
+    let grant = LeaseGrant { id, ttl: ttl.as_micros() as u64, owner: 0 };
     propose(world, Operation::LeaseGrant(grant)).await.ok()?;
-    let lease = HeldLease {
-        id,
-        ttl,
-        lives_until: sent + ttl,
-    };
+    let lease = HeldLease { id, ttl, lives_until: sent + ttl };
     let (_, key) = world.group_of(world.leader()?, "default", &lease.key())?;
-    let write = Write {
-        key,
-        lease: id,
-        ..Write::default()
-    };
+    let write = Write { key, lease: id, ..Write::default() };
     match propose(world, Operation::Put(write)).await.ok()? {
         ApplyOutcome::Written { .. } => Some(lease),
         ApplyOutcome::Refused(ApplyRefusal::LeaseNotFound) => {
@@ -136,11 +121,7 @@ async fn check_key(world: &SharedWorld, lease: &HeldLease) {
     let Some((group, key)) = world.group_of(world.any_node(), "default", &lease.key()) else {
         return;
     };
-    if group
-        .read_barrier(deadline_in(REQUEST_TIMEOUT))
-        .await
-        .is_err()
-    {
+    if group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await.is_err() {
         return;
     }
     // Read errors are covered by another test.
@@ -238,10 +219,7 @@ async fn check_all_expire(world: &SharedWorld, ledger: &Ledger) {
             let Some((group, key)) = world.group_of(node, "default", key.as_bytes()) else {
                 continue;
             };
-            let key_exists = group
-                .table()
-                .get(&key)
-                .is_ok_and(|version| version.is_some());
+            let key_exists = group.table().get(&key).is_ok_and(|version| version.is_some());
             // If the put was lost together with the grant, the key never existed.
             if key_exists || group.lease(LeaseId(*id)).is_some() {
                 world.report_violation(format!("lease {id} or its key stays at node {node} alone"));
@@ -265,10 +243,7 @@ async fn leases(world: SharedWorld) {
     clocks.abort();
     world.heal_all().await;
     check_all_expire(&world, &ledger).await;
-    let (granted, renewals) = (
-        ledger.ids.lock().len(),
-        ledger.renewals.load(Ordering::Relaxed),
-    );
+    let (granted, renewals) = (ledger.ids.lock().len(), ledger.renewals.load(Ordering::Relaxed));
     if granted < HOLDERS || renewals == 0 {
         world.report_violation(format!(
             "too little activity: {granted} leases, {renewals} keep-alives"
@@ -283,19 +258,11 @@ async fn leases(world: SharedWorld) {
 
 #[test]
 fn leases_expire_on_time_and_never_early() {
-    run_all(
-        "leases_expire_on_time_and_never_early",
-        8,
-        &Settings::default(),
-        leases,
-    );
+    run_all("leases_expire_on_time_and_never_early", 8, &Settings::default(), leases);
 }
 
 fn with_planted(planted: Bugs) -> Settings {
-    Settings {
-        planted,
-        ..Settings::default()
-    }
+    Settings { planted, ..Settings::default() }
 }
 
 fn ended_early(violation: &str) -> bool {
@@ -312,10 +279,7 @@ fn lease_shortened_by_new_leader_is_detected() {
 fn expiry_of_renewed_lease_is_detected() {
     let planted = Bug::ExpireRenewed.into();
     // A renewal must commit between the proposal of an expiry and its commit. Slow disks widen that window.
-    let settings = Settings {
-        sync_latency: Duration::from_millis(25),
-        ..with_planted(planted)
-    };
+    let settings = Settings { sync_latency: Duration::from_millis(25), ..with_planted(planted) };
     assert_detected(20, &settings, ended_early, leases);
 }
 

@@ -42,10 +42,7 @@ async fn pauses(world: SharedWorld) {
         world.network.pause(node_id(node), PAUSE);
         await_views(&world, node, |view| !view.reachable).await;
         if paused.elapsed() >= PAUSE {
-            world.report_violation(format!(
-                "node {} was suspected only after its pause",
-                node + 1
-            ));
+            world.report_violation(format!("node {} was suspected only after its pause", node + 1));
         }
         await_views(&world, node, |view| view.reachable).await;
         let back = paused.elapsed().saturating_sub(PAUSE);
@@ -94,12 +91,7 @@ async fn flapping(world: SharedWorld) {
 #[test]
 fn flapping_node_is_trusted_later_each_time() {
     let settings = Settings::default();
-    run_all(
-        "flapping_node_is_trusted_later_each_time",
-        2,
-        &settings,
-        flapping,
-    );
+    run_all("flapping_node_is_trusted_later_each_time", 2, &settings, flapping);
 }
 
 async fn single_node(world: SharedWorld) {
@@ -109,24 +101,13 @@ async fn single_node(world: SharedWorld) {
     let started = Instant::now();
     let (led, _) = world.raft(0).unwrap().transfer_leaderships().await;
     if led == 0 || started.elapsed() > Duration::from_millis(100) {
-        world.report_violation(format!(
-            "handover of {led} ranges took {:?}",
-            started.elapsed()
-        ));
+        world.report_violation(format!("handover of {led} ranges took {:?}", started.elapsed()));
     }
     clients.verify().await;
 }
 
 #[test]
 fn a_node_without_others_does_not_wait_for_a_successor() {
-    let settings = Settings {
-        nodes: 1,
-        ..Settings::default()
-    };
-    run_all(
-        "a_node_without_others_does_not_wait_for_a_successor",
-        2,
-        &settings,
-        single_node,
-    );
+    let settings = Settings { nodes: 1, ..Settings::default() };
+    run_all("a_node_without_others_does_not_wait_for_a_successor", 2, &settings, single_node);
 }

@@ -29,10 +29,8 @@ fn settings() -> Settings {
 }
 
 async fn create_keyspace(world: &SharedWorld) {
-    let options = KeyspaceOptions {
-        partitioning: Partitioning::Hash(RANGES),
-        ..KeyspaceOptions::default()
-    };
+    let options =
+        KeyspaceOptions { partitioning: Partitioning::Hash(RANGES), ..KeyspaceOptions::default() };
     world.create_keyspace(KEYSPACE, &options).await;
 }
 
@@ -58,8 +56,7 @@ async fn write_keys(world: &SharedWorld, nodes: usize) {
 fn log_bytes(world: &SharedWorld, node: usize) -> u64 {
     let raft = world.raft(node).unwrap();
     let logs = raft.log().groups().into_iter();
-    logs.map(|id| raft.log().group(id).bytes_between(0, u64::MAX))
-        .sum()
+    logs.map(|id| raft.log().group(id).bytes_between(0, u64::MAX)).sum()
 }
 
 async fn await_within_budget(world: &SharedWorld) {
@@ -113,9 +110,7 @@ fn a_leader_retains_its_log_during_a_snapshot_transfer() {
         sleep(Duration::from_secs(10)).await;
         let is_snapshot = |body: &Body| matches!(body, Body::Snapshot(_));
         let stalled = Duration::from_secs(90);
-        world
-            .network
-            .lose_matching(node_id(2), is_snapshot, stalled);
+        world.network.lose_matching(node_id(2), is_snapshot, stalled);
         world.network.heal();
         sleep(stalled / 2).await;
         for key in 0..KEYS {

@@ -24,12 +24,7 @@ async fn partitions(world: SharedWorld) {
 #[test]
 fn acknowledged_writes_survive_partitions() {
     let settings = Settings::default();
-    run_all(
-        "acknowledged_writes_survive_partitions",
-        10,
-        &settings,
-        partitions,
-    );
+    run_all("acknowledged_writes_survive_partitions", 10, &settings, partitions);
 }
 
 /// Requires seeding tokio's own RNG, which only `--cfg tokio_unstable` allows.

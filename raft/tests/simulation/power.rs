@@ -16,14 +16,10 @@ const CUT_SPREAD_MAX: Duration = Duration::from_millis(30);
 /// Cuts power to all nodes in the middle of disk operations.
 async fn cut_all_power(world: &SharedWorld) {
     if world.syncs_are_ignored() {
-        world
-            .all()
-            .for_each(|n| world.disk(n).drop_writes_from_now());
+        world.all().for_each(|n| world.disk(n).drop_writes_from_now());
     }
     for node in world.all() {
-        world
-            .disk(node)
-            .fail_power_after(world.random_below(OPERATIONS_MAX));
+        world.disk(node).fail_power_after(world.random_below(OPERATIONS_MAX));
     }
     tokio::time::sleep(CUT_SPREAD_MAX.mul_f64(world.random_below(100) as f64 / 100.0)).await;
     world.all().for_each(|node| world.cut_power(node));
@@ -35,9 +31,7 @@ async fn power_cuts(world: SharedWorld) {
         tokio::time::sleep(Duration::from_millis(50 + world.random_below(400))).await;
         if world.random_below(3) == 0 {
             let node = world.any_node();
-            world
-                .disk(node)
-                .fail_power_after(world.random_below(OPERATIONS_MAX));
+            world.disk(node).fail_power_after(world.random_below(OPERATIONS_MAX));
             tokio::time::sleep(CUT_SPREAD_MAX).await;
             world.cut_power(node);
             tokio::time::sleep(Duration::from_millis(world.random_below(200))).await;
@@ -53,12 +47,7 @@ async fn power_cuts(world: SharedWorld) {
 #[test]
 fn acknowledged_writes_survive_power_cuts() {
     let settings = Settings::default();
-    run_all(
-        "acknowledged_writes_survive_power_cuts",
-        25,
-        &settings,
-        power_cuts,
-    );
+    run_all("acknowledged_writes_survive_power_cuts", 25, &settings, power_cuts);
 }
 
 fn is_lost_write(violation: &str) -> bool {
@@ -66,10 +55,7 @@ fn is_lost_write(violation: &str) -> bool {
 }
 
 fn with_syncs(syncs: SyncMode) -> Settings {
-    Settings {
-        syncs,
-        ..Settings::default()
-    }
+    Settings { syncs, ..Settings::default() }
 }
 
 /// Without syncs, a power cut loses an arbitrary subset of the unsynced sectors. If a later part of the log
@@ -91,9 +77,6 @@ fn lost_unsynced_writes_are_detected() {
 #[test]
 fn acknowledging_before_a_majority_is_detected() {
     let planted = Bug::AcknowledgeBeforeMajority.into();
-    let settings = Settings {
-        planted,
-        ..Settings::default()
-    };
+    let settings = Settings { planted, ..Settings::default() };
     assert_detected(20, &settings, is_lost_write, power_cuts);
 }

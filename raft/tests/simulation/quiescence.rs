@@ -64,12 +64,7 @@ async fn first_puts(world: SharedWorld) {
 #[test]
 fn first_put_after_quiescing_costs_one_extra_round_trip() {
     let settings = Settings::default();
-    run_all(
-        "first_put_after_quiescing_costs_one_extra_round_trip",
-        3,
-        &settings,
-        first_puts,
-    );
+    run_all("first_put_after_quiescing_costs_one_extra_round_trip", 3, &settings, first_puts);
 }
 
 #[test]
@@ -99,10 +94,7 @@ fn followers_do_not_campaign_while_quiesced_or_when_a_write_wakes_them() {
 /// On a node that is kept busy by its groups, nearby peers appear to have this much latency.
 #[test]
 fn many_ranges_quiesce_despite_high_latency() {
-    let settings = Settings {
-        distance: Duration::from_millis(15),
-        ..Settings::default()
-    };
+    let settings = Settings { distance: Duration::from_millis(15), ..Settings::default() };
     run_all(
         "many_ranges_quiesce_despite_high_latency",
         1,
@@ -115,13 +107,7 @@ fn many_ranges_quiesce_despite_high_latency() {
             };
             let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
             world.create_keyspace("many", &options).await;
-            while raft
-                .groups()
-                .iter()
-                .filter(|group| group.is_quiesced())
-                .count()
-                < 130
-            {
+            while raft.groups().iter().filter(|group| group.is_quiesced()).count() < 130 {
                 assert!(Instant::now() < deadline, "the ranges did not quiesce");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -140,23 +126,15 @@ fn quiet_replicas_whose_candidate_dies_elect_another() {
             await_quiesced(&world).await;
             let leader = world.await_leader().await;
             let (candidate, voter) = ((leader + 1) % 3, world.group((leader + 2) % 3).unwrap());
-            world
-                .network
-                .partition(&[node_id(leader)], &[node_id(candidate)]);
+            world.network.partition(&[node_id(leader)], &[node_id(candidate)]);
             let deadline = deadline_in(RECOVERY_TIMEOUT);
             while voter.leader().is_some() {
                 assert!(Instant::now() < deadline, "no replica started an election");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             world.kill(candidate);
-            while voter
-                .leader()
-                .is_none_or(|leader| leader == node_id(candidate))
-            {
-                assert!(
-                    Instant::now() < deadline,
-                    "the range did not elect a leader"
-                );
+            while voter.leader().is_none_or(|leader| leader == node_id(candidate)) {
+                assert!(Instant::now() < deadline, "the range did not elect a leader");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         },

@@ -86,10 +86,7 @@ fn reads_on_an_isolated_replica_fail_by_their_deadlines() {
             let reads = [5000, 50, 1500, 2100].map(|millis| async move {
                 let deadline = deadline_in(Duration::from_millis(millis));
                 assert!(group.read_barrier(deadline).await.is_err());
-                assert!(
-                    deadline.elapsed() <= Duration::from_millis(1),
-                    "{millis} ms"
-                );
+                assert!(deadline.elapsed() <= Duration::from_millis(1), "{millis} ms");
             });
             futures::future::join_all(reads).await;
         });
@@ -123,9 +120,7 @@ fn a_follower_that_is_storing_a_later_vote_does_not_confirm_its_leader() {
         };
         let has_leader = async || world.group(follower).unwrap().leader().is_some();
         wait_until("the follower knows its leader", has_leader).await;
-        world
-            .disk(follower)
-            .set_sync_latency(Duration::from_millis(200));
+        world.disk(follower).set_sync_latency(Duration::from_millis(200));
         append(leader, last.term, REQUEST_ID);
         append(rival, last.term + 1, 1);
         wait_until("it starts to store the vote", async || !has_leader().await).await;

@@ -16,10 +16,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 async fn rolling_restarts(world: SharedWorld) {
     world.await_leader().await;
-    let options = KeyspaceOptions {
-        partitioning: Partitioning::Hash(8),
-        ..KeyspaceOptions::default()
-    };
+    let options =
+        KeyspaceOptions { partitioning: Partitioning::Hash(8), ..KeyspaceOptions::default() };
     world.create_keyspace("idle", &options).await;
     sleep(Duration::from_secs(2)).await;
     for restart in 0..RESTARTS {
@@ -35,21 +33,14 @@ async fn rolling_restarts(world: SharedWorld) {
         world.restart(node).await.unwrap();
         sleep(Duration::from_secs(1)).await;
         let deadline = deadline_in(Duration::from_secs(3));
-        let is_quiesced = || {
-            peer.groups()
-                .iter()
-                .any(|it| it.is_leader() && it.is_quiesced())
-        };
+        let is_quiesced = || peer.groups().iter().any(|it| it.is_leader() && it.is_quiesced());
         while !is_quiesced() && Instant::now() < deadline {
             sleep(Duration::from_millis(20)).await;
         }
         sleep(Duration::from_millis(20)).await;
         world.network.heal();
         let (raft, deadline) = (world.raft(node).unwrap(), deadline_in(CATCH_UP_MAX));
-        while let Some(range) = raft
-            .find_lagging_range(deadline_in(Duration::from_secs(1)))
-            .await
-        {
+        while let Some(range) = raft.find_lagging_range(deadline_in(Duration::from_secs(1))).await {
             let seed = world.seed;
             assert!(Instant::now() < deadline, "seed {seed}: range {range}");
             sleep(Duration::from_millis(50)).await;
@@ -57,10 +48,7 @@ async fn rolling_restarts(world: SharedWorld) {
         for _ in 0..PUTS {
             let leader = world.await_leader().await;
             let (group, key) = world.group_of(leader, "default", b"key").unwrap();
-            if group
-                .propose(put(key, "value".into()), deadline_in(RECOVERY_TIMEOUT))
-                .await
-                .is_ok()
+            if group.propose(put(key, "value".into()), deadline_in(RECOVERY_TIMEOUT)).await.is_ok()
             {
                 world.count_completed();
             }

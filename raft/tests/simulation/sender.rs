@@ -65,12 +65,7 @@ pub struct Sender {
 }
 
 fn with_request_id(client: u64, sequence: u64, first_tried: u64, command: Command) -> Command {
-    Command {
-        client,
-        sequence,
-        first_tried,
-        ..command
-    }
+    Command { client, sequence, first_tried, ..command }
 }
 
 impl Sender {
@@ -142,14 +137,8 @@ impl Sender {
         let command = make(key);
         let (delay, noticed) = match self.world.random_below(ATTEMPTS_PER_DISCONNECT) {
             0 => return self.disconnect(),
-            1 => (
-                Duration::ZERO,
-                self.random_duration(DISCONNECT_DETECTION_MAX),
-            ),
-            2 => (
-                self.random_duration(DELAY_MAX),
-                self.random_duration(DISCONNECT_DETECTION_MAX),
-            ),
+            1 => (Duration::ZERO, self.random_duration(DISCONNECT_DETECTION_MAX)),
+            2 => (self.random_duration(DELAY_MAX), self.random_duration(DISCONNECT_DETECTION_MAX)),
             _ => return group.propose(command, deadline_in(REQUEST_TIMEOUT)).await,
         };
         tokio::spawn(async move {
@@ -173,8 +162,7 @@ impl Sender {
     fn compare(&self, key: &str, one: &Applied, other: &Applied) {
         let refused = |a: &Applied| matches!(a.outcome, ApplyOutcome::Refused(_));
         if !refused(one) && !refused(other) && one.revision != other.revision {
-            self.world
-                .report_violation(format!("{key} was committed twice: {one:?}, {other:?}"));
+            self.world.report_violation(format!("{key} was committed twice: {one:?}, {other:?}"));
         }
     }
 
@@ -214,11 +202,7 @@ impl Sender {
 
     /// Queries the outcome of a write, which closes its request ID.
     async fn close(&self, key: &str, sequence: u64) -> Applied {
-        let request = CloseRequest {
-            client: self.client,
-            sequence,
-            keys: None,
-        };
+        let request = CloseRequest { client: self.client, sequence, keys: None };
         let make = |_| Command {
             operation: Some(command::Operation::CloseRequest(request.clone())),
             ..Command::default()
@@ -241,11 +225,7 @@ impl Sender {
         let mut next = 1;
         while self.progress.is_running() {
             let late = next > 2 && self.world.random_below(10) == 0;
-            let sequence = if late {
-                1 + self.world.random_below(next - 1)
-            } else {
-                next
-            };
+            let sequence = if late { 1 + self.world.random_below(next - 1) } else { next };
             if !late {
                 next += 1;
                 bump(&self.progress.puts);
@@ -298,11 +278,7 @@ impl Sender {
         };
         match response.outcome {
             ApplyOutcome::Compared { succeeded, .. }
-            | ApplyOutcome::Deduplicated {
-                succeeded,
-                closed: false,
-                ..
-            } => Some(succeeded),
+            | ApplyOutcome::Deduplicated { succeeded, closed: false, .. } => Some(succeeded),
             ApplyOutcome::Refused(_) => None,
             ApplyOutcome::Deduplicated { closed: true, .. } => Some(false),
             other => panic!("unexpected outcome of an increment: {other:?}"),
@@ -314,10 +290,7 @@ impl Sender {
         loop {
             let node = self.world.any_node();
             if let Some((group, key)) = self.world.group_of(node, "default", b"counter")
-                && group
-                    .read_barrier(deadline_in(REQUEST_TIMEOUT))
-                    .await
-                    .is_ok()
+                && group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await.is_ok()
             {
                 let found = group.table().get(&key).unwrap();
                 return found.map_or(0, |v| number(&v.value));
@@ -346,17 +319,10 @@ fn increment(key: Bytes, expected: u64) -> Command {
     };
     let value = Bytes::copy_from_slice(&(expected + 1).to_be_bytes());
     let conditional = Conditional {
-        write: Some(Write {
-            key,
-            value,
-            ..Write::default()
-        }),
+        write: Some(Write { key, value, ..Write::default() }),
         expect: Some(Expect { state: Some(state) }),
         delete: false,
         siblings: Vec::new(),
     };
-    Command {
-        operation: Some(command::Operation::Conditional(conditional)),
-        ..Command::default()
-    }
+    Command { operation: Some(command::Operation::Conditional(conditional)), ..Command::default() }
 }

@@ -14,10 +14,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 const PUTS: usize = 1_500;
 
 fn settings() -> Settings {
-    Settings {
-        memory_bytes: 16 << 20,
-        ..Settings::default()
-    }
+    Settings { memory_bytes: 16 << 20, ..Settings::default() }
 }
 
 fn followers_of(world: &SharedWorld, leader: usize) -> [usize; 2] {
@@ -73,10 +70,8 @@ fn leadership_avoids_a_follower_that_lags_in_apply() {
 }
 
 async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {
-    let options = KeyspaceOptions {
-        partitioning: Partitioning::Hash(16),
-        ..KeyspaceOptions::default()
-    };
+    let options =
+        KeyspaceOptions { partitioning: Partitioning::Hash(16), ..KeyspaceOptions::default() };
     world.create_keyspace("many", &options).await;
     tokio::time::sleep(PAUSE).await;
     world.disk(2).slow_down_files("engine", PAUSE);

@@ -75,22 +75,11 @@ async fn run_snapshot_reads(world: SharedWorld) {
         task.await.unwrap();
     }
     clocks.abort();
-    println!(
-        "{} scans of {RANGES} ranges, {fault_rounds} disturbances",
-        bank.scans()
-    );
+    println!("{} scans of {RANGES} ranges, {fault_rounds} disturbances", bank.scans());
 }
 
 #[test]
 fn snapshot_reads_are_consistent() {
-    let settings = Settings {
-        nodes: 5,
-        ..Settings::default()
-    };
-    run_all(
-        "snapshot_reads_are_consistent",
-        2,
-        &settings,
-        run_snapshot_reads,
-    );
+    let settings = Settings { nodes: 5, ..Settings::default() };
+    run_all("snapshot_reads_are_consistent", 2, &settings, run_snapshot_reads);
 }

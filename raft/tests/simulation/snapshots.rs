@@ -30,11 +30,7 @@ async fn put_at(world: &SharedWorld, leader: usize, key: u64, timeout: Duration)
     while Instant::now() < deadline {
         let (group, key) = world.group_of(leader, "default", name.as_bytes()).unwrap();
         let command = put(key, vec![0; VALUE_BYTES].into());
-        if group
-            .propose(command, deadline_in(REQUEST_TIMEOUT))
-            .await
-            .is_ok()
-        {
+        if group.propose(command, deadline_in(REQUEST_TIMEOUT)).await.is_ok() {
             world.count_completed();
             return true;
         }
@@ -68,10 +64,7 @@ async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usiz
     let last = world.group(lagging).unwrap().applied().index;
     world.isolate(lagging);
     for key in 0..KEYS {
-        assert!(
-            put_at(world, leader, key, RECOVERY_TIMEOUT).await,
-            "put failed"
-        );
+        assert!(put_at(world, leader, key, RECOVERY_TIMEOUT).await, "put failed");
     }
     let deadline = deadline_in(RECOVERY_TIMEOUT);
     while !world.has_purged_past(lagging, last) {
@@ -104,12 +97,7 @@ async fn broken_transfers(world: SharedWorld) {
 #[test]
 fn interrupted_transfer_is_retried() {
     let settings = Settings::default();
-    run_all(
-        "interrupted_transfer_is_retried",
-        4,
-        &settings,
-        broken_transfers,
-    );
+    run_all("interrupted_transfer_is_retried", 4, &settings, broken_transfers);
 }
 
 /// Loses one message of a transfer: any chunk or response, including the last.
@@ -120,32 +108,22 @@ async fn a_lost_message(world: SharedWorld) {
         _ => (node_id(lagging), node_id(leader)),
     };
     let messages_before_loss = world.seed / 2 % MESSAGES;
-    world
-        .network
-        .lose_after(messages_before_loss, from, to, Class::Bulk);
+    world.network.lose_after(messages_before_loss, from, to, Class::Bulk);
     world.network.heal();
     world.isolate(other);
     if !put_at(&world, leader, 0, RESEND_TIMEOUT).await {
-        world.report_violation(format!(
-            "message {messages_before_loss} from {from} was not resent"
-        ));
+        world
+            .report_violation(format!("message {messages_before_loss} from {from} was not resent"));
     }
     if world.network.has_pending_loss() {
-        world.report_violation(format!(
-            "there was no message {messages_before_loss} from {from}"
-        ));
+        world.report_violation(format!("there was no message {messages_before_loss} from {from}"));
     }
 }
 
 #[test]
 fn a_lost_chunk_is_sent_again_at_once() {
     let settings = Settings::default();
-    run_all(
-        "a_lost_chunk_is_sent_again_at_once",
-        2 * MESSAGES,
-        &settings,
-        a_lost_message,
-    );
+    run_all("a_lost_chunk_is_sent_again_at_once", 2 * MESSAGES, &settings, a_lost_message);
 }
 
 /// Log size at which a range with few, large entries is purged.
@@ -154,10 +132,7 @@ const PURGE_BYTES: u64 = 100_000;
 async fn large_values(world: SharedWorld) {
     let leader = world.await_leader().await;
     for key in 0..200 {
-        assert!(
-            put_at(&world, leader, key, RECOVERY_TIMEOUT).await,
-            "put failed"
-        );
+        assert!(put_at(&world, leader, key, RECOVERY_TIMEOUT).await, "put failed");
     }
     let range = world.group(leader).unwrap().range_id().0;
     let kept = |node| {
@@ -181,10 +156,5 @@ fn a_log_of_few_large_entries_is_purged_by_their_size() {
         kept_bytes: PURGE_BYTES / 2,
         ..Settings::default()
     };
-    run_all(
-        "a_log_of_few_large_entries_is_purged_by_their_size",
-        2,
-        &settings,
-        large_values,
-    );
+    run_all("a_log_of_few_large_entries_is_purged_by_their_size", 2, &settings, large_values);
 }

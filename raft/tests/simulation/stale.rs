@@ -57,36 +57,20 @@ fn is_stale(violation: &str) -> bool {
 }
 
 fn with_planted(planted: Bugs) -> Settings {
-    Settings {
-        planted,
-        ..Settings::default()
-    }
+    Settings { planted, ..Settings::default() }
 }
 
 #[test]
 fn linearizable_reads_are_never_stale() {
     let settings = Settings::default();
-    run_all(
-        "linearizable_reads_are_never_stale",
-        6,
-        &settings,
-        inject_faults,
-    );
+    run_all("linearizable_reads_are_never_stale", 6, &settings, inject_faults);
 }
 
 /// High-latency groups confirm reads differently, with overlapping rounds.
 #[test]
 fn linearizable_reads_of_far_nodes_are_never_stale() {
-    let settings = Settings {
-        distance: Duration::from_millis(10),
-        ..Settings::default()
-    };
-    run_all(
-        "linearizable_reads_of_far_nodes_are_never_stale",
-        6,
-        &settings,
-        inject_faults,
-    );
+    let settings = Settings { distance: Duration::from_millis(10), ..Settings::default() };
+    run_all("linearizable_reads_of_far_nodes_are_never_stale", 6, &settings, inject_faults);
 }
 
 #[test]
@@ -110,25 +94,20 @@ fn leader_views(world: &SharedWorld) -> Vec<(u64, Option<quorate_types::NodeId>)
 #[test]
 fn returning_follower_causes_no_election() {
     let settings = Settings::default();
-    run_all(
-        "returning_follower_causes_no_election",
-        3,
-        &settings,
-        async |world| {
-            let mut clients = Clients::start(&world, 3, 3);
-            pause(&world, 500, 600).await;
-            let leader = world.await_leader().await;
-            let before = leader_views(&world)[leader];
-            world.isolate((leader + 1 + world.random_below(2) as usize) % 3);
-            pause(&world, 800, 2_500).await;
-            world.network.heal();
-            pause(&world, 1_000, 1_100).await;
-            clients.stop().await;
-            clients.verify().await;
-            let after = leader_views(&world);
-            if after.iter().any(|one| *one != before) {
-                world.report_violation(format!("{before:?} led before, {after:?} lead now"));
-            }
-        },
-    );
+    run_all("returning_follower_causes_no_election", 3, &settings, async |world| {
+        let mut clients = Clients::start(&world, 3, 3);
+        pause(&world, 500, 600).await;
+        let leader = world.await_leader().await;
+        let before = leader_views(&world)[leader];
+        world.isolate((leader + 1 + world.random_below(2) as usize) % 3);
+        pause(&world, 800, 2_500).await;
+        world.network.heal();
+        pause(&world, 1_000, 1_100).await;
+        clients.stop().await;
+        clients.verify().await;
+        let after = leader_views(&world);
+        if after.iter().any(|one| *one != before) {
+            world.report_violation(format!("{before:?} led before, {after:?} lead now"));
+        }
+    });
 }

@@ -292,10 +292,7 @@ impl World {
         let id = node_id(node).0;
         let dir = dir(node);
         disk.create_dir_all(&dir).map_err(|e| chain(&e))?;
-        let identity = LogIdentity {
-            cluster: [7; 16],
-            node: id,
-        };
+        let identity = LogIdentity { cluster: [7; 16], node: id };
         let log_options = LogOptions::small(self.settings.segment_bytes);
         let log = NodeLog::open(disk.clone(), &dir.join("log"), identity, log_options)
             .map_err(|e| chain(&e))?;
@@ -308,9 +305,7 @@ impl World {
             transport: self.network.link(node_id(node)),
             disk,
         };
-        RaftNode::start(self.options(node, &dir), seams, log, engine)
-            .await
-            .map_err(|e| chain(&e))
+        RaftNode::start(self.options(node, &dir), seams, log, engine).await.map_err(|e| chain(&e))
     }
 
     fn engine_options(&self) -> EngineOptions {
@@ -326,11 +321,7 @@ impl World {
     fn options(&self, node: usize, dir: &Path) -> RaftNodeOptions {
         let nodes: Vec<CatalogNode> = self
             .all()
-            .map(|n| CatalogNode {
-                id: node_id(n).0,
-                weight: 1,
-                ..CatalogNode::default()
-            })
+            .map(|n| CatalogNode { id: node_id(n).0, weight: 1, ..CatalogNode::default() })
             .collect();
         let me = nodes[node].clone();
         RaftNodeOptions {
@@ -466,18 +457,11 @@ pub fn run_all<Test>(
     let arguments = format!("--workspace --test integration {name}");
     let completed = run_seeds_in_parallel(selected, &arguments, |seed| {
         let result = run(seed, settings.clone(), &test);
-        assert!(
-            result.violations.is_empty(),
-            "seed {seed}: {:#?}",
-            result.violations
-        );
+        assert!(result.violations.is_empty(), "seed {seed}: {:#?}", result.violations);
         result.completed
     });
     println!("{seeds} seeds, {completed} operations");
-    assert!(
-        completed >= seeds * 20,
-        "too few operations for {name} to be meaningful: {completed}"
-    );
+    assert!(completed >= seeds * 20, "too few operations for {name} to be meaningful: {completed}");
 }
 
 /// Runs seeds with a planted fault until one produces a violation that matches `is_found`. If `QUORATE_SHARE`

@@ -42,11 +42,7 @@ pub async fn run_in_background<T: Send + 'static>(
 /// Without this, one blocked thread can stall a whole node, because the runtime's idle threads do
 /// not poll sockets and timers in its place.
 pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    if is_multi_threaded() {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
+    if is_multi_threaded() { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// Whether this thread belongs to a multi-threaded runtime, which can move its tasks to another

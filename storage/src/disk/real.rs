@@ -65,9 +65,7 @@ impl Disk for RealDisk {
             OpenMode::Existing => options.write(true),
             OpenMode::ReadOnly => &mut options,
         };
-        Ok(Arc::new(RealFile {
-            file: run_blocking(|| options.open(path))?,
-        }))
+        Ok(Arc::new(RealFile { file: run_blocking(|| options.open(path))? }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -132,9 +130,7 @@ impl Disk for RealDisk {
     }
 
     fn space(&self, path: &Path) -> Option<Space> {
-        let stats = rustix::fs::statvfs(path)
-            .ok()
-            .filter(|stats| stats.f_blocks > 0)?;
+        let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
         Some(Space {
             device: path.metadata().ok()?.dev(),
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
@@ -280,9 +276,7 @@ mod tests {
             RealDisk.give_way();
             niceness()
         };
-        let lowered = crate::disk::run_in_background(&RealDisk, "test", work)
-            .await
-            .unwrap();
+        let lowered = crate::disk::run_in_background(&RealDisk, "test", work).await.unwrap();
         assert_eq!(lowered, Some((before + BACKGROUND_NICENESS).min(19)));
         assert_eq!(niceness(), before);
     }

@@ -106,18 +106,10 @@ impl ReservedDisk {
         let others = subdirectories.iter().map(|name| dir.join(name));
         let others = others.filter(|other| device(other).is_some_and(|id| Some(id) != device(dir)));
         let ballasts = std::iter::once(dir.to_owned()).chain(others).map(|dir| {
-            Arc::new(Ballast {
-                dir,
-                file: DiskMutex::default(),
-                bytes: AtomicU64::new(0),
-            })
+            Arc::new(Ballast { dir, file: DiskMutex::default(), bytes: AtomicU64::new(0) })
         });
         let ballasts = ballasts.collect();
-        let reserved = Self {
-            disk,
-            reserve_bytes,
-            ballasts,
-        };
+        let reserved = Self { disk, reserve_bytes, ballasts };
         reserved.refill_ballast();
         Arc::new(reserved)
     }

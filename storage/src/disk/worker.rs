@@ -123,21 +123,19 @@ pub(super) fn spawn_thread(
     mut worker: Box<dyn Worker>,
 ) -> io::Result<WorkerHandle> {
     let (sender, ended) = watch::channel(false);
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(move || {
-            loop {
-                notifier.clear();
-                match worker.step() {
-                    NextStep::Again => {}
-                    NextStep::Wait => notifier.wait_thread(None),
-                    NextStep::WaitTimeout(time) => notifier.wait_thread(Some(time)),
-                    NextStep::Stop => break,
-                }
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        loop {
+            notifier.clear();
+            match worker.step() {
+                NextStep::Again => {}
+                NextStep::Wait => notifier.wait_thread(None),
+                NextStep::WaitTimeout(time) => notifier.wait_thread(Some(time)),
+                NextStep::Stop => break,
             }
-            drop(worker);
-            sender.send_replace(true);
-        })?;
+        }
+        drop(worker);
+        sender.send_replace(true);
+    })?;
     Ok(WorkerHandle { ended })
 }
 

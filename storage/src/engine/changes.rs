@@ -112,10 +112,7 @@ impl RangeTable {
         let floor = state.effective_floor();
         let above = after.unwrap_or(state.read_floor());
         if above < floor {
-            return Err(EngineError::BelowFloor {
-                asked: above,
-                floor,
-            });
+            return Err(EngineError::BelowFloor { asked: above, floor });
         }
         // Make the active memtable immutable, because copying it would block the writer.
         state.rotate_memtable();
@@ -148,8 +145,7 @@ impl Changes {
         keys_max: usize,
         visit: &mut dyn FnMut(&KeyWrite<'_>),
     ) -> Result<Option<Bytes>, EngineError> {
-        self.engine
-            .fail_on_fatal(self.walk_within(start, end, keys_max, visit))
+        self.engine.fail_on_fatal(self.walk_within(start, end, keys_max, visit))
     }
 
     fn walk_within(
@@ -225,13 +221,8 @@ impl Changes {
         runs: &[Run],
         visit: &mut dyn FnMut(&KeyWrite<'_>),
     ) -> Result<(), EngineError> {
-        let mut filter = WriteFilter {
-            key,
-            above: self.above,
-            with_base: self.with_base,
-            newer: None,
-            visit,
-        };
+        let mut filter =
+            WriteFilter { key, above: self.above, with_base: self.with_base, newer: None, visit };
         for slots in self.layers.iter().filter_map(|layer| layer.get(key)) {
             for slot in slots.as_slice().iter().rev() {
                 let kind = match slot.version() {
@@ -308,11 +299,7 @@ impl WriteFilter<'_, '_> {
     }
 
     fn emit(&mut self, revision: u64, kind: WriteKind<'_>) {
-        (self.visit)(&KeyWrite {
-            key: self.key,
-            revision,
-            kind,
-        });
+        (self.visit)(&KeyWrite { key: self.key, revision, kind });
     }
 }
 
@@ -356,9 +343,9 @@ enum Source<'a> {
 impl Source<'_> {
     fn next(&mut self, above: u64) -> Result<Option<(Bytes, bool)>, EngineError> {
         match self {
-            Self::Layer(rows) => Ok(rows
-                .next()
-                .map(|(key, slots)| (key.clone(), slots.newest().revision > above))),
+            Self::Layer(rows) => {
+                Ok(rows.next().map(|(key, slots)| (key.clone(), slots.newest().revision > above)))
+            }
             Self::Current(rows) => {
                 let Some(row) = rows.next().transpose()? else {
                     return Ok(None);
@@ -406,20 +393,12 @@ mod tests {
             causal: None,
         };
         let key = Bytes::copy_from_slice(key.as_bytes());
-        Change::Put {
-            key,
-            version,
-            author: Author::NONE,
-        }
+        Change::Put { key, version, author: Author::NONE }
     }
 
     fn delete(key: &str, revision: u64) -> Change {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        Change::Delete {
-            key,
-            revision,
-            author: Author::NONE,
-        }
+        Change::Delete { key, revision, author: Author::NONE }
     }
 
     /// Lists the writes after `above` by revision and key, reading `keys_max` keys at a time.
@@ -439,10 +418,7 @@ mod tests {
             let bounds = (&start, &Bytes::new());
             next = changes.walk(bounds, keys_max, &mut visit).unwrap();
         }
-        writes
-            .into_iter()
-            .map(|((revision, _), text)| format!("{revision}:{text}"))
-            .collect()
+        writes.into_iter().map(|((revision, _), text)| format!("{revision}:{text}")).collect()
     }
 
     #[tokio::test]
@@ -476,11 +452,7 @@ mod tests {
                 let later = |text: &&str| text[..1].parse::<u64>().unwrap() > above;
                 let later: Vec<_> = expected.iter().copied().filter(later).collect();
                 for keys_max in [1, 2, 100] {
-                    assert_eq!(
-                        list_writes(&table, above, keys_max),
-                        later,
-                        "{flushed} {above}"
-                    );
+                    assert_eq!(list_writes(&table, above, keys_max), later, "{flushed} {above}");
                 }
             }
         }
@@ -495,10 +467,7 @@ mod tests {
         table.set_floor(3);
         table.flush_all(Vec::new()).await.unwrap();
         let error = table.changes(2).unwrap_err();
-        assert!(matches!(
-            error,
-            EngineError::BelowFloor { asked: 2, floor: 3 }
-        ));
+        assert!(matches!(error, EngineError::BelowFloor { asked: 2, floor: 3 }));
         assert_eq!(list_writes(&table, 3, 9), ["4:a@4", "5:a@5", "6:a@6"]);
     }
 }

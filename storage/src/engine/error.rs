@@ -150,11 +150,7 @@ impl EngineError {
     }
 
     pub(super) fn corrupt_file(path: &Path, damage: FileDamage) -> Self {
-        let file = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into();
+        let file = path.file_name().unwrap_or_default().to_string_lossy().into();
         Self::CorruptFile { file, damage }
     }
 
@@ -166,19 +162,13 @@ impl EngineError {
     pub(super) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| match Self::wrapped_in(&source) {
             Some(corruption) => corruption,
-            None => Self::Io {
-                action,
-                source: Arc::new(source),
-            },
+            None => Self::Io { action, source: Arc::new(source) },
         }
     }
 
     /// Creates an [`EngineError::Corrupt`] for the record stored under `key`.
     pub fn corrupt(key: &[u8], what: &'static str) -> Self {
-        Self::Corrupt {
-            key: Bytes::copy_from_slice(key),
-            what,
-        }
+        Self::Corrupt { key: Bytes::copy_from_slice(key), what }
     }
 }
 

@@ -92,9 +92,7 @@ pub struct Export {
 
 impl fmt::Debug for Export {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Export")
-            .field("meta", &self.meta)
-            .finish_non_exhaustive()
+        out.debug_struct("Export").field("meta", &self.meta).finish_non_exhaustive()
     }
 }
 
@@ -104,18 +102,16 @@ impl Export {
         interval: (Bytes, Bytes),
         view: Arc<FileView>,
     ) -> Result<Self, EngineError> {
-        let meta = view
-            .range_meta(range, MetaKind::Range)?
-            .unwrap_or(RangeMeta {
-                position: None,
-                interval,
-                last_revision: 0,
-                floor: 0,
-                read_floor: 0,
-                keeps_history: true,
-                has_ended: false,
-                ancestors: Vec::new(),
-            });
+        let meta = view.range_meta(range, MetaKind::Range)?.unwrap_or(RangeMeta {
+            position: None,
+            interval,
+            last_revision: 0,
+            floor: 0,
+            read_floor: 0,
+            keeps_history: true,
+            has_ended: false,
+            ancestors: Vec::new(),
+        });
         let rows = view.rows_in(&meta.interval)?;
         let mut export = Self {
             range,
@@ -129,10 +125,7 @@ impl Export {
             view,
         };
         // The receiver stores all history under the range's own ID, so it has no ancestors.
-        let header = RangeMeta {
-            ancestors: Vec::new(),
-            ..export.meta.clone()
-        };
+        let header = RangeMeta { ancestors: Vec::new(), ..export.meta.clone() };
         let header = header.encode(HEADER_KEY);
         export.push_item(ItemKind::Header, &[], &header);
         for (key, value) in export.view.clone().caller_meta_scan(range, &[])? {

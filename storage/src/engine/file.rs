@@ -70,9 +70,7 @@ struct OpenRanges {
 
 impl fmt::Debug for EngineFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_tuple("EngineFile")
-            .field(&self.pages.path)
-            .finish()
+        out.debug_tuple("EngineFile").field(&self.pages.path).finish()
     }
 }
 
@@ -88,10 +86,7 @@ impl EngineFile {
             pages,
             notifier: Notifier::new(),
             reclaimer: Reclaimer::default(),
-            open: DiskMutex::new(Some(OpenDatabase {
-                database,
-                _dir: dir,
-            })),
+            open: DiskMutex::new(Some(OpenDatabase { database, _dir: dir })),
             waiting_writers: AtomicUsize::new(0),
             flushing_bytes: AtomicUsize::new(0),
             open_ranges: Mutex::new(OpenRanges {
@@ -124,11 +119,7 @@ impl EngineFile {
     /// The oldest replaced view that still has a reader. No commit reuses the blocks that were freed after it.
     pub(super) fn oldest_pinned_view(&self) -> Option<Weak<FileView>> {
         let open_ranges = self.open_ranges.lock();
-        open_ranges
-            .old_views
-            .iter()
-            .find(|it| it.strong_count() > 0)
-            .cloned()
+        open_ranges.old_views.iter().find(|it| it.strong_count() > 0).cloned()
     }
 
     pub(super) fn ranges(&self) -> Vec<Arc<Range>> {
@@ -183,10 +174,7 @@ impl EngineFile {
     pub(super) fn take_frozen(&self) -> Vec<Arc<Range>> {
         let frozen = std::mem::take(&mut *self.frozen.lock());
         let open_ranges = self.open_ranges.lock();
-        frozen
-            .iter()
-            .filter_map(|id| open_ranges.ranges.get(id).cloned())
-            .collect()
+        frozen.iter().filter_map(|id| open_ranges.ranges.get(id).cloned()).collect()
     }
 
     /// Whether [`EngineFile::take_frozen`] may return a range.
@@ -243,11 +231,7 @@ impl Drop for Writer<'_> {
     /// file is neither closed nor written again and keeps its last durable state. Nor may other writes
     /// overtake spilled ones.
     fn drop(&mut self) {
-        self.file
-            .pages
-            .counts
-            .incremental_sync
-            .store(false, Ordering::Relaxed);
+        self.file.pages.counts.incremental_sync.store(false, Ordering::Relaxed);
         if (self.is_partial.get() || self.view().has_spill)
             && let Some(OpenDatabase { database, .. }) = self.open.take()
         {
@@ -263,9 +247,7 @@ impl Writer<'_> {
 
     fn database(&self) -> &Database {
         let open = self.open.as_ref();
-        &open
-            .expect("a writer exists only for an open file")
-            .database
+        &open.expect("a writer exists only for an open file").database
     }
 
     /// Begins a transaction that is durable once committed. It enables quick repair, so that
@@ -293,11 +275,7 @@ impl Writer<'_> {
     /// queue behind one piece instead of all of it. Not used for flushes: their pages are
     /// scattered, and put throughput would drop by a sixth.
     pub(super) fn enable_incremental_sync(&self) {
-        self.file
-            .pages
-            .counts
-            .incremental_sync
-            .store(true, Ordering::Relaxed);
+        self.file.pages.counts.incremental_sync.store(true, Ordering::Relaxed);
     }
 
     /// Converts the next group of blocks to the aligned layout. After an error, the file takes no more writes.
@@ -396,26 +374,16 @@ pub(super) fn open_all(
     folder: &Arc<dyn DirLock>,
 ) -> Result<Vec<Arc<EngineFile>>, EngineError> {
     let first = dir.join(file_name(0));
-    let is_new = !disk
-        .exists(&first)
-        .map_err(EngineError::io("look for its files"))?;
-    let mut opener = Opener {
-        disk,
-        dir,
-        folder,
-        files: options.files.max(1),
-        cache_bytes: 0,
-    };
+    let is_new = !disk.exists(&first).map_err(EngineError::io("look for its files"))?;
+    let mut opener = Opener { disk, dir, folder, files: options.files.max(1), cache_bytes: 0 };
     if !is_new {
         opener.files = opener.stored_file_count(&first)?;
     }
     let files = opener.files;
     opener.cache_bytes = options.cache_bytes / files as usize;
     // Create file 0 last: the directory counts as new until it exists.
-    let mut opened: Vec<_> = (0..files)
-        .rev()
-        .map(|number| opener.open(number, is_new))
-        .collect::<Result<_, _>>()?;
+    let mut opened: Vec<_> =
+        (0..files).rev().map(|number| opener.open(number, is_new)).collect::<Result<_, _>>()?;
     opened.reverse();
     Ok(opened)
 }
@@ -431,10 +399,7 @@ struct Opener<'a> {
 impl Opener<'_> {
     fn open(&self, number: u32, may_create: bool) -> Result<Arc<EngineFile>, EngineError> {
         let path = self.dir.join(file_name(number));
-        let exists = self
-            .disk
-            .exists(&path)
-            .map_err(EngineError::io("look for its files"))?;
+        let exists = self.disk.exists(&path).map_err(EngineError::io("look for its files"))?;
         if !exists {
             if !may_create {
                 let what = format!("{} is missing", file_name(number));
@@ -443,12 +408,7 @@ impl Opener<'_> {
             self.create(number, &path)?;
         }
         let (file, record) = self.open_file(&path)?;
-        if record
-            != (FileRecord {
-                files: self.files,
-                number,
-            })
-        {
+        if record != (FileRecord { files: self.files, number }) {
             let what = format!("{} belongs to another engine directory", file_name(number));
             return Err(EngineError::Dir { what });
         }
@@ -469,10 +429,7 @@ impl Opener<'_> {
             .set_cache_size(self.cache_bytes)
             .create_with_backend(Backend(Arc::new(pages)))?;
         let transaction = begin_durable(&database)?;
-        let record = FileRecord {
-            files: self.files,
-            number,
-        };
+        let record = FileRecord { files: self.files, number };
         // Opening the tables creates them.
         Tables::open(&transaction, &RunList::default())?
             .meta
@@ -517,9 +474,7 @@ impl Opener<'_> {
             .create_with_backend(Backend(pages.clone()))?;
         let file = EngineFile::new(pages, database, self.folder.clone())?;
         let stored = file.view().meta.get(file_record_key().as_slice())?;
-        let record = stored
-            .as_ref()
-            .map(|stored| FileRecord::decode(stored.value()));
+        let record = stored.as_ref().map(|stored| FileRecord::decode(stored.value()));
         let record = record.ok_or_else(|| structure_error(path))??;
         Ok((file, record))
     }
@@ -546,16 +501,10 @@ impl FileRecord {
     fn decode(stored: &[u8]) -> Result<Self, EngineError> {
         let name = file_record_key();
         let bytes = record::decode_versioned(&name, SPILL_FILE_VERSION, stored)?;
-        let (files, rest) = bytes
-            .split_first_chunk()
-            .ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
-        let number = rest
-            .first_chunk()
-            .ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
-        Ok(Self {
-            files: u32::from_le_bytes(*files),
-            number: u32::from_le_bytes(*number),
-        })
+        let (files, rest) =
+            bytes.split_first_chunk().ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
+        let number = rest.first_chunk().ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
+        Ok(Self { files: u32::from_le_bytes(*files), number: u32::from_le_bytes(*number) })
     }
 }
 
@@ -610,10 +559,7 @@ mod tests {
 
     #[tokio::test]
     async fn earlier_releases_accept_a_file_until_its_first_delta_run() {
-        let options = EngineOptions {
-            deltas: DeltaOptions::EAGER,
-            ..EngineOptions::default()
-        };
+        let options = EngineOptions { deltas: DeltaOptions::EAGER, ..EngineOptions::default() };
         let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
         let table = engine.open_range(0, Default::default()).unwrap();
         let flush_and_read_as_version_1 = async |index| {
@@ -644,10 +590,7 @@ mod tests {
         let dir = Path::new("/engine");
         disk.create_dir_all(dir).unwrap();
         let lock: Arc<dyn DirLock> = Arc::from(disk.lock_dir(dir).unwrap());
-        let options = EngineOptions {
-            files: 1,
-            ..EngineOptions::default()
-        };
+        let options = EngineOptions { files: 1, ..EngineOptions::default() };
         let open = || open_all(&disk, dir, &options, &lock).unwrap().remove(0);
         let step = |writer: &Writer<'_>| {
             let transaction = writer.begin().unwrap();

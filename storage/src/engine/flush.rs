@@ -55,11 +55,7 @@ impl Worker for Flusher {
         if stop == StopMode::Now {
             return NextStep::Stop;
         }
-        let idle = if stop == StopMode::WhenFlushed {
-            NextStep::Stop
-        } else {
-            NextStep::Wait
-        };
+        let idle = if stop == StopMode::WhenFlushed { NextStep::Stop } else { NextStep::Wait };
         if self.common.failed().is_some() {
             return idle;
         }
@@ -213,10 +209,8 @@ impl<'a> Flush<'a> {
         let is_scattered = |job: &FlushJob| scattered.iter().any(|it| it.range.id == job.range.id);
         let others = jobs.iter().filter(|job| !is_scattered(job));
         let to_run = scattered.iter().map(|job| (*job, Target::DeltaRun));
-        let mut budget = CopyBudget {
-            bytes_left: common.space.copy_bytes_max(),
-            has_spilled: false,
-        };
+        let mut budget =
+            CopyBudget { bytes_left: common.space.copy_bytes_max(), has_spilled: false };
         for (job, target) in to_run.chain(others.map(|job| (job, Target::Current))) {
             transaction = flush_memtables(writer, transaction, job, target, &mut budget, common)?;
         }
@@ -238,11 +232,7 @@ impl<'a> Flush<'a> {
             writer.commit(transaction, &[])?;
             transaction = spill::drain(writer, common)?;
         }
-        let flush = Flush {
-            jobs,
-            collected,
-            common,
-        };
+        let flush = Flush { jobs, collected, common };
         Ok((transaction, flush))
     }
 
@@ -315,12 +305,8 @@ fn flush_memtables(
             break;
         }
         let next = rows.by_ref().take(step);
-        let copied = write_rows(
-            &mut writer.tables(&transaction)?,
-            next,
-            destination,
-            budget.bytes_left,
-        )?;
+        let copied =
+            write_rows(&mut writer.tables(&transaction)?, next, destination, budget.bytes_left)?;
         budget.bytes_left = budget.bytes_left.saturating_sub(copied);
         if rows.peek().is_some() {
             transaction = writer.commit_step(transaction)?;
@@ -333,13 +319,7 @@ fn flush_memtables(
 pub(super) fn write_rows<'a>(
     tables: &mut Tables<'_>,
     mut rows: impl Iterator<Item = FlushRow<'a>>,
-    Destination {
-        range,
-        floor,
-        read_floor,
-        through,
-        target,
-    }: Destination,
+    Destination { range, floor, read_floor, through, target }: Destination,
     copy_bytes_max: u64,
 ) -> Result<u64, EngineError> {
     let mut row_writer = RowWriter {
@@ -402,8 +382,7 @@ impl<'a> Tables<'a> {
             }
         }
         let name = meta_key(range, MetaKind::Range, &[]);
-        self.meta
-            .insert(name.as_slice(), job.meta.encode(&name).as_slice())?;
+        self.meta.insert(name.as_slice(), job.meta.encode(&name).as_slice())?;
         Ok(())
     }
 }
@@ -460,19 +439,14 @@ impl<'f> RowWriter<'f, '_> {
             }
         };
         let stored = (key, old.as_ref().map(delta::ReplacedRecord::value));
-        self.index
-            .update_on_flush(stored, slots, (self.range, self.floor))?;
+        self.index.update_on_flush(stored, slots, (self.range, self.floor))?;
         let slots = slots.as_slice();
         let ending = |at: usize| {
             let by_delete = slots[at].version().is_none();
             Ending {
                 revision: slots[at].revision,
                 by_delete,
-                deleter: if by_delete {
-                    slots[at].author
-                } else {
-                    Author::NONE
-                },
+                deleter: if by_delete { slots[at].author } else { Author::NONE },
             }
         };
         // Newest first, which is the order within a run.

@@ -32,11 +32,7 @@ pub(super) struct FreeSpace {
 
 impl FreeSpace {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
-        Self {
-            disk,
-            dir,
-            claimed_bytes: AtomicU64::new(0),
-        }
+        Self { disk, dir, claimed_bytes: AtomicU64::new(0) }
     }
 
     pub(super) fn sample(&self) -> Option<Space> {
@@ -57,17 +53,12 @@ impl FreeSpace {
 
     /// Whether work that can wait, such as an index build, may take space.
     pub(super) fn allows_background_work(&self) -> bool {
-        self.sample()
-            .is_none_or(|space| space.free_bytes >= space.reserve_bytes / 2)
+        self.sample().is_none_or(|space| space.free_bytes >= space.reserve_bytes / 2)
     }
 
     /// Starts an empty claim.
     pub(super) fn claim(&self) -> Claim<'_> {
-        Claim {
-            space: self,
-            usable_bytes: self.usable_bytes(),
-            bytes: 0,
-        }
+        Claim { space: self, usable_bytes: self.usable_bytes(), bytes: 0 }
     }
 }
 
@@ -84,9 +75,7 @@ impl Claim<'_> {
         if file.oldest_pinned_view().is_some()
             && let Some(space) = self.space.sample()
         {
-            self.usable_bytes = self
-                .usable_bytes
-                .saturating_sub(space.ballast_bytes_max() / 4);
+            self.usable_bytes = self.usable_bytes.saturating_sub(space.ballast_bytes_max() / 4);
         }
     }
 
@@ -94,9 +83,7 @@ impl Claim<'_> {
     pub(super) fn try_add(&mut self, bytes: u64) -> bool {
         let add = |claimed: u64| Some(claimed + bytes).filter(|sum| *sum < self.usable_bytes);
         let claimed = &self.space.claimed_bytes;
-        let fits = claimed
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
-            .is_ok();
+        let fits = claimed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         self.bytes += if fits { bytes } else { 0 };
         fits
     }
@@ -113,9 +100,7 @@ impl Claim<'_> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.space
-            .claimed_bytes
-            .fetch_sub(self.bytes, Ordering::Relaxed);
+        self.space.claimed_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -147,11 +132,7 @@ impl RangeTable {
         loop {
             common.check()?;
             let mut claim = common.space.claim();
-            if self
-                .range
-                .frozen_data()
-                .is_none_or(|frozen| claim.try_add_flush(&frozen.tables))
-            {
+            if self.range.frozen_data().is_none_or(|frozen| claim.try_add_flush(&frozen.tables)) {
                 return Ok(claim);
             }
             if common.is_closed() {

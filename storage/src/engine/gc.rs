@@ -34,9 +34,7 @@ pub(super) struct GcProgress {
 impl GcProgress {
     /// Records the progress. Call this after the commit.
     pub(super) fn apply(&self) {
-        self.range
-            .collected
-            .fetch_max(self.through, Ordering::Relaxed);
+        self.range.collected.fetch_max(self.through, Ordering::Relaxed);
     }
 }
 
@@ -49,11 +47,8 @@ pub(super) fn history_step(
     limit: usize,
 ) -> Result<GcProgress, EngineError> {
     let collected = range.collected.load(Ordering::Relaxed);
-    let blocks = if collected < floor {
-        remove_history(tables, range.id, floor, limit)?
-    } else {
-        0
-    };
+    let blocks =
+        if collected < floor { remove_history(tables, range.id, floor, limit)? } else { 0 };
     Ok(GcProgress {
         range: range.clone(),
         through: if blocks < limit { floor } else { collected },
@@ -69,11 +64,7 @@ fn remove_history(
     limit: usize,
 ) -> Result<usize, EngineError> {
     let mut to_remove: Vec<(u64, Bytes, u64)> = Vec::new();
-    for found in tables
-        .history
-        .range(runs_through(range, through))?
-        .take(limit)
-    {
+    for found in tables.history.range(runs_through(range, through))?.take(limit) {
         let (name, _) = found?;
         let (_, run, key, complement) = name.value();
         to_remove.push((run, Bytes::copy_from_slice(key), complement));
@@ -160,9 +151,7 @@ pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Rang
             let mut tables = writer.tables(&transaction)?;
             remove_meta(&mut tables, id)?;
             let name = meta_key(id, MetaKind::Dropping, &[]);
-            tables
-                .meta
-                .insert(name.as_slice(), meta.encode(&name).as_slice())?;
+            tables.meta.insert(name.as_slice(), meta.encode(&name).as_slice())?;
         }
         writer.commit(transaction, &[])?;
     }
@@ -173,9 +162,7 @@ pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Rang
 pub(super) fn remove_meta(tables: &mut Tables<'_>, id: u64) -> Result<(), EngineError> {
     let start = meta_key(id, MetaKind::Range, &[]);
     let end = meta_key(id, MetaKind::Dropping, &[]);
-    tables
-        .meta
-        .retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
+    tables.meta.retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
     Ok(())
 }
 
@@ -210,9 +197,7 @@ pub(super) fn next_dropped(
     } else {
         BTreeSet::new()
     };
-    Ok(dropping
-        .into_iter()
-        .find(|(id, _)| !referenced.contains(id)))
+    Ok(dropping.into_iter().find(|(id, _)| !referenced.contains(id)))
 }
 
 /// The ended ranges whose history their successors still need.

@@ -25,9 +25,7 @@ impl Default for StateHash {
 impl StateHash {
     /// Creates the hash of an empty range.
     pub fn new() -> Self {
-        Self {
-            state: OFFSET_BASIS,
-        }
+        Self { state: OFFSET_BASIS }
     }
 
     /// Adds a row. Rows must be added in key order.
@@ -78,12 +76,7 @@ mod tests {
         let mut hash = StateHash::new();
         for (key, revision, expiry, value) in rows {
             let value = Bytes::from_static(value.as_bytes());
-            let version = Version {
-                revision: *revision,
-                expiry: *expiry,
-                value,
-                causal: None,
-            };
+            let version = Version { revision: *revision, expiry: *expiry, value, causal: None };
             hash.row(key.as_bytes(), &version);
         }
         hash.finish(rows.len() as u64)

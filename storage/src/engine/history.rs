@@ -83,11 +83,7 @@ pub(super) struct Run {
 impl Run {
     /// A sentinel that sorts after all runs with this name, and before all higher names.
     pub(super) fn upper_bound(name: u64) -> Run {
-        Run {
-            range: 0,
-            name,
-            owner: usize::MAX,
-        }
+        Run { range: 0, name, owner: usize::MAX }
     }
 }
 
@@ -102,18 +98,11 @@ impl Lineage {
         history: &impl ReadableTable<HistoryKey, &'static [u8]>,
         run: Run,
     ) -> Result<Option<Run>, EngineError> {
-        let ancestors = self
-            .ancestors
-            .iter()
-            .map(|ancestor| (ancestor.range, ancestor.last_run));
+        let ancestors = self.ancestors.iter().map(|ancestor| (ancestor.range, ancestor.last_run));
         let owners = ancestors.chain([(self.range, u64::MAX)]);
         let mut first: Option<Run> = None;
         for (owner, (range, last_run)) in owners.enumerate() {
-            let passed = if owner <= run.owner {
-                run.name
-            } else {
-                run.name.saturating_sub(1)
-            };
+            let passed = if owner <= run.owner { run.name } else { run.name.saturating_sub(1) };
             if last_run <= passed {
                 continue;
             }
@@ -176,10 +165,7 @@ impl<'h, 't> RunWriter<'h, 't> {
     ) -> Result<(), EngineError> {
         debug_assert!(ending.revision <= self.through);
         let revision = record.revision;
-        let record = Record {
-            ending: Some(ending),
-            ..record
-        };
+        let record = Record { ending: Some(ending), ..record };
         record.encode(key, &mut self.record);
         let bytes = FRAME_BYTES + key.len() + self.record.len();
         if !self.block.is_empty() && self.block.len() + bytes > BLOCK_BYTES_MAX {
@@ -268,10 +254,7 @@ impl Block {
         if frames.is_empty() || at != stored.len() {
             return Err(corrupt());
         }
-        Ok(Self {
-            bytes: Bytes::copy_from_slice(stored),
-            frames,
-        })
+        Ok(Self { bytes: Bytes::copy_from_slice(stored), frames })
     }
 
     /// The key and encoded record at index `at`.
@@ -320,11 +303,7 @@ impl Block {
     /// no record matches.
     pub(super) fn slice(&self, start: &[u8], end: &[u8]) -> Option<(Vec<u8>, Bytes, u64)> {
         let first = self.first_from((start, 0));
-        let end_index = if end.is_empty() {
-            self.frames.len()
-        } else {
-            self.first_from((end, 0))
-        };
+        let end_index = if end.is_empty() { self.frames.len() } else { self.first_from((end, 0)) };
         if first >= end_index {
             return None;
         }
@@ -377,12 +356,7 @@ pub(super) struct RunReader<'h, History> {
 
 impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, History> {
     pub(super) fn new(history: &'h History, run: Run) -> Self {
-        Self {
-            history,
-            range: run.range,
-            run: run.name,
-            block: None,
-        }
+        Self { history, range: run.range, run: run.name, block: None }
     }
 
     /// The run's first record at or after a key and complemented revision.
@@ -422,10 +396,8 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
             None => runs_through(self.range, self.run).1,
         };
         let found = self.history.range((first, upper))?.next_back();
-        self.block = found
-            .transpose()?
-            .map(|(_, stored)| Block::open(stored.value()))
-            .transpose()?;
+        self.block =
+            found.transpose()?.map(|(_, stored)| Block::open(stored.value())).transpose()?;
         let block = self.block.as_ref();
         Ok(block.map(|block| block.entry(block.frames.len() - 1)))
     }
@@ -439,10 +411,7 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
         };
         let block = Block::open(stored.value())?;
         if block.first_from((key, complement)) == block.frames.len() {
-            return Err(EngineError::corrupt(
-                key,
-                "block stored under the wrong key",
-            ));
+            return Err(EngineError::corrupt(key, "block stored under the wrong key"));
         }
         Ok(Some(block))
     }
@@ -456,10 +425,7 @@ pub(super) fn decode<'a>(
 ) -> Result<(Record<'a>, Ending), EngineError> {
     let (record, ending) = record::decode_history(key, stored)?;
     if ending.revision > run {
-        return Err(EngineError::corrupt(
-            key,
-            "version is newer than its history run",
-        ));
+        return Err(EngineError::corrupt(key, "version is newer than its history run"));
     }
     Ok((record, ending))
 }
@@ -507,9 +473,7 @@ mod tests {
     }
 
     fn filled() -> Database {
-        let database = Database::builder()
-            .create_with_backend(InMemoryBackend::new())
-            .unwrap();
+        let database = Database::builder().create_with_backend(InMemoryBackend::new()).unwrap();
         let transaction = database.begin_write().unwrap();
         {
             let mut table = transaction.open_table(HISTORY).unwrap();
@@ -540,11 +504,8 @@ mod tests {
                 value: &[1; 100],
                 author: Author::NONE,
             };
-            let ending = Ending {
-                revision: !complement + 10,
-                by_delete: false,
-                deleter: Author::NONE,
-            };
+            let ending =
+                Ending { revision: !complement + 10, by_delete: false, deleter: Author::NONE };
             run.add(key, record, ending).unwrap();
         }
         run.finish().unwrap();
@@ -555,11 +516,7 @@ mod tests {
         let database = filled();
         let table = database.begin_read().unwrap().open_table(HISTORY).unwrap();
         assert!(table.range(runs_above(RANGE, RUN - 1)).unwrap().count() > 15);
-        let run = Run {
-            range: RANGE,
-            name: RUN,
-            owner: 0,
-        };
+        let run = Run { range: RANGE, name: RUN, owner: 0 };
         let mut reader = RunReader::new(&table, run);
         let sort_keys = sort_keys();
         let found = |entry: Option<(Bytes, Bytes)>| {
@@ -571,22 +528,14 @@ mod tests {
         for number in 0..=KEYS * 2 + 1 {
             let key = key(number);
             for complement in [0, !3001, !3000, !1205, !1200, !20, !15, !10, !5, u64::MAX] {
-                let expected = sort_keys
-                    .iter()
-                    .find(|name| **name >= (key.clone(), complement));
+                let expected = sort_keys.iter().find(|name| **name >= (key.clone(), complement));
                 let got = found(reader.first_from(&key, complement).unwrap());
                 assert_eq!(got.as_ref(), expected, "{number} {complement}");
             }
             let expected = sort_keys.iter().rfind(|name| name.0 < key);
-            assert_eq!(
-                found(reader.last_before(Some(&key)).unwrap()).as_ref(),
-                expected
-            );
+            assert_eq!(found(reader.last_before(Some(&key)).unwrap()).as_ref(), expected);
         }
-        assert_eq!(
-            found(reader.last_before(None).unwrap()).as_ref(),
-            sort_keys.last()
-        );
+        assert_eq!(found(reader.last_before(None).unwrap()).as_ref(), sort_keys.last());
     }
 
     #[test]
@@ -606,12 +555,7 @@ mod tests {
     fn truncated_block_is_rejected() {
         let database = filled();
         let table = database.begin_read().unwrap().open_table(HISTORY).unwrap();
-        let (_, stored) = table
-            .range(runs_above(RANGE, RUN))
-            .unwrap()
-            .next()
-            .unwrap()
-            .unwrap();
+        let (_, stored) = table.range(runs_above(RANGE, RUN)).unwrap().next().unwrap().unwrap();
         let block = stored.value();
         assert_eq!(Block::open(block).unwrap().entries().count(), 1);
         for len in 0..block.len() {

@@ -42,16 +42,10 @@ pub(super) fn run(
         let mut tables = writer.tables(&transaction)?;
         gc::remove_all(&mut tables, range.id, &range.interval)?;
         gc::remove_meta(&mut tables, range.id)?;
-        let mut importer = Importer {
-            range,
-            meta: &meta,
-            counts: ItemCounts::default(),
-        };
+        let mut importer = Importer { range, meta: &meta, counts: ItemCounts::default() };
         while !importer.take(&mut tables, &mut items)? {}
         let name = meta_key(range.id, MetaKind::Range, &[]);
-        tables
-            .meta
-            .insert(name.as_slice(), meta.encode(&name).as_slice())?;
+        tables.meta.insert(name.as_slice(), meta.encode(&name).as_slice())?;
     }
     let view = writer.commit_unpublished(transaction)?;
     let freed = writer.publish(&view, &[], Some(range.id));
@@ -187,9 +181,7 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> ItemReader<I> {
     fn next(&mut self) -> Result<Item, EngineError> {
         let head = self.take(ITEM_HEADER_BYTES)?;
         let length = |at: usize| {
-            let bytes = head[at..at + 4]
-                .try_into()
-                .expect("the slice is four bytes long");
+            let bytes = head[at..at + 4].try_into().expect("the slice is four bytes long");
             u32::from_le_bytes(bytes) as usize
         };
         let (key_len, value_len) = (length(1), length(5));
@@ -198,11 +190,7 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> ItemReader<I> {
         }
         let key = self.take(key_len)?;
         let value = self.take(value_len)?;
-        Ok(Item {
-            kind: head[0],
-            key,
-            value,
-        })
+        Ok(Item { kind: head[0], key, value })
     }
 
     fn take(&mut self, len: usize) -> Result<Bytes, EngineError> {
@@ -222,10 +210,8 @@ impl<I: Iterator<Item = Result<Bytes, EngineError>>> ItemReader<I> {
         if self.saw_last {
             return Err(import_error("truncated item"));
         }
-        let chunk = self
-            .chunks
-            .next()
-            .ok_or_else(|| import_error("the last chunks are missing"))??;
+        let chunk =
+            self.chunks.next().ok_or_else(|| import_error("the last chunks are missing"))??;
         let body = chunk_body(&chunk, self.next_chunk)?;
         self.saw_last = chunk[3] == CHUNK_IS_LAST;
         self.next_chunk += 1;

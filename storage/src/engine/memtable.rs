@@ -78,20 +78,14 @@ impl Slots {
     }
 
     pub(super) fn newest(&self) -> &Slot {
-        self.as_slice()
-            .last()
-            .expect("a key in memory has a version")
+        self.as_slice().last().expect("a key in memory has a version")
     }
 
     /// The newest version at or below `at`.
     pub(super) fn visible(&self, at: Option<u64>) -> Option<&Slot> {
         match at {
             None => Some(self.newest()),
-            Some(at) => self
-                .as_slice()
-                .iter()
-                .rev()
-                .find(|slot| slot.revision <= at),
+            Some(at) => self.as_slice().iter().rev().find(|slot| slot.revision <= at),
         }
     }
 
@@ -168,17 +162,11 @@ impl MemTable {
         (start, end): &(Bytes, Bytes),
     ) {
         let interval = KeyInterval::new(start.clone(), end.clone());
-        let may_cover = |index: &&Index| {
-            index
-                .row_intervals()
-                .iter()
-                .any(|item| item.overlaps(&interval))
-        };
+        let may_cover =
+            |index: &&Index| index.row_intervals().iter().any(|item| item.overlaps(&interval));
         let indexes = indexes.iter().filter(|kept| kept.is_maintained());
         let indexes = indexes.map(|kept| &kept.index).filter(may_cover);
-        self.indexed = indexes
-            .map(|item| (item.clone(), BTreeSet::new()))
-            .collect();
+        self.indexed = indexes.map(|item| (item.clone(), BTreeSet::new())).collect();
     }
 
     /// The table's entries for an index, or `None` if it does not maintain that index.
@@ -191,11 +179,7 @@ impl MemTable {
     pub(super) fn build_index_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
         let mut entries = BTreeSet::new();
         for (key, slots) in self.iter() {
-            for term in slots
-                .as_slice()
-                .iter()
-                .flat_map(|item| item.terms(index, key))
-            {
+            for term in slots.as_slice().iter().flat_map(|item| item.terms(index, key)) {
                 let key = key.clone();
                 entries.insert(IndexPlace { term, key });
             }
@@ -206,11 +190,7 @@ impl MemTable {
     /// Applies a change, and immediately drops the key's versions superseded at or below `floor`.
     pub(super) fn push(&mut self, change: Change, floor: u64) {
         let (key, slot) = match change {
-            Change::Put {
-                key,
-                version,
-                author,
-            } => {
+            Change::Put { key, version, author } => {
                 let slot = Slot {
                     author,
                     revision: version.revision,
@@ -220,18 +200,8 @@ impl MemTable {
                 };
                 (key, slot)
             }
-            Change::Delete {
-                key,
-                revision,
-                author,
-            } => {
-                let slot = Slot {
-                    author,
-                    revision,
-                    expiry: None,
-                    causal: None,
-                    value: None,
-                };
+            Change::Delete { key, revision, author } => {
+                let slot = Slot { author, revision, expiry: None, causal: None, value: None };
                 (key, slot)
             }
         };
@@ -296,21 +266,10 @@ mod tests {
     use crate::engine::memtable::*;
 
     fn put(table: &mut MemTable, revision: u64, floor: u64) {
-        let version = Version {
-            revision,
-            expiry: None,
-            value: Bytes::from_static(b"v"),
-            causal: None,
-        };
+        let version =
+            Version { revision, expiry: None, value: Bytes::from_static(b"v"), causal: None };
         let key = Bytes::from_static(b"k");
-        table.push(
-            Change::Put {
-                key,
-                version,
-                author: Author::NONE,
-            },
-            floor,
-        );
+        table.push(Change::Put { key, version, author: Author::NONE }, floor);
     }
 
     fn revisions(table: &MemTable) -> Vec<u64> {
@@ -331,13 +290,7 @@ mod tests {
         put(&mut table, 5, 5);
         assert_eq!(revisions(&table), [5]);
         assert_eq!(table.bytes(), one);
-        let at = |at| {
-            table
-                .get(b"k")
-                .unwrap()
-                .visible(Some(at))
-                .map(|slot| slot.revision)
-        };
+        let at = |at| table.get(b"k").unwrap().visible(Some(at)).map(|slot| slot.revision);
         assert_eq!((at(4), at(5), at(9)), (None, Some(5), Some(5)));
     }
 }

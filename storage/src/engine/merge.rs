@@ -124,10 +124,7 @@ fn merge(
         init_successor(&mut tables, successor, &initial_meta)?;
         let same_file = (!in_other_file).then_some((right, right_meta));
         for (range, meta) in [(left, left_meta)].into_iter().chain(same_file) {
-            let ended = RangeMeta {
-                has_ended: true,
-                ..meta
-            };
+            let ended = RangeMeta { has_ended: true, ..meta };
             put_range_meta(&mut tables, range.id, &ended)?;
         }
     }
@@ -162,10 +159,7 @@ fn has_duplicate_history(
     floor: u64,
 ) -> Result<bool, EngineError> {
     let is_shared = |ancestor: &Ancestor| {
-        other
-            .ancestors
-            .iter()
-            .any(|candidate| candidate.range == ancestor.range)
+        other.ancestors.iter().any(|candidate| candidate.range == ancestor.range)
     };
     for ancestor in &one.ancestors {
         if ancestor.last_run <= floor || is_shared(ancestor) {
@@ -187,12 +181,8 @@ fn merge_ancestors(left: Vec<Ancestor>, right: Vec<Ancestor>, floor: u64) -> Vec
         let last_run = last_runs.entry(ancestor.range).or_default();
         *last_run = ancestor.last_run.max(*last_run);
     }
-    let ancestors = last_runs
-        .into_iter()
-        .map(|(range, last_run)| Ancestor { range, last_run });
-    ancestors
-        .filter(|ancestor| ancestor.last_run > floor)
-        .collect()
+    let ancestors = last_runs.into_iter().map(|(range, last_run)| Ancestor { range, last_run });
+    ancestors.filter(|ancestor| ancestor.last_run > floor).collect()
 }
 
 /// Copies a range's rows from another file.

@@ -139,11 +139,7 @@ impl State {
 
     /// Writes at or below this revision cannot be listed.
     pub(super) fn effective_floor(&self) -> u64 {
-        if self.keeps_history {
-            self.floor
-        } else {
-            self.floor.max(self.last_revision)
-        }
+        if self.keeps_history { self.floor } else { self.floor.max(self.last_revision) }
     }
 
     /// Marks the range as ended. Pending freezes, which at this point hold only metadata, are
@@ -161,10 +157,7 @@ impl State {
             return;
         }
         let table = Arc::new(std::mem::take(&mut self.active));
-        self.layers.push(Layer {
-            number: self.next_layer,
-            table,
-        });
+        self.layers.push(Layer { number: self.next_layer, table });
         self.next_layer += 1;
     }
 
@@ -175,11 +168,7 @@ impl State {
     }
 
     pub(super) fn tables_newest_first(&self) -> Vec<Arc<MemTable>> {
-        self.layers
-            .iter()
-            .rev()
-            .map(|layer| layer.table.clone())
-            .collect()
+        self.layers.iter().rev().map(|layer| layer.table.clone()).collect()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -203,9 +192,7 @@ impl State {
     /// The ancestor ranges that still have history above `floor`.
     fn ancestors_above(&self, floor: u64) -> Vec<Ancestor> {
         let ancestors = self.ancestors.iter().copied();
-        ancestors
-            .filter(|ancestor| ancestor.last_run > floor)
-            .collect()
+        ancestors.filter(|ancestor| ancestor.last_run > floor).collect()
     }
 
     /// The range IDs under which this range's history is stored.
@@ -284,8 +271,7 @@ impl Range {
 
     /// Asks the writer to freeze.
     pub(super) fn set_due(&self) {
-        self.due
-            .send_if_modified(|due| !std::mem::replace(due, true));
+        self.due.send_if_modified(|due| !std::mem::replace(due, true));
     }
 
     pub(super) fn is_due(&self) -> bool {
@@ -340,8 +326,7 @@ impl Range {
         }
         let freed = before - state.memory_bytes();
         drop(state);
-        self.flushed_bytes
-            .fetch_add(freed as u64, Ordering::Relaxed);
+        self.flushed_bytes.fetch_add(freed as u64, Ordering::Relaxed);
         // Drop this outside the lock, because the last reference frees pages in redb.
         drop(old_view);
         freed
@@ -357,15 +342,13 @@ impl Range {
         };
         self.clear_dirty();
         self.collected.store(0, Ordering::Relaxed);
-        self.durable
-            .send_replace(meta.and_then(|meta| meta.position));
+        self.durable.send_replace(meta.and_then(|meta| meta.position));
         freed
     }
 
     pub(super) fn clear_dirty(&self) {
         self.dirty_since_tick.store(0, Ordering::Relaxed);
         self.unfrozen_bytes.store(0, Ordering::Relaxed);
-        self.due
-            .send_if_modified(|due| std::mem::replace(due, false));
+        self.due.send_if_modified(|due| std::mem::replace(due, false));
     }
 }

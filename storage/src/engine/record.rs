@@ -58,11 +58,7 @@ impl Record<'_> {
 
     /// The record as the history keeps it: without its value if no read can return that.
     pub(super) fn superseded(self, ending: Ending, read_floor: u64) -> Self {
-        if ending.revision > read_floor {
-            self
-        } else {
-            self.without_value()
-        }
+        if ending.revision > read_floor { self } else { self.without_value() }
     }
 
     fn without_value(self) -> Self {
@@ -103,16 +99,8 @@ impl Record<'_> {
 
     fn flags(&self) -> u8 {
         let mut flags = 0;
-        flags |= if self.author.is_known() {
-            HAS_AUTHOR
-        } else {
-            0
-        };
-        flags |= if self.deleter().is_known() {
-            HAS_DELETER
-        } else {
-            0
-        };
+        flags |= if self.author.is_known() { HAS_AUTHOR } else { 0 };
+        flags |= if self.deleter().is_known() { HAS_DELETER } else { 0 };
         flags |= if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
         flags |= if self.causal.is_some() { HAS_CAUSAL } else { 0 };
         if let Some(ending) = self.ending {
@@ -136,20 +124,14 @@ pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, Eng
         });
     }
     let revision = fields.number()?;
-    let expiry = (flags & HAS_EXPIRY != 0)
-        .then(|| fields.number())
-        .transpose()?;
-    let ended_at = (flags & HAS_ENDING != 0)
-        .then(|| fields.number())
-        .transpose()?;
+    let expiry = (flags & HAS_EXPIRY != 0).then(|| fields.number()).transpose()?;
+    let ended_at = (flags & HAS_ENDING != 0).then(|| fields.number()).transpose()?;
     let mut read_author = |flag: u8| match flags & flag {
         0 => Ok(Author::NONE),
         _ => fields.array().map(u32::from_le_bytes).map(Author),
     };
     let (author, deleter) = (read_author(HAS_AUTHOR)?, read_author(HAS_DELETER)?);
-    let causal = (flags & HAS_CAUSAL != 0)
-        .then(|| fields.prefixed_bytes())
-        .transpose()?;
+    let causal = (flags & HAS_CAUSAL != 0).then(|| fields.prefixed_bytes()).transpose()?;
     Ok(Record {
         revision,
         expiry,
@@ -225,33 +207,13 @@ impl RangeMeta {
     pub(super) fn encode(&self, key: &[u8]) -> Vec<u8> {
         let position = self.position.unwrap_or_default();
         let mut out = vec![RECORD_VERSION, 0];
-        out[1] |= if self.position.is_some() {
-            HAS_POSITION
-        } else {
-            0
-        };
+        out[1] |= if self.position.is_some() { HAS_POSITION } else { 0 };
         out[1] |= if self.keeps_history { KEEPS_HISTORY } else { 0 };
         out[1] |= if self.has_ended { HAS_ENDED } else { 0 };
-        debug_assert!(
-            self.read_floor - self.floor <= 1,
-            "one flag must describe the read floor"
-        );
-        out[1] |= if self.read_floor > self.floor {
-            IS_COMPACTED
-        } else {
-            0
-        };
-        out[1] |= if self.ancestors.is_empty() {
-            0
-        } else {
-            HAS_ANCESTORS
-        };
-        for number in [
-            position.term,
-            position.index,
-            self.last_revision,
-            self.floor,
-        ] {
+        debug_assert!(self.read_floor - self.floor <= 1, "one flag must describe the read floor");
+        out[1] |= if self.read_floor > self.floor { IS_COMPACTED } else { 0 };
+        out[1] |= if self.ancestors.is_empty() { 0 } else { HAS_ANCESTORS };
+        for number in [position.term, position.index, self.last_revision, self.floor] {
             out.extend(number.to_le_bytes());
         }
         for bound in [&self.interval.0, &self.interval.1] {
@@ -269,10 +231,7 @@ impl RangeMeta {
     }
 
     pub(super) fn decode(key: &[u8], stored: &[u8]) -> Result<Self, EngineError> {
-        let mut fields = FieldReader {
-            key,
-            rest: verify_checksum(key, stored)?,
-        };
+        let mut fields = FieldReader { key, rest: verify_checksum(key, stored)? };
         let [version, flags] = fields.array()?;
         expect_version("a range record", version)?;
         let (term, index) = (fields.number()?, fields.number()?);
@@ -283,10 +242,7 @@ impl RangeMeta {
         );
         let mut ancestors = Vec::new();
         while flags & HAS_ANCESTORS != 0 && !fields.rest.is_empty() {
-            ancestors.push(Ancestor {
-                range: fields.number()?,
-                last_run: fields.number()?,
-            });
+            ancestors.push(Ancestor { range: fields.number()?, last_run: fields.number()? });
         }
         Ok(Self {
             position: (flags & HAS_POSITION != 0).then_some(Position { term, index }),
@@ -330,10 +286,7 @@ pub(super) fn decode_versioned<'a>(
     version_max: u8,
     stored: &'a [u8],
 ) -> Result<&'a [u8], EngineError> {
-    let mut fields = FieldReader {
-        key,
-        rest: verify_checksum(key, stored)?,
-    };
+    let mut fields = FieldReader { key, rest: verify_checksum(key, stored)? };
     let [version] = fields.array()?;
     if !(RECORD_VERSION..=version_max).contains(&version) {
         return Err(EngineError::Version {
@@ -349,11 +302,7 @@ fn expect_version(what: &'static str, found: u8) -> Result<(), EngineError> {
     if found == RECORD_VERSION {
         return Ok(());
     }
-    Err(EngineError::Version {
-        what,
-        found: found.into(),
-        known: RECORD_VERSION.into(),
-    })
+    Err(EngineError::Version { what, found: found.into(), known: RECORD_VERSION.into() })
 }
 
 /// Verifies the trailing checksum and returns the bytes before it.
@@ -416,11 +365,7 @@ mod tests {
 
     #[test]
     fn records_round_trip() {
-        let ending = Ending {
-            revision: 99,
-            by_delete: true,
-            deleter: Author(9),
-        };
+        let ending = Ending { revision: 99, by_delete: true, deleter: Author(9) };
         for (expiry, causal, ending) in [
             (None, None, None),
             (Some(5), Some(b"causal".as_slice()), Some(ending)),
@@ -455,10 +400,7 @@ mod tests {
         assert!(decode(b"keyx", &bytes).is_err());
         for bit in 0..bytes.len() * 8 {
             bytes[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(
-                decode(b"key", &bytes),
-                Err(EngineError::Corrupt { .. })
-            ));
+            assert!(matches!(decode(b"key", &bytes), Err(EngineError::Corrupt { .. })));
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
         for len in 0..bytes.len() {
@@ -476,12 +418,7 @@ mod tests {
             read_floor: 6,
             keeps_history: true,
             has_ended: true,
-            ancestors: [3, 5]
-                .map(|range| Ancestor {
-                    range,
-                    last_run: range * 10,
-                })
-                .into(),
+            ancestors: [3, 5].map(|range| Ancestor { range, last_run: range * 10 }).into(),
         };
         let stored = meta.encode(b"name");
         assert_eq!(RangeMeta::decode(b"name", &stored).unwrap(), meta);

@@ -110,10 +110,7 @@ impl ScanSpec {
 
     /// Skips the history if nothing was written after the scan's revision. The last runs can have higher names.
     pub(super) fn given_last_revision(self, last_revision: u64) -> Self {
-        Self {
-            at: self.at.filter(|at| *at < last_revision),
-            ..self
-        }
+        Self { at: self.at.filter(|at| *at < last_revision), ..self }
     }
 
     fn is_empty(&self) -> bool {
@@ -129,11 +126,7 @@ impl ScanSpec {
 
     /// Whether `key` precedes `other` in scan order.
     fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
-        if self.reverse {
-            key > other
-        } else {
-            key < other
-        }
+        if self.reverse { key > other } else { key < other }
     }
 
     /// The resume key for a scan that has processed `key`.
@@ -149,11 +142,7 @@ impl ScanSpec {
         table: &'a MemTable,
     ) -> Box<dyn Iterator<Item = (&'a Bytes, &'a Slots)> + 'a> {
         let rows = table.range(&self.start, self.end.as_deref());
-        if self.reverse {
-            Box::new(rows.rev())
-        } else {
-            Box::new(rows)
-        }
+        if self.reverse { Box::new(rows.rev()) } else { Box::new(rows) }
     }
 }
 
@@ -178,9 +167,7 @@ impl Snapshot {
         layers: Vec<Arc<MemTable>>,
         view: Arc<FileView>,
     ) -> Self {
-        let limit = rows_max
-            .saturating_mul(2)
-            .saturating_add(COPIED_KEYS_EXTRA_MAX);
+        let limit = rows_max.saturating_mul(2).saturating_add(COPIED_KEYS_EXTRA_MAX);
         let mut copied = Vec::new();
         let mut rows = spec.memtable_rows(active);
         while copied.len() < limit
@@ -190,12 +177,7 @@ impl Snapshot {
         }
         let last = copied.last().map(|(key, _)| key.clone());
         let copied_through = last.filter(|_| rows.next().is_some());
-        Self {
-            copied,
-            copied_through,
-            layers,
-            view,
-        }
+        Self { copied, copied_through, layers, view }
     }
 
     /// The rows of one page.
@@ -211,9 +193,8 @@ impl Snapshot {
         let examined_max = rows_max.saturating_add(EXAMINED_KEYS_EXTRA_MAX);
         let (mut bytes, mut examined, mut last) = (0, 0, None);
         while let Some(key) = merge.peek().cloned() {
-            let beyond_copied = copied_through
-                .as_ref()
-                .is_some_and(|end| spec.is_before(end, &key));
+            let beyond_copied =
+                copied_through.as_ref().is_some_and(|end| spec.is_before(end, &key));
             if beyond_copied {
                 break;
             }
@@ -239,10 +220,7 @@ impl Snapshot {
         spec: &ScanSpec,
         mut row: impl FnMut(&Bytes, &Version),
     ) -> Result<(), EngineError> {
-        debug_assert!(
-            self.copied_through.is_none(),
-            "the active memtable must be immutable first"
-        );
+        debug_assert!(self.copied_through.is_none(), "the active memtable must be immutable first");
         let mut merge = Merge::new(spec, &self.view, &self.layers, self.copied)?;
         while let Some(key) = merge.peek().cloned() {
             if let Some(version) = merge.take(&key)? {
@@ -269,23 +247,12 @@ impl<'a> Merge<'a> {
         let mut sources = Vec::new();
         if !spec.is_empty() {
             sources.push(Source::Copied(copied.into_iter()));
-            sources.extend(
-                layers
-                    .iter()
-                    .map(|layer| Source::Layer(spec.memtable_rows(layer))),
-            );
+            sources.extend(layers.iter().map(|layer| Source::Layer(spec.memtable_rows(layer))));
             let end = spec.end.as_deref();
-            let direction = if spec.reverse {
-                Direction::Descending
-            } else {
-                Direction::Ascending
-            };
+            let direction = if spec.reverse { Direction::Descending } else { Direction::Ascending };
             let current = view.rows.range(&spec.start, end, direction)?;
             sources.push(Source::Current(current));
-            for run in spec
-                .at
-                .map_or(Ok(Vec::new()), |at| view.runs_above(&spec.lineage, at))?
-            {
+            for run in spec.at.map_or(Ok(Vec::new()), |at| view.runs_above(&spec.lineage, at))? {
                 sources.push(Source::Run(RunRows::new(view, run, spec)));
             }
         }
@@ -299,15 +266,8 @@ impl<'a> Merge<'a> {
 
     /// The key that comes next.
     fn peek(&self) -> Option<&Bytes> {
-        let keys = self
-            .heads
-            .iter()
-            .filter_map(|(_, row)| Some(&row.as_ref()?.0));
-        if self.spec.reverse {
-            keys.max()
-        } else {
-            keys.min()
-        }
+        let keys = self.heads.iter().filter_map(|(_, row)| Some(&row.as_ref()?.0));
+        if self.spec.reverse { keys.max() } else { keys.min() }
     }
 
     /// Returns the version of `key`, which must come from [`Merge::peek`], and advances past it.
@@ -322,10 +282,9 @@ impl<'a> Merge<'a> {
             }
         }
         match result {
-            KeyLookup::Value(version) if self.spec.keys_only => Ok(Some(Version {
-                value: Bytes::new(),
-                ..version
-            })),
+            KeyLookup::Value(version) if self.spec.keys_only => {
+                Ok(Some(Version { value: Bytes::new(), ..version }))
+            }
             KeyLookup::Value(version) => Ok(Some(version)),
             KeyLookup::Deleted | KeyLookup::NotVisible => Ok(None),
         }
@@ -344,9 +303,9 @@ impl Source<'_> {
     fn next(&mut self, spec: &ScanSpec) -> Result<Option<Row>, EngineError> {
         match self {
             Self::Copied(rows) => Ok(rows.next()),
-            Self::Layer(rows) => Ok(rows
-                .next()
-                .map(|(key, slots)| (key.clone(), spec.lookup_slots(slots)))),
+            Self::Layer(rows) => {
+                Ok(rows.next().map(|(key, slots)| (key.clone(), spec.lookup_slots(slots))))
+            }
             Self::Current(rows) => next_current(rows, spec),
             Self::Run(rows) => rows.next(),
         }

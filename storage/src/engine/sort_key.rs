@@ -22,11 +22,7 @@ pub(super) struct SortKey {
 impl SortKey {
     /// A key to store.
     pub(super) fn new(bytes: Bytes) -> Self {
-        Self {
-            head: head_of(&bytes),
-            len: bytes.len(),
-            bytes,
-        }
+        Self { head: head_of(&bytes), len: bytes.len(), bytes }
     }
 
     /// A key to compare with stored ones. It allocates only if the key is long.
@@ -34,11 +30,7 @@ impl SortKey {
         if key.len() > HEAD_BYTES {
             return Self::new(Bytes::copy_from_slice(key));
         }
-        Self {
-            head: head_of(key),
-            len: key.len(),
-            bytes: Bytes::new(),
-        }
+        Self { head: head_of(key), len: key.len(), bytes: Bytes::new() }
     }
 
     /// The bytes of a stored key.

@@ -50,23 +50,12 @@ pub(super) fn append<'a>(
     for row in rows {
         for slot in row.slots.as_slice() {
             let (revision, author) = (slot.revision, slot.author);
-            let ending = Some(Ending {
-                revision,
-                by_delete: true,
-                deleter: author,
-            });
-            let delete = Record {
-                revision,
-                expiry: None,
-                author,
-                causal: None,
-                ending,
-                value: &[],
-            };
+            let ending = Some(Ending { revision, by_delete: true, deleter: author });
+            let delete =
+                Record { revision, expiry: None, author, causal: None, ending, value: &[] };
             let version = slot.version();
-            let record = version
-                .as_ref()
-                .map_or(delete, |version| flush::to_record(version, author));
+            let record =
+                version.as_ref().map_or(delete, |version| flush::to_record(version, author));
             record.encode(row.key, &mut buffer);
             table.insert(number, (range, row.key, buffer.as_slice()))?;
             number += 1;
@@ -132,12 +121,7 @@ fn drain_step(
     })?;
     let destination = Destination::new(range, &meta, meta.last_revision, Target::Current);
     let memtables = [Arc::new(memtable)];
-    flush::write_rows(
-        &mut tables,
-        flush_rows::merge(&memtables),
-        destination,
-        u64::MAX,
-    )?;
+    flush::write_rows(&mut tables, flush_rows::merge(&memtables), destination, u64::MAX)?;
     Ok(!spilled.is_empty()?)
 }
 
@@ -145,15 +129,7 @@ fn decode(key: &[u8], stored: &[u8]) -> Result<Change, EngineError> {
     let record = record::decode(key, stored)?;
     let (key, revision, author) = (Bytes::copy_from_slice(key), record.revision, record.author);
     Ok(match record.ending {
-        Some(_) => Change::Delete {
-            key,
-            revision,
-            author,
-        },
-        None => Change::Put {
-            key,
-            version: record.version(),
-            author,
-        },
+        Some(_) => Change::Delete { key, revision, author },
+        None => Change::Put { key, version: record.version(), author },
     })
 }

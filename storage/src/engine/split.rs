@@ -87,12 +87,7 @@ fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(
     drop(state);
     let (transaction, flush) =
         Flush::write(&writer, job.as_slice(), Urgency::Urgent, &engine.common)?;
-    create_successors(
-        &mut writer.tables(&transaction)?,
-        range.id,
-        meta,
-        successors,
-    )?;
+    create_successors(&mut writer.tables(&transaction)?, range.id, meta, successors)?;
     let view = writer.commit_unpublished(transaction)?;
     range.state.write().end();
     let freed = writer.publish(&view, job.as_slice(), None);
@@ -116,18 +111,11 @@ fn create_successors(
     ancestors.retain(|ancestor| ancestor.last_run > meta.floor);
     ancestors
         .retain(|ancestor| ancestor.range != range || !is_planted(Bug::SuccessorsWithoutHistory));
-    let initial_meta = RangeMeta {
-        position: Some(Position::default()),
-        ancestors,
-        ..meta.clone()
-    };
+    let initial_meta = RangeMeta { position: Some(Position::default()), ancestors, ..meta.clone() };
     for successor in successors {
         init_successor(tables, successor, &initial_meta)?;
     }
-    let ended = RangeMeta {
-        has_ended: true,
-        ..meta
-    };
+    let ended = RangeMeta { has_ended: true, ..meta };
     put_range_meta(tables, range, &ended)
 }
 
@@ -162,10 +150,7 @@ pub(super) fn init_successor(
         let sealed = record::encode_checksummed(&name, value);
         tables.meta.insert(name.as_slice(), sealed.as_slice())?;
     }
-    let meta = RangeMeta {
-        interval: successor.interval.clone(),
-        ..initial_meta.clone()
-    };
+    let meta = RangeMeta { interval: successor.interval.clone(), ..initial_meta.clone() };
     put_range_meta(tables, successor.range, &meta)
 }
 
@@ -197,9 +182,7 @@ mod tests {
     async fn frozen_to_end() -> (Engine, RangeTable) {
         let disk = Arc::new(SimDisk::new());
         let engine = Engine::open(disk, Path::new("/e"), EngineOptions::default()).unwrap();
-        let table = engine
-            .open_range(RANGE, (Bytes::new(), Bytes::new()))
-            .unwrap();
+        let table = engine.open_range(RANGE, (Bytes::new(), Bytes::new())).unwrap();
         table.apply(Position { term: 1, index: 1 }, Vec::new());
         table.flush_all(Vec::new()).await.unwrap();
         table.freeze_for_split(Vec::new());

@@ -83,24 +83,14 @@ impl RangeTable {
 }
 
 fn find_split_point(view: &FileView, interval: &(Bytes, Bytes)) -> Result<SplitPoint, EngineError> {
-    let mut sampler = KeySampler {
-        samples: Vec::new(),
-        step: STEP_BYTES,
-        bytes: 0,
-    };
+    let mut sampler = KeySampler { samples: Vec::new(), step: STEP_BYTES, bytes: 0 };
     for row in view.rows_in(interval)? {
         let row = row?;
         sampler.observe(row.key(), row.record().len());
     }
     let half = sampler.bytes / 2;
-    let nearest = sampler
-        .samples
-        .into_iter()
-        .min_by_key(|(at, _)| at.abs_diff(half));
-    Ok(SplitPoint {
-        bytes: sampler.bytes,
-        middle: nearest.map(|(_, key)| key),
-    })
+    let nearest = sampler.samples.into_iter().min_by_key(|(at, _)| at.abs_diff(half));
+    Ok(SplitPoint { bytes: sampler.bytes, middle: nearest.map(|(_, key)| key) })
 }
 
 #[cfg(test)]
@@ -110,11 +100,7 @@ mod tests {
     #[test]
     fn the_middle_is_near_half_of_the_bytes() {
         for keys in [2_000_u32, 100_000] {
-            let mut sampler = KeySampler {
-                samples: Vec::new(),
-                step: STEP_BYTES,
-                bytes: 0,
-            };
+            let mut sampler = KeySampler { samples: Vec::new(), step: STEP_BYTES, bytes: 0 };
             for key in 0..keys {
                 // The second half of the keys has three quarters of the bytes.
                 let value = if key < keys / 2 { 96 } else { 296 };
@@ -124,16 +110,8 @@ mod tests {
                 sampler.samples.len() <= SAMPLES_MAX && sampler.samples.len() > SAMPLES_MAX / 4
             );
             let half = sampler.bytes / 2;
-            let (at, _) = sampler
-                .samples
-                .iter()
-                .min_by_key(|(at, _)| at.abs_diff(half))
-                .unwrap();
-            assert!(
-                at.abs_diff(half) < sampler.bytes / 50,
-                "{at} of {}",
-                sampler.bytes
-            );
+            let (at, _) = sampler.samples.iter().min_by_key(|(at, _)| at.abs_diff(half)).unwrap();
+            assert!(at.abs_diff(half) < sampler.bytes / 50, "{at} of {}", sampler.bytes);
         }
     }
 }

@@ -93,11 +93,9 @@ impl SharedState {
 
     fn grow(&self, before: usize, after: usize) {
         if after >= before {
-            self.memory_bytes
-                .fetch_add(after - before, Ordering::Relaxed);
+            self.memory_bytes.fetch_add(after - before, Ordering::Relaxed);
         } else {
-            self.memory_bytes
-                .fetch_sub(before - after, Ordering::Relaxed);
+            self.memory_bytes.fetch_sub(before - after, Ordering::Relaxed);
         }
     }
 
@@ -120,8 +118,7 @@ impl SharedState {
         self.free(freed);
         self.flushes.fetch_add(1, Ordering::Relaxed);
         self.flushed_rows.fetch_add(rows as u64, Ordering::Relaxed);
-        self.flushed_bytes
-            .fetch_add(freed as u64, Ordering::Relaxed);
+        self.flushed_bytes.fetch_add(freed as u64, Ordering::Relaxed);
         metrics::counter!("quorate_engine_flushes_total").increment(1);
         metrics::counter!("quorate_engine_flushed_rows_total").increment(rows as u64);
     }
@@ -153,8 +150,7 @@ impl SharedState {
 
     /// Returns the engine's fatal error, if there is one.
     pub(super) fn check(&self) -> Result<(), EngineError> {
-        self.failed()
-            .map_or(Ok(()), |error| Err(EngineError::clone(&error)))
+        self.failed().map_or(Ok(()), |error| Err(EngineError::clone(&error)))
     }
 
     /// Marks the engine as failed, which stops all writes to its files. Only the first error is
@@ -278,9 +274,7 @@ pub struct Engine {
 
 impl fmt::Debug for Engine {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Engine")
-            .field("files", &self.inner.files)
-            .finish()
+        out.debug_struct("Engine").field("files", &self.inner.files).finish()
     }
 }
 
@@ -328,8 +322,7 @@ impl Engine {
         dir: &Path,
         options: EngineOptions,
     ) -> Result<Self, EngineError> {
-        disk.create_dir_all(dir)
-            .map_err(EngineError::io("create its directory"))?;
+        disk.create_dir_all(dir).map_err(EngineError::io("create its directory"))?;
         let lock = disk.lock_dir(dir).map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => EngineError::InUse,
             _ => EngineError::io("lock its directory")(error),
@@ -355,23 +348,13 @@ impl Engine {
                 inner.set_file(range, file);
             }
         }
-        let engine = Self {
-            inner: Arc::new(inner),
-        };
-        engine
-            .start(disk.as_ref())
-            .map_err(EngineError::io("start its workers"))?;
+        let engine = Self { inner: Arc::new(inner) };
+        engine.start(disk.as_ref()).map_err(EngineError::io("start its workers"))?;
         Ok(engine)
     }
 
     fn start(&self, disk: &dyn Disk) -> std::io::Result<()> {
-        let Inner {
-            common,
-            files,
-            ticker,
-            workers,
-            ..
-        } = self.inner.as_ref();
+        let Inner { common, files, ticker, workers, .. } = self.inner.as_ref();
         let mut handles = workers.lock();
         for (number, file) in files.iter().enumerate() {
             let flusher = Flusher {
@@ -383,10 +366,7 @@ impl Engine {
             let name = format!("engine-{number}");
             handles.push(disk.spawn(&name, file.notifier.clone(), Box::new(flusher))?);
         }
-        let worker = Ticker {
-            files: files.clone(),
-            common: common.clone(),
-        };
+        let worker = Ticker { files: files.clone(), common: common.clone() };
         handles.push(disk.spawn("engine-tick", ticker.clone(), Box::new(worker))?);
         Ok(())
     }
@@ -408,10 +388,7 @@ impl Engine {
     pub fn ranges(&self) -> Result<Vec<(u64, RangeMeta)>, EngineError> {
         let mut ranges = Vec::new();
         for file in &self.inner.files {
-            ranges.extend(
-                self.inner
-                    .fail_on_fatal(file.view().ranges(MetaKind::Range))?,
-            );
+            ranges.extend(self.inner.fail_on_fatal(file.view().ranges(MetaKind::Range))?);
         }
         ranges.sort_by_key(|(id, _)| *id);
         Ok(ranges)
@@ -423,9 +400,7 @@ impl Engine {
     /// The data is corrupt, or the disk fails.
     pub fn has_range(&self, range: u64) -> Result<bool, EngineError> {
         let view = self.inner.file_for(range).view();
-        let found = self
-            .inner
-            .fail_on_fatal(view.range_meta(range, MetaKind::Range))?;
+        let found = self.inner.fail_on_fatal(view.range_meta(range, MetaKind::Range))?;
         Ok(found.is_some())
     }
 
@@ -461,9 +436,7 @@ impl Engine {
             }
             let overlaps_other = |other, keys: &_| other != range && overlap(&interval, keys);
             let has_keys = meta.as_ref().is_none_or(|meta| !meta.has_ended);
-            let mut open = ranges
-                .values()
-                .filter(|other| has_keys && !other.has_ended());
+            let mut open = ranges.values().filter(|other| has_keys && !other.has_ended());
             let open = open.find(|other| overlaps_other(other.id, &other.interval));
             let mut found = open.map(|other| other.id);
             // Ranges on disk were checked for overlap when they were created.
@@ -485,10 +458,7 @@ impl Engine {
         if opened.interval != interval {
             return Err(EngineError::IntervalDiffers { range });
         }
-        Ok(RangeTable {
-            range: opened,
-            engine: self.inner.clone(),
-        })
+        Ok(RangeTable { range: opened, engine: self.inner.clone() })
     }
 
     /// Drops a range. The drop is durable when this returns, and the space is reclaimed in the
@@ -546,9 +516,7 @@ impl Engine {
             written_bytes: counts()
                 .map(|counts| counts.bytes_written.load(Ordering::Relaxed))
                 .sum(),
-            syncs: counts()
-                .map(|counts| counts.syncs.load(Ordering::Relaxed))
-                .sum(),
+            syncs: counts().map(|counts| counts.syncs.load(Ordering::Relaxed)).sum(),
             ranges: self.inner.range_count(),
             delta_runs: files.iter().map(|file| file.view().rows.runs().len()).sum(),
         }
@@ -592,20 +560,13 @@ impl Engine {
 
     /// The space that the files take, in bytes.
     pub fn size_bytes(&self) -> u64 {
-        self.inner
-            .files
-            .iter()
-            .map(|file| file.pages.allocated_bytes())
-            .sum()
+        self.inner.files.iter().map(|file| file.pages.allocated_bytes()).sum()
     }
 
     /// [`Engine::size_bytes`] without the free blocks that the last [`Engine::reclaim_space`] has kept.
     pub fn used_bytes(&self) -> u64 {
-        let unused = self
-            .inner
-            .files
-            .iter()
-            .map(|file| file.reclaimer.unused_bytes.load(Ordering::Relaxed));
+        let unused =
+            self.inner.files.iter().map(|file| file.reclaimer.unused_bytes.load(Ordering::Relaxed));
         self.size_bytes().saturating_sub(unused.sum())
     }
 

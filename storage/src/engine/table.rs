@@ -72,33 +72,22 @@ impl RangeTable {
     /// Reads a caller metadata value: the most recently staged one, or else the one in the file.
     pub fn meta(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.range.state.read();
-        let staged = state
-            .freezes
-            .iter()
-            .rev()
-            .find_map(|freeze| freeze.staged.get(key));
+        let staged = state.freezes.iter().rev().find_map(|freeze| freeze.staged.get(key));
         if let Some(staged) = staged {
             return Ok(staged.clone());
         }
         let view = state.view.clone();
         drop(state);
-        self.engine
-            .fail_on_fatal(view.caller_meta(self.range.id, key))
+        self.engine.fail_on_fatal(view.caller_meta(self.range.id, key))
     }
 
     /// Returns all caller metadata whose keys start with `prefix`, sorted by key.
     pub fn meta_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let state = self.range.state.read();
         let view = state.view.clone();
-        let staged: Vec<_> = state
-            .freezes
-            .iter()
-            .map(|freeze| freeze.staged.clone())
-            .collect();
+        let staged: Vec<_> = state.freezes.iter().map(|freeze| freeze.staged.clone()).collect();
         drop(state);
-        let stored = self
-            .engine
-            .fail_on_fatal(view.caller_meta_scan(self.range.id, prefix))?;
+        let stored = self.engine.fail_on_fatal(view.caller_meta_scan(self.range.id, prefix))?;
         let mut all: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
         for (key, value) in staged.into_iter().flatten() {
             if !key.starts_with(prefix) {
@@ -122,32 +111,19 @@ impl RangeTable {
     pub fn apply(&self, position: Position, changes: Vec<Change>) {
         let range = &self.range;
         let mut state = range.state.write();
-        if state.dropped
-            || state
-                .applied
-                .is_some_and(|applied| applied.index >= position.index)
-        {
+        if state.dropped || state.applied.is_some_and(|applied| applied.index >= position.index) {
             return;
         }
-        let floor = if state.keeps_history {
-            state.floor
-        } else {
-            u64::MAX
-        };
+        let floor = if state.keeps_history { state.floor } else { u64::MAX };
         let before = state.active.bytes();
         if state.active.is_empty() {
             let view = state.view.clone();
-            state
-                .active
-                .init_index_entries(&view.indexes, &range.interval);
+            state.active.init_index_entries(&view.indexes, &range.interval);
         }
         let ignores_writes = state.has_ended || state.awaiting_merge;
         let changes = if ignores_writes { Vec::new() } else { changes };
         for change in changes {
-            let (Change::Put {
-                version: Version { revision, .. },
-                ..
-            }
+            let (Change::Put { version: Version { revision, .. }, .. }
             | Change::Delete { revision, .. }) = &change;
             state.last_revision = state.last_revision.max(*revision);
             state.active.push(change, floor);
@@ -435,8 +411,7 @@ impl RangeTable {
         let view = state.view.clone();
         let snapshot = Snapshot::take(&spec, request.rows_max, &state.active, layers, view);
         drop(state);
-        self.engine
-            .fail_on_fatal(snapshot.page(&spec, request.rows_max, request.bytes_max))
+        self.engine.fail_on_fatal(snapshot.page(&spec, request.rows_max, request.bytes_max))
     }
 
     /// The last `limit` writes of `key` that can still be read, newest first.
@@ -467,9 +442,7 @@ impl RangeTable {
         let layers = state.layers.iter().rev().map(|layer| layer.table.as_ref());
         let mut entries = Vec::new();
         for table in std::iter::once(&state.active).chain(layers) {
-            let slots = table
-                .get(key)
-                .map_or([].as_slice(), |slots| slots.as_slice());
+            let slots = table.get(key).map_or([].as_slice(), |slots| slots.as_slice());
             entries.extend(slots.iter().rev().map(|slot| HistoryEntry {
                 revision: slot.revision,
                 value: slot.version(),
@@ -517,11 +490,10 @@ impl RangeTable {
         let position = state.applied.unwrap_or_default();
         drop(state);
         let (mut hash, mut rows) = (StateHash::new(), 0);
-        self.engine
-            .fail_on_fatal(snapshot.for_each(&spec, |key, version| {
-                hash.row(key, version);
-                rows += 1;
-            }))?;
+        self.engine.fail_on_fatal(snapshot.for_each(&spec, |key, version| {
+            hash.row(key, version);
+            rows += 1;
+        }))?;
         Ok((position, hash.finish(rows)))
     }
 }
@@ -536,11 +508,7 @@ impl RangeTable {
     /// As [`RangeTable::get`].
     pub fn export(&self) -> Result<Export, EngineError> {
         let view = self.state()?.view.clone();
-        self.engine.fail_on_fatal(Export::new(
-            self.range.id,
-            self.range.interval.clone(),
-            view,
-        ))
+        self.engine.fail_on_fatal(Export::new(self.range.id, self.range.interval.clone(), view))
     }
 
     /// Atomically replaces the range's data, metadata and position with those of an export: a crash
@@ -578,19 +546,16 @@ impl RangeTable {
             table.engine.disk.give_way();
             import(&table)
         };
-        self.engine
-            .run_in_background("engine-import", low_priority)
-            .await
+        self.engine.run_in_background("engine-import", low_priority).await
     }
 }
 
 pub(super) fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineError> {
     let floor = state.read_floor();
     match at {
-        Some(requested) if requested < floor => Err(EngineError::BelowFloor {
-            asked: requested,
-            floor,
-        }),
+        Some(requested) if requested < floor => {
+            Err(EngineError::BelowFloor { asked: requested, floor })
+        }
         _ => Ok(()),
     }
 }

@@ -266,9 +266,7 @@ impl FileView {
         let name = meta_key(range, kind, &[]);
         let stored = self.meta.get(name.as_slice())?;
         let stored = stored.as_ref().map(redb::AccessGuard::value);
-        stored
-            .map(|stored| RangeMeta::decode(&name, stored))
-            .transpose()
+        stored.map(|stored| RangeMeta::decode(&name, stored)).transpose()
     }
 
     /// Ranges that have a record of this kind, in ascending order.

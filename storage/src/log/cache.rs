@@ -27,11 +27,7 @@ pub(super) struct Cache {
 
 impl Cache {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self {
-            oldest_first: VecDeque::new(),
-            bytes: 0,
-            bytes_max,
-        }
+        Self { oldest_first: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Registers entries that have been synced.
@@ -43,12 +39,7 @@ impl Cache {
         let count = entries.len() as u64;
         let bytes = payloads + count * ENTRY_BYTES;
         self.bytes += bytes;
-        self.oldest_first.push_back(CachedAppend {
-            group: Arc::clone(group),
-            first,
-            count,
-            bytes,
-        });
+        self.oldest_first.push_back(CachedAppend { group: Arc::clone(group), first, count, bytes });
     }
 
     /// Evicts the oldest payloads until the cache is within its limit. If a newer entry has reused

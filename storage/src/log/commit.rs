@@ -120,10 +120,7 @@ impl Committer {
         // The last batch may have been only in the page cache.
         self.sync()?;
         self.start_batch();
-        Record::Opened {
-            sequence: self.link.sequence + 1,
-        }
-        .encode(0, &[], &mut self.buffer);
+        Record::Opened { sequence: self.link.sequence + 1 }.encode(0, &[], &mut self.buffer);
         self.write_batch(1)?;
         self.sync()
     }
@@ -202,9 +199,7 @@ impl Committer {
         if !status.has_lazy && !self.unsealed {
             let spares = self.allocator.spares();
             spares.remove_expired()?;
-            return Ok(spares
-                .time_until_expiry()
-                .map_or(NextStep::Wait, NextStep::WaitTimeout));
+            return Ok(spares.time_until_expiry().map_or(NextStep::Wait, NextStep::WaitTimeout));
         }
         // The bell rings only for new work, so a step that finds none means the delay has elapsed.
         self.has_waited = true;
@@ -231,12 +226,8 @@ impl Committer {
     /// Builds a batch from the pending moves and as many requests as fit, and writes it.
     fn build_batch(&mut self) -> Result<(), LogError> {
         self.start_batch();
-        let mut records = self.moves.encode(
-            &self.live,
-            &self.shared,
-            &mut self.buffer,
-            &mut self.written,
-        )?;
+        let mut records =
+            self.moves.encode(&self.live, &self.shared, &mut self.buffer, &mut self.written)?;
         let bytes_max = self.shared.options.batch_bytes_max;
         while let Some(item) = self.taken.front() {
             if !self.written.is_empty() && self.buffer.len() as u64 + item.bytes() > bytes_max {
@@ -302,25 +293,15 @@ impl Committer {
 
     fn header(&self, kind: BatchKind) -> BatchHeader {
         let first_needed = self.allocator.first_needed(&self.live);
-        BatchHeader::after(
-            &self.link,
-            kind,
-            self.allocator.active().number,
-            first_needed,
-        )
+        BatchHeader::after(&self.link, kind, self.allocator.active().number, first_needed)
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
         let active = self.allocator.active();
-        assert!(
-            self.offset + self.buffer.len() as u64 <= active.bytes,
-            "a batch must fit"
-        );
+        assert!(self.offset + self.buffer.len() as u64 <= active.bytes, "a batch must fit");
         let bytes = self.buffer.len() as u64;
         // If the last page were only partly written and not cached, the kernel would read it from the disk first.
-        let end = (self.offset + bytes)
-            .next_multiple_of(PAGE_BYTES)
-            .min(active.bytes);
+        let end = (self.offset + bytes).next_multiple_of(PAGE_BYTES).min(active.bytes);
         self.buffer.resize((end - self.offset) as usize, 0);
         let written = active.file.write_at(&self.buffer, self.offset);
         written.map_err(LogError::disk("write to the log"))?;
@@ -375,18 +356,12 @@ impl Committer {
     fn mark_synced(&mut self, segment: u64, record_offset: u32, item: &Item) {
         let group = item.group.id;
         match &item.action {
-            Action::Append {
-                entries,
-                first_ticket,
-            } => {
+            Action::Append { entries, first_ticket } => {
                 let mut state = item.group.lock();
                 let mut offset = record_offset;
                 for (entry, ticket) in entries.iter().zip(*first_ticket..) {
                     let bytes = Item::entry_bytes(entry);
-                    match state
-                        .slot_mut(entry.index)
-                        .filter(|slot| slot.ticket == ticket)
-                    {
+                    match state.slot_mut(entry.index).filter(|slot| slot.ticket == ticket) {
                         Some(slot) => {
                             (slot.segment, slot.offset) = (segment, offset);
                             self.live.add_entry(segment, bytes);
@@ -439,18 +414,15 @@ impl Committer {
         let error = Arc::new(error);
         let queued = self.shared.queue.fail(Arc::clone(&error));
         self.shared.failure.send_replace(Some(Arc::clone(&error)));
-        let written = std::mem::take(&mut self.written)
-            .into_iter()
-            .filter_map(|(_, written)| match written {
-                BatchElement::Item(item) => Some(item),
-                BatchElement::MovedSingle { .. } | BatchElement::MovedEntry(_) => None,
-            });
+        let written =
+            std::mem::take(&mut self.written).into_iter().filter_map(
+                |(_, written)| match written {
+                    BatchElement::Item(item) => Some(item),
+                    BatchElement::MovedSingle { .. } | BatchElement::MovedEntry(_) => None,
+                },
+            );
         let taken = std::mem::take(&mut self.taken);
-        for done in written
-            .chain(taken)
-            .chain(queued)
-            .filter_map(|item| item.done)
-        {
+        for done in written.chain(taken).chain(queued).filter_map(|item| item.done) {
             done(Err(Arc::clone(&error)));
         }
     }
@@ -463,10 +435,7 @@ impl Worker for Committer {
         }
         let next = self.try_step();
         let spare_bytes = self.allocator.spare_bytes();
-        self.shared
-            .counts
-            .spare_bytes
-            .store(spare_bytes, Ordering::Relaxed);
+        self.shared.counts.spare_bytes.store(spare_bytes, Ordering::Relaxed);
         next.unwrap_or_else(|error| {
             self.fail(error);
             NextStep::Stop
@@ -489,10 +458,7 @@ fn encode(item: &Item, buffer: &mut Vec<u8>) -> u32 {
     let record = match &item.action {
         Action::Append { entries, .. } => {
             for entry in entries {
-                let id = LogId {
-                    term: entry.term,
-                    index: entry.index,
-                };
+                let id = LogId { term: entry.term, index: entry.index };
                 Record::Entry(id).encode(group, &entry.payload, buffer);
             }
             return entries.len() as u32;

@@ -42,10 +42,7 @@ impl MovingEntry {
     /// Records that the entry has been synced at its new location.
     pub(super) fn complete(&self, segment: u64, offset: u32, live: &mut LiveRecords) {
         let mut state = self.group.lock();
-        let bytes = state
-            .slot(self.index)
-            .map(Slot::record_bytes)
-            .unwrap_or_default();
+        let bytes = state.slot(self.index).map(Slot::record_bytes).unwrap_or_default();
         if self.live_slot(state.slot(self.index)).is_none() {
             // The entry was cancelled in the meantime, by a record that is not synced yet.
             live.add_cancelled_entry(self.group.id, segment, 0);
@@ -73,12 +70,7 @@ impl Moves {
             for (index, slot) in (state.first..).zip(&state.slots) {
                 if slot.segment == segment {
                     let (group, ticket) = (Arc::clone(group), slot.ticket);
-                    self.entries.push_back(MovingEntry {
-                        group,
-                        index,
-                        ticket,
-                        from: segment,
-                    });
+                    self.entries.push_back(MovingEntry { group, index, ticket, from: segment });
                 }
             }
         }
@@ -102,10 +94,7 @@ impl Moves {
             if buffer.len() + RECORD_HEADER_BYTES > end {
                 return Ok(written.len() as u32);
             }
-            written.push((
-                buffer.len() as u32,
-                BatchElement::MovedSingle { group, record },
-            ));
+            written.push((buffer.len() as u32, BatchElement::MovedSingle { group, record }));
             record.encode(group, &[], buffer);
         }
         while let Some(moving) = self.entries.front() {
@@ -135,10 +124,7 @@ fn encode_entry(
         return Ok(false);
     };
     drop(state);
-    let id = LogId {
-        term: slot.term,
-        index: moving.index,
-    };
+    let id = LogId { term: slot.term, index: moving.index };
     let group = moving.group.id;
     if let Some(payload) = &slot.payload {
         Record::MovedEntry(id).encode(group, payload, buffer);
@@ -147,11 +133,7 @@ fn encode_entry(
     // Only this worker reclaims segments, so the location stays valid.
     let offset = u64::from(slot.offset);
     let bytes = read_segment(&shared.segments, slot.segment, offset, slot.record_bytes())?;
-    let corrupt = |detail| LogError::Corrupt {
-        segment: slot.segment,
-        offset,
-        detail,
-    };
+    let corrupt = |detail| LogError::Corrupt { segment: slot.segment, offset, detail };
     let found = decode(&bytes).map_err(corrupt)?;
     if found.group != group || ![Record::Entry(id), Record::MovedEntry(id)].contains(&found.record)
     {

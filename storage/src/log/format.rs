@@ -50,11 +50,7 @@ pub(super) struct SegmentHeader {
 
 /// Decodes and validates the header of the file named for `segment`.
 pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<SegmentHeader, LogError> {
-    let corrupt = |detail| LogError::Corrupt {
-        segment,
-        offset: 0,
-        detail,
-    };
+    let corrupt = |detail| LogError::Corrupt { segment, offset: 0, detail };
     if bytes.len() < SEGMENT_HEADER_USED {
         return Err(corrupt("the file is shorter than its header"));
     }
@@ -66,18 +62,12 @@ pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<Segmen
     }
     let found = u32_at(bytes, 8);
     if found != FORMAT_VERSION {
-        return Err(LogError::Version {
-            found,
-            supported: FORMAT_VERSION,
-        });
+        return Err(LogError::Version { found, supported: FORMAT_VERSION });
     }
     let mut cluster = [0; 16];
     cluster.copy_from_slice(&bytes[24..40]);
     let header = SegmentHeader {
-        identity: LogIdentity {
-            cluster,
-            node: u64_at(bytes, 40),
-        },
+        identity: LogIdentity { cluster, node: u64_at(bytes, 40) },
         segment: u64_at(bytes, 16),
         segment_bytes: u64_at(bytes, 48),
     };

@@ -53,10 +53,7 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn new(id: u64, state: GroupState) -> Self {
-        Self {
-            id,
-            state: Mutex::new(state),
-        }
+        Self { id, state: Mutex::new(state) }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, GroupState> {
@@ -86,10 +83,9 @@ impl GroupState {
 
     pub(super) fn last(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId {
-                term: slot.term,
-                index: self.first + self.slots.len() as u64 - 1,
-            }),
+            Some(slot) => {
+                Some(LogId { term: slot.term, index: self.first + self.slots.len() as u64 - 1 })
+            }
             None => self.purged,
         }
     }
@@ -126,11 +122,7 @@ impl GroupState {
         let mut last = self.last().map(|last| last.index);
         for entry in entries {
             if last.is_some_and(|last| entry.index != last + 1) {
-                return Err(LogError::NotConsecutive {
-                    group,
-                    index: entry.index,
-                    last,
-                });
+                return Err(LogError::NotConsecutive { group, index: entry.index, last });
             }
             last = Some(entry.index);
         }
@@ -160,18 +152,14 @@ impl GroupState {
             Some(index) => index.saturating_add(1).saturating_sub(self.first),
             None => 0,
         };
-        let kept = usize::try_from(kept)
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
+        let kept = usize::try_from(kept).unwrap_or(usize::MAX).min(self.slots.len());
         release(self.slots.drain(kept..))
     }
 
     fn purge(&mut self, id: LogId) -> Released {
         self.purged = Some(id);
         let removed = id.index.saturating_add(1).saturating_sub(self.first);
-        let removed = usize::try_from(removed)
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
+        let removed = usize::try_from(removed).unwrap_or(usize::MAX).min(self.slots.len());
         self.first += removed as u64;
         release(self.slots.drain(..removed))
     }
@@ -239,10 +227,7 @@ impl GroupLog {
     pub fn log_id(&self, index: u64) -> Option<LogId> {
         let state = self.group.lock();
         match state.slot(index) {
-            Some(slot) => Some(LogId {
-                term: slot.term,
-                index,
-            }),
+            Some(slot) => Some(LogId { term: slot.term, index }),
             None => state.purged.filter(|purged| purged.index == index),
         }
     }
@@ -256,9 +241,7 @@ impl GroupLog {
     /// Total record size in bytes of the entries in `(after, upto]`.
     pub fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         let state = self.group.lock();
-        state
-            .cumulative_bytes(upto)
-            .saturating_sub(state.cumulative_bytes(after))
+        state.cumulative_bytes(upto).saturating_sub(state.cumulative_bytes(after))
     }
 
     /// The lowest index such that the records from it through `upto` total at most `bytes_max`
@@ -292,17 +275,10 @@ impl GroupLog {
         while let Some(entries) = parts.next() {
             let tickets = entries.iter().map(|entry| state.push(entry)).min();
             let action = match tickets {
-                Some(first_ticket) => Action::Append {
-                    entries,
-                    first_ticket,
-                },
+                Some(first_ticket) => Action::Append { entries, first_ticket },
                 None => Action::Barrier,
             };
-            let done = if parts.peek().is_none() {
-                done.take()
-            } else {
-                None
-            };
+            let done = if parts.peek().is_none() { done.take() } else { None };
             rejected = self.push(action, done);
         }
         drop(state);
@@ -320,20 +296,10 @@ impl GroupLog {
             "an entry must fit in a segment"
         );
         let mut state = self.group.lock();
-        let entry = LogEntry {
-            term,
-            index: state.last().map_or(1, |last| last.index + 1),
-            payload,
-        };
-        let action = Action::Append {
-            first_ticket: state.push(&entry),
-            entries: vec![entry],
-        };
-        self.node.queue().defer(Item {
-            group: Arc::clone(&self.group),
-            action,
-            done: None,
-        });
+        let entry =
+            LogEntry { term, index: state.last().map_or(1, |last| last.index + 1), payload };
+        let action = Action::Append { first_ticket: state.push(&entry), entries: vec![entry] };
+        self.node.queue().defer(Item { group: Arc::clone(&self.group), action, done: None });
     }
 
     /// Replaces the vote.
@@ -359,13 +325,7 @@ impl GroupLog {
     pub fn truncate_after(&self, index: Option<u64>, done: Done) {
         let mut state = self.group.lock();
         let released = state.truncate_after(index);
-        let rejected = self.push(
-            Action::Truncate {
-                keep: index,
-                released,
-            },
-            Some(done),
-        );
+        let rejected = self.push(Action::Truncate { keep: index, released }, Some(done));
         drop(state);
         fail_rejected(rejected);
     }
@@ -376,10 +336,7 @@ impl GroupLog {
         let mut state = self.group.lock();
         let action = match state.purged {
             Some(purged) if purged.index >= id.index => Action::Barrier,
-            _ => Action::Purge {
-                id,
-                released: state.purge(id),
-            },
+            _ => Action::Purge { id, released: state.purge(id) },
         };
         let rejected = self.push(action, Some(done));
         drop(state);
@@ -399,11 +356,7 @@ impl GroupLog {
     /// order of the in-memory changes. Run the callback of a rejected request only after releasing
     /// the lock, because it may call back into the group.
     fn push(&self, action: Action, done: Option<Done>) -> Option<(Item, Arc<LogError>)> {
-        let item = Item {
-            group: Arc::clone(&self.group),
-            action,
-            done,
-        };
+        let item = Item { group: Arc::clone(&self.group), action, done };
         self.node.queue().push(item).err()
     }
 
@@ -425,14 +378,8 @@ impl GroupLog {
 
     fn slots(&self, indexes: Range<u64>, bytes_max: u64) -> Result<Vec<Slot>, LogError> {
         let state = self.group.lock();
-        if state
-            .purged
-            .is_some_and(|purged| indexes.start <= purged.index)
-        {
-            return Err(LogError::Purged {
-                group: self.group.id,
-                index: indexes.start,
-            });
+        if state.purged.is_some_and(|purged| indexes.start <= purged.index) {
+            return Err(LogError::Purged { group: self.group.id, index: indexes.start });
         }
         let mut slots: Vec<Slot> = Vec::new();
         let mut bytes = 0;
@@ -449,9 +396,7 @@ impl GroupLog {
     fn have_moved(&self, first: u64, slots: &[Slot]) -> bool {
         let state = self.group.lock();
         let same = |(index, slot): (u64, &Slot)| {
-            state
-                .slot(index)
-                .is_some_and(|current| current.has_same_location(slot))
+            state.slot(index).is_some_and(|current| current.has_same_location(slot))
         };
         !(first..).zip(slots).all(same)
     }
@@ -463,11 +408,7 @@ impl GroupLog {
             let rest = &slots[entries.len()..];
             match &rest[0].payload {
                 Some(payload) => {
-                    entries.push(LogEntry {
-                        term: rest[0].term,
-                        index,
-                        payload: payload.clone(),
-                    });
+                    entries.push(LogEntry { term: rest[0].term, index, payload: payload.clone() });
                 }
                 None => self.load_run(index, &rest[..run_length(rest)], &mut entries)?,
             }
@@ -483,23 +424,14 @@ impl GroupLog {
         entries: &mut Vec<LogEntry>,
     ) -> Result<(), LogError> {
         let (segment, start) = (slots[0].segment, slots[0].offset);
-        let end = slots
-            .iter()
-            .map(|slot| u64::from(slot.offset) + slot.record_bytes())
-            .max();
+        let end = slots.iter().map(|slot| u64::from(slot.offset) + slot.record_bytes()).max();
         let len = end.unwrap_or_default() - u64::from(start);
         let bytes = Bytes::from(self.node.read_segment(segment, u64::from(start), len)?);
         for (index, slot) in (first..).zip(slots) {
-            let corrupt = |detail| LogError::Corrupt {
-                segment,
-                offset: u64::from(slot.offset),
-                detail,
-            };
+            let corrupt =
+                |detail| LogError::Corrupt { segment, offset: u64::from(slot.offset), detail };
             let found = decode(&bytes[(slot.offset - start) as usize..]).map_err(corrupt)?;
-            let id = LogId {
-                term: slot.term,
-                index,
-            };
+            let id = LogId { term: slot.term, index };
             let is_entry =
                 found.record == Record::Entry(id) || found.record == Record::MovedEntry(id);
             if found.group != self.group.id || !is_entry {
@@ -557,13 +489,7 @@ fn split(entries: Vec<LogEntry>, bytes_max: u64) -> impl Iterator<Item = Vec<Log
 }
 
 fn fail_rejected(rejected: Option<(Item, Arc<LogError>)>) {
-    if let Some((
-        Item {
-            done: Some(done), ..
-        },
-        failure,
-    )) = rejected
-    {
+    if let Some((Item { done: Some(done), .. }, failure)) = rejected {
         done(Err(failure));
     }
 }

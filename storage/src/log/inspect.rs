@@ -84,13 +84,8 @@ impl Visitor for Inspection {
 /// Reads as much of the log in `dir` as possible. The log should not be open: concurrent writes can
 /// be misreported as corruption. Fails only if the directory cannot be listed.
 pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> {
-    let dir = LogDir {
-        disk: Arc::clone(disk),
-        path: dir.to_owned(),
-    };
-    let listing = dir
-        .list()
-        .map_err(LogError::disk("list the log directory"))?;
+    let dir = LogDir { disk: Arc::clone(disk), path: dir.to_owned() };
+    let listing = dir.list().map_err(LogError::disk("list the log directory"))?;
     let (segments, identity, mut corruption) = open_all(&dir, &listing.segments);
     let (mut inspection, mut end) = (Inspection::default(), LogEnd::default());
     if let Err(error) = walk(&segments, &mut inspection, &mut end) {
@@ -99,23 +94,12 @@ pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> 
     let counts = inspection.segments;
     let segments = segments.iter().map(|segment| {
         let (batches, records) = counts.get(&segment.number).copied().unwrap_or_default();
-        SegmentReport {
-            number: segment.number,
-            bytes: segment.bytes,
-            batches,
-            records,
-        }
+        SegmentReport { number: segment.number, bytes: segment.bytes, batches, records }
     });
     let segments = segments.collect();
-    let at = Position {
-        segment: end.segment,
-        offset: end.offset as u32,
-    };
+    let at = Position { segment: end.segment, offset: end.offset as u32 };
     let groups = match inspection.replay.finish(at) {
-        Ok((groups, _)) => groups
-            .into_iter()
-            .map(|(id, state)| (id, report(&state)))
-            .collect(),
+        Ok((groups, _)) => groups.into_iter().map(|(id, state)| (id, report(&state))).collect(),
         Err(error) => {
             corruption.get_or_insert(error);
             BTreeMap::new()
@@ -141,11 +125,7 @@ fn open_all(
     for number in numbers {
         if let Some(last) = segments.last().filter(|last| last.number + 1 != *number) {
             let (segment, detail) = (last.number + 1, "the file is missing");
-            let corruption = LogError::Corrupt {
-                segment,
-                offset: 0,
-                detail,
-            };
+            let corruption = LogError::Corrupt { segment, offset: 0, detail };
             return (segments, identity, Some(corruption));
         }
         match dir.open(*number, OpenMode::ReadOnly, identity.as_ref()) {
@@ -166,10 +146,6 @@ fn report(state: &super::group::GroupState) -> GroupReport {
         purged: state.purged,
         first: (!state.slots.is_empty()).then_some(state.first),
         last: state.last(),
-        payload_bytes: state
-            .slots
-            .iter()
-            .map(|slot| u64::from(slot.payload_bytes))
-            .sum(),
+        payload_bytes: state.slots.iter().map(|slot| u64::from(slot.payload_bytes)).sum(),
     }
 }

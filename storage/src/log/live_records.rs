@@ -63,15 +63,9 @@ impl Singles {
 
     /// The records, with their segments.
     fn records(&self) -> impl Iterator<Item = (Record, u64)> {
-        let vote = self
-            .vote
-            .map(|(vote, segment)| (Record::Vote(vote), segment));
-        let committed = self
-            .committed
-            .map(|(id, segment)| (Record::Committed(id), segment));
-        let purged = self
-            .purged
-            .map(|(id, segment)| (Record::Purge(id), segment));
+        let vote = self.vote.map(|(vote, segment)| (Record::Vote(vote), segment));
+        let committed = self.committed.map(|(id, segment)| (Record::Committed(id), segment));
+        let purged = self.purged.map(|(id, segment)| (Record::Purge(id), segment));
         [vote, committed, purged].into_iter().flatten()
     }
 }
@@ -118,11 +112,7 @@ impl LiveRecords {
 
     /// Registers a vote, a committed position or a purge.
     pub(super) fn put_single(&mut self, group: u64, record: Record, segment: u64) {
-        let replaced = self
-            .singles
-            .entry(group)
-            .or_default()
-            .replace(record, segment);
+        let replaced = self.singles.entry(group).or_default().replace(record, segment);
         self.add_entry(segment, SINGLE_BYTES);
         if let Some(old) = replaced {
             self.remove_entry(old, SINGLE_BYTES);
@@ -162,10 +152,7 @@ impl LiveRecords {
 
     fn subtract(&mut self, segment: u64, removed: Usage) {
         let usage = self.segments.entry(segment).or_default();
-        assert!(
-            usage.records >= removed.records,
-            "released more records than were live"
-        );
+        assert!(usage.records >= removed.records, "released more records than were live");
         usage.records -= removed.records;
         usage.bytes -= removed.bytes;
         if usage.records == 0 {

@@ -115,13 +115,9 @@ impl NodeLog {
         options: LogOptions,
     ) -> Result<Self, LogError> {
         let options = options.clamped();
-        disk.create_dir_all(dir)
-            .map_err(LogError::disk("create the log directory"))?;
+        disk.create_dir_all(dir).map_err(LogError::disk("create the log directory"))?;
         let lock = lock(disk.as_ref(), dir)?;
-        let dir = LogDir {
-            disk: Arc::clone(&disk),
-            path: dir.to_owned(),
-        };
+        let dir = LogDir { disk: Arc::clone(&disk), path: dir.to_owned() };
         let recovered = Recovered::read(&dir, &identity, &options)?;
         let segments = Segments::default();
         *segments.write() = recovered.segments;
@@ -133,10 +129,8 @@ impl NodeLog {
             recovered.active,
             recovered.spares,
         );
-        let groups = recovered
-            .groups
-            .into_iter()
-            .map(|(id, state)| (id, Arc::new(Group::new(id, state))));
+        let groups =
+            recovered.groups.into_iter().map(|(id, state)| (id, Arc::new(Group::new(id, state))));
         let notifier = Notifier::new();
         let shared = Arc::new(Shared {
             queue: Queue::new(notifier.clone(), options.queue_bytes_max),
@@ -147,24 +141,13 @@ impl NodeLog {
             is_compact: AtomicBool::new(false),
             options,
         });
-        let mut committer = Committer::new(
-            Arc::clone(&shared),
-            Arc::clone(&disk),
-            lock,
-            allocator,
-            recovered.live,
-        );
+        let mut committer =
+            Committer::new(Arc::clone(&shared), Arc::clone(&disk), lock, allocator, recovered.live);
         committer.resume(&recovered.end)?;
         let worker = disk
             .spawn("log-commit", notifier, Box::new(committer))
             .map_err(LogError::disk("start the commit worker"))?;
-        Ok(Self {
-            inner: Arc::new(Inner {
-                shared,
-                worker,
-                dir,
-            }),
-        })
+        Ok(Self { inner: Arc::new(Inner { shared, worker, dir }) })
     }
 
     /// The log of one group, which is empty if nothing was ever written to it.
@@ -181,11 +164,7 @@ impl NodeLog {
     /// The IDs of all non-empty groups, in ascending order.
     pub fn groups(&self) -> Vec<u64> {
         let groups = self.inner.shared.groups.read();
-        groups
-            .values()
-            .filter(|group| !group.lock().is_empty())
-            .map(|group| group.id)
-            .collect()
+        groups.values().filter(|group| !group.lock().is_empty()).map(|group| group.id).collect()
     }
 
     /// Removes all data of a group. Existing handles then see an empty log.
@@ -231,12 +210,7 @@ impl NodeLog {
     /// The size of the log's files in bytes, including those that are kept for reuse.
     pub fn size_bytes(&self) -> u64 {
         let shared = &self.inner.shared;
-        let segments: u64 = shared
-            .segments
-            .read()
-            .values()
-            .map(|segment| segment.bytes)
-            .sum();
+        let segments: u64 = shared.segments.read().values().map(|segment| segment.bytes).sum();
         segments + shared.counts.spare_bytes.load(Ordering::Relaxed)
     }
 
@@ -303,26 +277,16 @@ pub(super) fn read_segment(
 ) -> Result<Vec<u8>, LogError> {
     let segment = segments.read().get(&number).cloned();
     let detail = "the segment no longer exists";
-    let segment = segment.ok_or(LogError::Corrupt {
-        segment: number,
-        offset,
-        detail,
-    })?;
+    let segment = segment.ok_or(LogError::Corrupt { segment: number, offset, detail })?;
     let mut bytes = vec![0; len as usize];
-    segment
-        .file
-        .read_at(&mut bytes, offset)
-        .map_err(LogError::disk("read a segment"))?;
+    segment.file.read_at(&mut bytes, offset).map_err(LogError::disk("read a segment"))?;
     Ok(bytes)
 }
 
 fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DirLock>, LogError> {
     disk.lock_dir(dir).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => LogError::InUse,
-        _ => LogError::Disk {
-            action: "lock the log directory",
-            source: error,
-        },
+        _ => LogError::Disk { action: "lock the log directory", source: error },
     })
 }
 
@@ -338,36 +302,20 @@ struct Recovered {
 
 impl Recovered {
     fn read(dir: &LogDir, identity: &LogIdentity, options: &LogOptions) -> Result<Self, LogError> {
-        let listing = dir
-            .list()
-            .map_err(LogError::disk("list the log directory"))?;
+        let listing = dir.list().map_err(LogError::disk("list the log directory"))?;
         let mut segments = open_segments(dir, &listing.segments, identity)?;
         if segments.is_empty() {
-            segments.push(SegmentAllocator::create_first_segment(
-                dir, identity, options,
-            )?);
+            segments.push(SegmentAllocator::create_first_segment(dir, identity, options)?);
         }
         let (mut replay, mut end) = (Replay::default(), LogEnd::default());
         walk(&segments, &mut replay, &mut end)?;
         let offset = u32::try_from(end.offset).expect("segments are at most 1 GiB");
-        let (groups, live) = replay.finish(Position {
-            segment: end.segment,
-            offset,
-        })?;
-        let segments: BTreeMap<_, _> = segments
-            .into_iter()
-            .map(|segment| (segment.number, segment))
-            .collect();
+        let (groups, live) = replay.finish(Position { segment: end.segment, offset })?;
+        let segments: BTreeMap<_, _> =
+            segments.into_iter().map(|segment| (segment.number, segment)).collect();
         let active = segments[&end.segment].clone();
         let spares = trim_spares(dir, listing.spares, options)?;
-        Ok(Self {
-            segments,
-            active,
-            spares,
-            groups,
-            live,
-            end,
-        })
+        Ok(Self { segments, active, spares, groups, live, end })
     }
 }
 
@@ -380,11 +328,7 @@ fn open_segments(
     for number in numbers {
         if let Some(last) = segments.last().filter(|last| last.number + 1 != *number) {
             let (segment, detail) = (last.number + 1, "the file is missing");
-            return Err(LogError::Corrupt {
-                segment,
-                offset: 0,
-                detail,
-            });
+            return Err(LogError::Corrupt { segment, offset: 0, detail });
         }
         segments.push(dir.open(*number, OpenMode::Existing, Some(identity))?.0);
     }

@@ -95,9 +95,7 @@ impl LogOptions {
             + (BATCH_HEADER_BYTES + RECORD_HEADER_BYTES) as u64
             // The padding of its batch, and the seal.
             + 2 * SECTOR_BYTES;
-        self.large_segment_bytes
-            .saturating_sub(overhead)
-            .min(u64::from(u32::MAX / 4))
+        self.large_segment_bytes.saturating_sub(overhead).min(u64::from(u32::MAX / 4))
     }
 
     /// Clamps the options to their valid ranges.

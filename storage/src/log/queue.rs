@@ -15,19 +15,13 @@ use crate::disk::Notifier;
 /// The write that a request needs. Its effect is already visible to readers.
 pub(super) enum Action {
     /// Write these entries. Their tickets are consecutive, starting at `first_ticket`.
-    Append {
-        entries: Vec<LogEntry>,
-        first_ticket: u64,
-    },
+    Append { entries: Vec<LogEntry>, first_ticket: u64 },
     /// Write this vote.
     Vote(Vote),
     /// Write this committed position. The write may be deferred.
     Committed(Option<LogId>),
     /// Write a truncation.
-    Truncate {
-        keep: Option<u64>,
-        released: Released,
-    },
+    Truncate { keep: Option<u64>, released: Released },
     /// Write a purge.
     Purge { id: LogId, released: Released },
     /// Write a group's removal.
@@ -111,12 +105,7 @@ pub(super) struct QueueStatus {
 
 impl Queue {
     pub(super) fn new(notifier: Notifier, bytes_max: u64) -> Self {
-        Self {
-            inner: Mutex::default(),
-            notifier,
-            capacity_available: Notify::new(),
-            bytes_max,
-        }
+        Self { inner: Mutex::default(), notifier, capacity_available: Notify::new(), bytes_max }
     }
 
     /// Makes the commit worker take a step.
@@ -187,11 +176,7 @@ impl Queue {
     pub(super) fn take_lazy(&self, into: &mut VecDeque<Item>) {
         let mut inner = self.inner.lock();
         for (group, committed) in std::mem::take(&mut inner.lazy).into_values() {
-            let item = Item {
-                group,
-                action: Action::Committed(committed),
-                done: None,
-            };
+            let item = Item { group, action: Action::Committed(committed), done: None };
             inner.bytes += item.bytes();
             into.push_back(item);
         }

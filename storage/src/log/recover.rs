@@ -58,17 +58,14 @@ impl ReplayedGroup {
     /// Drops entries from `index` on.
     fn truncate(&mut self, index: u64) {
         let kept = index.saturating_sub(self.first);
-        self.slots
-            .truncate(usize::try_from(kept).unwrap_or(usize::MAX));
+        self.slots.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
     }
 
     fn purge(&mut self, id: LogId, segment: u64) {
         // Purge positions in the log never decrease.
         self.purged = Some((id, segment));
         let removed = id.index.saturating_add(1).saturating_sub(self.first);
-        let removed = usize::try_from(removed)
-            .unwrap_or(usize::MAX)
-            .min(self.slots.len());
+        let removed = usize::try_from(removed).unwrap_or(usize::MAX).min(self.slots.len());
         self.slots.drain(..removed);
         self.first += removed as u64;
     }
@@ -78,10 +75,7 @@ impl ReplayedGroup {
             self.first = id.index;
         }
         let end = self.first + self.slots.len() as u64;
-        let gap = id
-            .index
-            .saturating_sub(end)
-            .max(self.first.saturating_sub(id.index));
+        let gap = id.index.saturating_sub(end).max(self.first.saturating_sub(id.index));
         if gap > GAP_ENTRIES_MAX {
             let detail = "an entry's index is too far from the rest of its group";
             return Err(LogError::Corrupt {
@@ -125,9 +119,7 @@ impl ReplayedGroup {
             slot.ticket = state.last_ticket;
             state.push_slot(slot);
         }
-        let follows = state
-            .purged
-            .is_none_or(|purged| purged.index + 1 == state.first);
+        let follows = state.purged.is_none_or(|purged| purged.index + 1 == state.first);
         (follows || state.slots.is_empty()).then_some(state)
     }
 

@@ -38,11 +38,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn new(segment: &'a Segment) -> Self {
-        Self {
-            segment,
-            window: Vec::new(),
-            start: 0,
-        }
+        Self { segment, window: Vec::new(), start: 0 }
     }
 
     /// Up to `len` bytes from `offset`, fewer at the segment's end.
@@ -50,9 +46,7 @@ impl<'a> Reader<'a> {
         let len = len.min(self.segment.bytes.saturating_sub(offset));
         let end = self.start + self.window.len() as u64;
         if offset < self.start || offset + len > end {
-            let wanted = len
-                .max(WINDOW_BYTES)
-                .min(self.segment.bytes.saturating_sub(offset));
+            let wanted = len.max(WINDOW_BYTES).min(self.segment.bytes.saturating_sub(offset));
             self.window.resize(wanted as usize, 0);
             self.start = offset;
             let read = self.segment.file.read_at(&mut self.window, offset);
@@ -88,20 +82,15 @@ impl<'a> Reader<'a> {
             return Ok(ScanResult::Batch(header));
         }
         // A single-sector batch is written atomically, so it cannot be torn.
-        Ok(
-            if header.total_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
-                ScanResult::Corrupt("batch checksum mismatch")
-            } else {
-                ScanResult::Nothing
-            },
-        )
+        Ok(if header.total_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
+            ScanResult::Corrupt("batch checksum mismatch")
+        } else {
+            ScanResult::Nothing
+        })
     }
 
     fn body(&mut self, offset: u64, header: &BatchHeader) -> Result<&[u8], LogError> {
-        self.bytes(
-            offset + BATCH_HEADER_BYTES as u64,
-            u64::from(header.body_bytes),
-        )
+        self.bytes(offset + BATCH_HEADER_BYTES as u64, u64::from(header.body_bytes))
     }
 
     /// Whether a header at or after `offset` has a higher number than `sequence`, which proves that
@@ -161,11 +150,7 @@ pub(super) fn walk(
     match segments.first() {
         Some(first) if end.batches > 0 && first.number > end.first_segment => {
             let detail = "the file is missing";
-            Err(LogError::Corrupt {
-                segment: end.first_segment,
-                offset: 0,
-                detail,
-            })
+            Err(LogError::Corrupt { segment: end.first_segment, offset: 0, detail })
         }
         _ => Ok(()),
     }
@@ -180,13 +165,7 @@ fn walk_segment(
     let mut offset = SEGMENT_HEADER_BYTES;
     loop {
         let expected = (end.batches > 0).then_some(end.link.sequence + 1);
-        let corrupt = |segment, offset, detail| {
-            Err(LogError::Corrupt {
-                segment,
-                offset,
-                detail,
-            })
-        };
+        let corrupt = |segment, offset, detail| Err(LogError::Corrupt { segment, offset, detail });
         let missing_batch = "a synced batch is missing";
         match reader.examine(offset, expected)? {
             ScanResult::Batch(header) if expected.is_none() || header.follows(&end.link) => {
@@ -239,13 +218,7 @@ fn visit(
         })?;
         at += found.total_bytes();
         let record_offset = u32::try_from(record_offset).expect("segments are at most 1 GiB");
-        visitor.record(
-            Position {
-                segment,
-                offset: record_offset,
-            },
-            found,
-        )?;
+        visitor.record(Position { segment, offset: record_offset }, found)?;
     }
     Ok(())
 }

@@ -54,13 +54,11 @@ pub(super) const NEW_SPARE: u64 = 0;
 
 impl LogDir {
     pub(super) fn segment_path(&self, number: u64) -> PathBuf {
-        self.path
-            .join(format!("{SEGMENT_PREFIX}{number:016x}{SUFFIX}"))
+        self.path.join(format!("{SEGMENT_PREFIX}{number:016x}{SUFFIX}"))
     }
 
     fn fallback_path(&self, number: u64) -> PathBuf {
-        self.path
-            .join(format!("{SPARE_PREFIX}{number:016x}{SUFFIX}"))
+        self.path.join(format!("{SPARE_PREFIX}{number:016x}{SUFFIX}"))
     }
 
     /// Lists segments and spares, and ignores other files.
@@ -88,28 +86,16 @@ impl LogDir {
             .map_err(LogError::disk("open a segment"))?;
         let len = file.len().map_err(LogError::disk("get a segment's size"))?;
         let mut start = vec![0; len.min(SECTOR_BYTES) as usize];
-        file.read_at(&mut start, 0)
-            .map_err(LogError::disk("read a segment's header"))?;
+        file.read_at(&mut start, 0).map_err(LogError::disk("read a segment's header"))?;
         let header = decode_segment_header(&start, number)?;
         if let Some(identity) = identity {
             check_identity(&header, identity)?;
         }
         if header.segment_bytes > len {
             let detail = "the file is shorter than the size in its header";
-            return Err(LogError::Corrupt {
-                segment: number,
-                offset: len,
-                detail,
-            });
+            return Err(LogError::Corrupt { segment: number, offset: len, detail });
         }
-        Ok((
-            Segment {
-                number,
-                file,
-                bytes: header.segment_bytes,
-            },
-            header.identity,
-        ))
+        Ok((Segment { number, file, bytes: header.segment_bytes }, header.identity))
     }
 
     /// Renames a segment to a spare if `keep` is set, and deletes it otherwise. Call this for the
@@ -128,9 +114,7 @@ impl LogDir {
 
     /// The size of a spare, or 0 if it cannot be read.
     pub(super) fn spare_bytes(&self, number: u64) -> u64 {
-        let file = self
-            .disk
-            .open(&self.fallback_path(number), OpenMode::ReadOnly);
+        let file = self.disk.open(&self.fallback_path(number), OpenMode::ReadOnly);
         file.and_then(|file| file.len()).unwrap_or(0)
     }
 
@@ -143,9 +127,7 @@ impl LogDir {
 
 fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     let digits = name.strip_prefix(prefix)?.strip_suffix(SUFFIX)?;
-    (digits.len() == 16)
-        .then(|| u64::from_str_radix(digits, 16).ok())
-        .flatten()
+    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }
 
 /// A file that is being preallocated as a segment.
@@ -161,16 +143,9 @@ impl Preallocation {
     /// Opens the spare with this number, creating it if necessary.
     pub(super) fn start(dir: &LogDir, spare: u64, step_bytes: u64) -> Result<Self, LogError> {
         let begin = || {
-            let file = dir
-                .disk
-                .open(&dir.fallback_path(spare), OpenMode::OpenOrCreate)?;
+            let file = dir.disk.open(&dir.fallback_path(spare), OpenMode::OpenOrCreate)?;
             let filled = file.len()? / SECTOR_BYTES * SECTOR_BYTES;
-            Ok(Self {
-                file,
-                spare,
-                filled,
-                zeros: vec![0; step_bytes as usize],
-            })
+            Ok(Self { file, spare, filled, zeros: vec![0; step_bytes as usize] })
         };
         begin().map_err(LogError::disk("create a segment"))
     }
@@ -184,9 +159,7 @@ impl Preallocation {
     /// enough, because syncing a write into unwritten space must also sync file system metadata.
     /// Each step is synced separately, so that no commit waits for the whole file.
     pub(super) fn step(&mut self, target: u64) -> Result<(), LogError> {
-        let step = target
-            .saturating_sub(self.filled)
-            .min(self.zeros.len() as u64);
+        let step = target.saturating_sub(self.filled).min(self.zeros.len() as u64);
         self.file
             .fill(&self.zeros[..step as usize], self.filled)
             .and_then(|()| self.file.sync_data())
@@ -221,10 +194,6 @@ impl Preallocation {
             })
             .and_then(|()| dir.disk.sync_dir(&dir.path))
             .map_err(LogError::disk("initialize a segment"))?;
-        Ok(Segment {
-            number,
-            file: self.file,
-            bytes: self.filled,
-        })
+        Ok(Segment { number, file: self.file, bytes: self.filled })
     }
 }

@@ -62,11 +62,8 @@ impl SegmentAllocator {
     /// The oldest segment with live records, or else the active segment.
     pub(super) fn first_needed(&self, live: &LiveRecords) -> u64 {
         let segments = self.segments.read();
-        let mut old = segments
-            .range(..self.active.number)
-            .map(|(number, _)| *number);
-        old.find(|number| !live.is_free(*number))
-            .unwrap_or(self.active.number)
+        let mut old = segments.range(..self.active.number).map(|(number, _)| *number);
+        old.find(|number| !live.is_free(*number)).unwrap_or(self.active.number)
     }
 
     /// How many segments there are.
@@ -103,9 +100,7 @@ impl SegmentAllocator {
         };
         let min_bytes = self.options.first_segment_bytes;
         let needed = SEGMENT_HEADER_BYTES + bytes;
-        let target = needed
-            .max(min_bytes)
-            .min(self.options.segment_bytes.max(needed));
+        let target = needed.max(min_bytes).min(self.options.segment_bytes.max(needed));
         while preallocation.bytes() < target {
             preallocation.step(target)?;
         }
@@ -119,9 +114,7 @@ impl SegmentAllocator {
 
     fn finish(&mut self, preallocation: Preallocation) -> Result<Segment, LogError> {
         let segment = preallocation.finish(&self.dir, &self.identity, self.active.number + 1)?;
-        self.segments
-            .write()
-            .insert(segment.number, segment.clone());
+        self.segments.write().insert(segment.number, segment.clone());
         self.preallocation_failed = false;
         Ok(segment)
     }
@@ -169,12 +162,8 @@ impl SegmentAllocator {
     /// Reclaims the segments before `first_needed`, oldest first. A synced batch must already
     /// record that they are unneeded, so that recovery can detect the loss of a needed segment.
     pub(super) fn reclaim(&mut self, first_needed: u64) -> Result<(), LogError> {
-        let free: Vec<u64> = self
-            .segments
-            .read()
-            .range(..first_needed)
-            .map(|(number, _)| *number)
-            .collect();
+        let free: Vec<u64> =
+            self.segments.read().range(..first_needed).map(|(number, _)| *number).collect();
         for number in free {
             let segment = self.segments.write().remove(&number);
             // Readahead leaves large folios in the page cache. After reuse, every commit would dirty a whole one.
@@ -195,10 +184,7 @@ impl SegmentAllocator {
     /// least half of the log is dead, so that compaction frees more than it writes.
     pub(super) fn segment_to_compact(&self, live: &LiveRecords) -> Option<u64> {
         let segments = self.segments.read();
-        let old: u64 = segments
-            .range(..self.active.number)
-            .map(|(_, segment)| segment.bytes)
-            .sum();
+        let old: u64 = segments.range(..self.active.number).map(|(_, segment)| segment.bytes).sum();
         let too_many = segments.len() > self.options.segments_kept_target;
         let first = *segments.keys().next()?;
         (too_many && first < self.active.number && live.bytes() <= old / 2).then_some(first)

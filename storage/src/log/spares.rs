@@ -30,11 +30,8 @@ pub(super) struct Spares {
 impl Spares {
     /// Takes over the spares that a directory had at startup.
     pub(super) fn new(dir: LogDir, numbers: Vec<u64>, options: &LogOptions) -> Self {
-        let spare = |number| Spare {
-            number,
-            bytes: dir.spare_bytes(number),
-            expiry: Instant::now(),
-        };
+        let spare =
+            |number| Spare { number, bytes: dir.spare_bytes(number), expiry: Instant::now() };
         Self {
             files: numbers.into_iter().map(spare).collect(),
             dir,
@@ -70,11 +67,7 @@ impl Spares {
         self.dir.retire(number, keep)?;
         if keep {
             let expiry = Instant::now() + self.retention;
-            self.files.push_back(Spare {
-                number,
-                bytes,
-                expiry,
-            });
+            self.files.push_back(Spare { number, bytes, expiry });
         }
         Ok(())
     }

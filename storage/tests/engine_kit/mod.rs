@@ -38,10 +38,7 @@ pub fn options() -> EngineOptions {
         flush_step_rows: 7,
         collect_records_max: 16,
         // Flushes of both kinds: to a delta run, and in place.
-        deltas: DeltaOptions {
-            run_rows_min: 4,
-            ..DeltaOptions::EAGER
-        },
+        deltas: DeltaOptions { run_rows_min: 4, ..DeltaOptions::EAGER },
         ..EngineOptions::default()
     }
 }
@@ -82,19 +79,11 @@ impl TestEngine {
                     value: bytes("other"),
                     causal: None,
                 };
-                let change = Change::Put {
-                    key: bytes(key),
-                    version,
-                    author: Author::NONE,
-                };
+                let change = Change::Put { key: bytes(key), version, author: Author::NONE };
                 neighbour.apply(Position { term: 1, index: at }, vec![change]);
             }
         }
-        Ok(Self {
-            engine,
-            table,
-            neighbours: [below, above],
-        })
+        Ok(Self { engine, table, neighbours: [below, above] })
     }
 }
 
@@ -113,11 +102,7 @@ pub struct Model {
 impl Model {
     /// Two of every three writes have an author.
     fn author_of(&self, revision: u64) -> Author {
-        if self.is_anonymous {
-            Author::NONE
-        } else {
-            Author((revision % 3) as u32 * 70_000)
-        }
+        if self.is_anonymous { Author::NONE } else { Author((revision % 3) as u32 * 70_000) }
     }
 
     /// Keys of several lengths, some of them prefixes of others.
@@ -136,31 +121,15 @@ impl Model {
             revision,
             expiry: value.is_multiple_of(3).then_some(value),
             // Some do not fit on a page.
-            value: vec![
-                value as u8;
-                if value > 1990 {
-                    9000
-                } else {
-                    value as usize % 40
-                }
-            ]
-            .into(),
+            value: vec![value as u8; if value > 1990 { 9000 } else { value as usize % 40 }].into(),
             // The golden files use smaller values, so they have no causal data.
             causal: (value > 1000).then(|| vec![7; value as usize % 20].into()),
         });
         let versions = self.versions.entry(key.clone()).or_default();
         versions.insert(revision, version.clone());
         match version {
-            Some(version) => Change::Put {
-                key,
-                version,
-                author: self.author_of(revision),
-            },
-            None => Change::Delete {
-                key,
-                revision,
-                author: self.author_of(revision),
-            },
+            Some(version) => Change::Put { key, version, author: self.author_of(revision) },
+            None => Change::Delete { key, revision, author: self.author_of(revision) },
         }
     }
 
@@ -168,19 +137,10 @@ impl Model {
     pub fn put(&mut self, key: u64, value: Bytes) -> Change {
         self.write(key, 1, Some(0));
         let (key, revision) = (self.key(key), self.revision);
-        let version = Version {
-            revision,
-            expiry: None,
-            value,
-            causal: None,
-        };
+        let version = Version { revision, expiry: None, value, causal: None };
         let versions = self.versions.entry(key.clone()).or_default();
         versions.insert(revision, Some(version.clone()));
-        Change::Put {
-            key,
-            version,
-            author: self.author_of(revision),
-        }
+        Change::Put { key, version, author: self.author_of(revision) }
     }
 
     pub fn set_floor(&mut self, floor: u64) {
@@ -195,41 +155,29 @@ impl Model {
     }
 
     pub fn floor(&self) -> u64 {
-        if self.no_history {
-            self.floor.max(self.revision)
-        } else {
-            self.floor
-        }
+        if self.no_history { self.floor.max(self.revision) } else { self.floor }
     }
 
     pub fn revisions(&self) -> impl Iterator<Item = u64> {
-        self.versions
-            .values()
-            .flat_map(|versions| versions.keys().copied())
+        self.versions.values().flat_map(|versions| versions.keys().copied())
     }
 
     pub fn get(&self, key: &[u8], at: Option<u64>) -> Option<Version> {
         let versions = self.versions.get(key)?;
-        versions
-            .range(..=at.unwrap_or(u64::MAX))
-            .next_back()?
-            .1
-            .clone()
+        versions.range(..=at.unwrap_or(u64::MAX)).next_back()?.1.clone()
     }
 
     pub fn scan(&self, request: &ScanRequest) -> Vec<(Bytes, Version)> {
         let inside =
             |key: &Bytes| *key >= request.start && (request.end.is_empty() || *key < request.end);
         let keys = self.versions.keys().filter(|key| inside(key));
-        let mut rows: Vec<_> = keys
-            .filter_map(|key| Some((key.clone(), self.get(key, request.at)?)))
-            .collect();
+        let mut rows: Vec<_> =
+            keys.filter_map(|key| Some((key.clone(), self.get(key, request.at)?))).collect();
         if request.reverse {
             rows.reverse();
         }
         if request.keys_only {
-            rows.iter_mut()
-                .for_each(|(_, version)| version.value = Bytes::new());
+            rows.iter_mut().for_each(|(_, version)| version.value = Bytes::new());
         }
         rows
     }

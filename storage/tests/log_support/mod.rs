@@ -13,10 +13,7 @@ use quorate_storage::log::{
     Done, GroupLog, LogEntry, LogError, LogId, LogIdentity, LogOptions, NodeLog, Vote,
 };
 
-pub const IDENTITY: LogIdentity = LogIdentity {
-    cluster: [7; 16],
-    node: 3,
-};
+pub const IDENTITY: LogIdentity = LogIdentity { cluster: [7; 16], node: 3 };
 
 /// The log's directory on a simulated disk.
 pub fn dir() -> &'static Path {
@@ -32,11 +29,7 @@ pub fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
 }
 
 pub fn entry(term: u64, index: u64, payload: impl Into<Bytes>) -> LogEntry {
-    LogEntry {
-        term,
-        index,
-        payload: payload.into(),
-    }
+    LogEntry { term, index, payload: payload.into() }
 }
 
 /// Waits for a request that `start` makes.
@@ -71,11 +64,7 @@ pub struct GroupModel {
 impl GroupModel {
     pub fn last(&self) -> Option<LogId> {
         let last = self.entries.values().next_back();
-        last.map(|entry| LogId {
-            term: entry.term,
-            index: entry.index,
-        })
-        .or(self.purged)
+        last.map(|entry| LogId { term: entry.term, index: entry.index }).or(self.purged)
     }
 }
 
@@ -115,17 +104,12 @@ impl Model {
         let mut model = Self::default();
         for id in groups {
             let group = log.group(id);
-            let mut state = GroupModel {
-                vote: group.vote(),
-                purged: group.purged(),
-                ..GroupModel::default()
-            };
+            let mut state =
+                GroupModel { vote: group.vote(), purged: group.purged(), ..GroupModel::default() };
             let end = group.last().map_or(0, |last| last.index + 1);
             let mut next = match (state.purged, end) {
                 (Some(purged), _) => purged.index + 1,
-                (None, end) => (0..end)
-                    .find(|index| group.log_id(*index).is_some())
-                    .unwrap_or(end),
+                (None, end) => (0..end).find(|index| group.log_id(*index).is_some()).unwrap_or(end),
             };
             while next < end {
                 for entry in group.read(next..end, 1 << 12)? {

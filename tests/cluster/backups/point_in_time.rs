@@ -25,23 +25,11 @@ async fn state(client: &Client, at: Option<Revision>) -> Vec<Entry> {
     let mut all = Vec::new();
     for name in ["default", "bank"] {
         let scan = ScanOptions {
-            read: ReadOptions {
-                at,
-                ..ReadOptions::default()
-            },
+            read: ReadOptions { at, ..ReadOptions::default() },
             ..ScanOptions::default()
         };
-        let entries = client
-            .keyspace(name)
-            .unwrap()
-            .scan(scan)
-            .await
-            .unwrap()
-            .entries;
-        all.extend(entries.into_iter().map(|entry| Entry {
-            dot: String::new(),
-            ..entry
-        }));
+        let entries = client.keyspace(name).unwrap().scan(scan).await.unwrap().entries;
+        all.extend(entries.into_iter().map(|entry| Entry { dot: String::new(), ..entry }));
     }
     all
 }
@@ -52,10 +40,8 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
     loop {
         let [one, other] = [0, 5].map(|first| (first + rng.below(5)).to_string());
         let value = rng.next_u64().to_string();
-        let blind = WriteOptions {
-            context: rng.percent(30).then(Bytes::new),
-            ..write_at("eventual:one")
-        };
+        let blind =
+            WriteOptions { context: rng.percent(30).then(Bytes::new), ..write_at("eventual:one") };
         // Errors are ignored: the expected state is read from the cluster's own history.
         let _ = client.put_with(one.clone(), value.clone(), blind).await;
         let _ = client.put(other.clone(), value.clone()).await;
@@ -65,11 +51,7 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
             .then(Operation::put(other, value));
         let _ = bank.txn(both, WriteOptions::default()).await;
         let sent = SystemClock.now();
-        if eventual
-            .put_with("pulse", sent.to_string(), write_at("eventual:all"))
-            .await
-            .is_ok()
-        {
+        if eventual.put_with("pulse", sent.to_string(), write_at("eventual:all")).await.is_ok() {
             probes.push((sent, SystemClock.now()));
         }
         sleep(WRITE_PAUSE).await;
@@ -77,10 +59,7 @@ async fn load(client: &Client, mut rng: SeededRng, probes: &mut Vec<(Timestamp, 
 }
 
 async fn last_saved_revision(cluster: &Cluster, dir: &str) -> u64 {
-    cluster
-        .expect(0, &format!("backup describe {dir} -o json"))
-        .await
-        .json()["revision"]
+    cluster.expect(0, &format!("backup describe {dir} -o json")).await.json()["revision"]
         .as_u64()
         .unwrap()
 }
@@ -93,11 +72,7 @@ async fn follow(cluster: &Cluster, dir: &str, extra_args: &[&str]) -> tokio::pro
         .spawn()
         .unwrap();
     let mut stderr = BufReader::new(follower.stderr.take().unwrap()).lines();
-    let first = timeout(READY_TIMEOUT, stderr.next_line())
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap();
+    let first = timeout(READY_TIMEOUT, stderr.next_line()).await.unwrap().unwrap().unwrap();
     assert!(first.starts_with("following"), "{first}");
     follower
 }
@@ -126,16 +101,9 @@ async fn record_states(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destroyed_cluster_is_restored_to_any_second() {
     let (mut cluster, mut rng) = (start_empty_cluster(3).await, SeededRng::new(24));
-    cluster
-        .expect(0, "keyspace create bank --mode strong")
-        .await;
+    cluster.expect(0, "keyspace create bank --mode strong").await;
     cluster.expect(0, "range split 5 --keyspace bank").await;
-    cluster
-        .expect(
-            0,
-            "keyspace create beside --mode eventual --conflict last_write_wins",
-        )
-        .await;
+    cluster.expect(0, "keyspace create beside --mode eventual --conflict last_write_wins").await;
     cluster.expect(0, "put pulse 0 --keyspace beside").await;
     for round in 0..count_from_env("QUORATE_ROUNDS", 2) {
         let work = tempfile::tempdir().unwrap();
@@ -153,38 +121,23 @@ async fn destroyed_cluster_is_restored_to_any_second() {
         let saved = last_saved_revision(&cluster, dir).await;
         states.retain(|second, _| *second <= saved);
         assert!(!states.is_empty(), "the backup ends too early, at {saved}");
-        let (second, expected) = states
-            .iter()
-            .nth(rng.below(states.len() as u64) as usize)
-            .unwrap();
+        let (second, expected) =
+            states.iter().nth(rng.below(states.len() as u64) as usize).unwrap();
         let at = Timestamp(*second).to_rfc3339();
-        let restored = cluster
-            .expect(0, &format!("backup restore {dir} --at {at} -o json"))
-            .await
-            .json();
-        assert_eq!(
-            state(&cluster.client(), None).await,
-            *expected,
-            "round {round}"
-        );
+        let restored =
+            cluster.expect(0, &format!("backup restore {dir} --at {at} -o json")).await.json();
+        assert_eq!(state(&cluster.client(), None).await, *expected, "round {round}");
 
         // The eventual keyspace has all writes up to the reported revision, and none after the target second.
-        let eventual_keyspace = restored["keyspaces"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|one| one["name"] == "beside");
+        let eventual_keyspace =
+            restored["keyspaces"].as_array().unwrap().iter().find(|one| one["name"] == "beside");
         let as_of = eventual_keyspace.unwrap()["revision"].as_u64().unwrap();
         let earliest = probes
             .iter()
             .rfind(|(_, acknowledged)| acknowledged.0 <= as_of)
             .map_or(0, |(sent, _)| sent.0);
-        let probe: u64 = cluster
-            .expect(0, "get pulse --keyspace beside")
-            .await
-            .text()
-            .parse()
-            .unwrap();
+        let probe: u64 =
+            cluster.expect(0, "get pulse --keyspace beside").await.text().parse().unwrap();
         assert!(
             (earliest..=*second).contains(&probe),
             "round {round}: {probe} is not between {earliest} and {second}"
@@ -199,30 +152,20 @@ async fn lock_held_between_backup_passes_is_restored_with_its_lease() {
     let dir = &cluster.dir().join("backups").display().to_string();
     cluster.expect(0, &format!("backup create {dir}")).await;
     cluster.expect(0, "lease grant --ttl 10m --id c7").await;
-    let lock_revision = &cluster
-        .expect(0, "put lock mine --lease c7 -o json")
-        .await
-        .json()["revision"];
+    let lock_revision =
+        &cluster.expect(0, "put lock mine --lease c7 -o json").await.json()["revision"];
     cluster.expect(0, "lease revoke c7").await;
     let mut follower = follow(&cluster, dir, &[]).await;
     follower.kill().await.unwrap();
     // The restore point is found even though newer backups have started.
-    follower = follow(
-        &cluster,
-        dir,
-        &["--every", "200ms", "--full-every", "500ms"],
-    )
-    .await;
+    follower = follow(&cluster, dir, &["--every", "200ms", "--full-every", "500ms"]).await;
     wait_until("three backups", READY_TIMEOUT, async || {
         std::fs::read_dir(dir).unwrap().count() >= 3
     })
     .await;
     follower.kill().await.unwrap();
     cluster
-        .expect(
-            0,
-            &format!("backup restore {dir} --at {lock_revision} --keyspace default=then"),
-        )
+        .expect(0, &format!("backup restore {dir} --at {lock_revision} --keyspace default=then"))
         .await;
     cluster.expect(0, "get lock --keyspace then").await;
     cluster.expect(0, "lease revoke c7 --keyspace then").await;
@@ -234,20 +177,14 @@ async fn restore_uses_latest_point_across_overlapping_backups() {
     let cluster = start_empty_cluster(1).await;
     let dir = &cluster.dir().join("backups").display().to_string();
     let mut follower = follow(&cluster, dir, &["--every", "200ms"]).await;
-    cluster
-        .expect(0, &format!("backup create {dir} --full"))
-        .await;
+    cluster.expect(0, &format!("backup create {dir} --full")).await;
     let last = cluster.client().put("last", "").await.unwrap().revision;
     wait_until("the put in the backup", READY_TIMEOUT, async || {
         last_saved_revision(&cluster, dir).await >= last.0
     })
     .await;
     follower.kill().await.unwrap();
-    cluster
-        .expect(0, &format!("backup expire {dir} --older-than 0s"))
-        .await;
-    cluster
-        .expect(0, &format!("backup restore {dir} --keyspace default=copy"))
-        .await;
+    cluster.expect(0, &format!("backup expire {dir} --older-than 0s")).await;
+    cluster.expect(0, &format!("backup restore {dir} --keyspace default=copy")).await;
     cluster.expect(0, "get last --keyspace copy").await;
 }

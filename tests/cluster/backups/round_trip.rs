@@ -18,10 +18,7 @@ const KINDS: [(&str, &str); 14] = [
     ("strong-siblings-hashed", "--partitioning hash(3)"),
     ("strong-siblings-forgets", "--history 0"),
     ("mixed-siblings", ""),
-    (
-        "mixed-siblings-forgets",
-        "--history 0 --partitioning hash(2)",
-    ),
+    ("mixed-siblings-forgets", "--history 0 --partitioning hash(2)"),
     ("mixed-last_write_wins", ""),
     ("mixed-counter", ""),
     ("mixed-set", ""),
@@ -46,35 +43,21 @@ async fn write(client: &Client, rng: &mut SeededRng) {
     let key = KEYS[rng.below(KEYS.len() as u64) as usize];
     let deletes = rng.percent(20);
     let is_strong = mode == "strong" || mode == "mixed" && (deletes || rng.percent(40));
-    let mut options = write_at(if is_strong {
-        "linearizable"
-    } else {
-        "eventual:all"
-    });
+    let mut options = write_at(if is_strong { "linearizable" } else { "eventual:all" });
     let word = rng.below(4).to_string();
     let done = match policy {
         _ if deletes => client.delete_with(key, options).await.map(drop),
-        "counter" => client
-            .increment(key, rng.below(99) as i64 - 30, options)
-            .await
-            .map(drop),
+        "counter" => client.increment(key, rng.below(99) as i64 - 30, options).await.map(drop),
         "set" if rng.percent(30) => client.set_remove(key, [word], options).await.map(drop),
         "set" => client.set_add(key, [word], options).await.map(drop),
-        "map" => client
-            .map_put(key, word, rng.next_u64().to_string(), options)
-            .await
-            .map(drop),
+        "map" => client.map_put(key, word, rng.next_u64().to_string(), options).await.map(drop),
         _ => {
             options.ttl = rng.percent(30).then_some(HOUR);
             options.context = (!is_strong && rng.percent(70)).then(Bytes::new);
             options.lease = (is_strong && options.ttl.is_none() && rng.percent(50))
                 .then(|| LEASES[rng.below(2) as usize]);
             // Large values force page breaks, including between versions of one key.
-            let bytes = if mode == "strong" && rng.percent(30) {
-                400_000
-            } else {
-                rng.below(9)
-            };
+            let bytes = if mode == "strong" && rng.percent(30) { 400_000 } else { rng.below(9) };
             client
                 .put_with(key, vec![rng.next_u64() as u8; bytes as usize], options)
                 .await
@@ -86,13 +69,7 @@ async fn write(client: &Client, rng: &mut SeededRng) {
 
 /// Formats an entry without its dot, which is specific to the cluster.
 fn describe_entry(entry: &Entry) -> String {
-    let Entry {
-        value,
-        revision,
-        expires_at,
-        siblings,
-        ..
-    } = entry;
+    let Entry { value, revision, expires_at, siblings, .. } = entry;
     format!(
         "{:?} x {} at {revision} until {expires_at:?} of {siblings}",
         value.first(),
@@ -106,25 +83,14 @@ async fn dump_keyspace(client: &Client) -> Vec<String> {
     let has_log = !name.starts_with("eventual");
     for key in KEYS {
         let got = client.get(key).await.unwrap();
-        let values: Vec<String> = got
-            .entry
-            .iter()
-            .chain(&got.siblings)
-            .map(describe_entry)
-            .collect();
+        let values: Vec<String> =
+            got.entry.iter().chain(&got.siblings).map(describe_entry).collect();
         all.push(format!("{name} {key:?}: {values:?} {:?}", got.typed));
         if has_log && !name.ends_with("forgets") {
-            let history = client
-                .history_with(key, 100, ReadOptions::default())
-                .await
-                .unwrap()
-                .entries;
+            let history =
+                client.history_with(key, 100, ReadOptions::default()).await.unwrap().entries;
             all.extend(history.iter().map(|version| {
-                format!(
-                    "{name} {key:?} was {} {}",
-                    describe_entry(&version.entry),
-                    version.deleted
-                )
+                format!("{name} {key:?} was {} {}", describe_entry(&version.entry), version.deleted)
             }));
         }
     }
@@ -147,14 +113,10 @@ async fn check_contexts(client: &Client) {
                 .collect::<BTreeSet<_>>()
                 .len()
         };
-        for (context, expected_count) in [
-            (Bytes::new(), count(&restored) + 1),
-            (restored.receipt.context, 2),
-        ] {
-            let options = WriteOptions {
-                context: Some(context),
-                ..write_at("eventual:all")
-            };
+        for (context, expected_count) in
+            [(Bytes::new(), count(&restored) + 1), (restored.receipt.context, 2)]
+        {
+            let options = WriteOptions { context: Some(context), ..write_at("eventual:all") };
             client.put_with(key, "new", options).await.unwrap();
             let got = client.get_with(key, read.clone()).await.unwrap();
             assert_eq!(count(&got), expected_count, "{got:?}");
@@ -185,16 +147,9 @@ async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut S
                 write(&client, rng).await;
             }
         }
-        for name in [
-            "strong-siblings",
-            "strong-siblings-forgets",
-            "mixed-siblings",
-        ] {
+        for name in ["strong-siblings", "strong-siblings-forgets", "mixed-siblings"] {
             cluster
-                .expect(
-                    0,
-                    &format!("range split {split_key} --keyspace {name} --timeout 60s"),
-                )
+                .expect(0, &format!("range split {split_key} --keyspace {name} --timeout 60s"))
                 .await;
         }
         cluster.expect(0, &format!("backup create {dir}")).await;

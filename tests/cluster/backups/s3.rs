@@ -34,13 +34,8 @@ const UPLOAD_FAULTS: [Fault; 6] = [
     Fault::LostResponse,
     Fault::None,
 ];
-const OTHER_FAULTS: [Fault; 5] = [
-    Fault::None,
-    Fault::Error,
-    Fault::None,
-    Fault::TruncatedResponse,
-    Fault::Slow,
-];
+const OTHER_FAULTS: [Fault; 5] =
+    [Fault::None, Fault::Error, Fault::None, Fault::TruncatedResponse, Fault::Slow];
 
 /// Forwards one request. The counters hold the number of other requests and of uploads so far.
 async fn relay(
@@ -50,17 +45,11 @@ async fn relay(
 ) -> std::io::Result<()> {
     let (mut client, mut head) = (BufReader::new(client), String::new());
     while client.read_line(&mut head).await? > 2 {}
-    let length = head
-        .lines()
-        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     client.read_exact(&mut body).await?;
     let is_upload = head.starts_with("PUT");
-    let faults: &[Fault] = if is_upload {
-        &UPLOAD_FAULTS
-    } else {
-        &OTHER_FAULTS
-    };
+    let faults: &[Fault] = if is_upload { &UPLOAD_FAULTS } else { &OTHER_FAULTS };
     let fault = faults
         [request_counts[usize::from(is_upload)].fetch_add(1, Ordering::Relaxed) % faults.len()];
     if fault == Fault::Error {
@@ -98,22 +87,13 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
     let help = crate::tools::require(&rclone, &help, requirement);
     assert!(help.contains("--auth-key"), "this test needs {requirement}");
     let cluster = start_empty_cluster(1).await;
-    let (root, key, address) = (
-        cluster.dir().join("s3"),
-        cluster.dir().join("key"),
-        free_address(),
-    );
+    let (root, key, address) =
+        (cluster.dir().join("s3"), cluster.dir().join("key"), free_address());
     std::fs::create_dir_all(root.join("bucket")).unwrap();
     std::fs::write(&key, "k".repeat(32)).unwrap();
     let mut server = Command::new(rclone);
     server
-        .args([
-            "serve",
-            "s3",
-            "--config=",
-            "--auth-key=name,secret",
-            &format!("--addr={address}"),
-        ])
+        .args(["serve", "s3", "--config=", "--auth-key=name,secret", &format!("--addr={address}")])
         .arg(&root);
     let _server = Process::start(&mut server, &cluster.dir().join("rclone.log")).unwrap();
     wait_for_port(address).await;
@@ -143,19 +123,11 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
         assert_eq!(output.code, code, "{line}: {output:?}");
     };
     for (key, line) in [("a", "create"), ("b", "create --full"), ("c", "create")] {
-        cluster
-            .client()
-            .put(key, "private".repeat(20_000))
-            .await
-            .unwrap();
+        cluster.client().put(key, "private".repeat(20_000)).await.unwrap();
         backup(0, "secret", line).await;
     }
     backup(1, "wrong", "list").await;
-    for line in [
-        "expire --older-than 0s",
-        "verify",
-        "restore --keyspace default=copy",
-    ] {
+    for line in ["expire --older-than 0s", "verify", "restore --keyspace default=copy"] {
         backup(0, "secret", line).await;
     }
     assert!(
@@ -165,9 +137,5 @@ async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
     assert!(request_counts[1].load(Ordering::Relaxed) > UPLOAD_FAULTS.len());
     let stored = read_tree(&root);
     assert_eq!(stored.len(), 4, "{:?}", stored.keys());
-    assert!(
-        stored
-            .values()
-            .all(|bytes| bytes.windows(7).all(|part| part != b"private"))
-    );
+    assert!(stored.values().all(|bytes| bytes.windows(7).all(|part| part != b"private")));
 }

@@ -19,9 +19,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
     }
     let [one, two, to] =
         ["node-1", "node-2", "new"].map(|name| cluster.dir().join(name).display().to_string());
-    cluster
-        .expect_stderr(2, &format!("salvage {one} --to {to}"), "in use")
-        .await;
+    cluster.expect_stderr(2, &format!("salvage {one} --to {to}"), "in use").await;
     // Node 1 misses a split and later writes. Then nodes 2 and 1 each accept writes in isolation.
     cluster.node(1).kill();
     cluster.ready().await;
@@ -41,34 +39,19 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         if id == 1 {
             cluster.node(1).start();
         }
-        let alone = format!(
-            "--level eventual:one --endpoints {}",
-            cluster.node(id).listen
-        );
+        let alone = format!("--level eventual:one --endpoints {}", cluster.node(id).listen);
         let get = format!("get n --keyspace visits {alone}");
         cluster.wait_for_success(&get).await;
-        cluster
-            .expect(0, &format!("put alone-{id} here {alone}"))
-            .await;
-        cluster
-            .expect(0, &format!("incr n {id}0 --keyspace visits {alone}"))
-            .await;
+        cluster.expect(0, &format!("put alone-{id} here {alone}")).await;
+        cluster.expect(0, &format!("incr n {id}0 --keyspace visits {alone}")).await;
         cluster.node(id).kill();
     }
 
     let before = [&one, &two].map(read_tree);
-    let report_one = cluster
-        .expect(0, &format!("salvage {one} --to {to}-1 --nodes 1"))
-        .await
-        .text();
-    assert!(
-        report_one.contains("1 of 3") && report_one.contains("writes after"),
-        "{report_one}"
-    );
-    let report_two = cluster
-        .expect(0, &format!("salvage {one} {two} --to {to}"))
-        .await
-        .text();
+    let report_one =
+        cluster.expect(0, &format!("salvage {one} --to {to}-1 --nodes 1")).await.text();
+    assert!(report_one.contains("1 of 3") && report_one.contains("writes after"), "{report_one}");
+    let report_two = cluster.expect(0, &format!("salvage {one} {two} --to {to}")).await.text();
     assert!(
         report_two.contains("only node 3 had") && !report_two.contains("writes after"),
         "{report_two}"
@@ -87,10 +70,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         cluster.expect(0, "scan").await.text(),
         "a\tnew\nalone-1\there\nalone-2\there\nlock\tmine\nready\t\nz\tnew"
     );
-    assert_eq!(
-        cluster.expect(0, "get n --keyspace visits").await.text(),
-        "35"
-    );
+    assert_eq!(cluster.expect(0, "get n --keyspace visits").await.text(), "35");
     cluster.expect(3, "get gone --keyspace visits").await;
     assert!(cluster.expect(0, "user list").await.text().contains("ada"));
     cluster.expect(0, "lease revoke c7").await;

@@ -10,9 +10,7 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
     let source = start_empty_cluster(1).await;
     let other = source.start_another(1).await;
     let dir = source.dir().join("backups").display().to_string();
-    other
-        .run_all(&["upgrade finish", "keyspace create carts"])
-        .await;
+    other.run_all(&["upgrade finish", "keyspace create carts"]).await;
     let endpoints = other.endpoints().join(",");
     source
         .run_all(&[
@@ -27,17 +25,10 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
             "put 3 paid --keyspace orders",
         ])
         .await;
-    source
-        .expect_stderr(2, "keyspace alter seen --quota 1GB", "--evict-above")
-        .await;
-    source
-        .expect_stderr(0, "keyspace alter seen --history 1h", "no effect")
-        .await;
+    source.expect_stderr(2, "keyspace alter seen --quota 1GB", "--evict-above").await;
+    source.expect_stderr(0, "keyspace alter seen --history 1h", "no effect").await;
     source.expect(0, "keyspace alter orders --quota 1GB").await;
-    let saved = source
-        .expect(0, &format!("backup create {dir} -o json"))
-        .await
-        .json();
+    let saved = source.expect(0, &format!("backup create {dir} -o json")).await.json();
     for (name, keys) in [("default", 0), ("orders", 2), ("seen", 1)] {
         let mut keyspaces = saved["keyspaces"].as_array().unwrap().iter();
         let found = keyspaces.find(|it| it["name"] == name).unwrap();
@@ -45,16 +36,11 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
     }
     source.expect(0, &format!("backup verify {dir}")).await;
 
-    other
-        .expect(0, &format!("backup restore {dir} --keyspace orders"))
-        .await;
+    other.expect(0, &format!("backup restore {dir} --keyspace orders")).await;
     let scanned = other.expect(0, "scan --keys-only --keyspace orders").await;
     assert_eq!(scanned.text(), "2\n3");
     let options = async |cluster: &Cluster| {
-        let mut shown = cluster
-            .expect(0, "keyspace show orders -o json")
-            .await
-            .json();
+        let mut shown = cluster.expect(0, "keyspace show orders -o json").await.json();
         let fields = shown.as_object_mut().unwrap();
         fields.retain(|name, _| name != "id" && name != "ranges");
         shown
@@ -63,16 +49,9 @@ async fn keyspaces_are_counted_at_the_source_and_restored_with_their_options() {
 
     // The location now gets a newer backup from another cluster.
     other.expect(0, &format!("backup create {dir}")).await;
-    let (id, restore) = (
-        saved["id"].as_str().unwrap(),
-        format!("backup restore {dir}"),
-    );
-    other
-        .expect_stderr(2, &format!("{restore} --keyspace orders=again"), id)
-        .await;
-    other
-        .expect(0, &format!("{restore} {id} --keyspace orders=again"))
-        .await;
+    let (id, restore) = (saved["id"].as_str().unwrap(), format!("backup restore {dir}"));
+    other.expect_stderr(2, &format!("{restore} --keyspace orders=again"), id).await;
+    other.expect(0, &format!("{restore} {id} --keyspace orders=again")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,10 +74,8 @@ async fn unique_index_is_enforced_when_the_keyspace_opens() {
         }],
         ..Default::default()
     };
-    let begun = admin.begin_restore(v1::BeginRestoreRequest {
-        keyspace: Some(saved),
-        ..Default::default()
-    });
+    let begun = admin
+        .begin_restore(v1::BeginRestoreRequest { keyspace: Some(saved), ..Default::default() });
     let keyspace = Some(v1::KeyspaceRef {
         name: "users".into(),
         incarnation: begun.await.unwrap().incarnation,
@@ -116,17 +93,11 @@ async fn unique_index_is_enforced_when_the_keyspace_opens() {
     let loaded = admin.load_rows(v1::LoadRowsRequest {
         keyspace: keyspace.clone(),
         number: 1,
-        page: Some(v1::SavedPage {
-            rows: vec![row],
-            ..Default::default()
-        }),
+        page: Some(v1::SavedPage { rows: vec![row], ..Default::default() }),
     });
     loaded.await.unwrap();
-    let ended = admin.end_restore(v1::EndRestoreRequest {
-        keyspace,
-        through: 1,
-        ..Default::default()
-    });
+    let ended =
+        admin.end_restore(v1::EndRestoreRequest { keyspace, through: 1, ..Default::default() });
     ended.await.unwrap();
     let users = client.keyspace("users").unwrap();
     let refused = users.put("eve", "mail").await.unwrap_err().to_string();
@@ -137,9 +108,7 @@ async fn unique_index_is_enforced_when_the_keyspace_opens() {
 async fn backup_reports_that_an_unreachable_node_may_have_eventual_writes() {
     let mut cluster = start_empty_cluster(3).await;
     let dir = cluster.dir().join("backups").display().to_string();
-    cluster
-        .expect(0, "keyspace create seen --mode eventual")
-        .await;
+    cluster.expect(0, "keyspace create seen --mode eventual").await;
     let create = format!("backup create {dir} --keyspace seen");
     let is_silent = async |cluster: &Cluster| {
         let ran = cluster.run(&create).await;
@@ -151,10 +120,7 @@ async fn backup_reports_that_an_unreachable_node_may_have_eventual_writes() {
     .await;
     cluster.node(3).kill();
     wait_until("a warning", READY_TIMEOUT, async || {
-        is_silent(&cluster)
-            .await
-            .inspect(|is_silent| assert!(!is_silent))
-            .is_some()
+        is_silent(&cluster).await.inspect(|is_silent| assert!(!is_silent)).is_some()
     })
     .await;
 }

@@ -15,30 +15,16 @@ const BULK: &str = "POST /ofrep/v1/evaluate/flags";
 async fn providers_evaluate_flags_with_and_without_a_majority() {
     let python = tools::python("openfeature.contrib.provider.ofrep");
     let requirement = "Node.js with @openfeature/ofrep-provider in NODE_PATH";
-    tools::require(
-        "node",
-        &["-e", "require('@openfeature/ofrep-provider')"],
-        requirement,
-    );
+    tools::require("node", &["-e", "require('@openfeature/ofrep-provider')"], requirement);
     let mut cluster = Cluster::start(3).await;
     let (api, client) = (Api::of(&mut cluster, 1), cluster.client());
-    let empty = api
-        .send(BULK, &[], b"")
-        .await
-        .expect(200)
-        .echo("etag", "If-None-Match");
+    let empty = api.send(BULK, &[], b"").await.expect(200).echo("etag", "If-None-Match");
     cluster.expect(0, "range split flags/m").await;
     let staff = json!({"if": [{"attribute": "team", "values": ["staff"]}], "serve": "b"});
     for (name, mut flag) in [
-        (
-            "shop/pay",
-            json!({"type": "boolean", "variants": {"a": true}}),
-        ),
+        ("shop/pay", json!({"type": "boolean", "variants": {"a": true}})),
         ("limit", json!({"type": "number", "variants": {"a": 7}})),
-        (
-            "layout",
-            json!({"type": "json", "variants": {"a": {"columns": 2}}}),
-        ),
+        ("layout", json!({"type": "json", "variants": {"a": {"columns": 2}}})),
         (
             "theme",
             json!({"type": "string", "variants": {"a": "light", "b": "dark"}, "rules": [staff]}),
@@ -47,40 +33,20 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
             "split",
             json!({"type": "boolean", "variants": {"a": false, "b": true}, "rules": [{"split": {"b": 1}}]}),
         ),
-        (
-            "disabled",
-            json!({"type": "boolean", "variants": {"a": true}, "enabled": false}),
-        ),
+        ("disabled", json!({"type": "boolean", "variants": {"a": true}, "enabled": false})),
         ("broken", json!({})),
     ] {
         flag["default"] = "a".into();
-        client
-            .put(format!("flags/{name}"), flag.to_string())
-            .await
-            .unwrap();
+        client.put(format!("flags/{name}"), flag.to_string()).await.unwrap();
     }
-    let tag = api
-        .send(BULK, &[&empty], b"")
-        .await
-        .expect(200)
-        .echo("etag", "If-None-Match");
-    api.send(BULK, &[&tag], br#"{"context": {"team": "staff"}}"#)
-        .await
-        .expect(200);
-    for body in [
-        "{",
-        "[]",
-        r#"{"targetingKey": "a"}"#,
-        r#"{"context": {"targetingKey": 7}}"#,
-    ] {
+    let tag = api.send(BULK, &[&empty], b"").await.expect(200).echo("etag", "If-None-Match");
+    api.send(BULK, &[&tag], br#"{"context": {"team": "staff"}}"#).await.expect(200);
+    for body in ["{", "[]", r#"{"targetingKey": "a"}"#, r#"{"context": {"targetingKey": 7}}"#] {
         let refused = api.send(BULK, &[], body.as_bytes()).await.expect(400);
         assert_eq!(refused.json()["errorCode"], "INVALID_CONTEXT");
     }
     wait_until("node 1 has all flags", READY_TIMEOUT, async || {
-        api.send(BULK, &[&tag, "Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n")
-            .await
-            .status
-            == 304
+        api.send(BULK, &[&tag, "Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n").await.status == 304
     })
     .await;
 

@@ -11,14 +11,8 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
     let mut cluster = Cluster::start(1).await;
     let api = Api::of(&mut cluster, 1);
     let value = b"<script>\xff\0\r\n";
-    let written = api
-        .put(
-            "a%20b+%FF//c.html?ttl=1h",
-            &["Content-Type: text/html"],
-            value,
-        )
-        .await
-        .expect(204);
+    let written =
+        api.put("a%20b+%FF//c.html?ttl=1h", &["Content-Type: text/html"], value).await.expect(204);
     let got = api.get("/v1/kv/a%20b%2B%ff%2F/c.html").await.expect(200);
     assert_eq!(got.body, value);
     assert_eq!(got.header("etag"), written.header("etag"));
@@ -28,10 +22,7 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
     assert_eq!(listed["entries"][0]["value_base64"], "PHNjcmlwdD7/AA0K");
     assert!(listed["entries"][0]["expires_at"].is_u64());
 
-    let kept = api
-        .put("k", &["Quorate-Session: new"], b"kept")
-        .await
-        .expect(204);
+    let kept = api.put("k", &["Quorate-Session: new"], b"kept").await.expect(204);
     for (status, line, header) in [
         (400, "PUT /v1/kv/", ""),
         (400, "DELETE /v1/kv/", ""),
@@ -62,24 +53,13 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
         let refused = api.send(line, &headers, b"").await.expect(status);
         assert_eq!(refused.json()["effect"], "none", "{line}");
     }
-    api.put(
-        "k",
-        &["Host: rebound.example", "Origin: http://rebound.example"],
-        b"",
-    )
-    .await
-    .expect(403);
+    api.put("k", &["Host: rebound.example", "Origin: http://rebound.example"], b"")
+        .await
+        .expect(403);
     api.put("k", &[], &vec![0; (1 << 20) + 1]).await.expect(413);
     let session = kept.echo("quorate-session", "Quorate-Session");
-    assert_eq!(
-        api.send("GET /v1/kv/k?level=session", &[&session], b"")
-            .await
-            .text(),
-        "kept"
-    );
-    api.send("DELETE /v1/kv/k", &[&kept.echo("etag", "If-Match")], b"")
-        .await
-        .expect(204);
+    assert_eq!(api.send("GET /v1/kv/k?level=session", &[&session], b"").await.text(), "kept");
+    api.send("DELETE /v1/kv/k", &[&kept.echo("etag", "If-Match")], b"").await.expect(204);
     api.get("/v1/kv/k").await.expect(404);
 
     let key = "s?level=eventual:one";
@@ -91,29 +71,13 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
     assert_eq!(first.header("quorate-context"), None);
     let all = api.get(&format!("/v1/kv/{key}&format=json")).await;
     assert_eq!(all.json()["siblings"].as_array().unwrap().len(), 1);
-    api.put(
-        key,
-        &[&all.echo("quorate-context", "Quorate-Context")],
-        b"3",
-    )
-    .await
-    .expect(204);
+    api.put(key, &[&all.echo("quorate-context", "Quorate-Context")], b"3").await.expect(204);
     let resolved = api.get(&format!("/v1/kv/{key}")).await;
-    assert_eq!(
-        (&*resolved.text(), resolved.header("quorate-siblings")),
-        ("3", None)
-    );
+    assert_eq!((&*resolved.text(), resolved.header("quorate-siblings")), ("3", None));
 
-    cluster
-        .expect(0, "keyspace create hits --conflict counter")
-        .await;
+    cluster.expect(0, "keyspace create hits --conflict counter").await;
     cluster.expect(0, "incr page --keyspace hits").await;
-    assert_eq!(
-        api.get("/v1/kv/page?keyspace=hits&level=eventual:one")
-            .await
-            .json()["counter"],
-        1
-    );
+    assert_eq!(api.get("/v1/kv/page?keyspace=hits&level=eventual:one").await.json()["counter"], 1);
 }
 
 #[tokio::test]
@@ -127,39 +91,17 @@ async fn watches_and_lists_continue_at_another_node_after_a_split() {
     client.put("app/base/log", forged).await.unwrap();
     assert_eq!(events.next("message").await["changes"][0]["value"], forged);
     let resume = format!("Last-Event-ID: {}", events.last_id);
-    let before = second
-        .get("/v1/config/app")
-        .await
-        .echo("etag", "If-None-Match");
+    let before = second.get("/v1/config/app").await.echo("etag", "If-None-Match");
 
     cluster.expect(0, "range split app/m").await;
     client.put("app/prod/log", "warn").await.unwrap();
-    let page = first
-        .get("/v1/kv?prefix=app/&limit=1")
-        .await
-        .expect(200)
-        .json();
-    let next = format!(
-        "/v1/kv?prefix=app/&limit=1&page={}",
-        page["next_page"].as_str().unwrap()
-    );
-    assert_eq!(
-        second.get(&next).await.json()["entries"][0]["value"],
-        "warn"
-    );
-    second
-        .send("GET /v1/config/app", &[&before], b"")
-        .await
-        .expect(200);
-    assert_eq!(
-        second.get("/v1/config/app?layers=base,prod").await.json(),
-        json!({"log": "warn"})
-    );
+    let page = first.get("/v1/kv?prefix=app/&limit=1").await.expect(200).json();
+    let next = format!("/v1/kv?prefix=app/&limit=1&page={}", page["next_page"].as_str().unwrap());
+    assert_eq!(second.get(&next).await.json()["entries"][0]["value"], "warn");
+    second.send("GET /v1/config/app", &[&before], b"").await.expect(200);
+    assert_eq!(second.get("/v1/config/app?layers=base,prod").await.json(), json!({"log": "warn"}));
 
-    assert!(
-        cluster.node(1).terminate().await.success(),
-        "an open watch must not block a shutdown"
-    );
+    assert!(cluster.node(1).terminate().await.success(), "an open watch must not block a shutdown");
     let mut events = second.watch("prefix=app/", &[&resume]).await;
     assert_eq!(events.next("message").await["changes"][0]["value"], "warn");
     let mut per_range = second.watch("prefix=app/&per_range=true", &[]).await;
@@ -183,10 +125,8 @@ async fn permissions_and_audit_apply() {
         cluster.expect(0, line).await;
     }
     let root = cluster.expect(0, "token create root").await.text();
-    let ann = format!(
-        "Authorization: Bearer {}",
-        cluster.expect(0, "token create ann").await.text()
-    );
+    let ann =
+        format!("Authorization: Bearer {}", cluster.expect(0, "token create ann").await.text());
     let root = cluster.cli().with_token(&root);
     root.expect(0, "auth enable").await;
 
@@ -204,12 +144,9 @@ async fn permissions_and_audit_apply() {
         api.send(line, &[&ann], b"").await.expect(403);
     }
     api.put("app/audited", &[&ann], b"1").await.expect(204);
-    api.send("GET /v1/config/app", &[&ann, "Host: any.example"], b"")
-        .await
-        .expect(200);
+    api.send("GET /v1/config/app", &[&ann, "Host: any.example"], b"").await.expect(200);
     let mut events = api.watch("prefix=app/", &[&ann]).await;
-    root.expect(0, "role revoke app read,write --prefix app/")
-        .await;
+    root.expect(0, "role revoke app read,write --prefix app/").await;
     assert_eq!(events.next("failure").await["reason"], "PERMISSION_DENIED");
 
     let audit = cluster.node(1).dir.join("audit");

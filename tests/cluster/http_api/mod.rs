@@ -24,18 +24,10 @@ impl Api {
 
     fn curl(&self, path: &str, headers: &[&str]) -> Command {
         let mut curl = Command::new("curl");
-        curl.args([
-            "-sSN",
-            "--noproxy",
-            "*",
-            "--max-time",
-            "120",
-            "-H",
-            "Expect:",
-        ])
-        .args(headers.iter().flat_map(|header| ["-H", header]))
-        .arg(format!("{}{path}", self.0))
-        .kill_on_drop(true);
+        curl.args(["-sSN", "--noproxy", "*", "--max-time", "120", "-H", "Expect:"])
+            .args(headers.iter().flat_map(|header| ["-H", header]))
+            .arg(format!("{}{path}", self.0))
+            .kill_on_drop(true);
         curl
     }
 
@@ -45,18 +37,11 @@ impl Api {
         let mut curl = self.curl(path, headers);
         curl.args(["-i", "-X", method, "--data-binary", "@-"]);
         let output = run_to_completion(curl, body).await;
-        let end = output
-            .stdout
-            .windows(4)
-            .position(|bytes| bytes == b"\r\n\r\n");
+        let end = output.stdout.windows(4).position(|bytes| bytes == b"\r\n\r\n");
         let (head, body) = output.stdout.split_at(end.expect(&output.stderr) + 4);
         let head = format!("{}for {line}", String::from_utf8_lossy(head));
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        Reply {
-            status,
-            head,
-            body: body.to_vec(),
-        }
+        Reply { status, head, body: body.to_vec() }
     }
 
     pub async fn get(&self, path: &str) -> Reply {
@@ -64,8 +49,7 @@ impl Api {
     }
 
     async fn put(&self, key: &str, headers: &[&str], value: &[u8]) -> Reply {
-        self.send(&format!("PUT /v1/kv/{key}"), headers, value)
-            .await
+        self.send(&format!("PUT /v1/kv/{key}"), headers, value).await
     }
 
     /// Starts a watch and waits for its first event.
@@ -73,11 +57,7 @@ impl Api {
         let mut curl = self.curl(&format!("/v1/watch?{query}"), headers);
         let mut curl = curl.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(curl.stdout.take().unwrap()).lines();
-        let mut events = Events {
-            _curl: curl,
-            lines,
-            last_id: String::new(),
-        };
+        let mut events = Events { _curl: curl, lines, last_id: String::new() };
         events.next("progress").await;
         events
     }
@@ -127,9 +107,7 @@ async fn openapi_description_matches_the_server() {
     let api = Api::of(&mut cluster, 1);
     let description = api.get("/v1/openapi.yaml").await.expect(200);
     let mut python = Command::new(crate::tools::python("openapi_spec_validator, requests"));
-    python
-        .args(["-c", include_str!("openapi.py"), &api.0])
-        .env("no_proxy", "*");
+    python.args(["-c", include_str!("openapi.py"), &api.0]).env("no_proxy", "*");
     let output = run_to_completion(python, &description.body).await;
     assert_eq!(output.text(), "8 operations", "{}", output.stderr);
 }

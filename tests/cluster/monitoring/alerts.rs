@@ -37,8 +37,7 @@ fn firing(minute: u32, alerts: &[&str]) -> Value {
 }
 
 fn data_lines(text: &str) -> impl Iterator<Item = &str> {
-    text.lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 #[tokio::test]
@@ -75,9 +74,7 @@ async fn each_alert_fires_for_its_incident_and_clears() {
         tests.push(json!({"name": alert, "interval": "1m", "input_series": input, "promql_expr_test": checks}));
         tested.insert(alert);
     }
-    let alerts = rules
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("- alert: "));
+    let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     assert_eq!(tested, BTreeSet::from_iter(alerts));
 
     fs::write(cluster.dir().join("rules.yaml"), &rules).unwrap();
@@ -85,8 +82,6 @@ async fn each_alert_fires_for_its_incident_and_clears() {
     fs::write(cluster.dir().join("tests.yaml"), suite.to_string()).unwrap();
     crate::tools::require("promtool", &["--version"], "promtool in PATH");
     let mut promtool = Cli::default().program("promtool");
-    promtool
-        .args(["test", "rules", "tests.yaml"])
-        .current_dir(cluster.dir());
+    promtool.args(["test", "rules", "tests.yaml"]).current_dir(cluster.dir());
     expect_success(promtool).await;
 }

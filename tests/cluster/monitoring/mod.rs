@@ -36,11 +36,7 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
     let cert = async |line: &str| cli.expect(0, &format!("cert {line} {certs}")).await;
     cert("create-ca").await;
     cert("create-node 127.0.0.1").await;
-    cluster.add(
-        1,
-        listen,
-        vec![certs.clone(), format!("--metrics-listen={probes}")],
-    );
+    cluster.add(1, listen, vec![certs.clone(), format!("--metrics-listen={probes}")]);
     wait_for_port(probes).await;
     let wait_for = async |text: &str| wait_for_response(probes, "GET /readyz", text).await;
     wait_for("200 OK").await;
@@ -49,10 +45,7 @@ async fn expired_certificate_fails_readiness_until_it_is_replaced() {
     expect(503, probes, "GET /readyz", &[]).await;
     expect(200, probes, "GET /healthz", &[]).await;
     let metrics = fetch(probes, "GET /metrics", &[]).await;
-    assert!(
-        metrics.contains("quorate_alarms{kind=\"certificate-expired\"} 1"),
-        "{metrics}"
-    );
+    assert!(metrics.contains("quorate_alarms{kind=\"certificate-expired\"} 1"), "{metrics}");
     cert("create-node 127.0.0.1 --overwrite").await;
     wait_for("200 OK").await;
 }
@@ -63,9 +56,7 @@ async fn advised_commands_succeed() {
     cluster.expect(0, "upgrade finish").await;
     cluster.node(4).kill();
     follow_advice(&cluster, "node remove 4 --force").await;
-    cluster
-        .expect(0, "keyspace create single --replication 1")
-        .await;
+    cluster.expect(0, "keyspace create single --replication 1").await;
     follow_advice(&cluster, "keyspace alter single --replication 3").await;
 }
 
@@ -74,8 +65,5 @@ async fn follow_advice(cluster: &Cluster, command: &str) {
     let is_advised = async || cluster.expect(0, "advise").await.text().contains(command);
     wait_until(command, READY_TIMEOUT, &is_advised).await;
     cluster.expect(0, command).await;
-    wait_until("the notice to end", READY_TIMEOUT, async || {
-        !is_advised().await
-    })
-    .await;
+    wait_until("the notice to end", READY_TIMEOUT, async || !is_advised().await).await;
 }

@@ -24,9 +24,7 @@ const CLIENTS: usize = 64;
 async fn small_cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::start(nodes).await;
     cluster.node(1).kill();
-    cluster
-        .node(1)
-        .start_with_file_limits(SOFT_LIMIT, HARD_LIMIT);
+    cluster.node(1).start_with_file_limits(SOFT_LIMIT, HARD_LIMIT);
     cluster.ready().await;
     cluster
 }
@@ -59,10 +57,7 @@ async fn full_http_port_keeps_its_watches_and_serves_probes() {
         expect(200, http, line, &[]).await;
     }
     let refused = expect(503, http, "PUT /v1/kv/k", &[]).await;
-    assert!(
-        refused.contains("retry-after: 1") && refused.contains("OVERLOADED"),
-        "{refused}"
-    );
+    assert!(refused.contains("retry-after: 1") && refused.contains("OVERLOADED"), "{refused}");
     let refused = expect(200, http, "GET /v1/watch", &["Accept: text/event-stream"]).await;
     assert!(refused.contains("event: failure"), "{refused}");
 
@@ -77,10 +72,7 @@ async fn full_http_port_keeps_its_watches_and_serves_probes() {
     }
     watches.pop();
     wait_until("a free slot", READY_TIMEOUT, async || {
-        fetch(http, "GET /v1/kv/k", &[])
-            .await
-            .body
-            .ends_with(b"changed")
+        fetch(http, "GET /v1/kv/k", &[]).await.body.ends_with(b"changed")
     })
     .await;
 }
@@ -90,9 +82,8 @@ async fn stalled_watchers_are_closed_when_they_hold_too_much() {
     const STALLED: usize = 100;
     let mut cluster = Cluster::start(1).await;
     let (http, grpc) = (cluster.node(1).http, cluster.node(1).listen);
-    let endpoint = Endpoint::from_shared(format!("http://{grpc}"))
-        .unwrap()
-        .initial_stream_window_size(1024);
+    let endpoint =
+        Endpoint::from_shared(format!("http://{grpc}")).unwrap().initial_stream_window_size(1024);
     let watch = async |key: &'static str| {
         let request = WatchRequest {
             keyspace: "default".to_owned(),
@@ -114,9 +105,7 @@ async fn stalled_watchers_are_closed_when_they_hold_too_much() {
     }
     wait_until("fewer watches", READY_TIMEOUT, async || {
         let metrics = fetch(http, "GET /metrics", &[]).await.text();
-        let open = metrics
-            .lines()
-            .find_map(|it| it.strip_prefix("quorate_watches "));
+        let open = metrics.lines().find_map(|it| it.strip_prefix("quorate_watches "));
         open.unwrap().parse::<usize>().unwrap() < STALLED * 3 / 4
     })
     .await;
@@ -130,13 +119,8 @@ async fn full_grpc_port_admits_peers_and_probes() {
     let mut cluster = small_cluster(3).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.node(1).listen)).unwrap();
     let watch = async || {
-        let request = WatchRequest {
-            keyspace: "default".to_owned(),
-            ..WatchRequest::default()
-        };
-        WatchClient::new(endpoint.connect_lazy())
-            .watch(request)
-            .await
+        let request = WatchRequest { keyspace: "default".to_owned(), ..WatchRequest::default() };
+        WatchClient::new(endpoint.connect_lazy()).watch(request).await
     };
     let mut watches = Vec::new();
     wait_until("a full port", READY_TIMEOUT, async || {

@@ -43,8 +43,7 @@ impl RawClient {
     }
 
     fn queue(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        self.unsent
-            .extend(&(payload.len() as u32).to_be_bytes()[1..]);
+        self.unsent.extend(&(payload.len() as u32).to_be_bytes()[1..]);
         self.unsent.extend([kind, flags]);
         self.unsent.extend(stream.to_be_bytes());
         self.unsent.extend(payload);
@@ -52,26 +51,15 @@ impl RawClient {
 
     fn start_pipeline(&mut self, stream: u32) {
         // HPACK for `:method: POST`, `:scheme: http` and a literal `:path`.
-        self.queue(
-            HEADERS,
-            END_HEADERS,
-            stream,
-            b"\x83\x86\x04\x17/quorate.v1.Kv/Pipeline",
-        );
+        self.queue(HEADERS, END_HEADERS, stream, b"\x83\x86\x04\x17/quorate.v1.Kv/Pipeline");
     }
 
     /// Sends the queued frames at once, and reads up to a frame of this type with these flags.
     async fn run_until(&mut self, kind: u8, flags: u8) {
-        self.stream
-            .write_all(&std::mem::take(&mut self.unsent))
-            .await
-            .unwrap();
+        self.stream.write_all(&std::mem::take(&mut self.unsent)).await.unwrap();
         loop {
             let mut head = [0; 9];
-            timeout(READY_TIMEOUT, self.stream.read_exact(&mut head))
-                .await
-                .unwrap()
-                .unwrap();
+            timeout(READY_TIMEOUT, self.stream.read_exact(&mut head)).await.unwrap().unwrap();
             let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
             self.stream.read_exact(&mut payload).await.unwrap();
             assert_ne!(head[3], GOAWAY, "{}", payload.escape_ascii());

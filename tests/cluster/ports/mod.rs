@@ -26,13 +26,7 @@ async fn metrics_port_serves_no_data() {
 async fn partial_put_is_refused_and_large_headers_are_served() {
     let mut cluster = Cluster::start(1).await;
     let http = cluster.node(1).http;
-    expect(
-        400,
-        http,
-        "PUT /v1/kv/file",
-        &["Content-Range: bytes 6-9/10"],
-    )
-    .await;
+    expect(400, http, "PUT /v1/kv/file", &["Content-Range: bytes 6-9/10"]).await;
     let padding = format!("Padding: {}", "x".repeat(180_000));
     expect(404, http, "GET /v1/kv/file", &[&padding]).await;
 }

@@ -77,10 +77,9 @@ fn arms(body: &str) -> Vec<Arm> {
     let mut arms = Vec::new();
     for (pattern, result) in body.split("=>").zip(body.split("=>").skip(1)) {
         let variants = paths(pattern).filter(|path| path.contains("Error::"));
-        arms.extend(variants.map(|variant| Arm {
-            variant: variant.to_owned(),
-            result: result.to_owned(),
-        }));
+        arms.extend(
+            variants.map(|variant| Arm { variant: variant.to_owned(), result: result.to_owned() }),
+        );
     }
     arms
 }
@@ -112,18 +111,13 @@ impl Classification {
         let mut effects = method_arms(&source, "GatewayError", "effect");
         let eventual = read("eventual/src/error.rs");
         effects.extend(method_arms(&eventual, "EventualError", "effect"));
-        Self {
-            reasons,
-            codes: method_arms(&source, "GatewayError", "code"),
-            effects,
-        }
+        Self { reasons, codes: method_arms(&source, "GatewayError", "code"), effects }
     }
 
     /// Returns the lists of codes and effects that occur with a variant of [`Reason`].
     fn codes_and_effects(&self, reason: &str) -> [String; 2] {
-        let mut causes: Vec<&Arm> = (self.reasons.iter())
-            .filter(|arm| arm.value("Reason::") == Some(reason))
-            .collect();
+        let mut causes: Vec<&Arm> =
+            (self.reasons.iter()).filter(|arm| arm.value("Reason::") == Some(reason)).collect();
         if causes.is_empty() {
             // This variant carries its reason as a value.
             causes.extend((self.reasons.iter()).find(|arm| arm.variant == "GatewayError::Field"));

@@ -28,11 +28,7 @@ pub fn page() -> String {
         text += &heading(item.full_name(), &comment(&file, item.path()));
         let rows = item.values().map(|value| {
             let name = format!("`{}`", value.name());
-            [
-                name,
-                value.number().to_string(),
-                comment(&file, value.path()),
-            ]
+            [name, value.number().to_string(), comment(&file, value.path())]
         });
         text += &table(["value", "number", "meaning"], rows);
     }

@@ -26,10 +26,7 @@ fn check(path: &str, text: &str) {
     }
     let actual = read(path);
     let difference = actual.lines().zip(expected.lines()).find(|(a, b)| a != b);
-    assert!(
-        actual == expected,
-        "{path} is outdated: run `{REGENERATE}`\n{difference:#?}"
-    );
+    assert!(actual == expected, "{path} is outdated: run `{REGENERATE}`\n{difference:#?}");
 }
 
 /// Joins text into one line, and escapes what Markdown would take for HTML.

@@ -22,10 +22,7 @@ async fn console_shows_rollout_instances_and_drift() {
     )
     .await;
     let mut browser = Browser::start(&chromium());
-    browser.open(&format!(
-        "http://{}/#/config/default/app",
-        cluster.node(1).http
-    ));
+    browser.open(&format!("http://{}/#/config/default/app", cluster.node(1).http));
     for text in [
         "Stage 1 of 2, baking",
         "1 on rollout 1",
@@ -40,16 +37,9 @@ async fn console_shows_rollout_instances_and_drift() {
     }
     browser.screenshot("rollout-baking");
     let report = serde_json::json!({"detail": MARKUP}).to_string();
-    client
-        .put(".quorate/config/prefix/app/instance/<img src=x>", report)
-        .await
-        .unwrap();
+    client.put(".quorate/config/prefix/app/instance/<img src=x>", report).await.unwrap();
     fleet.crash_bad_version();
-    for text in [
-        "Rolled back in stage 1",
-        "exited with code 3",
-        &format!("failed: {MARKUP}"),
-    ] {
+    for text in ["Rolled back in stage 1", "exited with code 3", &format!("failed: {MARKUP}")] {
         browser.wait_for_text(text);
     }
     browser.screenshot("rollout-rolled-back");
@@ -62,11 +52,7 @@ async fn console_shows_rollout_instances_and_drift() {
         ("abort?prefix=app&id=1", "The rollout"),
     ] {
         let refused = api
-            .send(
-                &format!("POST /console/data/do/{action}"),
-                &["quorate-console: 1"],
-                b"",
-            )
+            .send(&format!("POST /console/data/do/{action}"), &["quorate-console: 1"], b"")
             .await
             .text();
         assert!(refused.contains(words), "{refused}");
@@ -74,15 +60,7 @@ async fn console_shows_rollout_instances_and_drift() {
     browser.press("Abort");
     browser.press("Abort");
     browser.wait_for_text("aborted by an operator");
-    assert_eq!(
-        browser.evaluate("document.querySelectorAll('main img').length"),
-        0
-    );
-    assert!(
-        browser
-            .evaluate("document.documentElement.scrollWidth")
-            .as_u64()
-            <= Some(PHONE_WIDTH)
-    );
+    assert_eq!(browser.evaluate("document.querySelectorAll('main img').length"), 0);
+    assert!(browser.evaluate("document.documentElement.scrollWidth").as_u64() <= Some(PHONE_WIDTH));
     assert_eq!(browser.errors(), [] as [serde_json::Value; 0]);
 }

@@ -41,25 +41,13 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
     let (partition, partitioned) = watch::channel(false);
     let mut proxies = Vec::new();
     for id in cluster.ids() {
-        proxies.push(
-            start_proxy(cluster.node(id).listen, partitioned.clone())
-                .await
-                .to_string(),
-        );
+        proxies.push(start_proxy(cluster.node(id).listen, partitioned.clone()).await.to_string());
     }
-    fleet
-        .add(&cluster.cli().env("QUORATE_ENDPOINTS", proxies.join(",")))
-        .await;
+    fleet.add(&cluster.cli().env("QUORATE_ENDPOINTS", proxies.join(","))).await;
     fleet.wait_for_step(1, 50).await;
 
     // The program crashes while the cluster has no leader.
-    apply(
-        &cluster,
-        0,
-        "version: bad",
-        "--stages 1,10%,100% --bake 1m --detach",
-    )
-    .await;
+    apply(&cluster, 0, "version: bad", "--stages 1,10%,100% --bake 1m --detach").await;
     wait_for_state(&fleet.config, Baking).await;
     let killed = cluster.kill_leader().await;
     fleet.crash_bad_version();
@@ -76,13 +64,7 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
 
     (0..50).for_each(|index| std::fs::write(fleet.log(index), "old\n").unwrap());
     partition.send_replace(true);
-    apply(
-        &cluster,
-        0,
-        "version: good",
-        "--stages 1,10%,100% --bake 3s --detach",
-    )
-    .await;
+    apply(&cluster, 0, "version: good", "--stages 1,10%,100% --bake 3s --detach").await;
     wait_for_state(&fleet.config, Baking).await;
     cluster.kill_leader().await;
     wait_for_state(&fleet.config, Completed).await;
@@ -125,28 +107,13 @@ async fn a_new_driver_continues_the_stage_timeout() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     let (config, dir) = (client.config("app").unwrap(), ".quorate/config/prefix/app");
-    client
-        .put(
-            format!("{dir}/instance/hung"),
-            r#"{"round": 1, "healthy": true}"#,
-        )
-        .await
-        .unwrap();
-    apply(
-        &cluster,
-        0,
-        "version: new",
-        "--stages 1 --stage-timeout 1h --detach",
-    )
-    .await;
+    client.put(format!("{dir}/instance/hung"), r#"{"round": 1, "healthy": true}"#).await.unwrap();
+    apply(&cluster, 0, "version: new", "--stages 1 --stage-timeout 1h --detach").await;
     wait_for_state(&config, Updating).await;
     // The stage began long ago.
     let mut record = serde_json::json!(config.rollout().await.unwrap());
     record["progress_ms"] = 1.into();
-    client
-        .put(format!("{dir}/rollout"), record.to_string())
-        .await
-        .unwrap();
+    client.put(format!("{dir}/rollout"), record.to_string()).await.unwrap();
     cluster.node(1).restart();
     let summary = wait_for_state(&config, RolledBack).await;
     assert!(summary.contains("hung did not respond"), "{summary}");

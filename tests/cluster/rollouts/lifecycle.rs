@@ -25,26 +25,16 @@ async fn bad_version_is_rolled_back_and_good_version_is_applied() {
     fleet.wait_for_starts("old bad old", 1).await;
 
     let document = "# comment\nversion: good\nsame: 1\n";
-    apply(
-        &cluster,
-        0,
-        document,
-        "--stages 1,100% --bake 100ms --prune",
-    )
-    .await;
+    apply(&cluster, 0, document, "--stages 1,100% --bake 100ms --prune").await;
     fleet.wait_for_step(2, 3).await;
     fleet.wait_for_starts("old good", 2).await;
     fleet.wait_for_starts("old bad old good", 1).await;
     let exported = cluster.dir().join("exported.yaml");
-    cluster
-        .expect(0, &["config", "export", "app", exported.to_str().unwrap()])
-        .await;
+    cluster.expect(0, &["config", "export", "app", exported.to_str().unwrap()]).await;
     assert_eq!(std::fs::read_to_string(exported).unwrap(), document);
     let client = cluster.client();
     wait_until("the staged keys to be deleted", TIMEOUT, async || {
-        let staged = client
-            .scan(ScanOptions::prefix(".quorate/config/prefix/app/staged/"))
-            .await;
+        let staged = client.scan(ScanOptions::prefix(".quorate/config/prefix/app/staged/")).await;
         staged.is_ok_and(|page| page.entries.is_empty())
     })
     .await;
@@ -52,16 +42,9 @@ async fn bad_version_is_rolled_back_and_good_version_is_applied() {
     client.put("app/extra", "1").await.unwrap();
     client.delete("app/same").await.unwrap();
     client.put("app/version", "manual").await.unwrap();
-    let drift = [
-        ("extra", "added"),
-        ("same", "removed"),
-        ("version", "changed"),
-    ];
+    let drift = [("extra", "added"), ("same", "removed"), ("version", "changed")];
     let drift = drift.map(|(key, change)| json!({"key": key, "change": change}));
-    assert_eq!(
-        cluster.expect(0, "config status app -o json").await.json()["drift"],
-        json!(drift)
-    );
+    assert_eq!(cluster.expect(0, "config status app -o json").await.json()["drift"], json!(drift));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,13 +53,7 @@ async fn staged_values_are_validated_hidden_and_withdrawn() {
     let cluster = Cluster::start(1).await;
     let fleet = Fleet::start(&cluster, 1).await;
     let schema = "config schema set app/ports -";
-    assert_eq!(
-        cluster
-            .run_with_stdin(schema, br#"{"type":"integer"}"#)
-            .await
-            .code,
-        0
-    );
+    assert_eq!(cluster.run_with_stdin(schema, br#"{"type":"integer"}"#).await.code, 0);
     let refused = apply(&cluster, 2, "ports: {web: x}", "--stages 1").await;
     assert!(refused.stderr.contains("app/ports/web"), "{refused:?}");
 
@@ -92,17 +69,9 @@ async fn staged_values_are_validated_hidden_and_withdrawn() {
     // A client that knows nothing of rollouts applies a step.
     apply(&cluster, 0, "version: new", "--stages 1 --bake 1h --detach").await;
     wait_for_state(&fleet.config, Baking).await;
-    let plan = fleet
-        .config
-        .plan([("same".into(), "2".into())].into(), false)
-        .await
-        .unwrap();
+    let plan = fleet.config.plan([("same".into(), "2".into())].into(), false).await.unwrap();
     fleet.config.apply(&plan, "", "").await.unwrap();
-    assert!(
-        wait_for_state(&fleet.config, RolledBack)
-            .await
-            .contains("another step")
-    );
+    assert!(wait_for_state(&fleet.config, RolledBack).await.contains("another step"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,24 +80,12 @@ async fn writes_during_a_rollout_prevent_its_commit() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let config = client.config("app").unwrap();
-    let mut live = client
-        .live_config("app", None, CachedLadder::default_level())
-        .await
-        .unwrap();
+    let mut live = client.live_config("app", None, CachedLadder::default_level()).await.unwrap();
     let first = live.current();
     live.report(&first, Ok(()));
     wait_for_status(&config, |status| status.instances.contains_key(live.name())).await;
-    for key in [
-        ".quorate/config/prefix/app/staged/1/put/version",
-        "app/version",
-    ] {
-        apply(
-            &cluster,
-            0,
-            "version: new",
-            "--stages 1 --bake 100ms --detach",
-        )
-        .await;
+    for key in [".quorate/config/prefix/app/staged/1/put/version", "app/version"] {
+        apply(&cluster, 0, "version: new", "--stages 1 --bake 100ms --detach").await;
         let follow = async {
             loop {
                 let LiveEvent::Changed(values) = live.next().await else {
@@ -146,10 +103,7 @@ async fn writes_during_a_rollout_prevent_its_commit() {
         }
     }
     live.close().await;
-    wait_for_status(&config, |status| {
-        status.instances.is_empty() && status.step == 0
-    })
-    .await;
+    wait_for_status(&config, |status| status.instances.is_empty() && status.step == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,23 +123,15 @@ async fn rollout_commits_with_the_permissions_of_its_author() {
     ] {
         admin(line).await;
     }
-    let (web, bob) = (
-        admin("token create web").await,
-        admin("token create bob").await,
-    );
+    let (web, bob) = (admin("token create web").await, admin("token create bob").await);
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write("t.j2", "{{ get('app/version', 'none') }}");
-    let mut render = dev
-        .with_token(&web)
-        .command("render t.j2 out --prefix app/ --on-change");
+    let mut render = dev.with_token(&web).command("render t.j2 out --prefix app/ --on-change");
     render
         .arg("while grep -q slow out && [ ! -e continue ]; do sleep 0.1; done; ! grep -q bad out");
     let _render = render.spawn().unwrap();
     let wait_for = async |text: &str| {
-        wait_until(text, TIMEOUT, async || {
-            admin("config status app").await.contains(text)
-        })
-        .await
+        wait_until(text, TIMEOUT, async || admin("config status app").await.contains(text)).await
     };
     wait_for("healthy").await;
     let apply = format!(
@@ -215,9 +161,7 @@ async fn two_way_link_prevents_rollouts() {
     let cluster = Cluster::start(1).await;
     let other = cluster.start_another(1).await;
     let fleet = Fleet::start(&cluster, 1).await;
-    cluster
-        .expect(0, &["link", "create", "other", &other.endpoints()[0]])
-        .await;
+    cluster.expect(0, &["link", "create", "other", &other.endpoints()[0]]).await;
     let refused = apply(&cluster, 4, "version: new", "--stages 1").await;
     assert!(refused.text().contains("two-way link"), "{refused:?}");
     assert_eq!(fleet.count("old"), 1);
@@ -233,26 +177,13 @@ async fn staged_secrets_reach_instances_but_no_file_of_a_node() {
         Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
     cluster.expect(0, "config secret mark app/version").await;
     let fleet = Fleet::start(&cluster, 1).await;
-    let applied = apply(
-        &cluster,
-        0,
-        &format!("version: {SECRET}"),
-        "--stages 1 --bake 100ms",
-    )
-    .await;
+    let applied =
+        apply(&cluster, 0, &format!("version: {SECRET}"), "--stages 1 --bake 100ms").await;
     assert!(!applied.text().contains(SECRET), "{applied:?}");
     fleet.wait_for_starts(&format!("old {SECRET}"), 1).await;
     let mut grep = tokio::process::Command::new("grep");
-    let found = grep
-        .args(["-rl", SECRET, "."])
-        .current_dir(cluster.dir())
-        .output()
-        .await
-        .unwrap();
-    let mut files: Vec<_> = std::str::from_utf8(&found.stdout)
-        .unwrap()
-        .lines()
-        .collect();
+    let found = grep.args(["-rl", SECRET, "."]).current_dir(cluster.dir()).output().await.unwrap();
+    let mut files: Vec<_> = std::str::from_utf8(&found.stdout).unwrap().lines().collect();
     files.sort_unstable();
     assert_eq!(files, ["./app.yaml", "./starts-0"]);
 }

@@ -34,11 +34,7 @@ impl Fleet {
     async fn start(cluster: &Cluster, count: usize) -> Fleet {
         apply(cluster, 0, "version: old\nsame: 1\nremoved: 1", "--yes").await;
         let config = cluster.client().config("app").unwrap();
-        let mut fleet = Fleet {
-            dir: cluster.dir().to_owned(),
-            config,
-            instances: Vec::new(),
-        };
+        let mut fleet = Fleet { dir: cluster.dir().to_owned(), config, instances: Vec::new() };
         for _ in 0..count {
             fleet.add(&cluster.cli()).await;
         }
@@ -50,8 +46,7 @@ impl Fleet {
         let log = self.log(self.instances.len());
         let mut command = cli.command("exec --prefix app --restart -- sh -c");
         command.arg(PROGRAM).arg(&log).current_dir(&self.dir);
-        self.instances
-            .push(command.stdin(Stdio::null()).spawn().unwrap());
+        self.instances.push(command.stdin(Stdio::null()).spawn().unwrap());
         wait_until("the program to start", TIMEOUT, async || log.exists()).await;
     }
 
@@ -63,8 +58,7 @@ impl Fleet {
     fn count(&self, versions: &str) -> usize {
         let logs = (0..self.instances.len())
             .map(|index| std::fs::read_to_string(self.log(index)).unwrap());
-        logs.filter(|log| log.lines().eq(versions.split(' ')))
-            .count()
+        logs.filter(|log| log.lines().eq(versions.split(' '))).count()
     }
 
     async fn wait_for_starts(&self, versions: &str, count: usize) {
@@ -98,9 +92,7 @@ async fn wait_for_state(config: &Config, state: RolloutState) -> String {
     retry(&format!("state {state:?}"), TIMEOUT, async || {
         let rollout = config.rollout().await.ok().flatten().ok_or("no rollout")?;
         assert!(rollout.is_running() || rollout.state == state, "{rollout}");
-        (rollout.state == state)
-            .then(|| rollout.to_string())
-            .ok_or("another state")
+        (rollout.state == state).then(|| rollout.to_string()).ok_or("another state")
     })
     .await
 }

@@ -22,10 +22,8 @@ impl Followers {
         let (client, rejections) = (cluster.client(), Arc::new(AtomicUsize::new(0)));
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..count {
-            let mut live = client
-                .live_config(prefix, None, CachedLadder::default_level())
-                .await
-                .unwrap();
+            let mut live =
+                client.live_config(prefix, None, CachedLadder::default_level()).await.unwrap();
             let rejections = Arc::clone(&rejections);
             tasks.spawn(async move {
                 loop {
@@ -39,11 +37,7 @@ impl Followers {
         }
         let config = client.config(prefix).unwrap();
         wait_for_status(&config, |status| status.instances.len() == count).await;
-        Followers {
-            config,
-            rejections,
-            _tasks: tasks,
-        }
+        Followers { config, rejections, _tasks: tasks }
     }
 }
 
@@ -52,13 +46,9 @@ async fn instances_of_nested_and_enclosing_prefixes_are_staged() {
     let cluster = Cluster::start(1).await;
     cluster.expect(0, "upgrade finish").await;
     apply(&cluster, 0, "{web: {v: old}, db: {v: old}}", "--yes").await;
-    cluster
-        .expect(0, "range split .quorate/config/prefix/app/")
-        .await;
-    let (nested, enclosing) = (
-        Followers::start(&cluster, "app/web", 3).await,
-        Followers::start(&cluster, "", 2).await,
-    );
+    cluster.expect(0, "range split .quorate/config/prefix/app/").await;
+    let (nested, enclosing) =
+        (Followers::start(&cluster, "app/web", 3).await, Followers::start(&cluster, "", 2).await);
     let unaffected = Followers::start(&cluster, "app/db", 1).await;
     let options = "--stages 1,100% --bake 1ms";
     apply(&cluster, 4, "web: {v: bad}", options).await;
@@ -66,25 +56,11 @@ async fn instances_of_nested_and_enclosing_prefixes_are_staged() {
     assert_eq!(rejections.iter().sum::<usize>(), 1);
     apply(&cluster, 0, "web: {v: good}", options).await;
 
-    apply(
-        &cluster,
-        0,
-        "web: {v: next}",
-        "--stages 100% --bake 1h --detach",
-    )
-    .await;
+    apply(&cluster, 0, "web: {v: next}", "--stages 100% --bake 1h --detach").await;
     let config = cluster.client().config("app").unwrap();
-    assert!(
-        wait_for_state(&config, Baking)
-            .await
-            .contains("5 instance(s)")
-    );
+    assert!(wait_for_state(&config, Baking).await.contains("5 instance(s)"));
     cluster.expect(0, "config abort app/web").await;
-    assert!(
-        wait_for_state(&config, RolledBack)
-            .await
-            .contains("aborted")
-    );
+    assert!(wait_for_state(&config, RolledBack).await.contains("aborted"));
     for followers in [nested, enclosing] {
         wait_for_status(&followers.config, |status| {
             status.instances.values().all(|it| it.rollout == 0)
@@ -94,10 +70,7 @@ async fn instances_of_nested_and_enclosing_prefixes_are_staged() {
     assert_eq!(unaffected.config.rollout().await.unwrap(), None);
     for outcome in ["completed", "rolled_back", "aborted"] {
         let name = format!("quorate_config_rollouts_total{{outcome=\"{outcome}\"}}");
-        wait_until(&name, TIMEOUT, async || {
-            cluster.sample(1, &name).await == Some(1)
-        })
-        .await;
+        wait_until(&name, TIMEOUT, async || cluster.sample(1, &name).await == Some(1)).await;
     }
 }
 
@@ -112,30 +85,17 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
         // Not even the record of the rollout can grow now.
         ("keyspace alter default --quota 100", "QUOTA_EXCEEDED"),
     ] {
-        apply(
-            &cluster,
-            0,
-            "{v: new, added: 1}",
-            "--stages 1,100% --bake 1h --detach --author ann",
-        )
-        .await;
+        apply(&cluster, 0, "{v: new, added: 1}", "--stages 1,100% --bake 1h --detach --author ann")
+            .await;
         wait_for_state(&followers.config, Baking).await;
         cluster.expect(0, line).await;
         let summary = wait_for_state(&followers.config, RolledBack).await;
-        assert!(
-            summary.contains("stage 1") && summary.contains(words),
-            "{summary}"
-        );
+        assert!(summary.contains("stage 1") && summary.contains(words), "{summary}");
     }
     cluster.expect(0, "keyspace alter default --quota 0").await;
     cluster.expect(0, "config quota set app --max-keys 1").await;
-    let refused = apply(&cluster, 4, "added: 1", "--stages 1 --bake 1h")
-        .await
-        .text();
-    assert!(
-        refused.contains("stage 0") && refused.contains("QUOTA_EXCEEDED"),
-        "{refused}"
-    );
+    let refused = apply(&cluster, 4, "added: 1", "--stages 1 --bake 1h").await.text();
+    assert!(refused.contains("stage 0") && refused.contains("QUOTA_EXCEEDED"), "{refused}");
     let history = cluster.expect(0, "config history app").await.text();
     assert_eq!(history.matches("rolled back").count(), 4, "{history}");
     let history = cluster.expect(0, "config history app -o json").await.json();
@@ -144,31 +104,19 @@ async fn a_rollout_that_cannot_commit_stops_at_once_and_is_listed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollout_outlasts_a_mark_and_a_rotation() {
-    let (keys, old, new) = (
-        tempfile::NamedTempFile::new().unwrap(),
-        "o".repeat(32),
-        "n".repeat(32),
-    );
+    let (keys, old, new) =
+        (tempfile::NamedTempFile::new().unwrap(), "o".repeat(32), "n".repeat(32));
     std::fs::write(&keys, &old).unwrap();
     let cluster =
         Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
     cluster.expect(0, "upgrade finish").await;
     apply(&cluster, 0, "{v: old, same: 1, removed: 1}", "--yes").await;
     let (client, config) = (cluster.client(), cluster.client().config("app").unwrap());
-    let mut live = client
-        .live_config("app", None, CachedLadder::default_level())
-        .await
-        .unwrap();
+    let mut live = client.live_config("app", None, CachedLadder::default_level()).await.unwrap();
     let first = live.current();
     live.report(&first, Ok(()));
     wait_for_status(&config, |status| status.instances.len() == 1).await;
-    apply(
-        &cluster,
-        0,
-        "{v: new, same: 1}",
-        "--prune --stages 1 --bake 1ms --detach",
-    )
-    .await;
+    apply(&cluster, 0, "{v: new, same: 1}", "--prune --stages 1 --bake 1ms --detach").await;
     wait_for_state(&config, Updating).await;
     while !matches!(live.next().await, LiveEvent::Changed(_)) {}
 

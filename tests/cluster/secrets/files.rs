@@ -33,10 +33,7 @@ impl Shell {
     pub(super) async fn says(&self, code: i32, line: &str, words: &str) {
         let output = self.run(code, line).await;
         let text = output.text() + &output.stderr;
-        assert!(
-            text.contains(words) && !text.contains(SECRET),
-            "{line}: {text}"
-        );
+        assert!(text.contains(words) && !text.contains(SECRET), "{line}: {text}");
     }
 }
 
@@ -51,13 +48,7 @@ async fn references_exports_and_imports_store_no_plain_secret() {
         ("a.env", "PASSWORD=@\nHOST=db\nURL=\"${HOST}:${PASSWORD}\""),
     ] {
         shell.write(name, &text.replace('@', SECRET));
-        shell
-            .says(
-                2,
-                &format!("config apply app {name}"),
-                "secret mark app/URL",
-            )
-            .await;
+        shell.says(2, &format!("config apply app {name}"), "secret mark app/URL").await;
     }
     shell.run(0, "config secret mark app/URL").await;
     shell.says(0, "config apply app a.env", "step 1").await;
@@ -67,58 +58,21 @@ async fn references_exports_and_imports_store_no_plain_secret() {
         ("b", "--to all", "all --prefix x/", "x/app/PASSWORD"),
         ("c", "app/ --to part", "part --prefix y/", "y/PASSWORD"),
     ] {
-        shell
-            .says(0, &format!("export {export}"), "unencrypted")
-            .await;
-        shell
-            .run(0, &format!("keyspace create {keyspace} --mode strong"))
-            .await;
-        shell
-            .says(
-                0,
-                &format!("import {import} --keyspace {keyspace}"),
-                "marked secret",
-            )
-            .await;
-        assert_eq!(
-            shell
-                .run(0, &format!("get {key} --keyspace {keyspace}"))
-                .await
-                .text(),
-            SECRET
-        );
+        shell.says(0, &format!("export {export}"), "unencrypted").await;
+        shell.run(0, &format!("keyspace create {keyspace} --mode strong")).await;
+        shell.says(0, &format!("import {import} --keyspace {keyspace}"), "marked secret").await;
+        assert_eq!(shell.run(0, &format!("get {key} --keyspace {keyspace}")).await.text(), SECRET);
     }
     shell.run(0, "keyspace create plain --mode eventual").await;
-    shell
-        .says(
-            2,
-            "import all.jsonl --keyspace plain",
-            "nothing was imported",
-        )
-        .await;
+    shell.says(2, "import all.jsonl --keyspace plain", "nothing was imported").await;
     for name in ["out", "out.json", "out.env"] {
         shell.run(0, &format!("config export app {name}")).await;
-        shell
-            .run(0, &format!("config diff app {name} --prune --exit-code"))
-            .await;
-        shell
-            .says(
-                2,
-                &format!("config apply other {name}"),
-                "secret mark other/PASSWORD",
-            )
-            .await;
+        shell.run(0, &format!("config diff app {name} --prune --exit-code")).await;
+        shell.says(2, &format!("config apply other {name}"), "secret mark other/PASSWORD").await;
     }
     for name in ["all.jsonl", "all", "out", "out.json", "out.env"] {
         assert_eq!(
-            shell
-                .dir
-                .join(name)
-                .metadata()
-                .unwrap()
-                .permissions()
-                .mode()
-                & 0o77,
+            shell.dir.join(name).metadata().unwrap().permissions().mode() & 0o77,
             0,
             "{name}"
         );
@@ -150,18 +104,9 @@ async fn an_audit_rule_covers_the_histories_of_its_keys() {
     let cluster = Cluster::start_with(1, &["--audit=default/app/db/=all".to_owned()]).await;
     let is_logged = |name: &str| files_with(cluster.dir(), name).contains("audit");
     let ignored = ["other/content/1", "app/head"];
-    let audited = [
-        "%/content/1",
-        "app/staged/1",
-        "app%2Fdb/content/1",
-        "app%2Fdb%2Fa/content/1",
-    ];
+    let audited = ["%/content/1", "app/staged/1", "app%2Fdb/content/1", "app%2Fdb%2Fa/content/1"];
     for name in ignored.iter().chain(&audited) {
-        cluster
-            .client()
-            .get(format!(".quorate/config/prefix/{name}"))
-            .await
-            .unwrap();
+        cluster.client().get(format!(".quorate/config/prefix/{name}")).await.unwrap();
     }
     for name in audited {
         wait_until(name, READY_TIMEOUT, async || is_logged(name)).await;
@@ -174,20 +119,12 @@ async fn profiles_are_refused_and_flat_formats_are_exported() {
     let cluster = Cluster::start(1).await;
     let shell = Shell::new(&cluster);
     for (name, text) in [
-        (
-            "a.yaml",
-            "a: 1\n---\nspring: {config: {activate: {on-profile: dev}}}\nb: 1",
-        ),
+        ("a.yaml", "a: 1\n---\nspring: {config: {activate: {on-profile: dev}}}\nb: 1"),
         ("a.yaml", "a: 1\n---\nspring.profiles: [dev]\nb: 1"),
-        (
-            "a.properties",
-            "a=1\n!---\nspring.config.activate.onCloudPlatform=kubernetes\nb=1",
-        ),
+        ("a.properties", "a=1\n!---\nspring.config.activate.onCloudPlatform=kubernetes\nb=1"),
     ] {
         shell.write(name, text);
-        shell
-            .says(2, &format!("config apply app {name}"), "Spring profile")
-            .await;
+        shell.says(2, &format!("config apply app {name}"), "Spring profile").await;
     }
     let values = serde_json::json!({"spring.profiles.active": "dev", "a": "", "b": " = #é😀\n", "c": "'\"${a}`\\n\r\t\\"});
     shell.write("a.json", &values.to_string());
@@ -195,18 +132,11 @@ async fn profiles_are_refused_and_flat_formats_are_exported() {
     for name in ["out.env", ".env.local", "out.properties", "out.jsonc"] {
         shell.run(0, &format!("config export app {name}")).await;
         assert!(shell.dir.join(name).is_file(), "{name}");
-        shell
-            .run(0, &format!("config diff app {name} --prune --exit-code"))
-            .await;
+        shell.run(0, &format!("config diff app {name} --prune --exit-code")).await;
     }
     shell.run(0, "put nested/db/host x").await;
     shell.run(0, "config export nested nested.env").await;
-    assert_eq!(
-        std::fs::read(shell.dir.join("nested.env")).unwrap(),
-        b"DB_HOST=x\n"
-    );
+    assert_eq!(std::fs::read(shell.dir.join("nested.env")).unwrap(), b"DB_HOST=x\n");
     shell.run(0, "put nested/DB_HOST y").await;
-    shell
-        .says(1, "config export nested twice.env", "would both be")
-        .await;
+    shell.says(1, "config export nested twice.env", "would both be").await;
 }

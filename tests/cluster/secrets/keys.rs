@@ -25,11 +25,7 @@ async fn a_node_with_another_key_accepts_no_secret_and_delays_a_rotation() {
     cluster.add(
         2,
         address,
-        vec![
-            peer,
-            "--join".to_owned(),
-            format!("--secret-keys={}", other.display()),
-        ],
+        vec![peer, "--join".to_owned(), format!("--secret-keys={}", other.display())],
     );
     wait_for_alarms(&cluster, 1).await;
     let options = ClientOptions {
@@ -39,33 +35,17 @@ async fn a_node_with_another_key_accepts_no_secret_and_delays_a_rotation() {
     };
     let second = Client::connect(options).unwrap();
     wait_until("the node to name the problem", READY_TIMEOUT, async || {
-        second
-            .put("s/a", "lost")
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("active key")
+        second.put("s/a", "lost").await.unwrap_err().to_string().contains("active key")
     })
     .await;
-    expect_error(
-        &cluster,
-        "config secret rotate --wait 0s",
-        "node 1 does not have key",
-    )
-    .await;
+    expect_error(&cluster, "config secret rotate --wait 0s", "node 1 does not have key").await;
 
     for file in [keys.path(), &other] {
         std::fs::write(file, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
     }
-    let rotated = cluster
-        .expect(0, "config secret rotate -o json")
-        .await
-        .json();
+    let rotated = cluster.expect(0, "config secret rotate -o json").await.json();
     assert_eq!(rotated["rewritten"], 1, "{rotated}");
-    assert_eq!(
-        second.get("s/a").await.unwrap().entry.unwrap().value,
-        SECRET
-    );
+    assert_eq!(second.get("s/a").await.unwrap().entry.unwrap().value, SECRET);
     wait_for_alarms(&cluster, 0).await;
     expect_error(&cluster, "config secret rotate --wait 0s", "no new key").await;
 }
@@ -75,33 +55,20 @@ async fn rotation_covers_all_keyspaces_and_ignores_later_rules() {
     let (cluster, keys) = start(1).await;
     let shell = Shell::new(&cluster);
     shell.write("schema.json", r#"{"minLength": 99}"#);
-    shell
-        .run(
-            0,
-            "keyspace create hashed --mode strong --partitioning hash(2)",
-        )
-        .await;
+    shell.run(0, "keyspace create hashed --mode strong --partitioning hash(2)").await;
     let clients = ["default", "hashed"].map(|name| cluster.client().keyspace(name).unwrap());
     for client in &clients {
         for index in 0..40 {
             client.put(format!("s/{index}"), SECRET).await.unwrap();
         }
         let marked = shell
-            .run(
-                0,
-                &format!(
-                    "config secret mark s/ --keyspace {}",
-                    client.keyspace_name()
-                ),
-            )
+            .run(0, &format!("config secret mark s/ --keyspace {}", client.keyspace_name()))
             .await;
         assert_eq!(marked.text(), "40 value(s) rewritten");
     }
     shell.run(0, "range split s/2").await;
     shell.run(0, "config schema set s schema.json").await;
-    shell
-        .run(0, "keyspace alter hashed --ttl 1h --value-max-bytes 8")
-        .await;
+    shell.run(0, "keyspace alter hashed --ttl 1h --value-max-bytes 8").await;
     // The node has not loaded the file when the command starts.
     std::fs::write(&keys, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
     let rotated = shell.run(0, "config secret rotate -o json").await.json();
@@ -109,12 +76,7 @@ async fn rotation_covers_all_keyspaces_and_ignores_later_rules() {
     set_keys(&cluster, &keys, &[NEW_KEY]).await;
     for client in &clients {
         for index in 0..40 {
-            let entry = client
-                .get(format!("s/{index}"))
-                .await
-                .unwrap()
-                .entry
-                .unwrap();
+            let entry = client.get(format!("s/{index}")).await.unwrap().entry.unwrap();
             assert_eq!((entry.value, entry.expires_at), (SECRET.into(), None));
         }
     }
@@ -128,12 +90,7 @@ async fn a_lost_key_is_reported_until_its_secrets_are_replaced() {
     let shell = Shell::new(&cluster);
     shell.write("app.env", "host=1\npassword=one");
     shell.write("host.env", "host=2");
-    let verify = |dir| {
-        format!(
-            "backup verify {dir} --secret-keys {}",
-            keys.path().display()
-        )
-    };
+    let verify = |dir| format!("backup verify {dir} --secret-keys {}", keys.path().display());
     for line in [
         "config secret mark app/password",
         "config apply app app.env",
@@ -146,9 +103,7 @@ async fn a_lost_key_is_reported_until_its_secrets_are_replaced() {
     wait_for_alarms(&cluster, 1).await;
     shell.says(7, &verify("old"), "is missing").await;
     shell.says(4, "config secret rotate", "app/password").await;
-    shell
-        .says(5, "config apply app host.env", "app/password")
-        .await;
+    shell.says(5, "config apply app host.env", "app/password").await;
 
     for line in [
         "config apply app app.env",
@@ -163,13 +118,7 @@ async fn a_lost_key_is_reported_until_its_secrets_are_replaced() {
     }
     assert_eq!(shell.run(0, "get app/password").await.text(), "one");
     wait_for_alarms(&cluster, 0).await;
-    shell
-        .says(
-            0,
-            "backup restore old --keyspace default=copy",
-            "missing on node 1",
-        )
-        .await;
+    shell.says(0, "backup restore old --keyspace default=copy", "missing on node 1").await;
     wait_for_alarms(&cluster, 1).await;
 }
 
@@ -177,34 +126,15 @@ async fn a_lost_key_is_reported_until_its_secrets_are_replaced() {
 async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     let (mut cluster, keys) = start(1).await;
     let client = cluster.client();
-    let beside = WriteOptions {
-        context: Some(bytes::Bytes::new()),
-        ..write_at("eventual:all")
-    };
+    let beside = WriteOptions { context: Some(bytes::Bytes::new()), ..write_at("eventual:all") };
     client.put("s/a", "first").await.unwrap();
-    for (value, ttl) in [
-        ("second", Some(std::time::Duration::from_secs(3600))),
-        ("third", None),
-    ] {
-        client
-            .put_with(
-                "s/a",
-                value,
-                WriteOptions {
-                    ttl,
-                    ..beside.clone()
-                },
-            )
-            .await
-            .unwrap();
+    for (value, ttl) in [("second", Some(std::time::Duration::from_secs(3600))), ("third", None)] {
+        client.put_with("s/a", value, WriteOptions { ttl, ..beside.clone() }).await.unwrap();
     }
     let read = async |level: &str| {
         let got = client.get_with("s/a", read_at(level)).await.unwrap();
         let values = got.entry.into_iter().chain(got.siblings);
-        (
-            Vec::from_iter(values.map(|it| (it.value, it.expires_at))),
-            got.receipt.context,
-        )
+        (Vec::from_iter(values.map(|it| (it.value, it.expires_at))), got.receipt.context)
     };
     let (before, _) = read("eventual:all").await;
     assert_eq!(before.len(), 3);
@@ -218,14 +148,7 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     let (after, context) = read("eventual:all").await;
     assert_eq!(after, before);
     client
-        .put_with(
-            "s/a",
-            "merged",
-            WriteOptions {
-                context: Some(context),
-                ..beside
-            },
-        )
+        .put_with("s/a", "merged", WriteOptions { context: Some(context), ..beside })
         .await
         .unwrap();
     assert_eq!(read("eventual:all").await.0.len(), 1);

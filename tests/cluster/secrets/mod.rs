@@ -23,10 +23,7 @@ const SECRET_HASH: &str = "9dca666eb54730714630d151";
 async fn start(nodes: u64) -> (Cluster, NamedTempFile) {
     let keys = NamedTempFile::new().unwrap();
     std::fs::write(&keys, OLD_KEY).unwrap();
-    let arguments = [
-        format!("--secret-keys={}", keys.path().display()),
-        "--audit=all".to_owned(),
-    ];
+    let arguments = [format!("--secret-keys={}", keys.path().display()), "--audit=all".to_owned()];
     let cluster = Cluster::start_with(nodes, &arguments).await;
     wait_for_version(&cluster).await;
     (cluster, keys)
@@ -36,10 +33,7 @@ async fn start(nodes: u64) -> (Cluster, NamedTempFile) {
 async fn wait_for_version(cluster: &Cluster) {
     let admin = cluster.client().admin();
     wait_until("the cluster version is set", READY_TIMEOUT, async || {
-        admin
-            .status()
-            .await
-            .is_ok_and(|status| status.cluster_version > 0)
+        admin.status().await.is_ok_and(|status| status.cluster_version > 0)
     })
     .await;
 }
@@ -47,27 +41,16 @@ async fn wait_for_version(cluster: &Cluster) {
 /// Replaces the keys of a single node, and waits until it has loaded them.
 async fn set_keys(cluster: &Cluster, file: &NamedTempFile, keys: &[&str]) {
     let log = cluster.dir().join("node-1.log");
-    let loads = || {
-        std::fs::read_to_string(&log)
-            .unwrap()
-            .matches("loaded secret keys")
-            .count()
-    };
+    let loads = || std::fs::read_to_string(&log).unwrap().matches("loaded secret keys").count();
     let before = loads();
     std::fs::write(file, keys.join("\n")).unwrap();
-    wait_until("the keys are reloaded", READY_TIMEOUT, async || {
-        loads() > before
-    })
-    .await;
+    wait_until("the keys are reloaded", READY_TIMEOUT, async || loads() > before).await;
 }
 
 /// Lists the files that contain a text, except the reader's own.
 fn files_with(dir: &Path, text: &str) -> String {
     let mut grep = std::process::Command::new("grep");
-    let found = grep
-        .args(["-rlaF", "--exclude-dir=reader", text])
-        .arg(dir)
-        .output();
+    let found = grep.args(["-rlaF", "--exclude-dir=reader", text]).arg(dir).output();
     String::from_utf8(found.unwrap().stdout).unwrap()
 }
 
@@ -84,17 +67,10 @@ async fn roll_out(cluster: &Cluster) {
     let mut render = cluster.command("render template out --prefix app/ --on-change true");
     let _instance = render.current_dir(&dir).spawn().unwrap();
     wait_until("the instance reports", READY_TIMEOUT, async || {
-        !cluster
-            .expect(0, "config status app")
-            .await
-            .text()
-            .contains("no instances")
+        !cluster.expect(0, "config status app").await.text().contains("no instances")
     })
     .await;
-    let apply = format!(
-        "config apply app {}/next.yaml --stages 100% --bake 1s",
-        dir.display()
-    );
+    let apply = format!("config apply app {}/next.yaml --stages 100% --bake 1s", dir.display());
     assert!(!cluster.expect(0, &apply).await.text().contains(SECRET));
     assert_eq!(std::fs::read_to_string(dir.join("out")).unwrap(), password);
 }
@@ -103,41 +79,21 @@ async fn roll_out(cluster: &Cluster) {
 #[ignore = "needs curl"]
 async fn a_secret_is_in_no_data_directory_backup_or_log() {
     let (mut cluster, _keys) = start(3).await;
-    run_doc_page(
-        &mut cluster,
-        "reader",
-        include_str!("../../../docs/guide/secrets.md"),
-    )
-    .await;
+    run_doc_page(&mut cluster, "reader", include_str!("../../../docs/guide/secrets.md")).await;
     let (client, dir) = (cluster.client(), cluster.dir().display().to_string());
     cluster.expect(0, "config secret mark vault/").await;
     let schema = br#"{"maxLength": 20}"#;
-    assert_eq!(
-        cluster
-            .run_with_stdin("config schema set vault -", schema)
-            .await
-            .code,
-        0
-    );
+    assert_eq!(cluster.run_with_stdin("config schema set vault -", schema).await.code, 0);
     cluster.expect(0, "range split vault/m").await;
 
-    let options = WatchOptions {
-        previous: true,
-        ..WatchOptions::prefix("vault/a")
-    };
+    let options = WatchOptions { previous: true, ..WatchOptions::prefix("vault/a") };
     let mut watch = client.watch(options).await.unwrap();
     let retried = WriteOptions {
-        request_id: Some(RequestId {
-            client: ClientId(7),
-            sequence: 1,
-        }),
+        request_id: Some(RequestId { client: ClientId(7), sequence: 1 }),
         ..WriteOptions::default()
     };
     for is_retry in [false, true] {
-        let written = client
-            .put_with("vault/a", SECRET, retried.clone())
-            .await
-            .unwrap();
+        let written = client.put_with("vault/a", SECRET, retried.clone()).await.unwrap();
         assert_eq!(written.receipt.replayed, is_retry);
     }
     let txn = Txn::default()
@@ -155,103 +111,50 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
     assert!(by_value.to_string().contains("compare its revision"));
     for node in cluster.ids() {
         let api = Api::of(&mut cluster, node);
-        api.send("PUT /v1/kv/vault/d", &[], SECRET.as_bytes())
+        api.send("PUT /v1/kv/vault/d", &[], SECRET.as_bytes()).await.expect(204);
+        api.send("PUT /v1/kv/vault/e?level=eventual:all", &["Quorate-Context;"], SECRET.as_bytes())
             .await
             .expect(204);
-        api.send(
-            "PUT /v1/kv/vault/e?level=eventual:all",
-            &["Quorate-Context;"],
-            SECRET.as_bytes(),
-        )
-        .await
-        .expect(204);
     }
     let api = Api::of(&mut cluster, 1);
-    let siblings = api
-        .get("/v1/kv/vault/e?level=eventual:all&format=json")
-        .await;
+    let siblings = api.get("/v1/kv/vault/e?level=eventual:all&format=json").await;
     assert_eq!(siblings.expect(200).text().matches(SECRET).count(), 3);
     let sql = "select max(value) from \"default\" where key like 'vault/%'";
-    assert!(
-        cluster
-            .expect(0, &["sql", sql])
-            .await
-            .text()
-            .contains(SECRET)
-    );
-    expect_error(
-        &cluster,
-        &format!("put vault/a {SECRET}-is-too-long"),
-        "schema",
-    )
-    .await;
+    assert!(cluster.expect(0, &["sql", sql]).await.text().contains(SECRET));
+    expect_error(&cluster, &format!("put vault/a {SECRET}-is-too-long"), "schema").await;
     expect_error(&cluster, "index create all --on value", "secret prefix").await;
 
-    client
-        .put("app/db/password", format!("{SECRET}-2"))
-        .await
-        .unwrap();
+    client.put("app/db/password", format!("{SECRET}-2")).await.unwrap();
     for line in [
         &*format!("config diff app {dir}/reader/app.yaml --output json"),
         "config rollback app 1 --secrets --dry-run",
         "config show app --step 1 --layers db",
         "history app/db/password",
     ] {
+        assert!(!cluster.expect(0, line).await.text().contains(SECRET), "{line}");
         assert!(
-            !cluster.expect(0, line).await.text().contains(SECRET),
-            "{line}"
-        );
-        assert!(
-            cluster
-                .expect(0, &format!("{line} --reveal"))
-                .await
-                .text()
-                .contains(SECRET),
+            cluster.expect(0, &format!("{line} --reveal")).await.text().contains(SECRET),
             "{line}"
         );
     }
-    for page in [
-        "keys?prefix=",
-        "key?key=vault/a",
-        "steps?prefix=app",
-        "steps?prefix=app&back=secrets",
-    ] {
+    for page in
+        ["keys?prefix=", "key?key=vault/a", "steps?prefix=app", "steps?prefix=app&back=secrets"]
+    {
         for (query, is_shown) in [("", false), ("&reveal=reveal", true)] {
-            let text = api
-                .get(&format!("/console/data/{page}{query}"))
-                .await
-                .text();
+            let text = api.get(&format!("/console/data/{page}{query}")).await.text();
             assert_eq!(text.contains(SECRET), is_shown, "{page}: {text}");
         }
     }
     roll_out(&cluster).await;
     cluster.expect(0, "config rollback app 1 --secrets").await;
 
-    cluster
-        .expect(0, &format!("backup create {dir}/backup"))
-        .await;
-    cluster
-        .expect(
-            0,
-            &format!("backup restore {dir}/backup --keyspace default=restored"),
-        )
-        .await;
-    assert_eq!(
-        cluster
-            .expect(0, "get app/db/password --keyspace restored")
-            .await
-            .text(),
-        SECRET
-    );
-    cluster
-        .expect(0, &format!("put vault/new {SECRET} --keyspace restored"))
-        .await;
+    cluster.expect(0, &format!("backup create {dir}/backup")).await;
+    cluster.expect(0, &format!("backup restore {dir}/backup --keyspace default=restored")).await;
+    assert_eq!(cluster.expect(0, "get app/db/password --keyspace restored").await.text(), SECRET);
+    cluster.expect(0, &format!("put vault/new {SECRET} --keyspace restored")).await;
     cluster.node(1).terminate().await;
     let control = files_with(cluster.dir(), "db.example");
-    assert!(
-        control.contains("/backup/") && control.contains("/node-1/"),
-        "{control}"
-    );
+    assert!(control.contains("/backup/") && control.contains("/node-1/"), "{control}");
     for text in [SECRET, SECRET_HASH, OLD_KEY] {
         assert_eq!(files_with(cluster.dir(), text), "", "{text}");
     }
@@ -263,20 +166,11 @@ async fn rotation_and_a_missing_key_lose_nothing() {
     let (cluster, keys) = start(1).await;
     let client = cluster.client();
     let config = client.config("app").unwrap().keep_history(2);
-    let lease = client
-        .grant_lease(Duration::from_secs(3600), None)
-        .await
-        .unwrap()
-        .id;
-    cluster
-        .expect(0, &format!("put app/s/leased 1 --lease {lease}"))
-        .await;
+    let lease = client.grant_lease(Duration::from_secs(3600), None).await.unwrap().id;
+    cluster.expect(0, &format!("put app/s/leased 1 --lease {lease}")).await;
     cluster.expect(0, "put app/s/expiring 2 --ttl 1h").await;
     for value in ["before the mark", "collected", SECRET, "latest"] {
-        let plan = config
-            .plan([("s/a".into(), value.into())].into(), false)
-            .await
-            .unwrap();
+        let plan = config.plan([("s/a".into(), value.into())].into(), false).await.unwrap();
         config.apply(&plan, "ann", "").await.unwrap();
         cluster.expect(0, "config secret mark app/s/").await;
     }
@@ -294,32 +188,14 @@ async fn rotation_and_a_missing_key_lose_nothing() {
     set_keys(&cluster, &keys, &[NEW_KEY, OLD_KEY]).await;
     cluster.expect(0, "config secret rewrite").await;
     set_keys(&cluster, &keys, &[NEW_KEY]).await;
-    assert_eq!(
-        client.lease(lease, true).await.unwrap().keys,
-        ["app/s/leased"]
-    );
-    assert!(
-        client
-            .get("app/s/expiring")
-            .await
-            .unwrap()
-            .entry
-            .unwrap()
-            .expires_at
-            .is_some()
-    );
+    assert_eq!(client.lease(lease, true).await.unwrap().keys, ["app/s/leased"]);
+    assert!(client.get("app/s/expiring").await.unwrap().entry.unwrap().expires_at.is_some());
     cluster.expect(0, "config rollback app --secrets").await;
     assert_eq!(files_with(cluster.dir(), SECRET), "");
 
     cluster.expect(0, "config secret unmark app/s/").await;
     set_keys(&cluster, &keys, &[OLD_KEY]).await;
-    assert!(
-        cluster
-            .expect(0, "config show app --step 3")
-            .await
-            .text()
-            .contains(SECRET)
-    );
+    assert!(cluster.expect(0, "config show app --step 3").await.text().contains(SECRET));
 }
 
 #[tokio::test]
@@ -329,49 +205,26 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     wait_for_version(&target).await;
     expect_error(&target, "config secret mark s/", "--secret-keys").await;
     for mode in ["strong", "mixed"] {
-        source
-            .expect(0, &format!("keyspace create {mode} --mode {mode}"))
-            .await;
+        source.expect(0, &format!("keyspace create {mode} --mode {mode}")).await;
         let client = source.client().keyspace(mode).unwrap();
         client.set_secret("s/", true).await.unwrap();
         client.put("s/copied", SECRET).await.unwrap();
         target
-            .expect(
-                0,
-                &format!(
-                    "link create {mode} {} --keyspace {mode}",
-                    source.endpoints()[0]
-                ),
-            )
+            .expect(0, &format!("link create {mode} {} --keyspace {mode}", source.endpoints()[0]))
             .await;
         let list = format!("scan s/ --keys-only --keyspace {mode}");
         let has = async |key: &str| target.expect(0, &list).await.text().contains(key);
-        wait_until("the first copy", READY_TIMEOUT, async || {
-            has("s/copied").await
-        })
-        .await;
+        wait_until("the first copy", READY_TIMEOUT, async || has("s/copied").await).await;
         let mut stored = client.watch_stored(WatchOptions::default()).await.unwrap();
         client.put("s/watched", SECRET).await.unwrap();
-        wait_until("a later change", READY_TIMEOUT, async || {
-            has("s/watched").await
-        })
-        .await;
+        wait_until("a later change", READY_TIMEOUT, async || has("s/watched").await).await;
         // A client cannot make a node decrypt a value from a stolen disk.
         let ciphertext = stored.next().await.unwrap().entry.value;
-        source
-            .client()
-            .put("s/watched", ciphertext)
-            .await
-            .unwrap_err();
+        source.client().put("s/watched", ciphertext).await.unwrap_err();
     }
     // The copy must be consistent first.
     target.wait_for_success("link promote strong").await;
-    expect_error(
-        &target,
-        &format!("put s/new {SECRET} --keyspace strong"),
-        "--secret-keys",
-    )
-    .await;
+    expect_error(&target, &format!("put s/new {SECRET} --keyspace strong"), "--secret-keys").await;
     assert_ne!(files_with(target.dir(), "s/watched"), "");
     for cluster in [source, target] {
         assert_eq!(files_with(cluster.dir(), SECRET), "");

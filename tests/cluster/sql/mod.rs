@@ -12,9 +12,7 @@ use quorate_sql::{Outcome, QueryReceipt, Row, Session, SqlError, Statement};
 use quorate_types::Revision;
 
 fn session(client: &Client) -> Session {
-    Session::new(client.clone(), |text| {
-        text.parse().map(Revision).map_err(|_| text.to_owned())
-    })
+    Session::new(client.clone(), |text| text.parse().map(Revision).map_err(|_| text.to_owned()))
 }
 
 /// Executes one statement and returns its rows and receipt.
@@ -37,9 +35,7 @@ async fn fill(
     client: &Client,
     rows: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
 ) {
-    let puts = rows
-        .into_iter()
-        .map(|(key, value)| Operation::put(key, value));
+    let puts = rows.into_iter().map(|(key, value)| Operation::put(key, value));
     for chunk in puts.collect::<Vec<_>>().chunks(1000) {
         for result in client.batch(chunk.to_vec()).await.unwrap().results {
             result.unwrap();

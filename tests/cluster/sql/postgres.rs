@@ -17,9 +17,7 @@ const PASSWORD: &str = "open-sesame";
 /// Starts a cluster with 2,500 user records, and a listener for PostgreSQL clients.
 async fn start() -> (Cluster, Process, SocketAddr) {
     let cluster = Cluster::start(1).await;
-    cluster
-        .expect(0, "keyspace create users --replication 1")
-        .await;
+    cluster.expect(0, "keyspace create users --replication 1").await;
     let user = |n| {
         let value = format!(
             r#"{{"name": "n{n}", "age": {}, "score": {n}.5, "admin": {}, "tags": [{n}],
@@ -30,11 +28,7 @@ async fn start() -> (Cluster, Process, SocketAddr) {
         );
         (format!("user/{n:04}"), value)
     };
-    fill(
-        &cluster.client().keyspace("users").unwrap(),
-        (0..2500).map(user),
-    )
-    .await;
+    fill(&cluster.client().keyspace("users").unwrap(), (0..2500).map(user)).await;
     listen(cluster).await
 }
 
@@ -55,13 +49,7 @@ async fn psql_lists_tables_and_reads() {
     let psql = async |password: &str, line: &str| {
         let mut psql = Command::new("psql");
         psql.arg(format!("postgresql://anyuser:{password}@{address}/quorate"));
-        psql.args([
-            "--no-psqlrc",
-            "--no-align",
-            "--tuples-only",
-            "--command",
-            line,
-        ]);
+        psql.args(["--no-psqlrc", "--no-align", "--tuples-only", "--command", line]);
         psql.env("PGOPTIONS", "-c quorate.level=bounded:1h");
         run_to_completion(psql, b"").await
     };
@@ -70,21 +58,11 @@ async fn psql_lists_tables_and_reads() {
         (r"\dt+", "public|users|table|quorate"),
         (r"\d users", "score|double precision|||"),
         (r"\l", "quorate|quorate|UTF8"),
-        (
-            "SELECT admin, tags FROM public.users WHERE name ILIKE 'N7'",
-            "t|[7]",
-        ),
-        (
-            "SELECT count(*) FROM users; SHOW receipt",
-            "users|bounded:1h|",
-        ),
+        ("SELECT admin, tags FROM public.users WHERE name ILIKE 'N7'", "t|[7]"),
+        ("SELECT count(*) FROM users; SHOW receipt", "users|bounded:1h|"),
     ] {
         let ran = psql(PASSWORD, line).await;
-        assert!(
-            ran.code == 0 && ran.text().contains(expected),
-            "{line}: {ran:?} {}",
-            ran.text()
-        );
+        assert!(ran.code == 0 && ran.text().contains(expected), "{line}: {ran:?} {}", ran.text());
     }
     let refused = psql("open-sesamE", "SELECT 1").await;
     assert!(refused.stderr.contains("wrong password"), "{refused:?}");
@@ -103,33 +81,21 @@ async fn drivers_and_an_orm_reflect_and_read() {
 async fn run_driver(interpreter: &str, file: &str) {
     let (_cluster, _listener, address) = start().await;
     let mut command = Command::new(interpreter);
-    command.args([
-        &format!("{DIRECTORY}/{file}"),
-        &address.to_string(),
-        PASSWORD,
-    ]);
+    command.args([&format!("{DIRECTORY}/{file}"), &address.to_string(), PASSWORD]);
     expect_success(command).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs java"]
 async fn jdbc_lists_the_catalog_and_binds_parameters() {
-    crate::tools::require(
-        "javac",
-        &["-version"],
-        "a JDK, and PostgreSQL's driver in CLASSPATH",
-    );
+    crate::tools::require("javac", &["-version"], "a JDK, and PostgreSQL's driver in CLASSPATH");
     run_driver("java", "Jdbc.java").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs node"]
 async fn node_postgres_binds_parameters() {
-    crate::tools::require(
-        "node",
-        &["-e", "require('pg')"],
-        "Node.js, and pg in NODE_PATH",
-    );
+    crate::tools::require("node", &["-e", "require('pg')"], "Node.js, and pg in NODE_PATH");
     run_driver("node", "node_postgres.cjs").await;
 }
 
@@ -142,11 +108,8 @@ async fn generated_queries_match_postgresql() {
     command.args(["-B", &format!("{DIRECTORY}/differential.py"), BINARY]);
     command.arg(format!("postgresql://anyuser:{PASSWORD}@{address}/quorate"));
     command.args(
-        [
-            count_from_env("QUORATE_SEED", 1),
-            count_from_env("QUORATE_QUERIES", 5000),
-        ]
-        .map(|it| it.to_string()),
+        [count_from_env("QUORATE_SEED", 1), count_from_env("QUORATE_QUERIES", 5000)]
+            .map(|it| it.to_string()),
     );
     // The script prints its counts, and every query that differs.
     assert!(command.status().await.unwrap().success());

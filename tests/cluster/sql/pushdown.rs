@@ -11,32 +11,18 @@ use super::{fill, run_query, session};
 use crate::harness::{Cluster, count_from_env};
 
 /// Key fragments: wildcards, upper and lower case, digits, and invalid UTF-8.
-const PIECES: [&[u8]; 10] = [
-    b"a",
-    b"A",
-    b"b",
-    b"/",
-    b"%",
-    b"0",
-    b"5",
-    b"\0",
-    "é".as_bytes(),
-    b"\xff",
-];
+const PIECES: [&[u8]; 10] =
+    [b"a", b"A", b"b", b"/", b"%", b"0", b"5", b"\0", "é".as_bytes(), b"\xff"];
 const KEY_MAX_PIECES: u64 = 4;
 /// Possible field values, as JSON.
-const FIELDS: [&str; 9] = [
-    "0", "5", "5.0", "-0.0", "\"5\"", "\"05\"", "\"a\"", "\"a/b\"", "null",
-];
+const FIELDS: [&str; 9] = ["0", "5", "5.0", "-0.0", "\"5\"", "\"05\"", "\"a\"", "\"a/b\"", "null"];
 
 fn pick<T: Copy>(rng: &mut SeededRng, from: &[T]) -> T {
     from[usize::try_from(rng.below(from.len() as u64)).unwrap()]
 }
 
 fn key(rng: &mut SeededRng, pieces_max: u64) -> Vec<u8> {
-    (0..=rng.below(pieces_max))
-        .flat_map(|_| pick(rng, &PIECES).to_vec())
-        .collect()
+    (0..=rng.below(pieces_max)).flat_map(|_| pick(rng, &PIECES).to_vec()).collect()
 }
 
 fn condition(rng: &mut SeededRng, depth: u32) -> String {
@@ -45,18 +31,14 @@ fn condition(rng: &mut SeededRng, depth: u32) -> String {
         format!("CAST(x'{}' AS TEXT)", &hex[2..])
     };
     let operator = pick(rng, &["=", "<", "<=", ">", ">=", "<>"]);
-    let pattern: String = (0..3)
-        .map(|_| pick(rng, &["a", "A", "5", "é", "/", "%", "_", "*", "?"]))
-        .collect();
+    let pattern: String =
+        (0..3).map(|_| pick(rng, &["a", "A", "5", "é", "/", "%", "_", "*", "?"])).collect();
     let constant = ["5", "5.0", "0", "'5'", "'a'", "'05'", "NULL", "x'61'"];
     if rng.percent(25) {
         return match rng.below(4) {
             0 => format!("t.f LIKE '{pattern}%'"),
             1 => format!("t.n IN (3, '4', {})", pick(rng, &constant)),
-            2 => format!(
-                "t.n {operator} {}",
-                pick(rng, &constant).replace("'a'", "'4'")
-            ),
+            2 => format!("t.n {operator} {}", pick(rng, &constant).replace("'a'", "'4'")),
             _ => format!("t.f {operator} {}", pick(rng, &constant)),
         };
     }
@@ -71,16 +53,8 @@ fn condition(rng: &mut SeededRng, depth: u32) -> String {
         ),
         6 => format!("t.n {operator} {}", rng.below(60)),
         7 => format!("t.key BETWEEN {} AND {}", text(rng), text(rng)),
-        8 => format!(
-            "({} OR {})",
-            condition(rng, depth + 1),
-            condition(rng, depth + 1)
-        ),
-        _ => format!(
-            "{} AND {}",
-            condition(rng, depth + 1),
-            condition(rng, depth + 1)
-        ),
+        8 => format!("({} OR {})", condition(rng, depth + 1), condition(rng, depth + 1)),
+        _ => format!("{} AND {}", condition(rng, depth + 1), condition(rng, depth + 1)),
     }
 }
 
@@ -88,20 +62,11 @@ fn query(rng: &mut SeededRng) -> String {
     let (condition, order) = (condition(rng, 0), pick(rng, &["", "DESC"]));
     let on = pick(
         rng,
-        &[
-            "u.key = t.f",
-            "u.key = t.n",
-            "u.n = t.f",
-            "u.f = t.n",
-            "u.f = t.f",
-            "u.key = t.key",
-        ],
+        &["u.key = t.f", "u.key = t.n", "u.n = t.f", "u.f = t.n", "u.f = t.f", "u.key = t.key"],
     );
     let prefix = pick(rng, &["", "a", "é", "5/"]);
-    let (summed, group) = (
-        pick(rng, &["n", "iif(f LIKE 'a%', NULL, f)"]),
-        pick(rng, &["n % 7", "n", "typeof(f)"]),
-    );
+    let (summed, group) =
+        (pick(rng, &["n", "iif(f LIKE 'a%', NULL, f)"]), pick(rng, &["n % 7", "n", "typeof(f)"]));
     match rng.below(12) {
         8 => format!(
             "SELECT {group}, count(*), count(f), sum({summed}), avg(n), min(n), max(n) FROM t \
@@ -148,9 +113,7 @@ fn plain_rows(plain: &Connection, query: &str) -> Vec<Row> {
     let mut statement = plain.prepare(query).unwrap();
     let width = statement.column_count();
     let rows = statement.query_map([], |row| {
-        (0..width)
-            .map(|column| row.get_ref(column).map(Cell::from))
-            .collect()
+        (0..width).map(|column| row.get_ref(column).map(Cell::from)).collect()
     });
     rows.unwrap().map(Result::unwrap).collect()
 }
@@ -163,22 +126,13 @@ async fn random_queries_match_plain_sqlite_table() {
     let mut rng = SeededRng::new(1);
     let row = |_| {
         let (n, f) = (rng.below(60), pick(&mut rng, &FIELDS));
-        (
-            key(&mut rng, KEY_MAX_PIECES),
-            format!(r#"{{"n": {n}, "f": {f}}}"#),
-        )
+        (key(&mut rng, KEY_MAX_PIECES), format!(r#"{{"n": {n}, "f": {f}}}"#))
     };
     let rows: BTreeMap<_, _> = (0..1500).map(row).collect();
     let plain = plain_table(&rows);
-    let shapes = [
-        "--mode strong",
-        "--partitioning hash(3) --key-max-bytes 8",
-        "--mode eventual",
-    ];
+    let shapes = ["--mode strong", "--partitioning hash(3) --key-max-bytes 8", "--mode eventual"];
     for shape in shapes {
-        cluster
-            .expect(0, &format!("keyspace create t --replication 1 {shape}"))
-            .await;
+        cluster.expect(0, &format!("keyspace create t --replication 1 {shape}")).await;
         let table = client.keyspace("t").unwrap();
         for (key, value) in &rows {
             table.put(key.clone(), value.clone()).await.unwrap();
@@ -190,12 +144,8 @@ async fn random_queries_match_plain_sqlite_table() {
         let queries = count_from_env("QUORATE_QUERIES", 100);
         for number in 0..queries {
             if number == queries / 3 {
-                cluster
-                    .expect(0, "index create by-n --keyspace t --on $.n")
-                    .await;
-                cluster
-                    .expect(0, "index create by-f --keyspace t --on $.f")
-                    .await;
+                cluster.expect(0, "index create by-n --keyspace t --on $.n").await;
+                cluster.expect(0, "index create by-f --keyspace t --on $.f").await;
                 session = super::session(&client);
             }
             let query = query(&mut rng);
@@ -204,10 +154,7 @@ async fn random_queries_match_plain_sqlite_table() {
             assert!(found == plain_rows(&plain, &query), "{shape}: {query}");
             multi_row_results += usize::from(found.len() > 1);
         }
-        assert!(
-            multi_row_results > queries / 8,
-            "only {multi_row_results} queries found rows"
-        );
+        assert!(multi_row_results > queries / 8, "only {multi_row_results} queries found rows");
         cluster.expect(0, "keyspace drop t --yes").await;
     }
 }
@@ -228,43 +175,15 @@ async fn a_query_reads_no_more_than_it_needs() {
         ("SELECT sum(n) FROM default WHERE m > -3", 3, 4, 1),
         ("SELECT max(n) FROM default", 2999, 3, 3),
         ("SELECT n FROM default WHERE key = 'k/0007'", 7, 1, 1),
-        (
-            "SELECT count(*) FROM default WHERE key LIKE 'k/12%'",
-            100,
-            100,
-            1,
-        ),
-        (
-            "SELECT sum(n) FROM default WHERE key IN ('k/0001', 'k/2000')",
-            2001,
-            2,
-            3,
-        ),
-        (
-            "SELECT n FROM default WHERE key < 'l' ORDER BY key DESC LIMIT 1",
-            2999,
-            128,
-            1,
-        ),
-        (
-            "SELECT count(*) FROM default a JOIN default b ON b.n = a.n + 1",
-            2999,
-            9100,
-            14,
-        ),
-        (
-            "SELECT count(b.n) FROM default a LEFT JOIN default b ON b.key = a.key",
-            3000,
-            6600,
-            520,
-        ),
+        ("SELECT count(*) FROM default WHERE key LIKE 'k/12%'", 100, 100, 1),
+        ("SELECT sum(n) FROM default WHERE key IN ('k/0001', 'k/2000')", 2001, 2, 3),
+        ("SELECT n FROM default WHERE key < 'l' ORDER BY key DESC LIMIT 1", 2999, 128, 1),
+        ("SELECT count(*) FROM default a JOIN default b ON b.n = a.n + 1", 2999, 9100, 14),
+        ("SELECT count(b.n) FROM default a LEFT JOIN default b ON b.key = a.key", 3000, 6600, 520),
     ] {
         let (rows, receipt) = run_query(&mut session, query).await.unwrap();
         assert_eq!(rows, [[Cell::Integer(expected)]], "{query}");
         let read = &receipt.reads[0];
-        assert!(
-            read.rows <= rows_max && read.requests <= requests_max,
-            "{query}: {receipt}"
-        );
+        assert!(read.rows <= rows_max && read.requests <= requests_max, "{query}: {receipt}");
     }
 }

@@ -12,9 +12,7 @@ const QUERIES: usize = 25;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
     let cluster = Cluster::start(3).await;
-    cluster
-        .expect(0, "keyspace create bank --mode strong")
-        .await;
+    cluster.expect(0, "keyspace create bank --mode strong").await;
     cluster.expect(0, "range split 200 --keyspace bank").await;
     let client = cluster.client();
     let bank = client.keyspace("bank").unwrap();
@@ -27,10 +25,7 @@ async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
                 Operation::put("100", format!("-{step}")),
                 Operation::put("399", format!("{step}")),
             ];
-            let transfer = Txn {
-                then,
-                ..Txn::default()
-            };
+            let transfer = Txn { then, ..Txn::default() };
             bank.txn(transfer, WriteOptions::default()).await.unwrap();
             client.put("step", step.to_string()).await.unwrap();
         }
@@ -62,9 +57,7 @@ async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_sees_later_writes_in_another_range_or_keyspace() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .expect(0, "keyspace create links --mode strong --replication 1")
-        .await;
+    cluster.expect(0, "keyspace create links --mode strong --replication 1").await;
     cluster.expect(0, "range split m --keyspace links").await;
     let client = cluster.client();
     let links = client.keyspace("links").unwrap();
@@ -75,13 +68,9 @@ async fn join_sees_later_writes_in_another_range_or_keyspace() {
         let join = format!(
             "SELECT b.value FROM links a JOIN {table} b ON b.key = a.value WHERE a.key = 'a'"
         );
-        assert_eq!(
-            run_query(&mut session, &join).await.unwrap().0,
-            [[Cell::from("late")]]
-        );
-        let (rows, receipt) = run_query(&mut session, &format!("/*+ at({}) */ {join}", before.0))
-            .await
-            .unwrap();
+        assert_eq!(run_query(&mut session, &join).await.unwrap().0, [[Cell::from("late")]]);
+        let (rows, receipt) =
+            run_query(&mut session, &format!("/*+ at({}) */ {join}", before.0)).await.unwrap();
         assert_eq!((rows.len(), receipt.revision()), (0, Some(before)));
     }
 }
@@ -102,9 +91,7 @@ async fn query_without_majority_fails_or_reports_fallback_level() {
         ("linearizable@100ms > stale", "stale", true),
         ("linearizable@100ms > eventual:one", "eventual:one", false),
     ] {
-        run_query(&mut session, &format!("SET level = '{ladder}'"))
-            .await
-            .unwrap();
+        run_query(&mut session, &format!("SET level = '{ladder}'")).await.unwrap();
         let query = async || run_query(&mut session, count).await;
         let (rows, receipt) = retry("the remaining node", READY_TIMEOUT, query).await;
         assert_eq!(rows, [[Cell::Integer(300)]]);

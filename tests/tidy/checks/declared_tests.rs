@@ -30,10 +30,7 @@ fn undeclared(manifest: &toml::Table, main: &str, paths: &[String]) -> BTreeSet<
         declared.extend(modules.map(|item| item[1].text.to_owned()));
     }
     let sources = paths.iter().filter(|path| path.ends_with(".rs"));
-    sources
-        .map(|path| entry(path))
-        .filter(|name| !declared.contains(name))
-        .collect()
+    sources.map(|path| entry(path)).filter(|name| !declared.contains(name)).collect()
 }
 
 #[test]
@@ -61,15 +58,7 @@ fn every_test_file_is_declared() {
 #[test]
 fn undeclared_files_and_directories_are_rejected() {
     let manifest = "test = [{ name = 'all', path = 'tests/main.rs' }, { name = 'own' }]";
-    let paths = [
-        "main.rs",
-        "own.rs",
-        "a.rs",
-        "b.rs",
-        "c/mod.rs",
-        "data/x.bin",
-    ]
-    .map(String::from);
+    let paths = ["main.rs", "own.rs", "a.rs", "b.rs", "c/mod.rs", "data/x.bin"].map(String::from);
     let found = undeclared(&manifest.parse().unwrap(), "mod a;\n// mod b;", &paths);
     assert_eq!(Vec::from_iter(found), ["b", "c"]);
     let without_targets = undeclared(&toml::Table::new(), "mod a;", &paths);

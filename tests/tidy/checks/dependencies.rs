@@ -14,23 +14,9 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
     ("quorate-proto", &["quorate-types"]),
     ("quorate-storage", &["quorate-platform", "quorate-types"]),
     ("quorate-tls", &["quorate-types"]),
-    (
-        "quorate-cluster",
-        &["quorate-types", "quorate-proto", "quorate-tls"],
-    ),
-    (
-        "quorate-raft",
-        &[
-            "quorate-types",
-            "quorate-proto",
-            "quorate-storage",
-            "quorate-cluster",
-        ],
-    ),
-    (
-        "quorate-eventual",
-        &["quorate-types", "quorate-proto", "quorate-storage"],
-    ),
+    ("quorate-cluster", &["quorate-types", "quorate-proto", "quorate-tls"]),
+    ("quorate-raft", &["quorate-types", "quorate-proto", "quorate-storage", "quorate-cluster"]),
+    ("quorate-eventual", &["quorate-types", "quorate-proto", "quorate-storage"]),
     (
         "quorate-gateway",
         &[
@@ -76,13 +62,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
     ),
     (
         "quorate-client",
-        &[
-            "quorate-platform",
-            "quorate-types",
-            "quorate-documents",
-            "quorate-proto",
-            "quorate-tls",
-        ],
+        &["quorate-platform", "quorate-types", "quorate-documents", "quorate-proto", "quorate-tls"],
     ),
     (
         "quorate-backup",
@@ -98,34 +78,15 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
             "quorate-tls",
         ],
     ),
-    (
-        "quorate-sql",
-        &["quorate-types", "quorate-proto", "quorate-client"],
-    ),
+    ("quorate-sql", &["quorate-types", "quorate-proto", "quorate-client"]),
     (
         "quorate-transfer",
-        &[
-            "quorate-types",
-            "quorate-documents",
-            "quorate-cluster",
-            "quorate-client",
-        ],
+        &["quorate-types", "quorate-documents", "quorate-cluster", "quorate-client"],
     ),
     ("quorate-bench", &["quorate-types", "quorate-client"]),
     ("quorate-jepsen", &[]),
-    (
-        "quorate-levels",
-        &["quorate-types", "quorate-client", "quorate-jepsen"],
-    ),
-    (
-        "quorate-workloads",
-        &[
-            "quorate-types",
-            "quorate-proto",
-            "quorate-client",
-            "quorate-jepsen",
-        ],
-    ),
+    ("quorate-levels", &["quorate-types", "quorate-client", "quorate-jepsen"]),
+    ("quorate-workloads", &["quorate-types", "quorate-proto", "quorate-client", "quorate-jepsen"]),
     (
         "quorate-lab",
         &[
@@ -184,24 +145,12 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
 
 /// Libraries that only some workspace crates may depend on, and why.
 const CONFINED: [(&str, &[&str], &str); 6] = [
-    (
-        "jsonschema",
-        &["quorate-schema"],
-        "its generic code is compiled where it is used",
-    ),
+    ("jsonschema", &["quorate-schema"], "its generic code is compiled where it is used"),
     ("openraft", &["quorate-raft"], "consensus is behind `raft`"),
-    (
-        "openraft-rt-tokio",
-        &["quorate-raft"],
-        "consensus is behind `raft`",
-    ),
+    ("openraft-rt-tokio", &["quorate-raft"], "consensus is behind `raft`"),
     ("redb", &["quorate-storage"], "files are behind `storage`"),
     ("rustls", &["quorate-tls"], "TLS is behind `tls`"),
-    (
-        "rand",
-        &["quorate-cluster", "quorate-raft"],
-        "randomness is behind `cluster::environment`",
-    ),
+    ("rand", &["quorate-cluster", "quorate-raft"], "randomness is behind `cluster::environment`"),
 ];
 
 #[test]
@@ -244,10 +193,7 @@ fn linux_is_named_in_one_crate() {
             found.extend(used.map(|name| format!("{path}: {name}")));
         }
     }
-    report(
-        "move this to `quorate-platform`, and give it a fallback",
-        found,
-    );
+    report("move this to `quorate-platform`, and give it a fallback", found);
 }
 
 #[test]
@@ -256,12 +202,10 @@ fn dependencies_point_one_way() {
     let ours: BTreeSet<&str> = MAY_DEPEND_ON.iter().map(|(name, _)| *name).collect();
     let mut offenders = Vec::new();
     for (name, may) in MAY_DEPEND_ON {
-        let depends = manifests
-            .get(name)
-            .unwrap_or_else(|| panic!("the workspace has no package {name}"));
-        let forbidden = depends
-            .iter()
-            .filter(|to| ours.contains(to.as_str()) && !may.contains(&to.as_str()));
+        let depends =
+            manifests.get(name).unwrap_or_else(|| panic!("the workspace has no package {name}"));
+        let forbidden =
+            depends.iter().filter(|to| ours.contains(to.as_str()) && !may.contains(&to.as_str()));
         offenders.extend(forbidden.map(|to| format!("{name} -> {to}")));
     }
     report(
@@ -287,9 +231,7 @@ fn libraries_stay_behind_their_crate() {
 fn every_member_takes_the_workspace_lints() {
     let without = manifest_paths().filter_map(|path| {
         let manifest = manifest(&path);
-        let takes = manifest
-            .get("lints")
-            .and_then(|lints| lints.get("workspace"));
+        let takes = manifest.get("lints").and_then(|lints| lints.get("workspace"));
         (takes.and_then(toml::Value::as_bool) != Some(true)).then(|| relative(&path))
     });
     report("add `[lints]` with `workspace = true`", without);

@@ -25,9 +25,7 @@ fn broken_references(path: &str, text: &str, paths: &[String]) -> Vec<(usize, St
 
 /// The relative targets of inline links and link definitions.
 fn link_targets(line: &str) -> impl Iterator<Item = &str> {
-    let definition = line
-        .strip_prefix('[')
-        .and_then(|rest| rest.split_once("]: "));
+    let definition = line.strip_prefix('[').and_then(|rest| rest.split_once("]: "));
     let prose = line.split('`').step_by(2);
     prose
         .flat_map(|part| part.split("](").skip(1))
@@ -71,9 +69,7 @@ fn source_names(line: &str) -> impl Iterator<Item = &str> {
 fn source_exists(name: &str, paths: &[String]) -> bool {
     let name = name.trim_start_matches("../").trim_start_matches("./");
     let suffix = format!("/{name}");
-    paths
-        .iter()
-        .any(|path| path == name || path.ends_with(&suffix))
+    paths.iter().any(|path| path == name || path.ends_with(&suffix))
 }
 
 #[test]
@@ -98,12 +94,7 @@ fn missing_files_and_broken_links_are_rejected() {
                 [e]: gone.md\n\
                 ```\n`example.rs`\n```";
     let broken = broken_references("docs/a.md", text, &paths);
-    let expected = [
-        (2, "README.md"),
-        (2, "og.rs"),
-        (2, "node/log.rs"),
-        (3, "gone.md"),
-    ];
+    let expected = [(2, "README.md"), (2, "og.rs"), (2, "node/log.rs"), (3, "gone.md")];
     assert_eq!(broken, expected.map(|(line, name)| (line, name.to_owned())));
 }
 

@@ -12,10 +12,7 @@ use crate::tokens::{Token, group_length, starts_with, tokenize};
 const LAYERS: [(&str, &[&str]); 4] = [
     ("raft", &["machine", "consensus", "group", "node"]),
     ("crates/cluster", &["catalog", "transport"]),
-    (
-        "eventual",
-        &["replica", "coordinator", "mixed", "anti_entropy"],
-    ),
+    ("eventual", &["replica", "coordinator", "mixed", "anti_entropy"]),
     (
         "gateway",
         &[
@@ -50,9 +47,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
 /// The module path of a file, given relative to `src/`.
 fn module_path(file: &str) -> Vec<&str> {
     let parts = file.trim_end_matches(".rs").split('/');
-    parts
-        .filter(|part| !["mod", "lib"].contains(part))
-        .collect()
+    parts.filter(|part| !["mod", "lib"].contains(part)).collect()
 }
 
 /// Separates a file into its non-test tokens and the names of its `#[cfg(test)]` modules.
@@ -117,9 +112,7 @@ fn reexports(lib: &str) -> BTreeMap<&str, &str> {
     for statement in tokens.split(|token| token.text == ";") {
         let texts = statement.iter().map(|token| token.text);
         let path = texts.skip_while(|text| *text != "use").skip(1);
-        let path: Vec<&str> = path
-            .filter(|text| !["crate", "self"].contains(text))
-            .collect();
+        let path: Vec<&str> = path.filter(|text| !["crate", "self"].contains(text)).collect();
         let Some(&module) = path.iter().find(|text| **text != "::") else {
             continue;
         };
@@ -145,20 +138,13 @@ fn violations(order: &[&str], files: &BTreeMap<String, String>) -> Vec<String> {
     let mut found = Vec::new();
     for (file, module, code) in sources {
         let is_test = test_modules.iter().any(|test| module.starts_with(test));
-        let Some(own) = module
-            .first()
-            .and_then(|top| rank(top))
-            .filter(|_| !is_test)
-        else {
+        let Some(own) = module.first().and_then(|top| rank(top)).filter(|_| !is_test) else {
             continue;
         };
         for Token { text, line } in root_references(&code, module.len()) {
             let used = rank(text).or_else(|| rank(reexports.get(text)?));
             if let Some(used) = used.filter(|used| *used > own) {
-                found.push(format!(
-                    "{file}:{line}: {} uses {}",
-                    order[own], order[used]
-                ));
+                found.push(format!("{file}:{line}: {} uses {}", order[own], order[used]));
             }
         }
     }

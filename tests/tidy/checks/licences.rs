@@ -41,10 +41,7 @@ fn every_dependency_has_a_permissive_licence() {
     assert!(output.status.success(), "cargo metadata failed: {stderr}");
     let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
     let packages = metadata["packages"].as_array().unwrap();
-    assert!(
-        packages.len() > manifest_paths().count(),
-        "no dependencies seen"
-    );
+    assert!(packages.len() > manifest_paths().count(), "no dependencies seen");
     let refused = packages.iter().filter_map(|package| {
         let licence = package["license"].as_str().unwrap_or("none");
         (!is_permitted(licence)).then(|| format!("{}: {licence}", package["name"]))
@@ -75,8 +72,6 @@ fn is_permitted(expression: &str) -> bool {
     let all_of = expression.replace('/', " OR ");
     all_of.split(" AND ").all(|part| {
         let any_of = part.trim().trim_start_matches('(').trim_end_matches(')');
-        any_of
-            .split(" OR ")
-            .any(|licence| LICENCES.contains(&licence.trim()))
+        any_of.split(" OR ").any(|licence| LICENCES.contains(&licence.trim()))
     })
 }

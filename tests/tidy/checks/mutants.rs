@@ -36,31 +36,20 @@ fn test_identifiers<'a>(path: &str, text: &'a str) -> Vec<&'a str> {
 #[test]
 fn every_planted_bug_has_a_test() {
     let runner = read("tests/mutants/run");
-    let not_in_lab = runner
-        .lines()
-        .find(|line| line.starts_with("NOT_IN_LAB = "))
-        .unwrap();
+    let not_in_lab = runner.lines().find(|line| line.starts_with("NOT_IN_LAB = ")).unwrap();
     // The next test checks that these have cells.
-    let in_lab = planted()
-        .into_iter()
-        .filter(|(name, _)| !not_in_lab.contains(&format!("{name:?}")));
+    let in_lab =
+        planted().into_iter().filter(|(name, _)| !not_in_lab.contains(&format!("{name:?}")));
     let mut tested: BTreeSet<String> = in_lab.map(|(_, variant)| variant).collect();
     // The models in `crates/types/tests` have bugs of their own, some with the same names.
     for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("crates/types/tests/")) {
-        tested.extend(
-            test_identifiers(&path, &text)
-                .into_iter()
-                .map(str::to_owned),
-        );
+        tested.extend(test_identifiers(&path, &text).into_iter().map(str::to_owned));
     }
 
     let source = read("crates/types/src/planted.rs");
     let (_, body) = source.split_once("pub enum Bug {").unwrap();
     let tokens = tokenize(body.split_once("\n}").unwrap().0);
-    let variants = tokens
-        .iter()
-        .map(|token| token.text)
-        .filter(|text| *text != ",");
+    let variants = tokens.iter().map(|token| token.text).filter(|text| *text != ",");
     let untested = BTreeSet::from_iter(variants.filter(|variant| !tested.contains(*variant)));
     assert_eq!(
         untested,
@@ -81,10 +70,8 @@ fn only_test_code_counts_as_a_test() {
 fn every_planted_bug_has_cells() {
     let cells = read("tests/mutants/cells.txt");
     let lines = cells.lines().map(|line| line.split('#').next().unwrap());
-    let named: BTreeSet<String> = lines
-        .filter_map(|line| line.split_whitespace().next())
-        .map(str::to_owned)
-        .collect();
+    let named: BTreeSet<String> =
+        lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
     assert_eq!(named, planted().into_keys().collect());
 }
 
@@ -116,10 +103,7 @@ fn the_runner_names_existing_paths() {
         .lines()
         .filter_map(|line| line.split('"').nth(1))
         .filter(|prefix| !paths.iter().any(|path| path.starts_with(prefix)));
-    report(
-        "update `NEAR` in tests/mutants/run",
-        stale.map(str::to_owned),
-    );
+    report("update `NEAR` in tests/mutants/run", stale.map(str::to_owned));
 }
 
 #[test]

@@ -10,11 +10,7 @@ const TEXT_MAX_BYTES: u64 = 4 << 20;
 /// Fails with `advice` and the list of offenders, if there are any.
 pub fn report(advice: &str, offenders: impl IntoIterator<Item = String>) {
     let offenders: Vec<String> = offenders.into_iter().collect();
-    assert!(
-        offenders.is_empty(),
-        "{advice}:\n  {}",
-        offenders.join("\n  ")
-    );
+    assert!(offenders.is_empty(), "{advice}:\n  {}", offenders.join("\n  "));
 }
 
 /// `path:line: text` of all lines that offend.
@@ -89,8 +85,7 @@ pub fn manifest_paths() -> impl Iterator<Item = PathBuf> {
         .map(|member| member.as_str().unwrap().to_string())
         .chain([String::new()])
         .collect();
-    dirs.into_iter()
-        .map(|dir| root().join(dir).join("Cargo.toml"))
+    dirs.into_iter().map(|dir| root().join(dir).join("Cargo.toml"))
 }
 
 /// Parses a manifest.

@@ -23,20 +23,13 @@ fn no_source_file_is_too_long() {
         let lines = text.lines().count();
         (lines > FILE_MAX_LINES).then(|| format!("{path}: {lines} lines"))
     });
-    report(
-        &format!("split the file: the cap is {FILE_MAX_LINES} lines"),
-        long,
-    );
+    report(&format!("split the file: the cap is {FILE_MAX_LINES} lines"), long);
 }
 
 #[test]
 fn deferred_work_has_an_issue() {
     // Spelled in parts, so that this file passes.
-    let marks = [
-        concat!("TO", "DO"),
-        concat!("FIX", "ME"),
-        concat!("XX", "X"),
-    ];
+    let marks = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     report(
         "add the issue number, as in `(#12)`, or do it now",
         lines_of(rust_files(), |line| {
@@ -87,9 +80,7 @@ fn integers_of_time_name_their_unit() {
             let Some((name, rest)) = rest.split_once(": ") else {
                 return false;
             };
-            let is_integer = words(rest)
-                .next()
-                .is_some_and(|word| integers.contains(&word));
+            let is_integer = words(rest).next().is_some_and(|word| integers.contains(&word));
             let parts: BTreeSet<&str> = name.split('_').collect();
             is_integer
                 && kinds.iter().any(|kind| parts.contains(kind))

@@ -82,9 +82,6 @@ fn literals_are_single_tokens_and_comments_are_dropped() {
     let source = "a::b // c\n/* d */ '\"' '\\'' &'e \"f\\\"}\" r#\"g\"h\"#";
     let tokens = tokenize(source);
     let texts: Vec<&str> = tokens.iter().map(|token| token.text).collect();
-    assert_eq!(
-        texts.join(" "),
-        r##"a :: b '"' '\'' & ' e "f\"}" r#"g"h"#"##
-    );
+    assert_eq!(texts.join(" "), r##"a :: b '"' '\'' & ' e "f\"}" r#"g"h"#"##);
     assert_eq!(tokens[3].line, 2);
 }

@@ -30,14 +30,7 @@ const FORBIDDEN: [(&str, &str); 19] = [
 /// Documents may also quote these names in a code span.
 const KEPT: [(&str, &[&str]); 9] = [
     // Public items of the client crate.
-    (
-        "Upkeep",
-        &[
-            "client/",
-            "jepsen/lab/src/run.rs",
-            "crates/cli/src/cli/cluster/keyspace.rs",
-        ],
-    ),
+    ("Upkeep", &["client/", "jepsen/lab/src/run.rs", "crates/cli/src/cli/cluster/keyspace.rs"]),
     ("patience", &["client/", "crates/server/src/links/side.rs"]),
     // Names in `log.proto`.
     ("Heir", &["proto/", "raft/src/"]),
@@ -118,10 +111,7 @@ fn violations(path: &str, text: &str) -> Vec<String> {
         for window in words.windows(parts.len()) {
             let mut pairs = window.iter().zip(&parts);
             if pairs.all(|((word, _), part)| matches!(word.strip_prefix(part), Some("" | "s"))) {
-                found.push(format!(
-                    "{path}:{}: \"{term}\": use {replacement}",
-                    window[0].1
-                ));
+                found.push(format!("{path}:{}: \"{term}\": use {replacement}", window[0].1));
             }
         }
     }
@@ -130,9 +120,8 @@ fn violations(path: &str, text: &str) -> Vec<String> {
 
 /// Whether `.gitattributes` marks a file as generated. Supports wildcards within a pattern.
 fn is_generated(path: &str, attributes: &str) -> bool {
-    let mut patterns = attributes
-        .lines()
-        .filter_map(|line| line.strip_suffix(" linguist-generated"));
+    let mut patterns =
+        attributes.lines().filter_map(|line| line.strip_suffix(" linguist-generated"));
     patterns.any(|pattern| {
         let mut parts = pattern.split('*');
         let rest = path.strip_prefix(parts.next().unwrap());
@@ -175,10 +164,7 @@ fn exemptions_apply_only_where_listed() {
     assert_eq!(violations("raft/src/lib.rs", "pub struct Upkeep;").len(), 1);
     assert_eq!(violations("a.md", "`patience` is the patience").len(), 1);
     let guide = "## Vocabulary\n| heir | successor |\n\nRoll the dice.";
-    assert_eq!(
-        violations("CONTRIBUTING.md", guide),
-        ["CONTRIBUTING.md:4: \"dice\": use RNG"]
-    );
+    assert_eq!(violations("CONTRIBUTING.md", guide), ["CONTRIBUTING.md:4: \"dice\": use RNG"]);
     let attributes = "a/*_pb2.py* linguist-generated";
     assert!(is_generated("a/kv_pb2.pyi", attributes) && !is_generated("a/kv.py", attributes));
 }

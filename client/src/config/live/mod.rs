@@ -97,15 +97,8 @@ impl Client {
         cache_dir: Option<PathBuf>,
         ladder: CachedLadder,
     ) -> Result<LiveConfig, CachedError> {
-        let prefix = ConfigPrefix::new(prefix)
-            .map_err(ClientError::from)?
-            .key(b"");
-        let cached = self
-            .cached(CachedOptions {
-                prefix,
-                folder: cache_dir,
-            })
-            .await?;
+        let prefix = ConfigPrefix::new(prefix).map_err(ClientError::from)?.key(b"");
+        let cached = self.cached(CachedOptions { prefix, folder: cache_dir }).await?;
         let name = cached.prefix().escape_ascii().to_string();
         let live = Startup::read(cached, ladder, |_| ()).await?.follow(false);
         if live.delivered.is_empty() {
@@ -120,21 +113,12 @@ impl Client {
 impl Cached {
     /// Converts the result of a read to values by relative key, omitting Quorate's reserved keys.
     pub fn config_values(&self, state: CachedState) -> ConfigValues {
-        self.relative_values(
-            state
-                .entries
-                .into_iter()
-                .map(|(key, entry)| (key, entry.value)),
-        )
+        self.relative_values(state.entries.into_iter().map(|(key, entry)| (key, entry.value)))
     }
 
     fn relative_values(&self, entries: impl Iterator<Item = (Bytes, Bytes)>) -> ConfigValues {
         let entries = entries.filter(|(key, _)| !key.starts_with(RESERVED.as_bytes()));
-        Arc::new(
-            entries
-                .map(|(key, value)| (key.slice(self.prefix().len()..), value))
-                .collect(),
-        )
+        Arc::new(entries.map(|(key, value)| (key.slice(self.prefix().len()..), value)).collect())
     }
 }
 
@@ -143,15 +127,8 @@ impl LiveConfig {
     /// a bundle, the instance does not report.
     pub fn start(cached: Cached, ladder: CachedLadder, first: ConfigValues) -> Self {
         cached.use_for_instance();
-        let applied = Version {
-            values: first,
-            snapshot: cached.snapshot(),
-        };
-        Self::spawn(
-            cached,
-            ladder,
-            InstanceState::new(Versions::new(applied, None), false),
-        )
+        let applied = Version { values: first, snapshot: cached.snapshot() };
+        Self::spawn(cached, ladder, InstanceState::new(Versions::new(applied, None), false))
     }
 
     fn spawn(mut cached: Cached, ladder: CachedLadder, state: InstanceState) -> Self {
@@ -176,21 +153,13 @@ impl LiveConfig {
         cached.follow();
         let mut tasks = JoinSet::new();
         if let Some(bundle) = &shared.bundle {
-            tasks.spawn(reporter::run(
-                Arc::clone(&shared),
-                bundle.instance_key(&shared.name),
-            ));
+            tasks.spawn(reporter::run(Arc::clone(&shared), bundle.instance_key(&shared.name)));
         }
         tasks.spawn(refresh::run(Arc::clone(&shared), cached, ladder));
         if shared.copy.is_some() {
             tasks.spawn(saver::run(Arc::clone(&shared)));
         }
-        Self {
-            shared,
-            delivered: first,
-            warnings,
-            tasks,
-        }
+        Self { shared, delivered: first, warnings, tasks }
     }
 
     /// The name under which this instance reports. It is unique to this value.
@@ -222,17 +191,13 @@ impl LiveConfig {
     ///
     /// The reason is stored unencrypted, truncated to 200 characters.
     pub fn report(&self, values: &ConfigValues, health: Result<(), &str>) {
-        self.shared
-            .state
-            .send_modify(|state| state.record_health(values, health));
+        self.shared.state.send_modify(|state| state.record_health(values, health));
     }
 
     /// Reports a failure of a program that cannot keep its previous values itself. The last version that worked,
     /// if any, becomes [current](Self::current) until another one is applied. The instance stays unhealthy.
     pub fn reject(&self, values: &ConfigValues, reason: &str) {
-        self.shared
-            .state
-            .send_modify(|state| state.reject(values, reason));
+        self.shared.state.send_modify(|state| state.reject(values, reason));
     }
 
     /// Whether `values` are those that a rollout is testing on this instance.
@@ -252,9 +217,7 @@ impl LiveConfig {
             .collect();
         let names =
             names.filter(|names| serde_json::json!(names).to_string().len() <= USES_MAX_BYTES);
-        self.shared
-            .state
-            .send_modify(|state| state.uses = names.unwrap_or_default());
+        self.shared.state.send_modify(|state| state.uses = names.unwrap_or_default());
     }
 
     /// The last applied values that worked.
@@ -272,10 +235,7 @@ impl LiveConfig {
     /// Waits until fewer than `max_unavailable` other instances are restarting.
     #[doc(hidden)]
     pub fn restart_turn(&self, max_unavailable: Stage) -> BoxFuture<'static, RestartTurn> {
-        Box::pin(pacing::wait_for_turn(
-            Arc::clone(&self.shared),
-            max_unavailable,
-        ))
+        Box::pin(pacing::wait_for_turn(Arc::clone(&self.shared), max_unavailable))
     }
 
     /// Stops following, and removes the instance's report. A rollout continues without this instance; one that
@@ -284,9 +244,7 @@ impl LiveConfig {
         // A cancelled write could overwrite the last report.
         let _idle = tokio::time::timeout(CLOSE_TIMEOUT, self.shared.report_lock.lock()).await;
         self.tasks.shutdown().await;
-        self.shared
-            .state
-            .send_modify(InstanceState::stop_awaiting_report);
+        self.shared.state.send_modify(InstanceState::stop_awaiting_report);
         saver::save(Arc::clone(&self.shared)).await;
         reporter::withdraw(&self.shared).await;
     }
@@ -303,10 +261,7 @@ fn bundle_of(prefix: &[u8]) -> Option<ConfigPrefix> {
 
 fn is_transient(error: &ClientError) -> bool {
     error.is_retryable()
-        || matches!(
-            error.reason(),
-            Some(Reason::LeaseNotFound | Reason::RevisionCollected)
-        )
+        || matches!(error.reason(), Some(Reason::LeaseNotFound | Reason::RevisionCollected))
 }
 
 /// The delay before a background request is repeated. It is long after a permanent error, so that an instance

@@ -76,18 +76,11 @@ async fn acquire(
     let interval = POLL_INTERVAL_MAX.min(LOCK_POLL_INTERVAL * instances.div_ceil(locks));
     let client = &shared.client;
     loop {
-        let key = bundle.instance_key(&format!(
-            "restart/{}",
-            environment::random_u64() % u64::from(locks)
-        ));
-        if client
-            .get_with(key.clone(), linearizable())
-            .await?
-            .entry
-            .is_none()
-            && let Some(lock) = client
-                .lock(key, shared.name.clone(), LEASE_TTL, Duration::ZERO)
-                .await?
+        let key = bundle
+            .instance_key(&format!("restart/{}", environment::random_u64() % u64::from(locks)));
+        if client.get_with(key.clone(), linearizable()).await?.entry.is_none()
+            && let Some(lock) =
+                client.lock(key, shared.name.clone(), LEASE_TTL, Duration::ZERO).await?
         {
             return Ok(Some(lock));
         }
@@ -98,10 +91,7 @@ async fn acquire(
 
 /// Counts the running instances that restart their programs.
 async fn count_instances(shared: &Shared, bundle: &ConfigPrefix) -> Result<u32, ClientError> {
-    let scan = ScanOptions {
-        read: linearizable(),
-        ..ScanOptions::prefix(bundle.instance_key(""))
-    };
+    let scan = ScanOptions { read: linearizable(), ..ScanOptions::prefix(bundle.instance_key("")) };
     let (mut entries, mut count) = (Box::pin(shared.client.scan_all(scan)), 0);
     while let Some(entry) = entries.try_next().await? {
         let report: InstanceReport = serde_json::from_slice(&entry.value).unwrap_or_default();

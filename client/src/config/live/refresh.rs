@@ -60,20 +60,13 @@ pub(super) async fn run(shared: Arc<Shared>, cached: Cached, ladder: CachedLadde
         is_outdated: true,
         paused_until: Instant::now(),
     };
-    tokio::join!(
-        refresher.run(&rollout_changed),
-        watch_rollout(shared, bundle, &rollout_changed)
-    );
+    tokio::join!(refresher.run(&rollout_changed), watch_rollout(shared, bundle, &rollout_changed));
 }
 
 async fn watch_rollout(shared: &Shared, bundle: Option<&ConfigPrefix>, changed: &Notify) {
     let Some(bundle) = bundle else { return };
     loop {
-        let error = match shared
-            .client
-            .watch(WatchOptions::key(bundle.rollout_key()))
-            .await
-        {
+        let error = match shared.client.watch(WatchOptions::key(bundle.rollout_key())).await {
             Ok(mut watch) => loop {
                 changed.notify_one();
                 if let Err(error) = watch.next().await {
@@ -131,11 +124,7 @@ impl Refresher<'_> {
         let is_complete = if assignment != known {
             // The values must be at least as new as the assignment.
             self.cached.update(&CachedLadder::default_level()).await?
-        } else if self.is_outdated
-            || self
-                .cached
-                .age()
-                .is_none_or(|age| age > CONFIRMATION_TIMEOUT)
+        } else if self.is_outdated || self.cached.age().is_none_or(|age| age > CONFIRMATION_TIMEOUT)
         {
             self.cached.update(&self.ladder).await?
         } else {
@@ -144,21 +133,13 @@ impl Refresher<'_> {
             return Ok(());
         };
         if !is_complete {
-            self.shared
-                .state
-                .send_modify(|state| state.awaits_restore = true);
-            return Err(CachedError::NoCopy {
-                copy: REPLACED.to_owned(),
-            });
+            self.shared.state.send_modify(|state| state.awaits_restore = true);
+            return Err(CachedError::NoCopy { copy: REPLACED.to_owned() });
         }
         let applied = self.cached.version();
         let mut staged = None;
-        if let (
-            Some(bundle),
-            Some(Assignment {
-                rollout: id @ 1.., ..
-            }),
-        ) = (self.bundle, assignment)
+        if let (Some(bundle), Some(Assignment { rollout: id @ 1.., .. })) =
+            (self.bundle, assignment)
         {
             staged = Some(self.read_staged(bundle, id, &applied.values).await?);
             // Staged keys are deleted after their rollout ends, so the scan may have missed some.
@@ -166,40 +147,21 @@ impl Refresher<'_> {
                 return Ok(());
             }
         }
-        self.shared
-            .state
-            .send_modify(|state| state.update(assignment, applied, staged));
+        self.shared.state.send_modify(|state| state.update(assignment, applied, staged));
         self.is_outdated = false;
         Ok(())
     }
 
     async fn read_assignment(&self, bundle: &ConfigPrefix) -> Result<Assignment, ClientError> {
-        let options = ReadOptions {
-            timeout: Some(ASSIGNMENT_TIMEOUT),
-            ..linearizable()
-        };
+        let options = ReadOptions { timeout: Some(ASSIGNMENT_TIMEOUT), ..linearizable() };
         let client = &self.shared.client;
-        let rollout = client
-            .get_with(bundle.rollout_key(), options.clone())
-            .await?
-            .entry;
+        let rollout = client.get_with(bundle.rollout_key(), options.clone()).await?.entry;
         let head = client.get_with(bundle.head_key(), options).await?.entry;
         let rollout = rollout.and_then(|entry| serde_json::from_slice(&entry.value).ok());
-        let Selection {
-            id,
-            round,
-            selected,
-            state,
-        } = rollout.unwrap_or_default();
+        let Selection { id, round, selected, state } = rollout.unwrap_or_default();
         Ok(Assignment {
-            step: head
-                .and_then(|entry| serde_json::from_slice(&entry.value).ok())
-                .unwrap_or(0),
-            rollout: if selected.contains(&self.shared.name) {
-                id
-            } else {
-                0
-            },
+            step: head.and_then(|entry| serde_json::from_slice(&entry.value).ok()).unwrap_or(0),
+            rollout: if selected.contains(&self.shared.name) { id } else { 0 },
             round,
             is_rolling_out: matches!(&*state, "checking" | "updating" | "baking"),
         })
@@ -213,10 +175,7 @@ impl Refresher<'_> {
         applied: &ConfigValues,
     ) -> Result<ConfigValues, CachedError> {
         let dir = bundle.staged_prefix(id);
-        let scan = ScanOptions {
-            read: linearizable(),
-            ..ScanOptions::prefix(dir.clone())
-        };
+        let scan = ScanOptions { read: linearizable(), ..ScanOptions::prefix(dir.clone()) };
         let mut entries = Box::pin(self.shared.client.scan_all(scan));
         let (mut values, mut bytes) = ((**applied).clone(), 0);
         let relative = |name: &[u8]| {

@@ -23,9 +23,7 @@ pub(super) fn new_instance_name() -> String {
         .host_name()
         .or_else(|| std::env::var("HOSTNAME").ok())
         .unwrap_or_else(|| "instance".to_owned());
-    let host = host
-        .chars()
-        .filter(|next| next.is_ascii_alphanumeric() || "._-".contains(*next));
+    let host = host.chars().filter(|next| next.is_ascii_alphanumeric() || "._-".contains(*next));
     let host: String = host.take(HOST_NAME_MAX_BYTES).collect();
     format!("{host}-{:08x}", environment::random_client_id().0 >> 32)
 }
@@ -112,10 +110,8 @@ pub(super) async fn withdraw(shared: &Shared) {
             ttl: Some(STOPPED_TTL),
             ..WriteOptions::default()
         };
-        let (key, value) = (
-            bundle.instance_key(&shared.name),
-            serde_json::json!(report).to_string(),
-        );
+        let (key, value) =
+            (bundle.instance_key(&shared.name), serde_json::json!(report).to_string());
         let _ = shared.client.put_with(key, value, options).await;
     }
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, shared.client.revoke_lease(lease)).await;

@@ -30,9 +30,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     };
     let time_out = async {
         tokio::time::sleep(FIRST_REPORT_TIMEOUT).await;
-        shared
-            .state
-            .send_modify(InstanceState::stop_awaiting_report);
+        shared.state.send_modify(InstanceState::stop_awaiting_report);
     };
     futures::future::join(follow, time_out).await;
 }

@@ -67,13 +67,7 @@ impl Startup {
             tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
         };
         let versions = Versions::new(cached.version(), copy);
-        let startup = Self {
-            cached,
-            ladder,
-            versions,
-            receipt: state.receipt,
-            refusal,
-        };
+        let startup = Self { cached, ladder, versions, receipt: state.receipt, refusal };
         if startup.fallback().is_none() {
             // There is nothing to lose. A failure is reported when the values are saved again.
             let _ = startup.save().await;
@@ -88,9 +82,7 @@ impl Startup {
 
     /// The values of the last-known-good copy, if it is usable and differs.
     pub fn fallback(&self) -> Option<&ConfigValues> {
-        self.versions
-            .fallback()
-            .filter(|copy| *copy != self.values())
+        self.versions.fallback().filter(|copy| *copy != self.values())
     }
 
     /// Saves [`values`](Self::values) as the copy.
@@ -99,15 +91,9 @@ impl Startup {
     ///
     /// A warning for the user.
     pub async fn save(&self) -> Result<(), String> {
-        match self
-            .cached
-            .path()
-            .zip(self.versions.applied.snapshot.clone())
-        {
+        match self.cached.path().zip(self.versions.applied.snapshot.clone()) {
             Some((path, snapshot)) if self.receipt.cached_age.is_none() => {
-                file::write(path, snapshot)
-                    .await
-                    .map_err(|error| chain(&error))
+                file::write(path, snapshot).await.map_err(|error| chain(&error))
             }
             Some(_) | None => Ok(()),
         }
@@ -123,16 +109,9 @@ impl Startup {
 impl Cached {
     /// Whether another instance has kept its values from a lost keyspace. `None` if the reports cannot be read.
     async fn is_restore_awaited(&self) -> Option<bool> {
-        let config = self
-            .client()
-            .config(bundle_of(self.prefix())?.as_str())
-            .ok()?;
+        let config = self.client().config(bundle_of(self.prefix())?.as_str()).ok()?;
         let reports = config.instances().await.ok()?;
-        Some(
-            reports
-                .values()
-                .any(|report| report.detail == AWAITS_RESTORE),
-        )
+        Some(reports.values().any(|report| report.detail == AWAITS_RESTORE))
     }
 
     /// The copy in memory.

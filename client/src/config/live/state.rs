@@ -39,11 +39,7 @@ pub struct InstanceReport {
 impl InstanceReport {
     /// Whether a change of this name, relative to the instance's prefix, can affect the program.
     pub fn uses_name(&self, name: &[u8]) -> bool {
-        self.uses.is_empty()
-            || self
-                .uses
-                .iter()
-                .any(|used| name.starts_with(used.as_bytes()))
+        self.uses.is_empty() || self.uses.iter().any(|used| name.starts_with(used.as_bytes()))
     }
 }
 
@@ -93,11 +89,7 @@ fn truncate(reason: &str) -> String {
 
 impl InstanceState {
     pub(super) fn new(versions: Versions, is_supervisor: bool) -> Self {
-        Self {
-            versions,
-            is_supervisor,
-            ..Self::default()
-        }
+        Self { versions, is_supervisor, ..Self::default() }
     }
 
     pub(super) fn assignment(&self) -> Option<Assignment> {
@@ -110,16 +102,12 @@ impl InstanceState {
 
     /// The staged values, unless they have failed.
     pub(super) fn staged(&self) -> Option<&ConfigValues> {
-        self.staged
-            .as_ref()
-            .filter(|_| self.staged_failure.is_none())
+        self.staged.as_ref().filter(|_| self.staged_failure.is_none())
     }
 
     pub(super) fn current(&self) -> &ConfigValues {
         let fallback = self.rejection.as_ref().and(self.versions.fallback());
-        self.staged()
-            .or(fallback)
-            .unwrap_or(&self.versions.applied.values)
+        self.staged().or(fallback).unwrap_or(&self.versions.applied.values)
     }
 
     pub(super) fn update(
@@ -168,10 +156,7 @@ impl InstanceState {
             (Some(reason), rejection)
                 if is_applied && self.reported.is_none() && !self.is_supervisor =>
             {
-                *rejection = Some(Rejection {
-                    reason: reason.clone(),
-                    is_provisional: true,
-                });
+                *rejection = Some(Rejection { reason: reason.clone(), is_provisional: true });
             }
             (Some(_), None) => {}
         }
@@ -183,10 +168,7 @@ impl InstanceState {
         self.record_health(values, Err(reason));
         if *values == self.versions.applied.values {
             self.versions.reject_applied();
-            self.rejection = Some(Rejection {
-                reason: truncate(reason),
-                is_provisional: false,
-            });
+            self.rejection = Some(Rejection { reason: truncate(reason), is_provisional: false });
         }
     }
 
@@ -203,17 +185,11 @@ impl InstanceState {
     pub(super) fn report(&self) -> Option<InstanceReport> {
         let (values, failure) = self.reported.as_ref()?;
         let rejection = self.rejection.as_ref().filter(|_| self.staged.is_none());
-        let lasting_failure = self
-            .staged_failure
-            .as_ref()
-            .or(rejection.map(|it| &it.reason));
+        let lasting_failure = self.staged_failure.as_ref().or(rejection.map(|it| &it.reason));
         let (assignment, failure) = if self.awaits_restore {
             (Assignment::default(), Some(AWAITS_RESTORE))
         } else if lasting_failure.is_some() || values == self.current() {
-            (
-                self.assignment?,
-                lasting_failure.or(failure.as_ref()).map(String::as_str),
-            )
+            (self.assignment?, lasting_failure.or(failure.as_ref()).map(String::as_str))
         } else {
             return None;
         };
@@ -239,24 +215,15 @@ mod tests {
     }
 
     fn version(values: &ConfigValues) -> Version {
-        Version {
-            values: values.clone(),
-            snapshot: None,
-        }
+        Version { values: values.clone(), snapshot: None }
     }
 
     fn assigned(rollout: u64) -> Option<Assignment> {
-        Some(Assignment {
-            rollout,
-            ..Assignment::default()
-        })
+        Some(Assignment { rollout, ..Assignment::default() })
     }
 
     fn summary(state: &InstanceState) -> (&ConfigValues, Option<(u64, bool)>) {
-        (
-            state.current(),
-            state.report().map(|it| (it.rollout, it.healthy)),
-        )
+        (state.current(), state.report().map(|it| (it.rollout, it.healthy)))
     }
 
     #[test]

@@ -25,11 +25,7 @@ pub(super) struct Versions {
 
 impl Versions {
     pub(super) fn new(applied: Version, good: Option<Version>) -> Self {
-        Self {
-            applied,
-            good,
-            ..Self::default()
-        }
+        Self { applied, good, ..Self::default() }
     }
 
     pub(super) fn set_applied(&mut self, applied: Version) {
@@ -44,9 +40,7 @@ impl Versions {
     }
 
     fn is_good(&self, values: &ConfigValues) -> bool {
-        self.good
-            .as_ref()
-            .is_some_and(|good| good.values == *values)
+        self.good.as_ref().is_some_and(|good| good.values == *values)
     }
 
     /// Records that `values` work. Staged values are ignored.

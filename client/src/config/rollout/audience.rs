@@ -24,13 +24,10 @@ const CONCURRENT_READS_MAX: usize = 16;
 
 /// The cohort of an instance that follows `prefix`, or `None` if it uses none of the changed keys.
 fn cohort(prefix: &ConfigPrefix, report: &InstanceReport, changed: &[Bytes]) -> Option<u32> {
-    let used = changed.iter().filter(|key| {
-        prefix
-            .relative(key)
-            .is_some_and(|name| report.uses_name(&name))
-    });
-    used.map(|key| stable_hash(key) as u32)
-        .reduce(u32::wrapping_add)
+    let used = changed
+        .iter()
+        .filter(|key| prefix.relative(key).is_some_and(|name| report.uses_name(&name)));
+    used.map(|key| stable_hash(key) as u32).reduce(u32::wrapping_add)
 }
 
 /// A nested or enclosing prefix, as of one tick.
@@ -46,25 +43,16 @@ impl Neighbor {
     async fn read(config: Config) -> Result<Neighbor, ConfigError> {
         let (record, revision) = config.current_rollout().await?;
         let instances = config.instances().await?;
-        Ok(Neighbor {
-            config,
-            record,
-            revision,
-            instances,
-        })
+        Ok(Neighbor { config, record, revision, instances })
     }
 
     /// Its record, if that mirrors `source`.
     pub(super) fn mirror(&self, source: &RolloutSource) -> Option<&Rollout> {
-        self.record
-            .as_ref()
-            .filter(|record| record.source.as_ref() == Some(source))
+        self.record.as_ref().filter(|record| record.source.as_ref() == Some(source))
     }
 
     fn is_affected(&self, changed: &[Bytes]) -> bool {
-        self.instances
-            .values()
-            .any(|report| cohort(&self.config.prefix, report, changed).is_some())
+        self.instances.values().any(|report| cohort(&self.config.prefix, report, changed).is_some())
     }
 
     fn suffix(&self) -> String {
@@ -74,10 +62,7 @@ impl Neighbor {
     /// The mirror of a record. It omits the texts, which the readers of this prefix may not be allowed to see.
     fn mirrored(&self, id: u64, source: &RolloutSource, rollout: &Rollout) -> Rollout {
         let suffix = self.suffix();
-        let selected = rollout
-            .selected
-            .iter()
-            .filter_map(|name| name.strip_suffix(&suffix));
+        let selected = rollout.selected.iter().filter_map(|name| name.strip_suffix(&suffix));
         Rollout {
             id,
             state: rollout.state,
@@ -99,10 +84,7 @@ impl Neighbor {
         rollout: &Rollout,
         values: &StagedValues,
     ) -> Txn {
-        let id = self
-            .record
-            .as_ref()
-            .map_or(1, |last| last.id.wrapping_add(1));
+        let id = self.record.as_ref().map_or(1, |last| last.id.wrapping_add(1));
         let mirror = self.mirrored(id, &origin.source(rollout), rollout);
         let mut txn = self
             .config
@@ -110,8 +92,7 @@ impl Neighbor {
             .then(self.config.reservation(&mirror));
         for (name, value) in values {
             let name = self.config.prefix.relative(&origin.prefix.key(name));
-            txn.then
-                .extend(name.map(|name| self.config.stage(id, &name, value.as_ref())));
+            txn.then.extend(name.map(|name| self.config.stage(id, &name, value.as_ref())));
         }
         txn
     }
@@ -132,20 +113,14 @@ impl Neighbor {
 
 impl Config {
     pub(super) fn source(&self, rollout: &Rollout) -> RolloutSource {
-        RolloutSource {
-            prefix: self.prefix.to_string(),
-            id: rollout.id,
-        }
+        RolloutSource { prefix: self.prefix.to_string(), id: rollout.id }
     }
 
     /// The other prefixes that contain a changed key, and may have instances.
     pub(super) async fn overlapping(&self, changed: &[Bytes]) -> Result<Vec<Config>, ConfigError> {
         let own = self.prefix.as_str();
-        let mut all = BTreeSet::from_iter(
-            self.client
-                .nested_prefixes(own, NESTED_PREFIXES_MAX + 1)
-                .await?,
-        );
+        let mut all =
+            BTreeSet::from_iter(self.client.nested_prefixes(own, NESTED_PREFIXES_MAX + 1).await?);
         if all.len() > NESTED_PREFIXES_MAX {
             return Err(ConfigError::TooLarge {
                 what: "nested prefixes",
@@ -156,30 +131,15 @@ impl Config {
         let ends = own.match_indices('/').map(|(slash, _)| slash).chain([0]);
         all.extend(ends.filter_map(|end| ConfigPrefix::new(&own[..end]).ok()));
         all.retain(|it| *it != self.prefix && changed.iter().any(|key| it.relative(key).is_some()));
-        Ok(all
-            .into_iter()
-            .map(|prefix| Config {
-                prefix,
-                ..self.clone()
-            })
-            .collect())
+        Ok(all.into_iter().map(|prefix| Config { prefix, ..self.clone() }).collect())
     }
 
     /// Whether an instance follows a key of the plan, or may do so without the caller being allowed to see it.
     pub(super) async fn may_have_audience(&self, plan: &Plan) -> Result<bool, ConfigError> {
-        if self
-            .instances()
-            .await?
-            .values()
-            .any(|report| !report.stopped)
-        {
+        if self.instances().await?.values().any(|report| !report.stopped) {
             return Ok(true);
         }
-        let changed: Vec<Bytes> = plan
-            .changes
-            .keys()
-            .map(|name| self.prefix.key(name))
-            .collect();
+        let changed: Vec<Bytes> = plan.changes.keys().map(|name| self.prefix.key(name)).collect();
         let found =
             async { read_neighbors(&self.overlapping(&changed).await?, None, &changed).await };
         match found.await {
@@ -198,33 +158,21 @@ impl Config {
         let (own, source) = (self.instances().await?, self.source(rollout));
         let mut groups = vec![(&self.prefix, String::new(), rollout.id, &own)];
         groups.extend(neighbors.iter().filter_map(|it| {
-            Some((
-                &it.config.prefix,
-                it.suffix(),
-                it.mirror(&source)?.id,
-                &it.instances,
-            ))
+            Some((&it.config.prefix, it.suffix(), it.mirror(&source)?.id, &it.instances))
         }));
         let (mut members, mut unaffected) = (Members::new(), BTreeSet::new());
         for (prefix, suffix, id, instances) in groups {
             let mut cohorts = BTreeMap::new();
             for (name, report) in instances {
                 let name = format!("{name}{suffix}");
-                let cohort = *cohorts
-                    .entry(&report.uses)
-                    .or_insert_with(|| cohort(prefix, report, changed));
+                let cohort =
+                    *cohorts.entry(&report.uses).or_insert_with(|| cohort(prefix, report, changed));
                 unaffected.extend(cohort.is_none().then(|| name.clone()));
                 let report = InstanceReport {
                     rollout: if report.rollout == id { rollout.id } else { 0 },
                     ..report.clone()
                 };
-                members.insert(
-                    name,
-                    Member {
-                        report,
-                        cohort: cohort.unwrap_or(0),
-                    },
-                );
+                members.insert(name, Member { report, cohort: cohort.unwrap_or(0) });
             }
         }
         if unaffected.len() < members.len() {

@@ -121,11 +121,7 @@ impl RolloutDriver {
     /// `config` must be allowed to write all metadata. The prefix itself is written only as the user who
     /// started the rollout.
     pub fn new(config: Config, host: Box<dyn DriverHost>) -> Self {
-        Self {
-            config,
-            host,
-            progress: Progress::default(),
-        }
+        Self { config, host, progress: Progress::default() }
     }
 
     /// Makes at most one transition. With `veto`, a running rollout is rolled back for that reason.
@@ -148,17 +144,10 @@ impl RolloutDriver {
             return end_mirror(&self.config).await;
         }
         if self.progress.id != rollout.id {
-            self.progress = Progress {
-                id: rollout.id,
-                ..Progress::default()
-            };
+            self.progress = Progress { id: rollout.id, ..Progress::default() };
         }
         let timeout = Duration::from_millis(rollout.stage_timeout_ms).max(RECOVERY_TIME);
-        let since = self
-            .progress
-            .failing_since
-            .take()
-            .unwrap_or_else(Instant::now);
+        let since = self.progress.failing_since.take().unwrap_or_else(Instant::now);
         let result = match veto {
             Some(reason) => Ok(Err(Interruption::Stop(reason.to_owned()))),
             None => tokio::time::timeout(timeout, self.advance(&mut rollout, revision)).await,
@@ -177,10 +166,7 @@ impl RolloutDriver {
         };
         let ended = rollout.rolled_back(reason);
         // After a conflict, the next tick reads the new record.
-        if self
-            .config
-            .try_commit(self.config.replace_record(Some(revision), &ended))
-            .await?
+        if self.config.try_commit(self.config.replace_record(Some(revision), &ended)).await?
             && !ended.is_aborted()
         {
             self.host.on_end(&ended);
@@ -195,10 +181,7 @@ impl RolloutDriver {
         rollout: &mut Rollout,
         revision: Revision,
     ) -> Result<(), Interruption> {
-        let head = self
-            .config
-            .client
-            .get_with(self.config.prefix.head_key(), linearizable());
+        let head = self.config.client.get_with(self.config.prefix.head_key(), linearizable());
         let head = head.await.map_err(ConfigError::from)?.entry;
         if head.and_then(|entry| serde_json::from_slice::<u64>(&entry.value).ok())
             >= Some(rollout.step)
@@ -211,16 +194,10 @@ impl RolloutDriver {
             None => (self.validate(rollout).await?, Instant::now()),
         };
         let neighbors = self.neighbors(rollout, &known).await?;
-        let mut next = match self
-            .start_mirrors(rollout, revision, &neighbors, &known)
-            .await?
-        {
+        let mut next = match self.start_mirrors(rollout, revision, &neighbors, &known).await? {
             Some(next) => next,
             None => {
-                let members = self
-                    .config
-                    .members(rollout, &neighbors, &known.changed)
-                    .await?;
+                let members = self.config.members(rollout, &neighbors, &known.changed).await?;
                 self.next_record(rollout, &members)
             }
         };
@@ -250,10 +227,7 @@ impl RolloutDriver {
             for neighbor in &neighbors {
                 neighbor.update_mirror(&self.config.source(rollout), &next, &mut txn);
             }
-            self.config
-                .try_commit(txn)
-                .await
-                .map_err(ConfigError::from)?;
+            self.config.try_commit(txn).await.map_err(ConfigError::from)?;
         }
         Ok(())
     }
@@ -267,17 +241,12 @@ impl RolloutDriver {
                 Duration::from_millis(rollout.stage_timeout_ms).saturating_sub(RECOVERY_TIME);
 
             let is_resumed = rollout.progress_ms > 0 && rollout.state != RolloutState::Baking;
-            let waited = if is_resumed {
-                recorded.min(longest)
-            } else {
-                Duration::ZERO
-            };
+            let waited = if is_resumed { recorded.min(longest) } else { Duration::ZERO };
             (Timers::resumed(rollout, members, waited), Instant::now())
         });
         // During an outage, instances could report neither success nor failure.
-        let elapsed = std::mem::replace(observed_at, Instant::now())
-            .elapsed()
-            .min(RECOVERY_TIME / 2);
+        let elapsed =
+            std::mem::replace(observed_at, Instant::now()).elapsed().min(RECOVERY_TIME / 2);
         timers.observe(rollout, members, elapsed);
         let mut next = machine::advance(rollout, members, timers);
         let has_progressed = timers.has_new_response()
@@ -302,10 +271,8 @@ impl RolloutDriver {
         };
         let neighbors =
             read_neighbors(&configs, Some(&self.config.source(rollout)), &known.changed).await?;
-        self.progress.neighbors = Some((
-            rollout.round,
-            neighbors.iter().map(|it| it.config.clone()).collect(),
-        ));
+        self.progress.neighbors =
+            Some((rollout.round, neighbors.iter().map(|it| it.config.clone()).collect()));
         Ok(neighbors)
     }
 
@@ -331,9 +298,8 @@ impl RolloutDriver {
                 }
                 (None, last) => {
                     // Old reports must not pass for echoes.
-                    next.round = next
-                        .round
-                        .max(last.as_ref().map_or(0, |it| it.round.wrapping_add(1)));
+                    next.round =
+                        next.round.max(last.as_ref().map_or(0, |it| it.round.wrapping_add(1)));
                     missing.push(neighbor);
                 }
             }
@@ -347,10 +313,7 @@ impl RolloutDriver {
             for neighbor in missing {
                 let txn = neighbor.start_mirror(&self.config, rollout, &staged.values);
                 let txn = txn.compare(self.config.prefix.rollout_key(), Expect::Revision(revision));
-                self.config
-                    .try_commit(txn)
-                    .await
-                    .map_err(ConfigError::from)?;
+                self.config.try_commit(txn).await.map_err(ConfigError::from)?;
             }
         }
         Ok(Some(next))
@@ -369,10 +332,7 @@ impl RolloutDriver {
     }
 
     fn as_author(&self, staged: &Staged) -> Result<Config, ConfigError> {
-        Ok(Config {
-            client: self.host.client_for(staged.user.clone())?,
-            ..self.config.clone()
-        })
+        Ok(Config { client: self.host.client_for(staged.user.clone())?, ..self.config.clone() })
     }
 
     /// Checks all that could reject the final step, and sets the rollout's author.
@@ -387,9 +347,9 @@ impl RolloutDriver {
 
     async fn check_writes(&self, known: &Preconditions) -> Result<(), Interruption> {
         match self.host.obstacle(known.user.clone(), &known.writes).await {
-            Some(cause) => Err(Interruption::Stop(format!(
-                "the cluster would reject the change: {cause}"
-            ))),
+            Some(cause) => {
+                Err(Interruption::Stop(format!("the cluster would reject the change: {cause}")))
+            }
             None => Ok(()),
         }
     }
@@ -404,10 +364,7 @@ impl RolloutDriver {
         let staged = self.validated_values(completed, known).await?;
         let config = self.as_author(&staged)?;
         let plan = config.plan_of(&staged, completed.step).await?;
-        match config
-            .commit_rollout(completed, revision, &staged, &plan)
-            .await
-        {
+        match config.commit_rollout(completed, revision, &staged, &plan).await {
             // The step compares revisions. The next plan shows whether a value has changed too.
             Err(error @ ConfigError::Moved { .. }) => return Err(Interruption::Error(error)),
             result => result?,
@@ -460,9 +417,7 @@ async fn end_mirror(config: &Config) -> Result<DriverState, ConfigError> {
     match config.current_rollout().await? {
         (Some(mirror), _) if mirror.is_running() => return Ok(DriverState::Mirroring),
         (Some(mirror), revision) if mirror.source.is_some() => {
-            config
-                .try_commit(config.replace_record(revision, &mirror))
-                .await?;
+            config.try_commit(config.replace_record(revision, &mirror)).await?;
         }
         _ => {}
     }

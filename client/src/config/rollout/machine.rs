@@ -52,13 +52,7 @@ impl Timers {
     pub(super) fn observe(&mut self, rollout: &Rollout, members: &Members, mut elapsed: Duration) {
         let phase = (rollout.id, rollout.round, rollout.state);
         if self.phase != phase {
-            (*self, elapsed) = (
-                Timers {
-                    phase,
-                    ..Timers::default()
-                },
-                Duration::ZERO,
-            );
+            (*self, elapsed) = (Timers { phase, ..Timers::default() }, Duration::ZERO);
         }
         self.observed += elapsed;
         let view = View::new(rollout, members);
@@ -88,22 +82,14 @@ struct View<'a> {
 
 impl<'a> View<'a> {
     fn new(rollout: &'a Rollout, members: &'a Members) -> Self {
-        let has_healthy = members
-            .iter()
-            .any(|(name, it)| it.report.healthy && !rollout.exempt.contains(name))
-            || rollout.selected.len() > rollout.exempt.len();
-        View {
-            rollout,
-            members,
-            has_healthy,
-        }
+        let has_healthy =
+            members.iter().any(|(name, it)| it.report.healthy && !rollout.exempt.contains(name))
+                || rollout.selected.len() > rollout.exempt.len();
+        View { rollout, members, has_healthy }
     }
 
     fn selected(&self) -> impl Iterator<Item = (&'a String, &'a Member)> {
-        self.rollout
-            .selected
-            .iter()
-            .filter_map(|name| self.members.get_key_value(name))
+        self.rollout.selected.iter().filter_map(|name| self.members.get_key_value(name))
     }
 
     fn has_responded(&self, member: &Member) -> bool {
@@ -133,9 +119,7 @@ impl<'a> View<'a> {
         let selected: BTreeSet<_> = self.rollout.selected.iter().collect();
         let mut taken = BTreeMap::<(bool, u32), usize>::new();
         for (_, member) in self.selected() {
-            *taken
-                .entry((member.report.healthy, member.cohort))
-                .or_default() += 1;
+            *taken.entry((member.report.healthy, member.cohort)).or_default() += 1;
         }
         let mut ranked = BTreeMap::new();
         for (name, member) in self.members {
@@ -143,12 +127,7 @@ impl<'a> View<'a> {
             if !report.stopped && report.round == self.rollout.round && !selected.contains(name) {
                 let turn = taken.entry((report.healthy, *cohort)).or_default();
                 ranked.insert(
-                    (
-                        !report.healthy,
-                        *turn,
-                        self.rollout.tested.contains(cohort),
-                        name,
-                    ),
+                    (!report.healthy, *turn, self.rollout.tested.contains(cohort), name),
                     (name, member),
                 );
                 *turn += 1;
@@ -162,12 +141,9 @@ impl<'a> View<'a> {
         for (name, member) in added {
             next.selected.push(String::clone(name));
             if !next.tested.contains(&member.cohort) {
-                next.canaries
-                    .entry(member.cohort)
-                    .or_insert_with(|| String::clone(name));
+                next.canaries.entry(member.cohort).or_insert_with(|| String::clone(name));
             }
-            next.exempt
-                .extend((!member.report.healthy).then(|| String::clone(name)));
+            next.exempt.extend((!member.report.healthy).then(|| String::clone(name)));
         }
         next
     }
@@ -184,10 +160,7 @@ impl<'a> View<'a> {
             (it.report.healthy || !self.has_healthy)
                 && (is_empty || rollout.tested.contains(&it.cohort))
         });
-        candidates.truncate(
-            size.saturating_sub(rollout.selected.len())
-                .max(is_empty.into()),
-        );
+        candidates.truncate(size.saturating_sub(rollout.selected.len()).max(is_empty.into()));
         self.with_selected(&candidates)
     }
 
@@ -195,22 +168,14 @@ impl<'a> View<'a> {
     fn next_stage(&self, timers: &Timers) -> Option<Rollout> {
         let (rollout, mut added) = (self.rollout, self.candidates());
         let alive = rollout.selected.len() + added.len();
-        let present = self
-            .members
-            .values()
-            .filter(|it| !it.report.stopped)
-            .count();
+        let present = self.members.values().filter(|it| !it.report.stopped).count();
         let may_wait = timers.observed < CANDIDATE_TIMEOUT
             && timers.waited < Duration::from_millis(rollout.stage_timeout_ms);
         if rollout.stage < rollout.stages.len() && (alive == 0 || alive < present && may_wait) {
             return None;
         }
-        let mut sizes = rollout
-            .stages
-            .iter()
-            .map(|stage| stage.size(alive))
-            .zip(1..)
-            .skip(rollout.stage);
+        let mut sizes =
+            rollout.stages.iter().map(|stage| stage.size(alive)).zip(1..).skip(rollout.stage);
         let next = sizes.find(|(size, _)| *size > rollout.selected.len());
         // A cohort that earlier stages have missed gets a canary first, as part of the current stage.
         let mut tested = rollout.tested.clone();
@@ -229,21 +194,13 @@ impl<'a> View<'a> {
         } else {
             return Some(rollout.completed());
         };
-        Some(Rollout {
-            state: RolloutState::Updating,
-            stage,
-            ..self.with_selected(&added)
-        })
+        Some(Rollout { state: RolloutState::Updating, stage, ..self.with_selected(&added) })
     }
 }
 
 /// Returns the next record of a running rollout, which is equal to it if there is nothing to do but wait.
 pub(super) fn advance(rollout: &Rollout, members: &Members, timers: &Timers) -> Rollout {
-    for name in rollout
-        .selected
-        .iter()
-        .filter(|name| !rollout.exempt.contains(*name))
-    {
+    for name in rollout.selected.iter().filter(|name| !rollout.exempt.contains(*name)) {
         match members.get(name).map(|it| &it.report) {
             None => return rollout.rolled_back(format!("instance {name} disappeared")),
             Some(report) if report.rollout == rollout.id && !report.healthy => {
@@ -257,13 +214,9 @@ pub(super) fn advance(rollout: &Rollout, members: &Members, timers: &Timers) -> 
     current.selected.retain(is_running);
     current.exempt.retain(is_running);
     let witnesses: BTreeMap<_, _> = View::new(rollout, members).witnesses().collect();
-    current
-        .tested
-        .extend(witnesses.values().map(|it| it.cohort));
+    current.tested.extend(witnesses.values().map(|it| it.cohort));
     current.canaries.retain(|cohort, name| {
-        current
-            .tested
-            .extend(witnesses.get(&*name).map(|_| *cohort));
+        current.tested.extend(witnesses.get(&*name).map(|_| *cohort));
         is_running(name) && !current.tested.contains(cohort)
     });
     let view = View::new(&current, members);
@@ -282,10 +235,7 @@ pub(super) fn advance(rollout: &Rollout, members: &Members, timers: &Timers) -> 
     let next = match current.state {
         RolloutState::Checking if lagging.is_none() => view.next_stage(timers),
         RolloutState::Updating if lagging.is_none() && view.witnesses().next().is_some() => {
-            Some(Rollout {
-                state: RolloutState::Baking,
-                ..current.clone()
-            })
+            Some(Rollout { state: RolloutState::Baking, ..current.clone() })
         }
         RolloutState::Baking if timers.baked >= Duration::from_millis(current.bake_ms) => {
             Some(Rollout {
@@ -316,9 +266,7 @@ mod tests {
     /// an instance's number, may change it, and returns whether it reports. Returns the size of each stage, and
     /// the outcome.
     fn run(count: u64, fault: impl Fn(&Rollout, u64, u64, &mut Member) -> bool) -> String {
-        let stages = ["1", "10%", "100%"]
-            .map(|stage| stage.parse().unwrap())
-            .to_vec();
+        let stages = ["1", "10%", "100%"].map(|stage| stage.parse().unwrap()).to_vec();
         let mut rollout = Rollout {
             id: 7,
             round: 1,
@@ -376,10 +324,7 @@ mod tests {
     fn stages_grow_and_skip_silent_instances() {
         assert_eq!(with_first(|_| ()), "[1, 5, 50] completed as step 2");
         assert_eq!(run(3, |_, _, _, _| true), "[1, 3] completed as step 2");
-        assert_eq!(
-            with_first(|it| it.round = 0),
-            "[1, 5, 49] completed as step 2"
-        );
+        assert_eq!(with_first(|it| it.round = 0), "[1, 5, 49] completed as step 2");
         assert_eq!(
             run(0, |_, _, _, _| true),
             "[] rolled back in stage 0 of 3: no instance responded within 60s"
@@ -388,10 +333,7 @@ mod tests {
 
     #[test]
     fn only_new_failures_of_updated_instances_roll_back() {
-        assert_eq!(
-            with_first(|it| it.healthy = false),
-            "[1, 5, 50] completed as step 2"
-        );
+        assert_eq!(with_first(|it| it.healthy = false), "[1, 5, 50] completed as step 2");
         assert_eq!(
             with_first(|it| (it.healthy, it.rollout) = (false, 0)),
             "[1, 5, 50] completed as step 2"
@@ -400,15 +342,8 @@ mod tests {
             with_first(|it| (it.healthy, it.stopped) = (it.rollout == 0, it.rollout != 0)),
             "[1] rolled back in stage 1 of 3: instance 00 failed: "
         );
-        let without = |gone| {
-            run(50, |rollout, _, index, _| {
-                rollout.stage < 2 || index != gone
-            })
-        };
-        assert_eq!(
-            without(0),
-            "[1, 5] rolled back in stage 2 of 3: instance 00 disappeared"
-        );
+        let without = |gone| run(50, |rollout, _, index, _| rollout.stage < 2 || index != gone);
+        assert_eq!(without(0), "[1, 5] rolled back in stage 2 of 3: instance 00 disappeared");
         assert_eq!(without(49), "[1, 5, 49] completed as step 2");
     }
 
@@ -468,9 +403,6 @@ mod tests {
             it.report.healthy = it.cohort == 0 || it.report.rollout == 0;
             true
         });
-        assert_eq!(
-            outcome,
-            "[1, 2] rolled back in stage 1 of 3: instance 04 failed: "
-        );
+        assert_eq!(outcome, "[1, 2] rolled back in stage 1 of 3: instance 04 failed: ");
     }
 }

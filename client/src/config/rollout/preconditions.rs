@@ -55,11 +55,7 @@ impl Preconditions {
         Ok(Preconditions {
             user: staged.user.clone(),
             digest: staged.digest.clone(),
-            changed: plan
-                .changes
-                .keys()
-                .map(|name| config.prefix.key(name))
-                .collect(),
+            changed: plan.changes.keys().map(|name| config.prefix.key(name)).collect(),
             writes,
             revisions: plan
                 .observed_revisions()

@@ -93,9 +93,7 @@ impl RolloutOptions {
     pub fn validate(&self) -> Result<(), FieldError> {
         let is_valid = |(index, stage): (usize, &Stage)| {
             stage.is_valid()
-                && self.stages[..index]
-                    .iter()
-                    .all(|earlier| earlier.may_precede(*stage))
+                && self.stages[..index].iter().all(|earlier| earlier.may_precede(*stage))
         };
         if !(1..=STAGES_MAX).contains(&self.stages.len())
             || !self.stages.iter().enumerate().all(is_valid)
@@ -189,10 +187,7 @@ pub struct Rollout {
 impl Rollout {
     /// Whether the rollout has neither completed nor been rolled back.
     pub fn is_running(&self) -> bool {
-        !matches!(
-            self.state,
-            RolloutState::Completed | RolloutState::RolledBack
-        )
+        !matches!(self.state, RolloutState::Completed | RolloutState::RolledBack)
     }
 
     /// Whether an operator rolled it back.

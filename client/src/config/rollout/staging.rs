@@ -85,9 +85,7 @@ fn digest(values: &StagedValues, plan: &str) -> String {
 /// A short hash of a key's value. Empty if the key does not exist.
 fn fingerprint(state: &ConfigState, name: &Bytes) -> String {
     let stored = state.entries.get(name);
-    stored.map_or_else(String::new, |it| {
-        content_hash(&it.value)[..FINGERPRINT_DIGITS].to_owned()
-    })
+    stored.map_or_else(String::new, |it| content_hash(&it.value)[..FINGERPRINT_DIGITS].to_owned())
 }
 
 pub(super) fn conflict(what: String) -> ConfigError {
@@ -177,10 +175,7 @@ impl Config {
             && id.is_none_or(|id| id == rollout.id)
         {
             let aborted = rollout.rolled_back(ABORTED.to_owned());
-            if self
-                .try_commit(self.replace_record(Some(revision), &aborted))
-                .await?
-            {
+            if self.try_commit(self.replace_record(Some(revision), &aborted)).await? {
                 return Ok(Some(aborted));
             }
         }
@@ -207,20 +202,13 @@ impl Config {
             .iter()
             .map(|(key, change)| (key.clone(), change.after().cloned()))
             .collect();
-        let changes = values
-            .iter()
-            .map(|(key, value)| self.stage(id, key, value.as_ref()));
+        let changes = values.iter().map(|(key, value)| self.stage(id, key, value.as_ref()));
         let names: BTreeSet<&Bytes> = values.keys().chain(&plan.unchanged).collect();
         let staged = StagedPlan {
             author: author.to_owned(),
             keep_steps: self.keep_steps,
             changes: plan.changes.len(),
-            before: Some(
-                names
-                    .into_iter()
-                    .map(|name| fingerprint(&plan.base, name))
-                    .collect(),
-            ),
+            before: Some(names.into_iter().map(|name| fingerprint(&plan.base, name)).collect()),
             unchanged: plan.unchanged.iter().map(|key| escape(key)).collect(),
             document: String::from_utf8_lossy(&plan.document).into_owned(),
         };
@@ -264,17 +252,14 @@ impl Config {
     #[boxed_future]
     pub(super) async fn read_staged(&self, id: u64) -> Result<Staged, ConfigError> {
         let changed = || conflict("the staged values".to_owned());
-        let found = self
-            .client
-            .history_with_authors(self.plan_key(id, 0), 1, linearizable())
-            .await?;
+        let found =
+            self.client.history_with_authors(self.plan_key(id, 0), 1, linearizable()).await?;
         let first = &found.history.entries.first().ok_or_else(changed)?.entry;
         let (revision, mut is_one_write) = (first.revision, true);
         let dir = self.prefix.staged_prefix(id).into();
         let (mut values, mut plan) = (StagedValues::new(), Vec::new());
-        for entry in self
-            .read_dir(dir, "staged keys", TXN_OPERATIONS_MAX, MESSAGE_MAX_BYTES)
-            .await?
+        for entry in
+            self.read_dir(dir, "staged keys", TXN_OPERATIONS_MAX, MESSAGE_MAX_BYTES).await?
         {
             is_one_write &= entry.revision == revision;
             if let Some(key) = entry.key.strip_prefix(STAGED_PUT) {
@@ -285,12 +270,8 @@ impl Config {
                 plan.extend_from_slice(&entry.value);
             }
         }
-        let plan = std::str::from_utf8(&plan)
-            .map_err(|_| changed())?
-            .trim_end();
-        let stated = plan
-            .strip_prefix(DIGEST_FIELD)
-            .and_then(|rest| rest.split_once("\","));
+        let plan = std::str::from_utf8(&plan).map_err(|_| changed())?.trim_end();
+        let stated = plan.strip_prefix(DIGEST_FIELD).and_then(|rest| rest.split_once("\","));
         let digest = digest(&values, stated.map_or(plan, |(_, fields)| fields));
         let header = format!("{DIGEST_FIELD}{digest}\",");
         if !(is_one_write
@@ -299,9 +280,7 @@ impl Config {
             return Err(changed());
         }
         let plan = serde_json::from_str::<StagedPlan>(plan).ok();
-        let plan = plan
-            .filter(|plan| plan.changes == values.len())
-            .ok_or_else(changed)?;
+        let plan = plan.filter(|plan| plan.changes == values.len()).ok_or_else(changed)?;
         Ok(Staged {
             values,
             digest,
@@ -319,10 +298,7 @@ impl Config {
     pub async fn staged_plan(&self, rollout: &Rollout) -> Result<(Plan, String), ConfigError> {
         let staged = self.read_staged(rollout.id).await?;
         let plan = self.plan_of(&staged, rollout.step).await?;
-        Ok((
-            plan.with_secrets(self.client.secrets().await?),
-            staged.author().to_owned(),
-        ))
+        Ok((plan.with_secrets(self.client.secrets().await?), staged.author().to_owned()))
     }
 
     /// Plans the final step, unless a key of the bundle has changed since it was staged.
@@ -341,10 +317,7 @@ impl Config {
         }
         for key in &staged.plan.unchanged {
             let key = unescape(key).ok_or_else(|| self.corrupt(step))?;
-            let stored = state
-                .entries
-                .get(&key)
-                .ok_or_else(|| self.key_conflict(&key))?;
+            let stored = state.entries.get(&key).ok_or_else(|| self.key_conflict(&key))?;
             bundle.insert(key, stored.value.clone());
         }
         let names: BTreeSet<&Bytes> = bundle.keys().chain(&removed).collect();
@@ -377,14 +350,7 @@ impl Config {
         let config = self.clone().keep_history(staged.plan.keep_steps);
         let record = self.replace_record(Some(revision), completed);
         config
-            .step(
-                plan,
-                StepKind::Apply,
-                None,
-                &staged.plan.author,
-                &completed.message,
-                record,
-            )
+            .step(plan, StepKind::Apply, None, &staged.plan.author, &completed.message, record)
             .await
             .map(drop)
     }
@@ -393,20 +359,13 @@ impl Config {
     pub(super) fn replace_record(&self, revision: Option<Revision>, rollout: &Rollout) -> Txn {
         let key = self.prefix.rollout_key();
         let mut txn = Txn::default()
-            .compare(
-                key.clone(),
-                revision.map_or(Expect::Absent, Expect::Revision),
-            )
+            .compare(key.clone(), revision.map_or(Expect::Absent, Expect::Revision))
             .then(Operation::put(key, rollout.encode()));
         if !rollout.is_running() {
             txn = txn.then(Operation::delete(self.reservation_key(rollout.id)));
         }
         if rollout.state == RolloutState::RolledBack && rollout.source.is_none() {
-            let key = format!(
-                "{}{}",
-                self.prefix.failed_prefix(),
-                rollout.id % FAILURES_KEPT
-            );
+            let key = format!("{}{}", self.prefix.failed_prefix(), rollout.id % FAILURES_KEPT);
             txn = txn.then(Operation::put(key, rollout.encode()));
         }
         txn
@@ -415,10 +374,7 @@ impl Config {
     /// Runs a transaction, and returns whether its conditions held.
     #[boxed_future]
     pub(super) async fn try_commit(&self, txn: Txn) -> Result<bool, ClientError> {
-        let options = WriteOptions {
-            ladder: linearizable().ladder,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions { ladder: linearizable().ladder, ..WriteOptions::default() };
         Ok(self.client.txn(txn, options).await?.succeeded)
     }
 }

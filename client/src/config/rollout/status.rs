@@ -126,12 +126,7 @@ impl Config {
         let step = state.last_step().map_or(0, |step| step.number);
         let mut instances = self.instances().await?;
         instances.retain(|_, report| !report.stopped);
-        Ok(ConfigStatus {
-            step,
-            drift,
-            rollout,
-            instances,
-        })
+        Ok(ConfigStatus { step, drift, rollout, instances })
     }
 
     /// Reads the latest rollout, running or not.
@@ -150,13 +145,9 @@ impl Config {
     /// See [`ConfigError`].
     pub async fn failed_rollouts(&self) -> Result<Vec<Rollout>, ConfigError> {
         let dir = self.prefix.failed_prefix().into();
-        let entries = self
-            .read_dir(dir, "failed rollouts", usize::MAX, MESSAGE_MAX_BYTES)
-            .await?;
-        let mut all: Vec<Rollout> = entries
-            .iter()
-            .filter_map(|it| serde_json::from_slice(&it.value).ok())
-            .collect();
+        let entries = self.read_dir(dir, "failed rollouts", usize::MAX, MESSAGE_MAX_BYTES).await?;
+        let mut all: Vec<Rollout> =
+            entries.iter().filter_map(|it| serde_json::from_slice(&it.value).ok()).collect();
         all.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
         Ok(all)
     }
@@ -192,13 +183,8 @@ impl Config {
     pub(super) async fn stored_rollout(
         &self,
     ) -> Result<Option<(Option<Rollout>, Revision)>, ConfigError> {
-        let got = self
-            .client
-            .get_with(self.prefix.rollout_key(), linearizable())
-            .await?;
-        Ok(got
-            .entry
-            .map(|entry| (serde_json::from_slice(&entry.value).ok(), entry.revision)))
+        let got = self.client.get_with(self.prefix.rollout_key(), linearizable()).await?;
+        Ok(got.entry.map(|entry| (serde_json::from_slice(&entry.value).ok(), entry.revision)))
     }
 
     /// Reads the instances' reports. One that is invalid counts as unhealthy.
@@ -219,10 +205,7 @@ impl Config {
         let instances = entries.map(|entry| {
             let value = Some(&entry.value).filter(|value| value.len() <= REPORT_MAX_BYTES);
             let report = value.and_then(|value| serde_json::from_slice(value).ok());
-            (
-                String::from_utf8_lossy(&entry.key).into_owned(),
-                report.unwrap_or_default(),
-            )
+            (String::from_utf8_lossy(&entry.key).into_owned(), report.unwrap_or_default())
         });
         Ok(instances.collect())
     }
@@ -236,18 +219,12 @@ impl Config {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, ConfigError> {
-        let scan = ScanOptions {
-            read: linearizable(),
-            ..ScanOptions::prefix(dir.clone())
-        };
+        let scan = ScanOptions { read: linearizable(), ..ScanOptions::prefix(dir.clone()) };
         let mut scan = Box::pin(self.client.scan_all(scan));
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = scan.try_next().await? {
             bytes += entry.key.len() + entry.value.len();
-            entries.push(Entry {
-                key: entry.key.slice(dir.len()..),
-                ..entry
-            });
+            entries.push(Entry { key: entry.key.slice(dir.len()..), ..entry });
             for (found, limit) in [(entries.len(), keys_max), (bytes, bytes_max)] {
                 if found > limit {
                     return Err(ConfigError::TooLarge { what, found, limit });

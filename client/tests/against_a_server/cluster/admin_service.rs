@@ -175,11 +175,8 @@ impl Admin for Server {
         _: tonic::Request<v1::RepairRequest>,
     ) -> Result<tonic::Response<Self::RepairStream>, Status> {
         self.admin("repair").await?;
-        let step = v1::RepairProgress {
-            ranges_total: 1,
-            ranges_done: 1,
-            ..v1::RepairProgress::default()
-        };
+        let step =
+            v1::RepairProgress { ranges_total: 1, ranges_done: 1, ..v1::RepairProgress::default() };
         let steps = futures::stream::iter([Ok(step)]);
         Ok(tonic::Response::new(Box::pin(steps)))
     }

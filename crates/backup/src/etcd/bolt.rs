@@ -53,12 +53,7 @@ impl Bolt {
     }
 
     pub(super) fn open(file: File) -> io::Result<Bolt> {
-        let mut bolt = Bolt {
-            length: file.metadata()?.len(),
-            file,
-            page_bytes: 0,
-            root: 0,
-        };
+        let mut bolt = Bolt { length: file.metadata()?.len(), file, page_bytes: 0, root: 0 };
         let first = bolt.read(0, META_BYTES as u64)?;
         bolt.page_bytes = number(&first, 24, 4)?.max(META_BYTES as u64);
         let second = bolt.read(bolt.page_bytes, META_BYTES as u64)?;
@@ -97,11 +92,7 @@ impl Bolt {
     }
 
     fn rows(&self, root: Bytes) -> Rows<'_> {
-        Rows {
-            bolt: self,
-            path: vec![(root, 0)],
-            bytes_left: self.length,
-        }
+        Rows { bolt: self, path: vec![(root, 0)], bytes_left: self.length }
     }
 
     /// The rows of a bucket.
@@ -200,10 +191,7 @@ mod tests {
 
     #[test]
     fn corrupt_offsets_and_lengths_are_rejected() {
-        assert_eq!(
-            first_row(&sample()).unwrap(),
-            Some(("k".into(), "v".into()))
-        );
+        assert_eq!(first_row(&sample()).unwrap(), Some(("k".into(), "v".into())));
         for (offset, byte, problem) in [
             (32, 3, "checksum"),
             (280, 2, "loop"),
@@ -214,10 +202,7 @@ mod tests {
         ] {
             let mut bytes = sample();
             bytes[offset] = byte;
-            assert!(
-                first_row(&bytes).unwrap_err().to_string().contains(problem),
-                "{offset}"
-            );
+            assert!(first_row(&bytes).unwrap_err().to_string().contains(problem), "{offset}");
         }
     }
 }

@@ -103,8 +103,7 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
             call.headers_mut().insert("token", token.clone());
         }
         // A member that has lost its leader then ends a watch, instead of leaving it silent.
-        call.headers_mut()
-            .insert("hasleader", http::HeaderValue::from_static("true"));
+        call.headers_mut().insert("hasleader", http::HeaderValue::from_static("true"));
         let client = self.client.clone();
         let call = call.map(|body| reqwest::Body::wrap_stream(body.into_data_stream()));
         Box::pin(async move { Ok(client.execute(call.try_into()?).await?.into()) })
@@ -126,11 +125,7 @@ impl Source {
         quorate_tls::install_crypto_provider();
         let scheme = ca_pem.or(identity).map_or("http", |_| "https");
         let mut members: Vec<http::Uri> = Vec::new();
-        for endpoint in endpoints
-            .iter()
-            .map(|it| it.trim())
-            .filter(|it| !it.is_empty())
-        {
+        for endpoint in endpoints.iter().map(|it| it.trim()).filter(|it| !it.is_empty()) {
             let url = if endpoint.contains("://") {
                 endpoint.to_owned()
             } else {
@@ -199,15 +194,9 @@ impl Source {
             return Ok(());
         };
         // etcd 3.4 rejects even this call if it carries an expired token.
-        let anonymous = Source {
-            token: Arc::default(),
-            ..self.clone()
-        };
+        let anonymous = Source { token: Arc::default(), ..self.clone() };
         let mut client = AuthClient::with_origin(anonymous, self.origin());
-        let request = etcd::AuthenticateRequest {
-            name: user,
-            password,
-        };
+        let request = etcd::AuthenticateRequest { name: user, password };
         match client.authenticate(request).await {
             Ok(response) => {
                 let token = http::HeaderValue::try_from(response.into_inner().token);
@@ -252,19 +241,13 @@ impl Source {
     fn read_error(&self, status: &Status) -> BackupError {
         if is_anonymous(status) || status.code() == Code::PermissionDenied {
             return BackupError::refused(
-                format!(
-                    "etcd at {} denied access: {}",
-                    self.origin(),
-                    status.message()
-                ),
+                format!("etcd at {} denied access: {}", self.origin(), status.message()),
                 "name an etcd user that has the root role with --etcd-user and --etcd-password-file, or \
                  with --cert and --key",
             );
         }
         let problem = std::error::Error::source(status)
-            .map_or(status.message().to_owned(), |source| {
-                quorate_types::chain(source)
-            });
+            .map_or(status.message().to_owned(), quorate_types::chain);
         BackupError::external(format!("read etcd at {}", self.origin()))(problem)
     }
 
@@ -281,12 +264,8 @@ impl Source {
     }
 
     async fn revision(&self) -> Result<i64, BackupError> {
-        let response = self
-            .range(etcd::RangeRequest {
-                key: ALL_KEYS,
-                ..Default::default()
-            })
-            .await?;
+        let response =
+            self.range(etcd::RangeRequest { key: ALL_KEYS, ..Default::default() }).await?;
         Ok(response.header.unwrap_or_default().revision)
     }
 
@@ -311,21 +290,13 @@ impl Source {
     /// Lists the leases as pairs of ID and granted TTL in seconds.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Status> {
         // A member lists leases from its own state. A linearizable read makes it catch up first.
-        let barrier = etcd::RangeRequest {
-            key: ALL_KEYS,
-            ..Default::default()
-        };
-        KvClient::with_origin(self.clone(), self.origin())
-            .range(barrier)
-            .await?;
+        let barrier = etcd::RangeRequest { key: ALL_KEYS, ..Default::default() };
+        KvClient::with_origin(self.clone(), self.origin()).range(barrier).await?;
         let mut client = LeaseClient::with_origin(self.clone(), self.origin())
             .max_decoding_message_size(usize::MAX);
         let mut leases = Vec::new();
-        for etcd::LeaseStatus { id } in client
-            .lease_leases(etcd::LeaseLeasesRequest {})
-            .await?
-            .into_inner()
-            .leases
+        for etcd::LeaseStatus { id } in
+            client.lease_leases(etcd::LeaseLeasesRequest {}).await?.into_inner().leases
         {
             let lease = client
                 .lease_time_to_live(etcd::LeaseTimeToLiveRequest { id, keys: false })
@@ -354,10 +325,7 @@ impl Changes<'_> {
                     Some(watch) => watch,
                     none => none.insert(self.source.watch(self.revision + 1).await?),
                 };
-                watch
-                    .message()
-                    .await?
-                    .ok_or_else(|| Status::unavailable("the watch has ended"))
+                watch.message().await?.ok_or_else(|| Status::unavailable("the watch has ended"))
             };
             match next.await {
                 Ok(response) if response.canceled || response.compact_revision > 0 => {
@@ -435,20 +403,13 @@ pub async fn import_live(
                 ..Default::default()
             })
             .await?;
-        next = page
-            .kvs
-            .last()
-            .filter(|_| page.more)
-            .map(|last| [&last.key[..], &[0]].concat().into());
+        next =
+            page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat().into());
         for record in page.kvs {
             loader.add(to_saved_row(record, false)).await?;
         }
     }
-    let mut changes = Changes {
-        source,
-        revision,
-        watch: None,
-    };
+    let mut changes = Changes { source, revision, watch: None };
     changes.catch_up(&mut loader).await?;
     tokio::pin!(cutover);
     loop {

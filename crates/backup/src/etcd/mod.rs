@@ -41,11 +41,8 @@ async fn begin<'a>(
         .keyspaces
         .into_iter()
         .find(|keyspace| keyspace.name == name);
-    let options = KeyspaceOptions {
-        api: Api::Etcd,
-        mode: Mode::Strong,
-        ..KeyspaceOptions::default()
-    };
+    let options =
+        KeyspaceOptions { api: Api::Etcd, mode: Mode::Strong, ..KeyspaceOptions::default() };
     let mut keyspace = existing.unwrap_or(SavedKeyspace {
         name: name.to_owned(),
         options: Some(to_wire(&options)),
@@ -64,10 +61,7 @@ async fn begin<'a>(
 
 /// Converts a put or delete to the row format of an etcd keyspace.
 fn to_saved_row(mut record: KeyValue, is_delete: bool) -> SavedRow {
-    let (key, revision) = (
-        std::mem::take(&mut record.key),
-        record.mod_revision.cast_unsigned(),
-    );
+    let (key, revision) = (std::mem::take(&mut record.key), record.mod_revision.cast_unsigned());
     let value = (!is_delete).then(|| SavedValue {
         payload: record.encode_to_vec().into(),
         written_at: revision,
@@ -89,23 +83,10 @@ async fn finish(
     leases: &[(i64, i64)],
 ) -> Result<ImportSummary, BackupError> {
     for (id, seconds) in leases {
-        let (id, ttl) = (
-            id.cast_unsigned(),
-            seconds.unsigned_abs().saturating_mul(1_000_000),
-        );
-        loader.leases.insert(
-            id,
-            SavedLease {
-                id,
-                ttl,
-                ..SavedLease::default()
-            },
-        );
+        let (id, ttl) = (id.cast_unsigned(), seconds.unsigned_abs().saturating_mul(1_000_000));
+        loader.leases.insert(id, SavedLease { id, ttl, ..SavedLease::default() });
     }
     loader.end_request.etcd_revision = revision;
     loader.finish().await?;
-    Ok(ImportSummary {
-        revision,
-        leases: leases.len(),
-    })
+    Ok(ImportSummary { revision, leases: leases.len() })
 }

@@ -36,10 +36,7 @@ pub fn is_snapshot(path: &Path) -> bool {
 }
 
 fn verify_checksum(mut file: &File) -> io::Result<()> {
-    let mut remaining = file
-        .metadata()?
-        .len()
-        .saturating_sub(SHA256_OUTPUT_LEN as u64);
+    let mut remaining = file.metadata()?.len().saturating_sub(SHA256_OUTPUT_LEN as u64);
     let (mut hasher, mut bytes) = (Context::new(&SHA256), Vec::new());
     while remaining > 0 {
         bytes.resize(remaining.min(READ_BYTES) as usize, 0);
@@ -58,9 +55,7 @@ fn verify_checksum(mut file: &File) -> io::Result<()> {
 }
 
 fn parse_revision(key: &[u8]) -> io::Result<i64> {
-    let main = key
-        .first_chunk()
-        .ok_or_else(|| io::Error::other("a revision is truncated"))?;
+    let main = key.first_chunk().ok_or_else(|| io::Error::other("a revision is truncated"))?;
     Ok(i64::from_be_bytes(*main))
 }
 
@@ -93,11 +88,7 @@ fn open(path: &Path, allow_no_checksum: bool) -> Result<Bolt, BackupError> {
             "use --from-etcd, or import the output of `etcdctl snapshot save`",
         ));
     }
-    let has_checksum = !file
-        .metadata()
-        .map_err(corrupt)?
-        .len()
-        .is_multiple_of(SECTOR_BYTES);
+    let has_checksum = !file.metadata().map_err(corrupt)?.len().is_multiple_of(SECTOR_BYTES);
     if has_checksum {
         verify_checksum(&file).map_err(corrupt)?;
     }
@@ -134,13 +125,7 @@ pub async fn import_snapshot(
         let mod_revision = parse_revision(&name).map_err(corrupt)?;
         revision = revision.max(mod_revision);
         loader
-            .add(to_saved_row(
-                KeyValue {
-                    mod_revision,
-                    ..record
-                },
-                name.len() > REVISION_KEY_BYTES,
-            ))
+            .add(to_saved_row(KeyValue { mod_revision, ..record }, name.len() > REVISION_KEY_BYTES))
             .await?;
     }
     finish(loader, revision, &leases).await

@@ -125,12 +125,9 @@ impl<'a> Plan<'a> {
         let candidates = archive.candidates(id, at);
         let (backup, notes) = selection::select(candidates.await?, &names)?;
         notes.iter().for_each(|note| observer.on_message(note));
-        let point = RestorePoint::find(
-            archive,
-            &backup,
-            at.unwrap_or(Timestamp(backup.last.through)),
-        )
-        .await?;
+        let point =
+            RestorePoint::find(archive, &backup, at.unwrap_or(Timestamp(backup.last.through)))
+                .await?;
         let cluster = survey(admin).await?;
         let required_revision = required_revision(&cluster, point.at.0, backup.last.lead, observer);
         let existing_keyspaces = cluster.catalog.unwrap_or_default().keyspaces;
@@ -143,28 +140,20 @@ impl<'a> Plan<'a> {
                 options.prefix.escape_ascii(),
                 point.at
             );
-            let mut keyspace = SavedKeyspace {
-                name,
-                origin,
-                ..saved.clone()
-            };
-            keyspace
-                .cuts
-                .retain(|split_key| split_key.starts_with(&options.prefix));
+            let mut keyspace = SavedKeyspace { name, origin, ..saved.clone() };
+            keyspace.cuts.retain(|split_key| split_key.starts_with(&options.prefix));
             cap_replication(&mut keyspace, cluster.nodes, observer);
-            let target = match existing_keyspaces
-                .iter()
-                .find(|existing| existing.name == keyspace.name)
-            {
-                None => TargetState::New,
-                Some(existing) if existing.is_closed => TargetState::Interrupted,
-                Some(existing) => match check_target_empty(admin, &keyspace).await {
-                    Err(BackupError::Exists { .. }) if existing.origin == keyspace.origin => {
-                        TargetState::Done
-                    }
-                    checked => checked.map(|()| TargetState::Empty)?,
-                },
-            };
+            let target =
+                match existing_keyspaces.iter().find(|existing| existing.name == keyspace.name) {
+                    None => TargetState::New,
+                    Some(existing) if existing.is_closed => TargetState::Interrupted,
+                    Some(existing) => match check_target_empty(admin, &keyspace).await {
+                        Err(BackupError::Exists { .. }) if existing.origin == keyspace.origin => {
+                            TargetState::Done
+                        }
+                        checked => checked.map(|()| TargetState::Empty)?,
+                    },
+                };
             let partitioning = keyspace_options(saved)?.partitioning;
             keyspaces.push(KeyspacePlan {
                 from: saved.name.clone(),
@@ -179,26 +168,15 @@ impl<'a> Plan<'a> {
         }
         // A user who repeats a completed restore expects later changes to be undone. They would not
         // be, so fail.
-        if let Some(done) = keyspaces
-            .iter()
-            .find(|entry| entry.target == TargetState::Done)
-            && keyspaces
-                .iter()
-                .all(|entry| entry.target != TargetState::Interrupted)
+        if let Some(done) = keyspaces.iter().find(|entry| entry.target == TargetState::Done)
+            && keyspaces.iter().all(|entry| entry.target != TargetState::Interrupted)
         {
-            return Err(BackupError::Exists {
-                name: done.keyspace.name.clone(),
-            });
+            return Err(BackupError::Exists { name: done.keyspace.name.clone() });
         }
-        let incarnations: Vec<u64> = keyspaces
-            .iter()
-            .map(|entry| entry.keyspace.incarnation)
-            .collect();
+        let incarnations: Vec<u64> =
+            keyspaces.iter().map(|entry| entry.keyspace.incarnation).collect();
         let count = async |incarnation, page: SavedPage| {
-            observer.on_progress(
-                page.rows.len() as u64,
-                prost::Message::encoded_len(&page) as u64,
-            );
+            observer.on_progress(page.rows.len() as u64, prost::Message::encoded_len(&page) as u64);
             keyspaces
                 .iter_mut()
                 .filter(|entry| entry.keyspace.incarnation == incarnation)
@@ -220,18 +198,10 @@ impl<'a> Plan<'a> {
         report_omissions(&point, &keyspaces, observer);
         for planned in &mut keyspaces {
             let missing =
-                planned
-                    .secret_keys
-                    .report_missing(admin, &planned.keyspace.name, observer);
+                planned.secret_keys.report_missing(admin, &planned.keyspace.name, observer);
             planned.missing_secret_keys = missing.await;
         }
-        Ok(Plan {
-            id: backup.id,
-            keyspaces,
-            point,
-            required_revision,
-            options,
-        })
+        Ok(Plan { id: backup.id, keyspaces, point, required_revision, options })
     }
 
     /// The restore point.
@@ -246,11 +216,7 @@ impl<'a> Plan<'a> {
     pub async fn run(&self, admin: &Admin, observer: &dyn Observer) -> Result<u32, BackupError> {
         let catalog = &self.point.catalog;
         let mut loaders = Vec::new();
-        for planned in self
-            .keyspaces
-            .iter()
-            .filter(|planned| planned.target != TargetState::Done)
-        {
+        for planned in self.keyspaces.iter().filter(|planned| planned.target != TargetState::Done) {
             loaders.push((
                 planned,
                 Loader::begin(
@@ -263,10 +229,8 @@ impl<'a> Plan<'a> {
                 .await?,
             ));
         }
-        let incarnations: Vec<u64> = loaders
-            .iter()
-            .map(|(planned, _)| planned.keyspace.incarnation)
-            .collect();
+        let incarnations: Vec<u64> =
+            loaders.iter().map(|(planned, _)| planned.keyspace.incarnation).collect();
         let load = async |incarnation, page: SavedPage| {
             for (_, loader) in loaders
                 .iter_mut()
@@ -276,9 +240,7 @@ impl<'a> Plan<'a> {
             }
             Ok(())
         };
-        self.point
-            .replay(&incarnations, &self.options.prefix, load)
-            .await?;
+        self.point.replay(&incarnations, &self.options.prefix, load).await?;
         let users = if self.options.keyspaces.is_empty() {
             add_users(admin, catalog, false).await?
         } else {
@@ -338,27 +300,18 @@ fn chosen<'a>(
     options: &RestoreOptions,
 ) -> Result<Vec<(&'a SavedKeyspace, String)>, BackupError> {
     if options.keyspaces.is_empty() {
-        return Ok(saved
-            .iter()
-            .map(|entry| (entry, entry.name.clone()))
-            .collect());
+        return Ok(saved.iter().map(|entry| (entry, entry.name.clone())).collect());
     }
     let mut chosen: Vec<(&SavedKeyspace, String)> = Vec::new();
     for (old, new) in &options.keyspaces {
-        let found = saved
-            .iter()
-            .find(|entry| entry.name == *old)
-            .ok_or_else(|| {
-                let names: Vec<&str> = saved.iter().map(|entry| &*entry.name).collect();
-                BackupError::NotFound {
-                    problem: format!(
-                        "the backup has no keyspace {old}; it has {}",
-                        names.join(", ")
-                    ),
-                    hint: "to restore a dropped keyspace, choose an earlier time with --at TIME"
-                        .to_owned(),
-                }
-            })?;
+        let found = saved.iter().find(|entry| entry.name == *old).ok_or_else(|| {
+            let names: Vec<&str> = saved.iter().map(|entry| &*entry.name).collect();
+            BackupError::NotFound {
+                problem: format!("the backup has no keyspace {old}; it has {}", names.join(", ")),
+                hint: "to restore a dropped keyspace, choose an earlier time with --at TIME"
+                    .to_owned(),
+            }
+        })?;
         if chosen.iter().any(|(_, name)| name == new) {
             return Err(BackupError::refused(
                 format!("two keyspaces would be named {new}"),

@@ -34,8 +34,7 @@ impl KeyspacePasses {
         if let Some(end) = end {
             self.ordered_copies.insert(end.clone(), self.last_copy(end));
         }
-        self.ordered_copies
-            .retain(|key, _| *key < start || end.is_some_and(|end| key >= end));
+        self.ordered_copies.retain(|key, _| *key < start || end.is_some_and(|end| key >= end));
         self.ordered_copies.insert(start, pass);
     }
 
@@ -89,10 +88,8 @@ impl<'a> RestorePoint<'a> {
             pass.catalog.iter().for_each(|it| point.collisions.add(it));
             point.digests.add(&pass);
             point.left_out = std::mem::take(&mut pass.left_out);
-            let previous = pass
-                .catalog
-                .take()
-                .map(|catalog| std::mem::replace(&mut point.catalog, catalog));
+            let previous =
+                pass.catalog.take().map(|catalog| std::mem::replace(&mut point.catalog, catalog));
             point.add_pass(&pass)?;
             if let Some(previous) =
                 previous.filter(|_| at.0 < pass.through && pass.floor <= through)
@@ -117,9 +114,8 @@ impl<'a> RestorePoint<'a> {
     /// Finds the pages of links among those of the keyspaces that share their incarnation.
     async fn count_link_pages(&self) -> Result<BTreeMap<(u64, u64), usize>, BackupError> {
         let incarnations = self.catalog.keyspaces.iter().map(|it| it.incarnation);
-        let affected: Vec<u64> = incarnations
-            .filter(|incarnation| self.collisions.affects(*incarnation))
-            .collect();
+        let affected: Vec<u64> =
+            incarnations.filter(|incarnation| self.collisions.affects(*incarnation)).collect();
         let (mut counts, mut catalog) = (BTreeMap::new(), SavedCatalog::default());
         let mut manifests = Box::pin(self.archive.manifests(&self.id, self.last_pass()));
         while let Some(mut pass) = manifests.try_next().await? {
@@ -138,9 +134,7 @@ impl<'a> RestorePoint<'a> {
                         let items = items.filter(|item| {
                             item.part.is_some_and(|it| it.incarnation == incarnation)
                         });
-                        items
-                            .flat_map(|item| &item.page)
-                            .for_each(|page| pages.add(page));
+                        items.flat_map(|item| &item.page).for_each(|page| pages.add(page));
                     }
                 }
                 counts.insert((pass.number, incarnation), pages.count);
@@ -158,12 +152,7 @@ impl<'a> RestorePoint<'a> {
         incarnations: &[u64],
     ) -> Result<Chunk, BackupError> {
         match pass.chunks.get(index) {
-            Some(chunk)
-                if chunk
-                    .incarnations
-                    .iter()
-                    .any(|it| incarnations.contains(it)) =>
-            {
+            Some(chunk) if chunk.incarnations.iter().any(|it| incarnations.contains(it)) => {
                 self.archive.chunk(&self.id, chunk).await
             }
             Some(_) => Ok(Chunk::default()),
@@ -184,18 +173,11 @@ impl<'a> RestorePoint<'a> {
             }
             let passes = self.passes.entry(keyspace.incarnation).or_default();
             passes.last = pass.number;
-            passes.as_of = if has_log {
-                pass.through.min(self.at.0)
-            } else {
-                pass.through
-            };
+            passes.as_of = if has_log { pass.through.min(self.at.0) } else { pass.through };
             if pass.all_leases {
                 passes.leases_from = pass.number;
             }
-            let copied = pass
-                .copied
-                .iter()
-                .filter(|part| part.incarnation == keyspace.incarnation);
+            let copied = pass.copied.iter().filter(|part| part.incarnation == keyspace.incarnation);
             for part in copied {
                 if options.partitioning == Partitioning::Ordered {
                     passes.add_ordered_copy(&keyspace.cuts, part.number as usize, pass.number);
@@ -218,11 +200,7 @@ impl<'a> RestorePoint<'a> {
 
     /// The revision at which `keyspace` is restored.
     pub(crate) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
-        Timestamp(
-            self.passes
-                .get(&keyspace.incarnation)
-                .map_or(0, |passes| passes.as_of),
-        )
+        Timestamp(self.passes.get(&keyspace.incarnation).map_or(0, |passes| passes.as_of))
     }
 
     /// Passes the pages of the `incarnations` keyspace incarnations to `on_page`, in order, omitting data
@@ -273,23 +251,17 @@ impl<'a> RestorePoint<'a> {
             });
             // Copy the bytes, so that a few buffered rows do not pin whole chunks in memory.
             for row in &mut page.rows {
-                for bytes in row
-                    .values
-                    .iter_mut()
-                    .map(|value| &mut value.payload)
-                    .chain([&mut row.key])
+                for bytes in
+                    row.values.iter_mut().map(|value| &mut value.payload).chain([&mut row.key])
                 {
                     *bytes = Bytes::copy_from_slice(bytes);
                 }
             }
-            page.leases
-                .retain(|lease| lease.granted <= at && number >= passes.leases_from);
+            page.leases.retain(|lease| lease.granted <= at && number >= passes.leases_from);
             for lease in page.leases.iter_mut().filter(|lease| lease.ended > at) {
                 lease.ended = 0;
             }
-            (first..=passes.last)
-                .contains(&number)
-                .then_some((part.incarnation, page))
+            (first..=passes.last).contains(&number).then_some((part.incarnation, page))
         })
     }
 }

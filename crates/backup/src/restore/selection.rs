@@ -117,10 +117,7 @@ mod tests {
         assert_eq!(outcome(&[(1, "* a"), (1, "* a")], &[]), "#2 with 0 note(s)");
         assert_eq!(outcome(&[(1, "a"), (1, "a b")], &[]), "#2 with 0 note(s)");
         assert_eq!(outcome(&[(1, "a"), (1, "b")], &["a"]), "#1 with 0 note(s)");
-        assert_eq!(
-            outcome(&[(1, "* a"), (2, "* b")], &["a"]),
-            "#1 with 0 note(s)"
-        );
+        assert_eq!(outcome(&[(1, "* a"), (2, "* b")], &["a"]), "#1 with 0 note(s)");
         assert_eq!(outcome(&[(1, "* a b"), (1, "a")], &[]), "#1 with 1 note(s)");
     }
 

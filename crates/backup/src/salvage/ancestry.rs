@@ -33,11 +33,7 @@ mod tests {
 
     #[test]
     fn range_that_only_an_old_catalog_names_is_included() {
-        let node = CatalogNode {
-            id: 1,
-            weight: 1,
-            ..CatalogNode::default()
-        };
+        let node = CatalogNode { id: 1, weight: 1, ..CatalogNode::default() };
         let old = first_catalog("c", vec![node], &[NodeId(1)]).unwrap();
         let mut new = old.clone();
         new.ranges.last_mut().unwrap().id = 100;

@@ -69,9 +69,7 @@ impl DataDir {
                 "stop all remaining nodes first",
             ));
         }
-        Self::open_copy(dir, copy)
-            .await
-            .map_err(BackupError::external(format!("use {dir_name}")))
+        Self::open_copy(dir, copy).await.map_err(BackupError::external(format!("use {dir_name}")))
     }
 
     async fn open_copy(dir: &Path, copy: &Path) -> Result<DataDir, BoxError> {
@@ -83,9 +81,7 @@ impl DataDir {
             }
         }
         let (disk, logs) = (RealDisk::shared(), copy.join("log"));
-        let identity = inspect(&disk, &logs)?
-            .identity
-            .ok_or("the log has no readable segment")?;
+        let identity = inspect(&disk, &logs)?.identity.ok_or("the log has no readable segment")?;
         let node = NodeId(identity.node);
         let log = NodeLog::open(disk.clone(), &logs, identity, LogOptions::default())?;
         let engine = Engine::open(disk.clone(), &copy.join("engine"), EngineOptions::default())?;
@@ -99,13 +95,7 @@ impl DataDir {
                 candidate.epoch
             });
         }
-        Ok(DataDir {
-            node,
-            log,
-            engine,
-            catalog,
-            eventual: RefCell::default(),
-        })
+        Ok(DataDir { node, log, engine, catalog, eventual: RefCell::default() })
     }
 
     /// Opens the node's eventual store for a range, if it has one.
@@ -127,17 +117,11 @@ impl DataDir {
         let catalog_view = CatalogView::new(self.catalog.clone())?;
         let mut intervals = BTreeMap::new();
         // A replica that was never flushed exists only in the log.
-        for id in self
-            .log
-            .groups()
-            .into_iter()
-            .filter(|id| self.log.group(*id).first_index() == Some(0))
+        for id in
+            self.log.groups().into_iter().filter(|id| self.log.group(*id).first_index() == Some(0))
         {
             intervals.extend(catalog_view.range(RangeId(id)).map(|(_, range)| {
-                (
-                    id,
-                    (range.interval.start.clone(), range.interval.end.clone()),
-                )
+                (id, (range.interval.start.clone(), range.interval.end.clone()))
             }));
         }
         let user_keys = keyspace_interval(KeyspaceId(1)).start

@@ -93,17 +93,12 @@ impl Salvage {
             }
             if dir_catalog.cluster_version() > CLUSTER_VERSION {
                 return Err(BackupError::refused(
-                    format!(
-                        "{dir_name} has cluster version {}",
-                        dir_catalog.cluster_version()
-                    ),
+                    format!("{dir_name} has cluster version {}", dir_catalog.cluster_version()),
                     "use a newer version of quorate",
                 ));
             }
-            for replica in dir
-                .replicas()
-                .await
-                .map_err(BackupError::external(format!("use {dir_name}")))?
+            for replica in
+                dir.replicas().await.map_err(BackupError::external(format!("use {dir_name}")))?
             {
                 let (start, end) = replica.table().interval();
                 replicas.push((KeyInterval::new(start, end), dir.node, replica));
@@ -116,12 +111,7 @@ impl Salvage {
         replicas.sort_by_key(|(_, _, item)| {
             std::cmp::Reverse((item.table().id(), item.applied().term, item.applied().index))
         });
-        let mut salvage = Salvage {
-            dirs: folders,
-            catalog,
-            dir_catalogs,
-            replicas,
-        };
+        let mut salvage = Salvage { dirs: folders, catalog, dir_catalogs, replicas };
         salvage.finish_transactions()?;
         Ok(salvage)
     }
@@ -142,10 +132,7 @@ impl Salvage {
     }
 
     fn authoritative_replica(&self, key: &[u8]) -> Option<&SalvagedReplica> {
-        self.replicas
-            .iter()
-            .find(|(keys, ..)| keys.contains(key))
-            .map(|(.., replica)| replica)
+        self.replicas.iter().find(|(keys, ..)| keys.contains(key)).map(|(.., replica)| replica)
     }
 
     fn finish_transactions(&mut self) -> Result<(), BackupError> {
@@ -166,10 +153,7 @@ impl Salvage {
     /// Divides an interval into pieces, each with its authoritative replica. The directories may have seen
     /// different splits.
     fn pieces(&self, interval: &KeyInterval) -> Vec<(KeyInterval, Option<&SalvagedReplica>)> {
-        let boundaries = self
-            .replicas
-            .iter()
-            .flat_map(|(keys, ..)| [&keys.start, &keys.end]);
+        let boundaries = self.replicas.iter().flat_map(|(keys, ..)| [&keys.start, &keys.end]);
         let boundaries: BTreeSet<&Bytes> = boundaries
             .filter(|key| interval.contains(key))
             .chain([&interval.start, &interval.end])
@@ -189,12 +173,7 @@ impl Salvage {
     pub fn losses(&self) -> Vec<RangeLoss> {
         let keyspaces = self.catalog.keyspaces().iter();
         keyspaces
-            .flat_map(|keyspace| {
-                keyspace
-                    .ranges
-                    .iter()
-                    .map(|range| self.loss(keyspace, range))
-            })
+            .flat_map(|keyspace| keyspace.ranges.iter().map(|range| self.loss(keyspace, range)))
             .collect()
     }
 
@@ -207,10 +186,8 @@ impl Salvage {
                 .iter()
                 .any(|(keys, owner, _)| owner == *node && keys.overlaps(&range.interval)),
         };
-        let (surviving, replicas) = (
-            range.replicas.iter().filter(has_survived).count(),
-            range.replicas.len(),
-        );
+        let (surviving, replicas) =
+            (range.replicas.iter().filter(has_survived).count(), range.replicas.len());
         // If replicas are moving or may have moved, it is unknown which nodes formed a majority.
         let is_unsure = replicas - surviving > replicas / 2
             || range.moves.current.is_some()
@@ -229,15 +206,10 @@ impl Salvage {
         RangeLoss {
             keyspace: keyspace.name.clone(),
             range: range.id,
-            keys: (
-                user_key(&range.interval.start),
-                user_key(&range.interval.end),
-            ),
+            keys: (user_key(&range.interval.start), user_key(&range.interval.end)),
             surviving,
             replicas,
-            writes_after: closed_revisions
-                .min()
-                .filter(|_| is_unsure && mode != Mode::Eventual),
+            writes_after: closed_revisions.min().filter(|_| is_unsure && mode != Mode::Eventual),
             lost_nodes: lost.map(|node| node.id).collect(),
         }
     }
@@ -267,15 +239,9 @@ impl Salvage {
                 Loader::begin(admin, &saved, &catalog.authors, required, observer).await?;
             let as_of = self.load_committed(keyspace, &mut loader).await?;
             // With revisions in the future, the clock does not show for how long the lost nodes continued.
-            let lost_until = cluster
-                .now
-                .max(required.saturating_add(LOST_TIME_MAX_MICROSECONDS));
+            let lost_until = cluster.now.max(required.saturating_add(LOST_TIME_MAX_MICROSECONDS));
             loader.skip_lost_revisions(as_of, lost_until);
-            for range in keyspace
-                .ranges
-                .iter()
-                .filter(|_| keyspace.options.mode != Mode::Strong)
-            {
+            for range in keyspace.ranges.iter().filter(|_| keyspace.options.mode != Mode::Strong) {
                 self.load_eventual(
                     keyspace,
                     range,
@@ -287,17 +253,13 @@ impl Salvage {
             loader.finish().await?;
             await_indexes(admin, &saved, observer).await?;
         }
-        add_users(admin, &catalog, catalog.checks_rights)
-            .await
-            .map(drop)
+        add_users(admin, &catalog, catalog.checks_rights).await.map(drop)
     }
 
     /// The highest revision of the catalog and all keyspaces.
     fn newest_revision(&self) -> u64 {
         let ids = self.catalog.keyspaces().iter().map(|keyspace| keyspace.id);
-        let pieces = ids
-            .chain([KeyspaceId(0)])
-            .flat_map(|id| self.pieces(&keyspace_interval(id)));
+        let pieces = ids.chain([KeyspaceId(0)]).flat_map(|id| self.pieces(&keyspace_interval(id)));
         let revisions = pieces.filter_map(|(_, replica)| Some(replica?.applied().revision.0));
         revisions.max().unwrap_or(0)
     }
@@ -312,17 +274,11 @@ impl Salvage {
         for (mut keys, replica) in self.pieces(&keyspace_interval(keyspace.id)) {
             let Some(replica) = replica else { continue };
             as_of = as_of.max(replica.applied().revision.0);
-            let from = Some(RowCursor {
-                position: position_of(&keys.start),
-                ..RowCursor::default()
-            });
+            let from =
+                Some(RowCursor { position: position_of(&keys.start), ..RowCursor::default() });
             let (piece, mut request) = (
                 keys.clone(),
-                ReadRowsRequest {
-                    from,
-                    through: u64::MAX,
-                    ..ReadRowsRequest::default()
-                },
+                ReadRowsRequest { from, through: u64::MAX, ..ReadRowsRequest::default() },
             );
             while let Some(from) = &request.from {
                 keys.start = key_at(keyspace.id, &from.position);
@@ -335,11 +291,7 @@ impl Salvage {
                     BackupError::corrupt(format!("keyspace {}", keyspace.name), error)
                 })?;
                 page.leases.retain(|lease| {
-                    piece.contains(
-                        &keyspace
-                            .route(&quorate_types::LeaseId(lease.id).home_key())
-                            .1,
-                    )
+                    piece.contains(&keyspace.route(&quorate_types::LeaseId(lease.id).home_key()).1)
                 });
                 request.from = page.next.take();
                 loader.add_page(page).await?;
@@ -358,21 +310,13 @@ impl Salvage {
         loader: &mut Loader<'_>,
     ) -> Result<(), BackupError> {
         let read_error = || {
-            BackupError::external(format!(
-                "read the eventual values of keyspace {}",
-                keyspace.name
-            ))
+            BackupError::external(format!("read the eventual values of keyspace {}", keyspace.name))
         };
         let ids = ranges_holding(self.dir_catalogs.iter(), &range.interval);
         let mut stores = Vec::new();
-        for (dir, id) in self
-            .dirs
-            .iter()
-            .flat_map(|dir| ids.iter().map(move |id| (dir, *id)))
-        {
+        for (dir, id) in self.dirs.iter().flat_map(|dir| ids.iter().map(move |id| (dir, *id))) {
             stores.extend(
-                dir.eventual(id, keyspace.options.mode == Mode::Mixed)
-                    .map_err(read_error())?,
+                dir.eventual(id, keyspace.options.mode == Mode::Mixed).map_err(read_error())?,
             );
         }
         for (index, store) in stores.iter().enumerate() {
@@ -385,14 +329,11 @@ impl Salvage {
                         .authoritative_replica(&key)
                         .map(|replica| replica.state(&key))
                         .transpose();
-                    let (committed, lease) = committed
-                        .map_err(BackupError::external("read a key"))?
-                        .unwrap_or_default();
+                    let (committed, lease) =
+                        committed.map_err(BackupError::external("read a key"))?.unwrap_or_default();
                     let (mut known_state, mut is_done) = (committed.clone(), false);
                     for (other, store) in stores.iter().enumerate() {
-                        is_done |= store
-                            .join_into(&key, &mut known_state)
-                            .map_err(read_error())?
+                        is_done |= store.join_into(&key, &mut known_state).map_err(read_error())?
                             && other < index;
                     }
                     if !is_done && known_state.live().ne(committed.live()) {

@@ -105,10 +105,8 @@ mod tests {
             session: 1,
         };
         let others = vec![process(2, 1), process(9, 8), process(8, 5), process(5, 3)];
-        let mut found: Vec<i32> = descendants_of(3, others)
-            .iter()
-            .map(|one| one.pid.as_raw_pid())
-            .collect();
+        let mut found: Vec<i32> =
+            descendants_of(3, others).iter().map(|one| one.pid.as_raw_pid()).collect();
         found.sort_unstable();
         assert_eq!(found, [5, 8, 9]);
     }

@@ -88,20 +88,12 @@ impl CliError {
 
     /// Creates an error with an exit code, a message and a hint.
     pub fn refused(exit: Exit, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::Refused {
-            exit,
-            message: message.into(),
-            hint: hint.into(),
-        }
+        Self::Refused { exit, message: message.into(), hint: hint.into() }
     }
 
     /// Creates an error for a failed file or directory operation.
     pub fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
-        Self::File {
-            operation,
-            path: path.to_owned(),
-            source,
-        }
+        Self::File { operation, path: path.to_owned(), source }
     }
 
     /// The process exit code for this error.
@@ -213,10 +205,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
     }
     if let ClientError::Lost(lost) = error {
         // Certificate errors already include their own advice.
-        if ["certificate", "TLS"]
-            .iter()
-            .any(|word| lost.problem.contains(word))
-        {
+        if ["certificate", "TLS"].iter().any(|word| lost.problem.contains(word)) {
             return None;
         }
         return Some(

@@ -254,14 +254,7 @@ mod tests {
                     Reason::NotImplemented,
                 ],
             ),
-            (
-                3,
-                &[
-                    Reason::KeyspaceNotFound,
-                    Reason::IndexNotFound,
-                    Reason::LeaseNotFound,
-                ],
-            ),
+            (3, &[Reason::KeyspaceNotFound, Reason::IndexNotFound, Reason::LeaseNotFound]),
             (
                 4,
                 &[
@@ -296,11 +289,7 @@ mod tests {
             }
         }
         let listed: usize = table.iter().map(|(_, reasons)| reasons.len()).sum();
-        assert_eq!(
-            listed,
-            Reason::ALL.len(),
-            "a reason is missing in this table"
-        );
+        assert_eq!(listed, Reason::ALL.len(), "a reason is missing in this table");
     }
 
     #[test]

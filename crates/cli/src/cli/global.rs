@@ -177,9 +177,7 @@ impl GlobalArgs {
             timeout: self.timeout,
             ..ClientOptions::default()
         };
-        options
-            .validate()
-            .map_err(|error| CliError::usage(error.to_string(), ""))?;
+        options.validate().map_err(|error| CliError::usage(error.to_string(), ""))?;
         // The client would report the same error, but without an exit code and hint.
         self.credentials()?;
         Ok(options)
@@ -188,10 +186,7 @@ impl GlobalArgs {
     /// The TLS options; `None` for plaintext.
     fn tls_options(&self) -> Result<Option<TlsOptions>, CliError> {
         let dir = self.client_certs_dir()?;
-        Ok(dir.map(|certs_dir| TlsOptions {
-            certs_dir,
-            user: self.user.clone(),
-        }))
+        Ok(dir.map(|certs_dir| TlsOptions { certs_dir, user: self.user.clone() }))
     }
 
     /// The given certificate directory, or the default in the user's home.
@@ -216,10 +211,7 @@ impl GlobalArgs {
 
     /// The TLS credentials; `None` for plaintext.
     pub(super) fn credentials(&self) -> Result<Option<Arc<Credentials>>, CliError> {
-        let holder = self
-            .user
-            .clone()
-            .map_or(CertificateOwner::AnyUser, CertificateOwner::User);
+        let holder = self.user.clone().map_or(CertificateOwner::AnyUser, CertificateOwner::User);
         let dir = self.client_certs_dir()?;
         Ok(dir.map(|dir| Credentials::open(&dir, holder)).transpose()?)
     }
@@ -270,10 +262,7 @@ impl GlobalArgs {
 
     /// Resets the keyspace, for commands that define their own `--keyspace`.
     pub(super) fn without_keyspace(self) -> GlobalArgs {
-        GlobalArgs {
-            keyspace: ClientOptions::default().keyspace,
-            ..self
-        }
+        GlobalArgs { keyspace: ClientOptions::default().keyspace, ..self }
     }
 
     pub(super) fn output(&self) -> Output {
@@ -282,22 +271,12 @@ impl GlobalArgs {
 
     /// Creates a client and an output. The client connects on its first request.
     pub(super) fn session(&self) -> Result<Session, CliError> {
-        let mut client = self
-            .connection()?
-            .client()?
-            .with_observer(self.changes.clone());
+        let mut client = self.connection()?.client()?.with_observer(self.changes.clone());
         // A pipe cannot be read again.
-        if let Some(path) = self
-            .access_token_file
-            .as_ref()
-            .filter(|path| path.is_file())
-        {
+        if let Some(path) = self.access_token_file.as_ref().filter(|path| path.is_file()) {
             client = client.with_access_token_file(path)?;
         }
-        Ok(Session {
-            client,
-            output: self.output(),
-        })
+        Ok(Session { client, output: self.output() })
     }
 }
 
@@ -319,10 +298,7 @@ pub(super) fn parse_keyspace(text: &str) -> Result<String, String> {
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text).map_err(|error| error.to_string())?;
     if timeout < Duration::from_millis(1) || timeout > Duration::from_secs(TIMEOUT_MAX_SECONDS) {
-        return Err(format!(
-            "timeout must be between 1ms and {}h",
-            TIMEOUT_MAX_SECONDS / 3600
-        ));
+        return Err(format!("timeout must be between 1ms and {}h", TIMEOUT_MAX_SECONDS / 3600));
     }
     Ok(timeout)
 }
@@ -344,16 +320,7 @@ mod tests {
         ] {
             parse_endpoint(text).unwrap();
         }
-        for text in [
-            "",
-            "localhost",
-            ":1",
-            "a:0",
-            "a:70000",
-            "https://a",
-            "ftp://a:1",
-            "::1:7",
-        ] {
+        for text in ["", "localhost", ":1", "a:0", "a:70000", "https://a", "ftp://a:1", "::1:7"] {
             assert!(parse_endpoint(text).is_err(), "{text}");
         }
     }
@@ -377,11 +344,7 @@ mod tests {
         let saved = format!("\u{feff}{token}\r\n");
         let utf16: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let file = tempfile::NamedTempFile::new().unwrap();
-        let arguments = [
-            "quorate",
-            "--access-token-file",
-            file.path().to_str().unwrap(),
-        ];
+        let arguments = ["quorate", "--access-token-file", file.path().to_str().unwrap()];
         for bytes in [saved.as_bytes(), &utf16] {
             std::fs::write(file.path(), bytes).unwrap();
             let line = <Line as clap::Parser>::try_parse_from(arguments).unwrap();

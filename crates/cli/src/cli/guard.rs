@@ -53,11 +53,7 @@ impl GuardArgs {
         let millis = |time: Option<Duration>| {
             time.map_or_else(|| NONE.to_owned(), |time| time.as_millis().to_string())
         };
-        [
-            self.pipe_path.clone(),
-            millis(self.grace),
-            millis(self.heartbeat_timeout),
-        ]
+        [self.pipe_path.clone(), millis(self.grace), millis(self.heartbeat_timeout)]
     }
 
     fn parse(arguments: &mut ArgsOs) -> Option<Self> {
@@ -66,11 +62,7 @@ impl GuardArgs {
             NONE => Some(None),
             millis => Some(Some(Duration::from_millis(millis.parse().ok()?))),
         };
-        Some(Self {
-            pipe_path: next()?,
-            grace: time(next()?)?,
-            heartbeat_timeout: time(next()?)?,
-        })
+        Some(Self { pipe_path: next()?, grace: time(next()?)?, heartbeat_timeout: time(next()?)? })
     }
 }
 
@@ -126,9 +118,8 @@ impl Guard {
         command: &[OsString],
         heartbeat_timeout: Option<Duration>,
     ) -> Result<Exit, CliError> {
-        let (program, arguments) = command
-            .split_first()
-            .ok_or_else(|| CliError::usage("no COMMAND", ""))?;
+        let (program, arguments) =
+            command.split_first().ok_or_else(|| CliError::usage("no COMMAND", ""))?;
         let failed = |error| CliError::file("run", program.as_ref(), error);
         platform().adopt_orphans();
         let mut child_exits = signal(SignalKind::child()).map_err(failed)?;
@@ -183,13 +174,8 @@ impl Guard {
             self.record_signal(received);
         }
         self.stop_requested |= is_termination(number);
-        self.received
-            .retain(|(_, at)| at.elapsed() < SIGNAL_RETENTION);
-        if self
-            .received
-            .iter()
-            .any(|(received, _)| *received == number)
-        {
+        self.received.retain(|(_, at)| at.elapsed() < SIGNAL_RETENTION);
+        if self.received.iter().any(|(received, _)| *received == number) {
             return;
         }
         if is_termination(number) {
@@ -203,11 +189,8 @@ impl Guard {
     /// Terminates the program's leftover processes. A daemon in its own session keeps running, unless the
     /// program received a termination signal.
     async fn terminate_leftovers(&mut self, grace: Duration) {
-        let remaining = if self.stop_requested {
-            descendants::all
-        } else {
-            descendants::in_this_session
-        };
+        let remaining =
+            if self.stop_requested { descendants::all } else { descendants::in_this_session };
         let killed = async { while next(&mut self.pipe).await.is_some() {} };
         tokio::select! {
             () = descendants::terminate(remaining, grace) => {}

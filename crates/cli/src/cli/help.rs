@@ -40,19 +40,13 @@ pub(super) fn with_help_and_version(command: Command) -> Command {
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
-        for subcommand in names
-            .iter()
-            .filter_map(|name| command.find_subcommand(name))
-        {
+        for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = subcommand.get_about().map(ToString::to_string);
             let (name, about) = (subcommand.get_name(), about.unwrap_or_default());
             let _ = writeln!(template, "  {literal}{name:<12}{literal:#} {about}");
         }
     }
-    let _ = write!(
-        template,
-        "\n{header}Global options:{header:#}\n{{options}}{{after-help}}"
-    );
+    let _ = write!(template, "\n{header}Global options:{header:#}\n{{options}}{{after-help}}");
     command.version(VERSION.as_str()).help_template(template)
 }
 
@@ -77,10 +71,7 @@ mod tests {
     fn help_lists_groups_and_global_options() {
         let mut command = with_help_and_version(Cli::command());
         let help = command.render_help().to_string();
-        assert!(
-            help.contains("Keys:\n  put          Write a key\n"),
-            "{help}"
-        );
+        assert!(help.contains("Keys:\n  put          Write a key\n"), "{help}");
         assert!(help.contains("--endpoints"), "{help}");
         assert!(help.contains("Exit codes:"), "{help}");
         let version = command.render_version();

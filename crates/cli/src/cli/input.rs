@@ -48,19 +48,10 @@ pub fn read_identity(
     key_path: &Path,
     max_bytes: u64,
 ) -> Result<String, CliError> {
-    let (cert, key) = (
-        read_pem(cert_path, max_bytes)?,
-        read_pem(key_path, max_bytes)?,
-    );
+    let (cert, key) = (read_pem(cert_path, max_bytes)?, read_pem(key_path, max_bytes)?);
     check_key_pair(
-        PemFile {
-            path: cert_path,
-            bytes: cert.as_bytes(),
-        },
-        PemFile {
-            path: key_path,
-            bytes: key.as_bytes(),
-        },
+        PemFile { path: cert_path, bytes: cert.as_bytes() },
+        PemFile { path: key_path, bytes: key.as_bytes() },
     )?;
     Ok(cert + &key)
 }

@@ -144,17 +144,13 @@ impl Job {
 
     /// Starts the grace period, after which the program is killed.
     pub(super) fn kill_after_grace(&mut self) {
-        self.kill_deadline
-            .get_or_insert(Instant::now() + self.grace);
+        self.kill_deadline.get_or_insert(Instant::now() + self.grace);
     }
 
     /// Kills the program and its descendants without a grace period.
     pub(super) async fn kill(&mut self) {
         self.pipe = None;
-        if tokio::time::timeout(GUARD_EXIT_TIMEOUT, self.guard.wait())
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(GUARD_EXIT_TIMEOUT, self.guard.wait()).await.is_err() {
             descendants::kill_all().await;
         }
     }

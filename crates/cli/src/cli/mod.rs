@@ -241,17 +241,12 @@ fn run(cli: Cli) -> Result<(), CliError> {
         rustix::process::umask(rustix::process::umask(shared) | shared);
     }
     let runtime = DetachedRuntime(Some(runtime(&cli.command)?));
-    let entered = runtime
-        .0
-        .as_ref()
-        .expect("the runtime is only taken on drop");
+    let entered = runtime.0.as_ref().expect("the runtime is only taken on drop");
     if writes_only_own_state(&cli.command) {
         return entered.block_on(dispatch(cli));
     }
     let changes = cli.global.changes.clone();
-    entered
-        .block_on(dispatch(cli))
-        .map_err(|error| changes.qualify(error))
+    entered.block_on(dispatch(cli)).map_err(|error| changes.qualify(error))
 }
 
 /// Whether a command writes only its own locks, reports or position, which do not count as an effect.
@@ -318,11 +313,7 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
         _ => Builder::new_current_thread(),
     };
     builder.enable_all().build().map_err(|error| {
-        CliError::refused(
-            Exit::Failed,
-            format!("cannot start the runtime: {error}"),
-            "",
-        )
+        CliError::refused(Exit::Failed, format!("cannot start the runtime: {error}"), "")
     })
 }
 
@@ -342,10 +333,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Login(_) => cli.global.with_saved_context(true)?,
         _ => cli.global.with_saved_context(false)?,
     };
-    let is_tabular_format = matches!(
-        global.output().format,
-        output::Format::Csv | output::Format::Parquet
-    );
+    let is_tabular_format =
+        matches!(global.output().format, output::Format::Csv | output::Format::Parquet);
     if is_tabular_format && !matches!(cli.command, Command::Sql(_)) {
         return Err(CliError::usage(
             "only `quorate sql` writes CSV and Parquet",
@@ -471,9 +460,7 @@ mod tests {
                 let name = &argument.get_value_names().unwrap()[0];
                 let forms = [format!("<{name}>"), format!("[{name}]")];
                 let after = forms.iter().find_map(|form| rest.split_once(form));
-                rest = after
-                    .unwrap_or_else(|| panic!("{name} is out of order: {usage}"))
-                    .1;
+                rest = after.unwrap_or_else(|| panic!("{name} is out of order: {usage}")).1;
             }
             command.get_subcommands_mut().for_each(check);
         }

@@ -143,11 +143,7 @@ impl Output {
     ///
     /// As [`Output::line`].
     pub fn text_or_json(&mut self, text: impl Display, object: &Value) -> Result<(), CliError> {
-        if self.is_json() {
-            self.json(object)
-        } else {
-            self.line(text)
-        }
+        if self.is_json() { self.json(object) } else { self.line(text) }
     }
 
     /// Writes a JSON object, including the receipt if receipts are enabled.
@@ -175,12 +171,7 @@ impl Output {
 
     /// Reports the catalog version behind the next result, if receipts are enabled or the catalog is stale.
     pub fn admin_receipt(&mut self, receipt: Option<AdminReceipt>) {
-        let Some(AdminReceipt {
-            node,
-            catalog_epoch,
-            catalog_age_ms,
-        }) = receipt
-        else {
+        let Some(AdminReceipt { node, catalog_epoch, catalog_age_ms }) = receipt else {
             return;
         };
         if self.receipt && self.is_json() {
@@ -259,9 +250,6 @@ mod tests {
     #[test]
     fn text_is_escaped_only_for_a_terminal() {
         assert_eq!(written(false), "\x1b[1\n\x1b[2\x1b[3\x1b[4\n");
-        assert_eq!(
-            written(true),
-            "\\x1b[1\n\\x1b[2\x1b[3\x1b[32m\\x1b[4\x1b[0m\n"
-        );
+        assert_eq!(written(true), "\\x1b[1\n\\x1b[2\x1b[3\x1b[32m\\x1b[4\x1b[0m\n");
     }
 }

@@ -12,14 +12,8 @@ use super::error::CliError;
 use super::exit::Exit;
 
 /// Signals that are forwarded to a child program.
-const FORWARDED: [Number; 6] = [
-    Number::TERM,
-    Number::INT,
-    Number::QUIT,
-    Number::HUP,
-    Number::USR1,
-    Number::USR2,
-];
+const FORWARDED: [Number; 6] =
+    [Number::TERM, Number::INT, Number::QUIT, Number::HUP, Number::USR1, Number::USR2];
 
 /// Listens for stop signals. From now on, they no longer terminate the process.
 pub(super) fn stop_signals() -> Result<StopSignals, CliError> {

@@ -31,12 +31,8 @@ pub(super) fn parse<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// As [`parse`], or if the value is below the minimum.
 pub(super) fn parse_at_least<const MIN_BYTES: u64>(text: &str) -> Result<u64, String> {
     let bytes = Some(parse(text)?).filter(|bytes| *bytes >= MIN_BYTES);
-    bytes.ok_or_else(|| {
-        format!(
-            "size is less than {}",
-            crate::cli::output::table::bytes(MIN_BYTES)
-        )
-    })
+    bytes
+        .ok_or_else(|| format!("size is less than {}", crate::cli::output::table::bytes(MIN_BYTES)))
 }
 
 #[cfg(test)]

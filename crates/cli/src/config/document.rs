@@ -62,9 +62,7 @@ pub enum BundleError {
 /// Any [`BundleError`] except [`BundleError::Document`].
 pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> {
     let Node::Map(map) = document else {
-        return Err(BundleError::NotAMap {
-            found: document.kind(),
-        });
+        return Err(BundleError::NotAMap { found: document.kind() });
     };
     let mut keys = BTreeMap::new();
     flatten_map(map, "", &mut Vec::new(), &mut keys)?;
@@ -86,10 +84,7 @@ fn flatten_map(
             None
         };
         if let Some(problem) = problem {
-            return Err(BundleError::Name {
-                parent: parent.to_owned(),
-                problem,
-            });
+            return Err(BundleError::Name { parent: parent.to_owned(), problem });
         }
         let key = format!("{parent}{name}");
         path.push(name.clone());
@@ -98,14 +93,8 @@ fn flatten_map(
                 flatten_map(inner, &format!("{key}/"), path, keys)?;
             }
             value => {
-                if keys
-                    .insert(key.clone(), serialize_value(value)?.into())
-                    .is_some()
-                {
-                    return Err(BundleError::DuplicateKey {
-                        key,
-                        path: path.clone(),
-                    });
+                if keys.insert(key.clone(), serialize_value(value)?.into()).is_some() {
+                    return Err(BundleError::DuplicateKey { key, path: path.clone() });
                 }
             }
         }
@@ -120,9 +109,7 @@ fn serialize_value(node: &Node) -> Result<String, BundleError> {
     Ok(match node {
         Node::Scalar(scalar) => scalar.text.clone(),
         Node::Tagged(tagged) => match &tagged.node {
-            Node::Scalar(scalar) => format!("{} {}", tagged.tag, scalar.text)
-                .trim_end()
-                .to_owned(),
+            Node::Scalar(scalar) => format!("{} {}", tagged.tag, scalar.text).trim_end().to_owned(),
             Node::List(_) | Node::Map(_) | Node::Tagged(_) => line(node),
         },
         Node::List(_) | Node::Map(_) => line(node),
@@ -171,9 +158,7 @@ pub fn nest<'a>(
     };
     for (key, text) in values {
         if !insert_nested(&mut document, key, infer_type(text), 0) {
-            return Err(BundleError::ValueAndMap {
-                key: key.to_owned(),
-            });
+            return Err(BundleError::ValueAndMap { key: key.to_owned() });
         }
     }
     Ok(Node::Map(document))
@@ -188,9 +173,8 @@ fn insert_nested(map: &mut Map, path: &str, value: Node, depth: usize) -> bool {
     {
         let is_new = !map.contains_key(name);
         // An existing empty map is the value of a key.
-        if let Node::Map(inner) = map
-            .entry(name.to_owned())
-            .or_insert_with(|| Node::Map(Map::new()))
+        if let Node::Map(inner) =
+            map.entry(name.to_owned()).or_insert_with(|| Node::Map(Map::new()))
             && (is_new || !inner.is_empty())
         {
             return insert_nested(inner, rest, value, depth + 1);
@@ -227,9 +211,7 @@ fn retain_entries(source: &Map, parent: &str, values: &mut BTreeMap<&str, &str>)
 /// Replaces a node's value. A string stays a string.
 fn replace_value(node: &Node, value: &str) -> Node {
     match node {
-        Node::Scalar(Scalar {
-            kind: Kind::Text, ..
-        }) => Node::text(value),
+        Node::Scalar(Scalar { kind: Kind::Text, .. }) => Node::text(value),
         Node::Scalar(_) | Node::List(_) | Node::Map(_) | Node::Tagged(_) => infer_type(value),
     }
 }
@@ -252,9 +234,7 @@ pub fn infer_type(text: &str) -> Node {
 
 /// Whether a number is in canonical form.
 fn is_canonical_number(text: &str) -> bool {
-    let is_integer = text
-        .bytes()
-        .all(|byte| byte.is_ascii_digit() || byte == b'-');
+    let is_integer = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
     let round_trips = || {
         let number = serde_json::from_str::<serde_json::Number>(text);
         number.is_ok_and(|number| text == format!("{number}"))
@@ -299,10 +279,7 @@ mod tests {
         for (text, expected) in [
             ("[1]", "expected a map at the top level, found a list"),
             ("5", "expected a map at the top level, found a number"),
-            (
-                r#"{"a/b": 1, "a": {"b": 2}}"#,
-                "two values for the key \"a/b\"",
-            ),
+            (r#"{"a/b": 1, "a": {"b": 2}}"#, "two values for the key \"a/b\""),
             (r#"{"": 1}"#, "invalid name under \"\""),
         ] {
             let found = keys(text, Form::Json);
@@ -312,9 +289,7 @@ mod tests {
 
     fn bundle(text: &str, form: Form) -> BTreeMap<Bytes, Bytes> {
         let keys = flatten(&parse(text, form).unwrap()).unwrap();
-        keys.into_iter()
-            .map(|(key, value)| (key.into(), value))
-            .collect()
+        keys.into_iter().map(|(key, value)| (key.into(), value)).collect()
     }
 
     #[test]
@@ -347,10 +322,7 @@ mod tests {
     #[test]
     fn names_with_slashes_round_trip() {
         let text = r#"{"a":1,"a/b":2,"routes":{"/":"x","/api":"y","/api/v1":"z"}}"#;
-        assert_eq!(
-            keys(text, Form::Json),
-            "a=1;a/b=2;routes//=x;routes//api=y;routes//api/v1=z"
-        );
+        assert_eq!(keys(text, Form::Json), "a=1;a/b=2;routes//=x;routes//api=y;routes//api/v1=z");
         assert_eq!(line(&nest(&bundle(text, Form::Json), None).unwrap()), text);
     }
 

@@ -15,10 +15,7 @@ impl Bundle {
                 (true, false)
                     if self.keys.get(name.as_bytes()) == self.keys.get(source.as_bytes()) =>
                 {
-                    return Some(Reference {
-                        name: source,
-                        source: name,
-                    });
+                    return Some(Reference { name: source, source: name });
                 }
                 _ => {}
             }
@@ -29,24 +26,16 @@ impl Bundle {
         }
         // The tree does not record aliases. One has copied a value that more keys have than the text spells out.
         let lossy = String::from_utf8_lossy;
-        let values: Vec<_> = self
-            .keys
-            .iter()
-            .map(|(key, value)| (key, lossy(value)))
-            .collect();
-        values
-            .iter()
-            .filter(|(key, _)| is_secret(key))
-            .find_map(|(source, secret)| {
-                let in_list = line(&Node::text(secret.as_ref()));
-                let holders = values
-                    .iter()
-                    .filter(|(_, value)| value == secret || value.contains(&in_list));
-                let (name, _) = holders.clone().find(|(key, _)| !is_secret(key))?;
-                (holders.count() > text.matches(secret.as_ref()).count()).then(|| Reference {
-                    name: lossy(name).into_owned(),
-                    source: lossy(source).into_owned(),
-                })
+        let values: Vec<_> = self.keys.iter().map(|(key, value)| (key, lossy(value))).collect();
+        values.iter().filter(|(key, _)| is_secret(key)).find_map(|(source, secret)| {
+            let in_list = line(&Node::text(secret.as_ref()));
+            let holders =
+                values.iter().filter(|(_, value)| value == secret || value.contains(&in_list));
+            let (name, _) = holders.clone().find(|(key, _)| !is_secret(key))?;
+            (holders.count() > text.matches(secret.as_ref()).count()).then(|| Reference {
+                name: lossy(name).into_owned(),
+                source: lossy(source).into_owned(),
             })
+        })
     }
 }

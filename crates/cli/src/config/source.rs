@@ -83,10 +83,7 @@ impl SourceError {
 }
 
 fn refused(path: &Path, problem: impl Into<String>) -> SourceError {
-    SourceError::Refused {
-        path: path.to_owned(),
-        problem: problem.into(),
-    }
+    SourceError::Refused { path: path.to_owned(), problem: problem.into() }
 }
 
 /// The keys and values to apply.
@@ -105,23 +102,15 @@ pub struct Bundle {
 ///
 /// [`SourceError`] if the path cannot be read or is not a valid bundle.
 pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
-    let metadata = std::fs::metadata(path).map_err(|source| SourceError::File {
-        path: path.to_owned(),
-        source,
-    })?;
+    let metadata = std::fs::metadata(path)
+        .map_err(|source| SourceError::File { path: path.to_owned(), source })?;
     let bundle = if metadata.is_dir() {
-        Bundle {
-            keys: read_dir(path, check)?,
-            document: None,
-        }
+        Bundle { keys: read_dir(path, check)?, document: None }
     } else {
         read_document(path)?
     };
     if bundle.keys.is_empty() {
-        return Err(refused(
-            path,
-            "the bundle is empty, so there is nothing to apply",
-        ));
+        return Err(refused(path, "the bundle is empty, so there is nothing to apply"));
     }
     let reserved = RESERVED.as_bytes();
     if let Some(key) = bundle.keys.keys().find(|key| key.starts_with(reserved)) {
@@ -142,10 +131,8 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
             "neither a directory nor a .yaml, .yml, .toml, .json, .jsonc, .properties or .env file",
         )
     })?;
-    let text = into_text(read_file(path)?).map_err(|source| SourceError::Text {
-        path: path.to_owned(),
-        source,
-    })?;
+    let text = into_text(read_file(path)?)
+        .map_err(|source| SourceError::Text { path: path.to_owned(), source })?;
     let document = form.parse(&text).map_err(BundleError::from);
     let keys = document.and_then(|document| document::flatten(&document));
     if let Err(error @ BundleError::DuplicateKey { path: names, .. }) = &keys
@@ -153,13 +140,9 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
     {
         return Err(refused(path, format!("line {line}: {error}")));
     }
-    let keys = keys.map_err(|source| SourceError::Document {
-        path: path.to_owned(),
-        source,
-    })?;
-    if let Some((key, _)) = keys
-        .iter()
-        .find(|(key, value)| is_spring_condition(key) && !value.is_empty())
+    let keys = keys.map_err(|source| SourceError::Document { path: path.to_owned(), source })?;
+    if let Some((key, _)) =
+        keys.iter().find(|(key, value)| is_spring_condition(key) && !value.is_empty())
     {
         return Err(refused(
             path,
@@ -170,10 +153,7 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
         ));
     }
     let keys = keys.into_iter().map(|(key, value)| (key.into(), value));
-    Ok(Bundle {
-        keys: keys.collect(),
-        document: Some((form, text)),
-    })
+    Ok(Bundle { keys: keys.collect(), document: Some((form, text)) })
 }
 
 /// Whether Spring reads a key as the condition of its document. It ignores case, `-` and `_` in names.
@@ -199,10 +179,7 @@ fn is_version_control(path: &Path, dir: &Path) -> bool {
 }
 
 fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceError> {
-    let file_error = |path: &Path, source| SourceError::File {
-        path: path.to_owned(),
-        source,
-    };
+    let file_error = |path: &Path, source| SourceError::File { path: path.to_owned(), source };
     let canonical = dir.canonicalize().map_err(|error| file_error(dir, error))?;
     let mut bundle = BTreeMap::new();
     let mut bytes = 0;
@@ -221,30 +198,19 @@ fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceErr
         if entry.path_is_symlink() {
             check_link_target(path, &canonical)?;
         } else if !entry.file_type().is_file() {
-            return Err(refused(
-                path,
-                "not a regular file, but a socket, pipe or device",
-            ));
+            return Err(refused(path, "not a regular file, but a socket, pipe or device"));
         }
         let value = read_file(path)?;
         let form = Form::of_name(entry.file_name().as_encoded_bytes());
         if let (true, Some(form)) = (check, form) {
-            let text = text_of(&value).map_err(|source| SourceError::Text {
-                path: path.to_owned(),
-                source,
-            })?;
-            check_syntax(&text, form).map_err(|source| SourceError::Check {
-                path: path.to_owned(),
-                source,
-            })?;
+            let text = text_of(&value)
+                .map_err(|source| SourceError::Text { path: path.to_owned(), source })?;
+            check_syntax(&text, form)
+                .map_err(|source| SourceError::Check { path: path.to_owned(), source })?;
         }
         bytes += value.len();
         bundle.insert(key_of(dir, path)?, Bytes::from(value));
-        let too_large = |unit, limit| SourceError::TooLarge {
-            path: dir.to_owned(),
-            unit,
-            limit,
-        };
+        let too_large = |unit, limit| SourceError::TooLarge { path: dir.to_owned(), unit, limit };
         if bundle.len() > CONFIG_KEYS_MAX {
             return Err(too_large("files", CONFIG_KEYS_MAX));
         }
@@ -258,10 +224,9 @@ fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceErr
 /// Checks that a link points to a file in the same directory tree. A link to the outside could copy any local
 /// secret into the cluster.
 fn check_link_target(link: &Path, dir: &Path) -> Result<(), SourceError> {
-    let target = link.canonicalize().map_err(|source| SourceError::File {
-        path: link.to_owned(),
-        source,
-    })?;
+    let target = link
+        .canonicalize()
+        .map_err(|source| SourceError::File { path: link.to_owned(), source })?;
     if !target.starts_with(dir) {
         let problem = format!("a link out of the directory, to {}", target.display());
         return Err(refused(link, problem));
@@ -285,10 +250,7 @@ fn key_of(dir: &Path, path: &Path) -> Result<Bytes, SourceError> {
         None => {
             let bytes = std::os::unix::ffi::OsStrExt::as_bytes(relative.as_os_str());
             let name = bytes.escape_ascii();
-            Err(refused(
-                dir,
-                format!("the name {name} is not valid UTF-8; rename the file"),
-            ))
+            Err(refused(dir, format!("the name {name} is not valid UTF-8; rename the file")))
         }
     }
 }
@@ -298,15 +260,9 @@ fn read_file(path: &Path) -> Result<Vec<u8>, SourceError> {
     let limit = VALUE_MAX_BYTES_CAP as u64;
     File::open(path)
         .and_then(|file| file.take(limit + 1).read_to_end(&mut value))
-        .map_err(|source| SourceError::File {
-            path: path.to_owned(),
-            source,
-        })?;
+        .map_err(|source| SourceError::File { path: path.to_owned(), source })?;
     if value.len() as u64 > limit {
-        return Err(refused(
-            path,
-            format!("the file is larger than {limit} bytes"),
-        ));
+        return Err(refused(path, format!("the file is larger than {limit} bytes")));
     }
     Ok(value)
 }
@@ -390,24 +346,15 @@ mod tests {
 
     #[test]
     fn documents_are_read_as_editors_save_them() {
-        let dir = dir(&[
-            ("a.YAML", "\u{feff}a: 1\r\nb: x\r\n"),
-            ("a.json", "\u{feff}{\"a\":1}"),
-        ]);
+        let dir = dir(&[("a.YAML", "\u{feff}a: 1\r\nb: x\r\n"), ("a.json", "\u{feff}{\"a\":1}")]);
         let keys = |name: &str| read_bundle(&dir.path().join(name), true).unwrap().keys;
         assert_eq!(keys("a.YAML")[&Bytes::from("b")], "x");
         assert_eq!(keys("a.json")[&Bytes::from("a")], "1");
-        let utf_16: Vec<u8> = "\u{feff}a = 1\n"
-            .encode_utf16()
-            .flat_map(u16::to_le_bytes)
-            .collect();
+        let utf_16: Vec<u8> = "\u{feff}a = 1\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(dir.path().join("a.toml"), utf_16).unwrap();
         assert_eq!(keys("a.toml")[&Bytes::from("a")], "1");
         std::fs::write(dir.path().join("b.yaml"), b"a: caf\xe9\n").unwrap();
-        check(
-            &dir.path().join("b.yaml"),
-            &["line 1, column 7", "Windows-1252"],
-        );
+        check(&dir.path().join("b.yaml"), &["line 1, column 7", "Windows-1252"]);
     }
 
     #[test]

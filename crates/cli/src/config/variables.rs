@@ -63,11 +63,7 @@ fn variable_name(key: &[u8], upcase: bool) -> String {
         _ => '_',
     };
     let name: String = key.iter().map(letter).collect();
-    if name.starts_with(|first: char| first.is_ascii_digit()) {
-        format!("_{name}")
-    } else {
-        name
-    }
+    if name.starts_with(|first: char| first.is_ascii_digit()) { format!("_{name}") } else { name }
 }
 
 #[cfg(test)]
@@ -85,11 +81,7 @@ mod tests {
 
     #[test]
     fn keys_map_to_variable_names() {
-        check(
-            &["db/host", "db/port-1", "9"],
-            true,
-            Ok("DB_HOST DB_PORT_1 _9"),
-        );
+        check(&["db/host", "db/port-1", "9"], true, Ok("DB_HOST DB_PORT_1 _9"));
         check(&["db/host", "DB/HOST"], false, Ok("DB_HOST db_host"));
         let twice = "the keys \"a-b\" and \"a/b\" both map to the variable A_B";
         check(&["a-b", "a/b"], true, Err(twice));
@@ -99,11 +91,6 @@ mod tests {
     fn values_with_a_zero_byte_are_refused() {
         let value = Bytes::from_static(b"a\0b");
         let refused = variables([(&b"k"[..], &value)], true);
-        assert_eq!(
-            refused,
-            Err(VariableError::ZeroByte {
-                key: "k".to_owned()
-            })
-        );
+        assert_eq!(refused, Err(VariableError::ZeroByte { key: "k".to_owned() }));
     }
 }

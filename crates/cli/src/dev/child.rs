@@ -57,10 +57,7 @@ impl Node {
     /// Starts a node's process.
     pub(super) fn start(topology: &Topology, plan: &NodePlan) -> Result<Self, DevError> {
         let log = rotate_log(&plan.dir)?;
-        let failed = |source| DevError::Start {
-            id: plan.id,
-            source,
-        };
+        let failed = |source| DevError::Start { id: plan.id, source };
         let program = std::env::current_exe().map_err(failed)?;
         let stdout = log.try_clone().map_err(failed)?;
         let mut child = Command::new(program)
@@ -77,22 +74,12 @@ impl Node {
             .map_err(failed)?;
         let stdin = child.stdin.take().expect("standard input is piped");
         let pid = child.id().expect("the child has not been waited for");
-        Ok(Self {
-            plan: plan.clone(),
-            pid,
-            child,
-            stdin,
-        })
+        Ok(Self { plan: plan.clone(), pid, child, stdin })
     }
 
     /// Waits until the process exits, on its own or as requested through `stop`.
     pub(super) async fn watch(self, mut stop: watch::Receiver<Stop>) -> NodeExit {
-        let Self {
-            plan,
-            mut child,
-            stdin,
-            ..
-        } = self;
+        let Self { plan, mut child, stdin, .. } = self;
         let mut stdin = Some(stdin);
         let mut stop_requested = false;
         let status = loop {
@@ -113,11 +100,7 @@ impl Node {
                 }
             }
         };
-        NodeExit {
-            id: plan.id,
-            status,
-            stop_requested,
-        }
+        NodeExit { id: plan.id, status, stop_requested }
     }
 }
 

@@ -64,26 +64,15 @@ pub async fn run<F: Future<Output = ()>>(
     let folder = ClusterDir::open(&dir, options.nodes)?;
     folder.wait_for_nodes(|text| console.warn(text)).await?;
     let certs_dir = secure::certificates(&dir, options.secure)?;
-    let mut topology = Topology::plan(
-        options.nodes,
-        options.port,
-        options.etcd_port,
-        folder.last_ports(),
-        &dir,
-    )?;
+    let mut topology =
+        Topology::plan(options.nodes, options.port, options.etcd_port, folder.last_ports(), &dir)?;
     let network = DevNetwork {
-        nodes: topology
-            .nodes
-            .iter()
-            .map(|node| node.http.to_string())
-            .collect(),
+        nodes: topology.nodes.iter().map(|node| node.http.to_string()).collect(),
         certs_dir: certs_dir.clone(),
         user: secure::DEV_USER.to_owned(),
         links: Vec::new(),
     };
-    network
-        .write(&dir)
-        .map_err(|error| DevError::file("write", dir.join(NETWORK_FILE), error))?;
+    network.write(&dir).map_err(|error| DevError::file("write", dir.join(NETWORK_FILE), error))?;
     topology.network_dir = Some(dir.clone());
     topology.certs_dir = certs_dir;
     for node in topology.nodes.iter().filter(|node| node.etcd.is_none()) {
@@ -93,11 +82,8 @@ pub async fn run<F: Future<Output = ()>>(
         ));
     }
     // Bootstrapping a cluster requires all of its nodes.
-    let needed = if folder.last_ports().is_empty() {
-        topology.nodes.len()
-    } else {
-        topology.majority()
-    };
+    let needed =
+        if folder.last_ports().is_empty() { topology.nodes.len() } else { topology.majority() };
     folder.save_ports(topology.ports())?;
     remove_ready_file(&options);
     let mut cluster = Cluster::start(topology, console)?;
@@ -143,14 +129,7 @@ impl<C: Console> Cluster<C> {
             }));
             running.spawn(node.watch(stopped.clone()));
         }
-        Ok(Self {
-            topology,
-            console,
-            pids,
-            running,
-            stop,
-            _followers: followers,
-        })
+        Ok(Self { topology, console, pids, running, stop, _followers: followers })
     }
 
     /// Runs until asked to stop or until all nodes have exited. `needed` nodes must stay up until it is
@@ -164,10 +143,8 @@ impl<C: Console> Cluster<C> {
         let topology = self.topology.clone();
         let mut readiness = pin!(ready::wait(&topology));
         let mut stop_signal = pin!(stop_signal);
-        let mut waiting = interval_at(
-            Instant::now() + NOT_READY_WARN_INTERVAL,
-            NOT_READY_WARN_INTERVAL,
-        );
+        let mut waiting =
+            interval_at(Instant::now() + NOT_READY_WARN_INTERVAL, NOT_READY_WARN_INTERVAL);
         let mut is_ready = false;
         let mut exited = Vec::new();
         loop {
@@ -202,8 +179,7 @@ impl<C: Console> Cluster<C> {
         exited: &[u64],
     ) -> Result<(), DevError> {
         for id in unresponsive.iter().filter(|id| !exited.contains(id)) {
-            self.console
-                .warn(&format!("node {id} is not responding on its own port yet"));
+            self.console.warn(&format!("node {id} is not responding on its own port yet"));
         }
         if let Some(path) = &options.ready_file {
             ready::write_file(path, &self.topology, &self.pids)?;

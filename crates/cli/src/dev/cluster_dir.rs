@@ -52,17 +52,9 @@ impl ClusterDir {
     pub(super) fn open(dir: &Path, nodes: u16) -> Result<Self, DevError> {
         private_files::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
         let is_own = |name: &str| {
-            let is_node = name
-                .strip_prefix("node-")
-                .is_some_and(|id| id.parse::<u64>().is_ok());
+            let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<u64>().is_ok());
             is_node
-                || [
-                    LOCK_NAME,
-                    DESCRIPTION_NAME,
-                    NETWORK_FILE,
-                    super::secure::DIR,
-                ]
-                .contains(&name)
+                || [LOCK_NAME, DESCRIPTION_NAME, NETWORK_FILE, super::secure::DIR].contains(&name)
         };
         // Best effort: each node logs a warning if it cannot make its own data private.
         let _ = private_files::restrict_entries(dir, is_own);
@@ -72,9 +64,7 @@ impl ClusterDir {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(DevError::DirInUse {
-                    dir: dir.to_owned(),
-                });
+                return Err(DevError::DirInUse { dir: dir.to_owned() });
             }
             Err(TryLockError::Error(error)) => {
                 return Err(DevError::file("lock", lock_path, error));
@@ -107,11 +97,7 @@ impl ClusterDir {
     ///
     /// [`DevError::File`].
     pub(super) fn save_ports(&self, ports: Vec<u16>) -> Result<(), DevError> {
-        let description = Description {
-            version: DESCRIPTION_VERSION,
-            nodes: self.nodes,
-            ports,
-        };
+        let description = Description { version: DESCRIPTION_VERSION, nodes: self.nodes, ports };
         let text = serde_json::to_vec(&description).expect("numbers always serialize to JSON");
         write_atomically(&self.dir.join(DESCRIPTION_NAME), &text)
     }
@@ -172,10 +158,7 @@ fn read_description(dir: &Path) -> Result<Option<Description>, DevError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(DevError::file("read", path, error)),
     };
-    let bad = |problem: String| DevError::BadDescription {
-        path: path.clone(),
-        problem,
-    };
+    let bad = |problem: String| DevError::BadDescription { path: path.clone(), problem };
     let description: Description =
         serde_json::from_slice(&text).map_err(|error| bad(error.to_string()))?;
     if description.version != DESCRIPTION_VERSION {
@@ -209,11 +192,7 @@ mod tests {
         drop(first);
         assert_eq!(ClusterDir::open(&dir, 3).unwrap().last_ports(), [1, 2]);
         match ClusterDir::open(&dir, 5) {
-            Err(DevError::NodeCountMismatch {
-                existing: held,
-                requested: wanted,
-                ..
-            }) => {
+            Err(DevError::NodeCountMismatch { existing: held, requested: wanted, .. }) => {
                 assert_eq!((held, wanted), (3, 5));
             }
             other => panic!("{other:?}"),

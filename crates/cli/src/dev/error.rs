@@ -102,11 +102,7 @@ fn list(nodes: &[u64]) -> String {
 
 impl DevError {
     pub(super) fn file(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
-        Self::File {
-            action,
-            path: path.into(),
-            source,
-        }
+        Self::File { action, path: path.into(), source }
     }
 
     /// Advice on how to fix the error.

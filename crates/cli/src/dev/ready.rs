@@ -49,10 +49,8 @@ pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     }
     ensure_etcd_keyspace(topology).await;
     let probes = topology.nodes.iter().map(|node| async {
-        let responded = timeout(
-            NODE_TIMEOUT,
-            wait_until_serving(topology, node.listen.to_string()),
-        );
+        let responded =
+            timeout(NODE_TIMEOUT, wait_until_serving(topology, node.listen.to_string()));
         (node.id, responded.await.is_ok())
     });
     join_all(probes)
@@ -89,10 +87,8 @@ async fn enable_auth(topology: &Topology) -> Result<(), ClientError> {
 
 async fn put_once(topology: &Topology) -> Result<(), ClientError> {
     let client = client(topology, topology.endpoints())?;
-    let options = WriteOptions {
-        ladder: Some(Ladder::from(Level::Linearizable)),
-        ..WriteOptions::default()
-    };
+    let options =
+        WriteOptions { ladder: Some(Ladder::from(Level::Linearizable)), ..WriteOptions::default() };
     client.put_with(PROBE_KEY, "", options.clone()).await?;
     client.delete_with(PROBE_KEY, options).await?;
     Ok(())
@@ -133,9 +129,7 @@ async fn wait_until_serving(topology: &Topology, endpoint: String) {
             ladder: Some(Ladder::from(Level::Linearizable)),
             ..ReadOptions::default()
         };
-        client(topology, vec![endpoint])?
-            .get_with(PROBE_KEY, options)
-            .await
+        client(topology, vec![endpoint])?.get_with(PROBE_KEY, options).await
     };
     while read(endpoint.clone()).await.is_err() {
         sleep(RETRY_DELAY).await;

@@ -40,10 +40,7 @@ pub(super) fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, 
     fs::create_dir_all(&dir).map_err(|error| DevError::file("create", &dir, error))?;
     let path = |name: &str| dir.join(name);
     let now = SystemClock.now();
-    let valid = |lasts| Validity {
-        now,
-        lifetime: lasts,
-    };
+    let valid = |lasts| Validity { now, lifetime: lasts };
     let authority_files = (path(files::CA_CERTIFICATE), path(files::CA_KEY));
     if !authority_files.0.exists() {
         let issued = authority(valid(AUTHORITY_LIFETIME)).map_err(certificate_error)?;
@@ -58,10 +55,7 @@ pub(super) fn certificates(dir: &Path, wanted: bool) -> Result<Option<PathBuf>, 
         &node.map_err(certificate_error)?,
     )?;
     let client = authority.client(DEV_USER, valid(CERTIFICATE_LIFETIME));
-    let names = [
-        files::client_certificate(DEV_USER),
-        files::client_key(DEV_USER),
-    ];
+    let names = [files::client_certificate(DEV_USER), files::client_key(DEV_USER)];
     let [certificate, key] = names.map(|name| path(&name));
     write(&(certificate, key), &client.map_err(certificate_error)?)?;
     Ok(Some(dir))
@@ -79,10 +73,7 @@ fn read((certificate, key): &(PathBuf, PathBuf)) -> Result<Authority, DevError> 
     let all = files::read_certificates(certificate).map_err(failed)?;
     let matching = all.iter().find(|(_, info)| info.public_key == public);
     let (der, _) = matching.ok_or_else(|| {
-        DevError::Certificates(format!(
-            "{} does not match the CA key",
-            certificate.display()
-        ))
+        DevError::Certificates(format!("{} does not match the CA key", certificate.display()))
     })?;
     Authority::new(der, key).map_err(certificate_error)
 }
@@ -92,10 +83,8 @@ fn write(
     (certificate, key): &(PathBuf, PathBuf),
     issued: &IssuedCertificate,
 ) -> Result<(), DevError> {
-    let parts = [
-        (key, &issued.key, KEY_MODE),
-        (certificate, &issued.certificate, CERTIFICATE_MODE),
-    ];
+    let parts =
+        [(key, &issued.key, KEY_MODE), (certificate, &issued.certificate, CERTIFICATE_MODE)];
     for (path, text, mode) in parts {
         let written =
             atomic_file::replace(path, text.as_bytes(), Some(Permissions::from_mode(mode)));
@@ -106,10 +95,7 @@ fn write(
 
 /// The TLS options of the initial user.
 pub(super) fn tls_options(certs_dir: &Path) -> TlsOptions {
-    TlsOptions {
-        certs_dir: certs_dir.to_owned(),
-        user: Some(DEV_USER.to_owned()),
-    }
+    TlsOptions { certs_dir: certs_dir.to_owned(), user: Some(DEV_USER.to_owned()) }
 }
 
 /// Creates the initial user and enables access control. Idempotent.
@@ -121,10 +107,7 @@ pub(super) async fn enable_auth(client: &Client) -> Result<(), ClientError> {
     let admin = client.admin();
     let access = admin.access().await?;
     if !access.users.iter().any(|user| user.name == DEV_USER) {
-        let add = AddUser {
-            name: DEV_USER.to_owned(),
-            roles: vec![ROLE_ROOT.to_owned()],
-        };
+        let add = AddUser { name: DEV_USER.to_owned(), roles: vec![ROLE_ROOT.to_owned()] };
         admin.change_access(Change::AddUser(add)).await?;
     }
     if !access.enabled {

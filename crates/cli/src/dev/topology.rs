@@ -77,22 +77,17 @@ impl Topology {
             }
         };
         let etcd = reserve_etcd_ports(nodes, etcd_port);
-        let plans = reserved
-            .chunks_exact(usize::from(PORTS_PER_NODE))
-            .zip(etcd.iter())
-            .zip(1..)
-            .map(|((pair, etcd), id)| NodePlan {
-                id,
-                listen: pair[0].1,
-                http: pair[1].1,
-                etcd: etcd.as_ref().map(|reserved| reserved.1),
-                dir: node_dir(dir, id),
-            });
-        Ok(Self {
-            nodes: plans.collect(),
-            certs_dir: None,
-            network_dir: None,
-        })
+        let plans =
+            reserved.chunks_exact(usize::from(PORTS_PER_NODE)).zip(etcd.iter()).zip(1..).map(
+                |((pair, etcd), id)| NodePlan {
+                    id,
+                    listen: pair[0].1,
+                    http: pair[1].1,
+                    etcd: etcd.as_ref().map(|reserved| reserved.1),
+                    dir: node_dir(dir, id),
+                },
+            );
+        Ok(Self { nodes: plans.collect(), certs_dir: None, network_dir: None })
     }
 
     /// The number of nodes that must run for the cluster to serve.
@@ -102,10 +97,7 @@ impl Topology {
 
     /// The gRPC addresses, in the format of `--endpoints`.
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes
-            .iter()
-            .map(|node| node.listen.to_string())
-            .collect()
+        self.nodes.iter().map(|node| node.listen.to_string()).collect()
     }
 
     /// The addresses for etcd clients.
@@ -116,10 +108,7 @@ impl Topology {
 
     /// All ports, in the order of the nodes.
     pub fn ports(&self) -> Vec<u16> {
-        self.nodes
-            .iter()
-            .flat_map(|node| [node.listen.port(), node.http.port()])
-            .collect()
+        self.nodes.iter().flat_map(|node| [node.listen.port(), node.http.port()]).collect()
     }
 
     /// The arguments that start a node, except those that tie it to its parent process.
@@ -135,11 +124,8 @@ impl Topology {
         arguments.extend(node.etcd.map(|etcd| format!("--etcd-listen={etcd}")));
         let certs = self.certs_dir.as_ref();
         arguments.extend(certs.map(|dir| format!("--certs-dir={}", dir.display())));
-        arguments.extend(
-            self.network_dir
-                .iter()
-                .map(|dir| format!("--dev-cluster={}", dir.display())),
-        );
+        arguments
+            .extend(self.network_dir.iter().map(|dir| format!("--dev-cluster={}", dir.display())));
         let peers = self.nodes.iter().filter(|peer| peer.id != node.id);
         arguments.extend(peers.map(|peer| format!("--peer={}={}", peer.id, peer.listen)));
         arguments
@@ -211,9 +197,7 @@ mod tests {
 
     #[test]
     fn ports_of_the_last_run_are_taken_again_if_all_are_free() {
-        let last = Topology::plan(2, 0, 0, &[], Path::new("d"))
-            .unwrap()
-            .ports();
+        let last = Topology::plan(2, 0, 0, &[], Path::new("d")).unwrap().ports();
         let reused = Topology::plan(2, 0, 0, &last, Path::new("d")).unwrap();
         assert_eq!(reused.ports(), last);
         let _holder = TcpListener::bind(("127.0.0.1", last[1])).unwrap();
@@ -252,10 +236,8 @@ mod tests {
     fn node_arguments_list_peers() {
         let topology = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
         let arguments = topology.arguments(&topology.nodes[1]);
-        let peers: Vec<_> = arguments
-            .iter()
-            .filter(|argument| argument.starts_with("--peer="))
-            .collect();
+        let peers: Vec<_> =
+            arguments.iter().filter(|argument| argument.starts_with("--peer=")).collect();
         assert_eq!(peers.len(), 2);
         assert!(peers[0].starts_with("--peer=1=127.0.0.1:"), "{peers:?}");
         assert!(peers[1].starts_with("--peer=3=127.0.0.1:"), "{peers:?}");

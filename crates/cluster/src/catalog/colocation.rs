@@ -59,16 +59,11 @@ pub fn set_colocation(
 ) -> Result<(), CatalogError> {
     require_version(next, COLOCATION_VERSION, "key colocation")?;
     if separator.len() > SEPARATOR_MAX_BYTES {
-        return Err(refused(format!(
-            "a separator must not exceed {SEPARATOR_MAX_BYTES} bytes"
-        )));
+        return Err(refused(format!("a separator must not exceed {SEPARATOR_MAX_BYTES} bytes")));
     }
     let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
     let keyspace = keyspace.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))?;
-    let mut ranges = next
-        .ranges
-        .iter()
-        .filter(|range| range.keyspace == keyspace.id);
+    let mut ranges = next.ranges.iter().filter(|range| range.keyspace == keyspace.id);
     if let Some(range) = ranges.find(|range| separated_prefix(separator, &range.start).is_some()) {
         let at = display_key(&range.start);
         return Err(refused(format!(
@@ -96,16 +91,10 @@ mod tests {
             ("/", "b/", "z", "b/7", Some("b0")),
             ("/", "b/", "b0", "b/7", None),
         ] {
-            let found = nearest_split_key(
-                separator,
-                &KeyInterval::new(key(start), key(end)),
-                &key(wanted),
-            );
+            let found =
+                nearest_split_key(separator, &KeyInterval::new(key(start), key(end)), &key(wanted));
             assert_eq!(found, expected.map(key), "{wanted}");
-            assert_eq!(
-                check_split_key(separator, &key(wanted)).is_ok(),
-                expected == Some(wanted)
-            );
+            assert_eq!(check_split_key(separator, &key(wanted)).is_ok(), expected == Some(wanted));
         }
     }
 }

@@ -24,17 +24,12 @@ fn setting(node: NodeId) -> String {
 
 pub(crate) fn dead_nodes_in(catalog: &wire::Catalog) -> Vec<NodeId> {
     let nodes = catalog.nodes.iter().map(|node| NodeId(node.id));
-    nodes
-        .filter(|node| catalog.settings.contains_key(&setting(*node)))
-        .collect()
+    nodes.filter(|node| catalog.settings.contains_key(&setting(*node))).collect()
 }
 
 /// Whether an operator has given up a dead node's data.
 pub fn is_lost(catalog: &wire::Catalog, node: NodeId) -> bool {
-    catalog
-        .settings
-        .get(&setting(node))
-        .is_some_and(|it| it == LOST)
+    catalog.settings.get(&setting(node)).is_some_and(|it| it == LOST)
 }
 
 impl CatalogView {
@@ -51,16 +46,13 @@ impl CatalogView {
     /// The ranges whose handoff a node has to perform when it returns.
     pub fn postponed_handoffs(&self, node: NodeId) -> impl Iterator<Item = RangeId> {
         let ranges = self.keyspaces().iter().flat_map(|it| &it.ranges);
-        ranges
-            .filter(move |it| it.moves.absent.contains(&node.0))
-            .map(|it| it.id)
+        ranges.filter(move |it| it.moves.absent.contains(&node.0)).map(|it| it.id)
     }
 
     /// The number of a dead node's replicas that have no filled replacement yet.
     pub fn ranges_to_rebuild(&self, node: NodeId) -> usize {
-        let filling = self
-            .postponed_handoffs(node)
-            .filter(|it| self.moves(*it).filling != NO_NODE.0);
+        let filling =
+            self.postponed_handoffs(node).filter(|it| self.moves(*it).filling != NO_NODE.0);
         ranges_on_node(self, node).len() + filling.count()
     }
 
@@ -147,9 +139,7 @@ pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
             let Some(moves) = moves.as_mut().filter(|it| it.leaving.contains(&node.0)) else {
                 continue;
             };
-            let added = replicas
-                .iter()
-                .find(|it| moves.brought.get(*it) == Some(&moves.count));
+            let added = replicas.iter().find(|it| moves.brought.get(*it) == Some(&moves.count));
             let is_eventual =
                 keyspace_mode(&next.keyspaces, keyspace).is_some_and(|it| it != Mode::Strong);
             let was_only_copy = is_eventual && added.is_some() && replicas.len() == 1;

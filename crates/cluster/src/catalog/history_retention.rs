@@ -21,10 +21,8 @@ const HOLDERS_MAX: usize = 64;
 fn parse_unexpired(value: &str, now: ExpiryClock) -> Option<impl Iterator<Item = u64>> {
     let mut numbers = value.split(' ').filter_map(|number| number.parse().ok());
     let expiry = Timestamp(numbers.next()?);
-    let lifetime = Lifetime {
-        timestamp: expiry.saturating_sub(RETENTION_TTL),
-        expiry: Some(expiry),
-    };
+    let lifetime =
+        Lifetime { timestamp: expiry.saturating_sub(RETENTION_TTL), expiry: Some(expiry) };
     (!now.has_expired(lifetime)).then_some(numbers)
 }
 
@@ -39,9 +37,7 @@ impl CatalogView {
         let needed = requests(self.wire()).filter_map(|value| {
             let mut numbers = parse_unexpired(value, now)?;
             let from = numbers.next()?;
-            numbers
-                .any(|one| one == keyspace.incarnation)
-                .then_some(Revision(from))
+            numbers.any(|one| one == keyspace.incarnation).then_some(Revision(from))
         });
         needed.min()
     }
@@ -71,9 +67,7 @@ pub fn with_history_retained(
     }
     let known = base.keyspaces.iter().map(|keyspace| keyspace.incarnation);
     let wanted = known.filter(|one| request.incarnations.contains(one));
-    let numbers = [now.now.saturating_add(RETENTION_TTL).0, request.from]
-        .into_iter()
-        .chain(wanted);
+    let numbers = [now.now.saturating_add(RETENTION_TTL).0, request.from].into_iter().chain(wanted);
     let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
     next.settings.insert(setting_name, numbers.join(" "));
     Ok(next)
@@ -89,15 +83,11 @@ mod tests {
         let mut catalog = first_catalog("c", nodes(1), &[]).unwrap();
         let all = [catalog.keyspaces[0].incarnation];
         let mut keep = |holder, from, incarnations: &[u64], now| {
-            let request = v1::KeepHistoryRequest {
-                holder,
-                from,
-                incarnations: incarnations.to_vec(),
-            };
+            let request =
+                v1::KeepHistoryRequest { holder, from, incarnations: incarnations.to_vec() };
             catalog = with_history_retained(&catalog, &request, now).unwrap();
             let view = CatalogView::new(catalog.clone()).unwrap();
-            view.retained_from(&view.keyspaces()[0], now)
-                .map(|from| from.0)
+            view.retained_from(&view.keyspaces()[0], now).map(|from| from.0)
         };
         let now = ExpiryClock::from(Timestamp(100));
         assert_eq!(keep(1, 50, &all, now), Some(50));
@@ -108,10 +98,7 @@ mod tests {
 
         // A request at a wrong time lasts no longer once the clock is corrected.
         let error = 24 * RETENTION_TTL;
-        assert_eq!(
-            keep(2, 70, &all, now.now.saturating_add(error).into()),
-            Some(70)
-        );
+        assert_eq!(keep(2, 70, &all, now.now.saturating_add(error).into()), Some(70));
         assert_eq!(keep(1, 0, &[], ExpiryClock::from_wall(later, error)), None);
     }
 }

@@ -45,9 +45,7 @@ impl IndexView {
 impl KeyspaceView {
     /// An index by name.
     pub fn index(&self, name: &str) -> Option<&IndexView> {
-        self.indexes
-            .iter()
-            .find(|index| index.descriptor.name == name)
+        self.indexes.iter().find(|index| index.descriptor.name == name)
     }
 
     /// The indexes that have not failed.
@@ -59,8 +57,7 @@ impl KeyspaceView {
     /// The indexes that enforce uniqueness on writes. A read-only copy has none until it is promoted.
     pub fn unique_indexes(&self) -> impl Iterator<Item = &IndexView> {
         let is_copy = self.copied_by().is_some();
-        self.usable_indexes()
-            .filter(move |index| index.checked_from > 0 && !is_copy)
+        self.usable_indexes().filter(move |index| index.checked_from > 0 && !is_copy)
     }
 }
 
@@ -178,10 +175,7 @@ pub(crate) fn add_stored_index(
         state: State::Building.into(),
         ..definition(index)
     };
-    indexes.push(wire::CatalogIndex {
-        index: Some(index),
-        checked_from: 0,
-    });
+    indexes.push(wire::CatalogIndex { index: Some(index), checked_from: 0 });
     Ok(())
 }
 
@@ -226,11 +220,8 @@ pub fn with_state(
     let Some(entry) = all.find(|entry| entry.index.as_ref() == Some(expected)) else {
         return Err(CatalogError::Refused("the index has changed".to_owned()));
     };
-    entry.index = Some(v1::Index {
-        state: state.into(),
-        problem: problem.to_owned(),
-        ..expected.clone()
-    });
+    entry.index =
+        Some(v1::Index { state: state.into(), problem: problem.to_owned(), ..expected.clone() });
     if state == State::Checking {
         entry.checked_from = next.epoch;
     }

@@ -113,10 +113,7 @@ fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> 
         && keyspace.splitting == Splitting::Auto
         && !is_planted(Bug::AlterBreaksRestore)
     {
-        add(
-            "split",
-            format!("{problem} automatically: {reason}; use --split by-hand"),
-        );
+        add("split", format!("{problem} automatically: {reason}; use --split by-hand"));
     }
     if let Some(reason) = fixed_ranges_reason(view.wire(), options) {
         let separator = &keyspace.colocation_separator;
@@ -189,17 +186,11 @@ mod tests {
     const NAME: &str = "n";
 
     fn in_mode(mode: Mode) -> KeyspaceOptions {
-        KeyspaceOptions {
-            mode,
-            ..KeyspaceOptions::default()
-        }
+        KeyspaceOptions { mode, ..KeyspaceOptions::default() }
     }
 
     fn with_quota(options: &KeyspaceOptions, bytes: u64) -> KeyspaceOptions {
-        KeyspaceOptions {
-            quota_bytes: Some(bytes),
-            ..options.clone()
-        }
+        KeyspaceOptions { quota_bytes: Some(bytes), ..options.clone() }
     }
 
     fn create(options: &KeyspaceOptions, settings: Settings<'_>) -> wire::Catalog {
@@ -232,18 +223,9 @@ mod tests {
         let none = Settings::default();
         let all_settings = [
             none,
-            Settings {
-                splitting: Some(Splitting::Auto),
-                ..none
-            },
-            Settings {
-                together: Some("/"),
-                ..none
-            },
-            Settings {
-                evict_above_bytes: Some(9),
-                ..none
-            },
+            Settings { splitting: Some(Splitting::Auto), ..none },
+            Settings { together: Some("/"), ..none },
+            Settings { evict_above_bytes: Some(9), ..none },
         ];
         let mut accepted = 0;
         for plain in Mode::ALL.iter().copied().map(in_mode) {
@@ -270,27 +252,15 @@ mod tests {
     #[test]
     fn keyspace_that_is_split_by_hand_cannot_get_a_quota_before_version_10() {
         let strong = in_mode(Mode::Strong);
-        let by_hand = Settings {
-            splitting: Some(Splitting::ByHand),
-            ..Settings::default()
-        };
+        let by_hand = Settings { splitting: Some(Splitting::ByHand), ..Settings::default() };
         let base = create(&strong, by_hand);
         let at = encode_key(keyspace(&base).id, &strong.partitioning, b"m");
         let split = with_split(&base, RangeId(base.next_range - 1), &at).unwrap();
-        let one_key = PrefixQuota {
-            max_keys: 1,
-            max_bytes: 0,
-        };
-        let prefix_quota = KeyspaceOptions {
-            quotas: [("app/".to_owned(), one_key)].into(),
-            ..strong.clone()
-        };
+        let one_key = PrefixQuota { max_keys: 1, max_bytes: 0 };
+        let prefix_quota =
+            KeyspaceOptions { quotas: [("app/".to_owned(), one_key)].into(), ..strong.clone() };
         for options in [with_quota(&strong, 9), prefix_quota] {
-            assert!(
-                alter(&split, &options)
-                    .unwrap_err()
-                    .contains("single range")
-            );
+            assert!(alter(&split, &options).unwrap_err().contains("single range"));
         }
         alter(&split, &strong).unwrap();
     }
@@ -300,20 +270,10 @@ mod tests {
         let strong = in_mode(Mode::Strong);
         let mut base = create(&strong, Settings::default());
         add_unique_index(&mut base);
-        let no_history = KeyspaceOptions {
-            history: Duration::ZERO,
-            ..strong.clone()
-        };
-        let short_keys = KeyspaceOptions {
-            key_max_bytes: 2,
-            ..strong
-        };
+        let no_history = KeyspaceOptions { history: Duration::ZERO, ..strong.clone() };
+        let short_keys = KeyspaceOptions { key_max_bytes: 2, ..strong };
         for options in [no_history, short_keys] {
-            assert!(
-                alter(&base, &options)
-                    .unwrap_err()
-                    .contains("index drop mail")
-            );
+            assert!(alter(&base, &options).unwrap_err().contains("index drop mail"));
         }
     }
 
@@ -322,10 +282,7 @@ mod tests {
         let eventual = in_mode(Mode::Eventual);
         let stored = with_quota(&eventual, 9);
         let base = with_keyspace(&catalog(3), NAME, &stored).unwrap();
-        let other_option = KeyspaceOptions {
-            key_max_bytes: 100,
-            ..stored
-        };
+        let other_option = KeyspaceOptions { key_max_bytes: 100, ..stored };
         alter(&base, &other_option).unwrap();
         alter(&base, &eventual).unwrap();
         assert!(alter(&base, &with_quota(&eventual, 10)).is_err());
@@ -333,10 +290,7 @@ mod tests {
 
     #[test]
     fn restore_keeps_every_stored_option() {
-        let geography = v1::Geography {
-            lease_reads_ms: Some(200),
-            ..geography_with("zone", "us")
-        };
+        let geography = v1::Geography { lease_reads_ms: Some(200), ..geography_with("zone", "us") };
         let settings = Settings {
             chooses_replication: true,
             geography: Some(&geography),
@@ -354,10 +308,7 @@ mod tests {
         let source = with_options(&source, NAME, &unchecked).unwrap();
         assert_eq!(violations_in(&source, NAME).unwrap().len(), 2);
         let source = keyspace(&source);
-        let saved = v1::SavedKeyspace {
-            origin: "backup".to_owned(),
-            ..source.saved()
-        };
+        let saved = v1::SavedKeyspace { origin: "backup".to_owned(), ..source.saved() };
 
         let mut target = catalog(3);
         for node in &mut target.nodes {
@@ -366,11 +317,8 @@ mod tests {
         let mut target = with_restore_started(&target, &saved, &[], None).unwrap();
         set_splitting(&mut target, NAME, source.splitting).unwrap();
         let restored = keyspace(&target);
-        let expected = v1::SavedKeyspace {
-            is_closed: true,
-            incarnation: restored.incarnation,
-            ..saved
-        };
+        let expected =
+            v1::SavedKeyspace { is_closed: true, incarnation: restored.incarnation, ..saved };
         assert_eq!(restored.saved(), expected);
         assert_eq!(restored.geography, source.geography);
         let view = CatalogView::new(target).unwrap();

@@ -28,9 +28,7 @@ pub fn state_keyspace_name(link: &Link) -> String {
 impl CatalogView {
     /// All links.
     pub fn links(&self) -> impl Iterator<Item = &Link> {
-        self.keyspaces()
-            .iter()
-            .filter_map(|keyspace| keyspace.link.as_ref())
+        self.keyspaces().iter().filter_map(|keyspace| keyspace.link.as_ref())
     }
 }
 
@@ -125,9 +123,7 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
     let is_same_remote = |old: &mut Link| {
         link.kind() == Kind::Joined && (old.kind, old.incarnation) == (link.kind, link.incarnation)
     };
-    keyspace_mut(&mut next, &link.keyspace)?
-        .link
-        .take_if(is_same_remote);
+    keyspace_mut(&mut next, &link.keyspace)?.link.take_if(is_same_remote);
     check_can_link(&next, &link.name, &link.keyspace)?;
     let keyspace = keyspace_mut(&mut next, &link.keyspace)?;
     keyspace.link = Some(link.clone());
@@ -156,12 +152,7 @@ fn remove_link(next: &mut wire::Catalog, link: &Link) {
         keyspace.link.take_if(|known| known.id == link.id);
     }
     let state_keyspace = state_keyspace_name(link);
-    if let Some(id) = next
-        .keyspaces
-        .iter()
-        .find(|it| it.name == state_keyspace)
-        .map(|it| it.id)
-    {
+    if let Some(id) = next.keyspaces.iter().find(|it| it.name == state_keyspace).map(|it| it.id) {
         remove_keyspace(next, id);
     }
 }

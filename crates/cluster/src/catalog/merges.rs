@@ -52,15 +52,10 @@ pub fn with_merge(
     let existing = keyspaces.find(|existing| existing.id == keyspace);
     let existing = existing.ok_or_else(missing)?;
     let view = CatalogView::new(base.clone())?;
-    let is_for_quota = view
-        .keyspace(&existing.name)
-        .is_some_and(|it| view.is_merging_for_quota(it));
+    let is_for_quota =
+        view.keyspace(&existing.name).is_some_and(|it| view.is_merging_for_quota(it));
     let reason_against = |options: &KeyspaceOptions| {
-        if is_for_quota {
-            unsupported_reason(options)
-        } else {
-            fixed_ranges_reason(base, options)
-        }
+        if is_for_quota { unsupported_reason(options) } else { fixed_ranges_reason(base, options) }
     };
     match check_can_split_or_merge(existing, "merged", reason_against)?.mode {
         Mode::Strong => {}
@@ -99,16 +94,8 @@ pub fn with_merge(
     }
     let number = next.epoch;
     for range in next.ranges.iter_mut().filter(|one| pair.contains(&one.id)) {
-        let neighbour = if range.id == pair[0] {
-            pair[1]
-        } else {
-            pair[0]
-        };
-        range.merge = Some(RangeMerge {
-            with: neighbour,
-            number,
-            ..RangeMerge::default()
-        });
+        let neighbour = if range.id == pair[0] { pair[1] } else { pair[0] };
+        range.merge = Some(RangeMerge { with: neighbour, number, ..RangeMerge::default() });
     }
     Ok(next)
 }
@@ -167,11 +154,7 @@ pub fn with_log_held(
     }
     check_no_pending_move(&one)?;
     check_no_pending_move(&other)?;
-    let (left, right) = if one.end == other.start {
-        (one, other)
-    } else {
-        (other, one)
-    };
+    let (left, right) = if one.end == other.start { (one, other) } else { (other, one) };
     let successor = merged_range(&left, &right, next.next_range);
     next.next_range += 1;
     for parent in next.ranges.iter_mut().filter(|one| pair.contains(&one.id)) {
@@ -227,10 +210,7 @@ fn merged_range(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRa
             [None, None] => KeyInterval::new(left.start.clone(), left.start.clone()),
         };
         if keys.start != left.start || keys.end != right.end {
-            parts.push(FormerRange {
-                range: *ancestor,
-                keys: Some(keys.into()),
-            });
+            parts.push(FormerRange { range: *ancestor, keys: Some(keys.into()) });
         }
     }
     CatalogRange {
@@ -268,10 +248,7 @@ pub(crate) fn parts_within(parts: &[FormerRange], start: &Bytes, end: &Bytes) ->
     let restrict = |part: &FormerRange| {
         let keys = interval(part).intersect(&half);
         // Keep an empty interval: a missing entry would mean that the ancestor held all keys.
-        (keys != half).then(|| FormerRange {
-            range: part.range,
-            keys: Some(keys.into()),
-        })
+        (keys != half).then(|| FormerRange { range: part.range, keys: Some(keys.into()) })
     };
     parts.iter().filter_map(restrict).collect()
 }
@@ -289,20 +266,10 @@ pub fn next_aligning_move(
     neighbour: &RangeView,
 ) -> Option<(NodeId, NodeId)> {
     let exclusive_nodes = |of: &RangeView, other: &RangeView| {
-        Vec::from_iter(
-            of.replicas
-                .iter()
-                .copied()
-                .filter(|node| !other.replicas.contains(node)),
-        )
+        Vec::from_iter(of.replicas.iter().copied().filter(|node| !other.replicas.contains(node)))
     };
-    let (sources, targets) = (
-        exclusive_nodes(range, neighbour),
-        exclusive_nodes(neighbour, range),
-    );
-    let candidates = sources
-        .iter()
-        .flat_map(|from| targets.iter().map(|to| (*from, *to)));
+    let (sources, targets) = (exclusive_nodes(range, neighbour), exclusive_nodes(neighbour, range));
+    let candidates = sources.iter().flat_map(|from| targets.iter().map(|to| (*from, *to)));
     // Keep the range as fault-tolerant as possible in between.
     candidates.min_by_key(|candidate| view.crowding(range.id, Some(*candidate)))
 }
@@ -341,9 +308,7 @@ impl RangeView {
         let part = self.lineage.parts.iter().find(|(id, _)| *id == ancestor);
         match part {
             Some((_, keys)) => (!keys.is_empty()).then(|| keys.clone()),
-            None => self
-                .is_or_descends_from(ancestor)
-                .then(|| self.interval.clone()),
+            None => self.is_or_descends_from(ancestor).then(|| self.interval.clone()),
         }
     }
 }
@@ -372,10 +337,7 @@ mod tests {
     fn catalog() -> wire::Catalog {
         let base = first_catalog("c", nodes(4), &[]).unwrap();
         let raised = with_version_raised(&base, |_| Some(MERGES_VERSION)).unwrap();
-        let options = KeyspaceOptions {
-            mode: Mode::Strong,
-            ..KeyspaceOptions::default()
-        };
+        let options = KeyspaceOptions { mode: Mode::Strong, ..KeyspaceOptions::default() };
         with_keyspace(&raised, "k", &options).unwrap()
     }
 
@@ -395,11 +357,9 @@ mod tests {
 
     fn started(catalog: &wire::Catalog) -> wire::Catalog {
         let successors: Vec<RangeId> = view(catalog, &[]).splitting().to_vec();
-        successors
-            .into_iter()
-            .fold(catalog.clone(), |catalog, successor| {
-                with_successor_started(&catalog, successor).unwrap_or(catalog)
-            })
+        successors.into_iter().fold(catalog.clone(), |catalog, successor| {
+            with_successor_started(&catalog, successor).unwrap_or(catalog)
+        })
     }
 
     fn split(catalog: &wire::Catalog, key: &str) -> wire::Catalog {
@@ -419,10 +379,7 @@ mod tests {
 
     fn hold_both_for(catalog: &wire::Catalog, pair: [RangeId; 2], number: u64) -> wire::Catalog {
         let one = with_log_held(catalog, pair[0], number).unwrap();
-        assert!(
-            with_log_held(&one, pair[0], number).is_err(),
-            "the hold is already recorded"
-        );
+        assert!(with_log_held(&one, pair[0], number).is_err(), "the hold is already recorded");
         with_log_held(&one, pair[1], number).unwrap()
     }
 
@@ -435,18 +392,11 @@ mod tests {
         let successor = RangeId(base.next_range);
         for ended in [&[][..], &pair[..1], &pair[1..]] {
             let now = view(&with_successor, ended);
-            assert_eq!(
-                [range_for(&now, "a"), range_for(&now, "z")],
-                pair,
-                "{ended:?} have ended"
-            );
+            assert_eq!([range_for(&now, "a"), range_for(&now, "z")], pair, "{ended:?} have ended");
             assert!(!now.has_ended(pair[0]));
         }
         let over = view(&with_successor, &pair);
-        assert_eq!(
-            [range_for(&over, "a"), range_for(&over, "z")],
-            [successor, successor]
-        );
+        assert_eq!([range_for(&over, "a"), range_for(&over, "z")], [successor, successor]);
         assert!(over.has_ended(pair[0]) && over.has_ended(pair[1]));
         let after = view(&started(&with_successor), &[]);
         assert!(after.range(pair[0]).is_none() && after.splitting().is_empty());
@@ -465,10 +415,7 @@ mod tests {
         let now = view(&again, &[]);
         let keyspace = now.keyspace("k").unwrap();
         let keys = |key: &str, ancestor| {
-            let keys = keyspace
-                .route(key.as_bytes())
-                .0
-                .keys_inherited_from(ancestor);
+            let keys = keyspace.route(key.as_bytes()).0.keys_inherited_from(ancestor);
             keys.map(|keys| (keys.start, keys.end))
         };
         let key = |key| at(&again, key);
@@ -477,11 +424,7 @@ mod tests {
         assert_eq!(keys("z", middle), None);
         assert_eq!(keys("z", right).unwrap().0, key("t"));
         assert_eq!(keys("z", left), None);
-        assert_eq!(
-            keys("h", first),
-            Some((key("g"), key("t"))),
-            "it had all keys"
-        );
+        assert_eq!(keys("h", first), Some((key("g"), key("t"))), "it had all keys");
     }
 
     #[test]
@@ -524,15 +467,9 @@ mod tests {
         };
         let apart = merge(&moved(&base, from, free).unwrap(), "m").unwrap();
         let number = apart.epoch;
-        assert!(
-            moved(&apart, nodes[1], from).is_err(),
-            "the move does not align them"
-        );
+        assert!(moved(&apart, nodes[1], from).is_err(), "the move does not align them");
         let both = with_log_held(&apart, pair[0], number).unwrap();
-        assert!(
-            with_log_held(&both, pair[1], number).is_err(),
-            "the nodes differ"
-        );
+        assert!(with_log_held(&both, pair[1], number).is_err(), "the nodes differ");
         let now = view(&apart, &[]);
         let [one, other] = pair.map(|range| now.range(range).unwrap().1);
         assert_eq!(next_aligning_move(&now, other, one), Some((free, from)));
@@ -555,17 +492,7 @@ mod tests {
         );
         let with_successor = hold_both(&second, pair);
         assert!(with_merge_aborted(&with_successor, pair[0], second.epoch).is_err());
-        assert!(
-            merge(&base, "q")
-                .unwrap_err()
-                .to_string()
-                .contains("quorate ranges")
-        );
-        assert!(
-            merge(&first, "m")
-                .unwrap_err()
-                .to_string()
-                .contains("merged")
-        );
+        assert!(merge(&base, "q").unwrap_err().to_string().contains("quorate ranges"));
+        assert!(merge(&first, "m").unwrap_err().to_string().contains("merged"));
     }
 }

@@ -20,10 +20,7 @@ impl CatalogView {
     /// Whether the meta voter on `node` may be removed, because no other node could take it.
     pub fn can_remove_meta_voter(&self, node: NodeId) -> bool {
         let voters = self.replicas(RangeId::META);
-        let staying = self
-            .staying_nodes()
-            .filter(|other| other.id != node)
-            .count();
+        let staying = self.staying_nodes().filter(|other| other.id != node).count();
         let is_supported = self.cluster_version() >= REPLICATION_VERSION
             || self.cluster_version() >= SCALE_DOWN_VERSION
                 && !self.has_regions()
@@ -38,16 +35,10 @@ impl CatalogView {
     }
 
     pub(crate) fn wanted_meta_voters(&self) -> usize {
-        let (voters, nodes) = (
-            self.replicas(RangeId::META).len(),
-            self.available_nodes().count(),
-        );
+        let (voters, nodes) = (self.replicas(RangeId::META).len(), self.available_nodes().count());
         if self.cluster_version() < REPLICATION_VERSION {
-            let wanted = self
-                .wire()
-                .settings
-                .get(SETTING_WANTED)
-                .and_then(|it| it.parse::<usize>().ok());
+            let wanted =
+                self.wire().settings.get(SETTING_WANTED).and_then(|it| it.parse::<usize>().ok());
             return voters.max(wanted.unwrap_or(0).min(nodes));
         }
         let wanted = voters.max(match nodes {
@@ -55,11 +46,8 @@ impl CatalogView {
             VOTERS_FEW.. => VOTERS_FEW,
             _ => 0,
         });
-        let survives = |count| {
-            self.least_crowding_of(RangeId::META, count)
-                .survival_violations
-                == 0
-        };
+        let survives =
+            |count| self.least_crowding_of(RangeId::META, count).survival_violations == 0;
         if wanted > VOTERS_FEW && !survives(wanted) && survives(VOTERS_FEW) {
             return VOTERS_FEW;
         }
@@ -71,8 +59,6 @@ impl CatalogView {
 pub(crate) fn remember_voters(next: &mut wire::Catalog) {
     if version_of(next) < REPLICATION_VERSION {
         let voters = next.meta_voters.len().to_string();
-        next.settings
-            .entry(SETTING_WANTED.to_owned())
-            .or_insert(voters);
+        next.settings.entry(SETTING_WANTED.to_owned()).or_insert(voters);
     }
 }

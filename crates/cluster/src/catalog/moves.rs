@@ -77,10 +77,7 @@ impl CatalogView {
         } else if moves.current.is_some_and(|current| current.to == node.0) {
             Some(ReplicaRole::Incoming)
         } else {
-            moves
-                .leaving
-                .contains(&node.0)
-                .then_some(ReplicaRole::Outgoing)
+            moves.leaving.contains(&node.0).then_some(ReplicaRole::Outgoing)
         }
     }
 }
@@ -104,10 +101,7 @@ pub(crate) fn check_not_pending(range: RangeId, moves: &RangeMoves) -> Result<()
 
 /// The mode of a range's keyspace. `None` for the meta range.
 fn mode_of(catalog: &wire::Catalog, range: RangeId) -> Option<Mode> {
-    keyspace_mode(
-        &catalog.keyspaces,
-        catalog.ranges.iter().find(|it| it.id == range.0)?.keyspace,
-    )
+    keyspace_mode(&catalog.keyspaces, catalog.ranges.iter().find(|it| it.id == range.0)?.keyspace)
 }
 
 pub(crate) fn keyspace_mode(keyspaces: &[wire::CatalogKeyspace], id: u32) -> Option<Mode> {
@@ -144,10 +138,7 @@ fn active_node_mut(
     catalog: &mut wire::Catalog,
     node: NodeId,
 ) -> Result<&mut CatalogNode, CatalogError> {
-    let existing = catalog
-        .nodes
-        .iter_mut()
-        .find(|existing| existing.id == node.0);
+    let existing = catalog.nodes.iter_mut().find(|existing| existing.id == node.0);
     match existing {
         None => Err(refused(format!("node {node} does not exist"))),
         Some(existing) if existing.removed => Err(refused(format!("node {node} was removed"))),
@@ -362,9 +353,7 @@ pub fn with_fill_finished(
 ) -> Result<wire::Catalog, CatalogError> {
     let mut next = next_epoch(base);
     let found = range_replicas(&mut next, range).filter(|it| it.moves.filling == node.0);
-    let moves = found
-        .ok_or_else(|| refused("the node is not filling the range"))?
-        .moves;
+    let moves = found.ok_or_else(|| refused("the node is not filling the range"))?.moves;
     (moves.filling, moves.is_growing) = (NO_NODE.0, false);
     Ok(next)
 }
@@ -435,9 +424,7 @@ mod tests {
     fn nodes(catalog: &wire::Catalog) -> (Vec<NodeId>, NodeId) {
         let view = CatalogView::new(catalog.clone()).unwrap();
         let replica_nodes = view.range(RANGE).unwrap().1.replicas.clone();
-        let free = (1..=5)
-            .map(NodeId)
-            .find(|node| !replica_nodes.contains(node));
+        let free = (1..=5).map(NodeId).find(|node| !replica_nodes.contains(node));
         (replica_nodes, free.unwrap())
     }
 
@@ -464,11 +451,7 @@ mod tests {
         let first = number(&base, replica_nodes[0]);
         let away = moved(&base, replica_nodes[0], free);
         assert_eq!(role(&away, replica_nodes[0]), Some(ReplicaRole::Outgoing));
-        assert_eq!(
-            number(&away, replica_nodes[0]),
-            first,
-            "its handoff is pending"
-        );
+        assert_eq!(number(&away, replica_nodes[0]), first, "its handoff is pending");
         let left = with_handoff_finished(&away, RANGE, replica_nodes[0]).unwrap();
         assert_eq!(role(&left, replica_nodes[0]), None);
         let back = moved(&left, free, replica_nodes[0]);
@@ -511,11 +494,7 @@ mod tests {
         let drained = with_draining(&base, free, true).unwrap();
         assert!(error_message(&drained, replica_nodes[0], free).contains("--cancel"));
         let removed = with_node_removed(&away, replica_nodes[0]);
-        assert_eq!(
-            role(&removed, replica_nodes[0]),
-            None,
-            "no handoff is awaited"
-        );
+        assert_eq!(role(&removed, replica_nodes[0]), None, "no handoff is awaited");
     }
 
     #[test]

@@ -34,22 +34,15 @@ pub struct Costs {
     pub full_nodes: Vec<NodeId>,
 }
 
-static EQUAL_COSTS: Costs = Costs {
-    by_range: BTreeMap::new(),
-    is_under_load: false,
-    full_nodes: Vec::new(),
-};
+static EQUAL_COSTS: Costs =
+    Costs { by_range: BTreeMap::new(), is_under_load: false, full_nodes: Vec::new() };
 
 impl Costs {
     /// Normalizes positive costs given in any unit.
     pub fn new(mut costs: BTreeMap<RangeId, f64>) -> Costs {
         let mean = costs.values().sum::<f64>() / costs.len() as f64;
         costs.values_mut().for_each(|cost| *cost /= mean);
-        Costs {
-            by_range: costs,
-            is_under_load: false,
-            full_nodes: Vec::new(),
-        }
+        Costs { by_range: costs, is_under_load: false, full_nodes: Vec::new() }
     }
 
     fn get(&self, range: RangeId) -> f64 {
@@ -102,12 +95,8 @@ impl<'a> Placement<'a> {
     }
 
     fn with_costs(view: &'a CatalogView, costs: &'a Costs) -> Placement<'a> {
-        let mut placement = Placement {
-            view,
-            costs,
-            load: BTreeMap::new(),
-            moves: BTreeMap::new(),
-        };
+        let mut placement =
+            Placement { view, costs, load: BTreeMap::new(), moves: BTreeMap::new() };
         for range in all_ranges(view) {
             for node in view.replicas(range) {
                 *placement.load.entry(*node).or_default() += costs.get(range);
@@ -121,11 +110,7 @@ impl<'a> Placement<'a> {
     }
 
     fn can_start_move(&self, node: NodeId) -> bool {
-        let max = if self.costs.is_under_load {
-            MOVES_UNDER_LOAD_MAX
-        } else {
-            MOVES_PER_NODE_MAX
-        };
+        let max = if self.costs.is_under_load { MOVES_UNDER_LOAD_MAX } else { MOVES_PER_NODE_MAX };
         self.moves.get(&node).copied().unwrap_or(0) < max
     }
 
@@ -165,9 +150,7 @@ impl<'a> Placement<'a> {
         from: NodeId,
         is_eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let candidates = self
-            .candidates(range, from)
-            .filter(|node| is_eligible(node.id));
+        let candidates = self.candidates(range, from).filter(|node| is_eligible(node.id));
         let best = candidates.min_by_key(|node| {
             let crowding = self.view.crowding(range, Some((from, node.id)));
             (crowding, self.weighted_load(node), node.id)
@@ -242,11 +225,7 @@ pub fn plan_moves(
         return Vec::new();
     }
     let for_spread = moves_for_spread(view, costs, &is_alive);
-    if for_spread.is_empty() {
-        moves_for_balance(view, costs, is_alive)
-    } else {
-        for_spread
-    }
+    if for_spread.is_empty() { moves_for_balance(view, costs, is_alive) } else { for_spread }
 }
 
 /// Moves that improve a range's spread. Applies if the cluster has regions or several zones, or the
@@ -256,25 +235,16 @@ fn moves_for_spread(
     costs: &Costs,
     is_alive: &impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
-    let has_zones = view
-        .nodes()
-        .windows(2)
-        .any(|pair| pair[0].zone != pair[1].zone);
+    let has_zones = view.nodes().windows(2).any(|pair| pair[0].zone != pair[1].zone);
     let has_domains = has_zones || view.has_regions();
-    let keyspaces = view
-        .keyspaces()
-        .iter()
-        .filter(|it| has_domains || it.geography.survive.is_some());
+    let keyspaces =
+        view.keyspaces().iter().filter(|it| has_domains || it.geography.survive.is_some());
     let keyspace_ranges =
         keyspaces.map(|keyspace| Vec::from_iter(keyspace.ranges.iter().map(|range| range.id)));
     let mut loads = Placement::with_costs(view, costs);
     let mut planned = Vec::new();
     let spreads_meta = has_domains || view.geography(RangeId::META).survive.is_some();
-    for ranges in spreads_meta
-        .then(|| vec![RangeId::META])
-        .into_iter()
-        .chain(keyspace_ranges)
-    {
+    for ranges in spreads_meta.then(|| vec![RangeId::META]).into_iter().chain(keyspace_ranges) {
         let best_crowding = ranges.first().map(|range| view.least_crowding(*range));
         for range in ranges {
             let crowding_now = view.crowding(range, None);
@@ -282,11 +252,7 @@ fn moves_for_spread(
                 continue;
             }
             let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
-            let sources = view
-                .replicas(range)
-                .iter()
-                .copied()
-                .filter(|from| is_eligible(*from));
+            let sources = view.replicas(range).iter().copied().filter(|from| is_eligible(*from));
             let candidates =
                 sources.filter_map(|from| Some((from, loads.target(range, from, is_eligible)?)));
             let best = candidates
@@ -307,9 +273,7 @@ fn moves_for_spread(
 /// Whether a range is moving, splitting or merging, and must finish that first.
 fn is_busy(view: &CatalogView, range: RangeId) -> bool {
     let moves = view.moves(range);
-    let splits = view
-        .range(range)
-        .is_some_and(|(_, range)| range.lineage.is_changing());
+    let splits = view.range(range).is_some_and(|(_, range)| range.lineage.is_changing());
     splits || is_pending(moves)
 }
 
@@ -356,10 +320,7 @@ fn moves_for_balance(
             continue;
         };
         // The move must narrow the gap substantially, or a heavy range would move back and forth.
-        let excess = |node| {
-            view.node(node)
-                .map_or(0.0, |known| loads.load(node) - share(known))
-        };
+        let excess = |node| view.node(node).map_or(0.0, |known| loads.load(node) - share(known));
         let helps = |to| excess(from) - excess(to) >= GAP_MIN * costs.get(range);
         let is_eligible = |node: NodeId| {
             targets.iter().any(|target| target.id == node)
@@ -431,10 +392,8 @@ mod tests {
         }
         let voters = [NodeId(1), NodeId(2), NodeId(3)];
         let base = first_catalog("c", nodes, &voters).unwrap();
-        let options = KeyspaceOptions {
-            partitioning: Partitioning::Hash(16),
-            ..KeyspaceOptions::default()
-        };
+        let options =
+            KeyspaceOptions { partitioning: Partitioning::Hash(16), ..KeyspaceOptions::default() };
         let base = with_keyspace(&base, "h", &options).unwrap();
         with_version_raised(&base, |_| Some(MOVES_VERSION)).unwrap()
     }
@@ -445,15 +404,9 @@ mod tests {
         let view = CatalogView::new(drained.clone()).unwrap();
         let planned = plan_moves(&view, &EQUAL_COSTS, |_| true);
         assert_eq!(planned.len(), MOVES_PER_NODE_MAX);
-        let in_use = Costs {
-            is_under_load: true,
-            ..Costs::default()
-        };
+        let in_use = Costs { is_under_load: true, ..Costs::default() };
         assert_eq!(plan_moves(&view, &in_use, |_| true).len(), 1);
-        let full = Costs {
-            full_nodes: vec![NodeId(4)],
-            ..Costs::default()
-        };
+        let full = Costs { full_nodes: vec![NodeId(4)], ..Costs::default() };
         assert_eq!(plan_moves(&view, &full, |_| true), []);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
@@ -571,15 +524,9 @@ mod tests {
     fn unreachable_node_gets_no_replicas() {
         let drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         let view = CatalogView::new(drained).unwrap();
-        assert_eq!(
-            plan_moves(&view, &EQUAL_COSTS, |node| node != NodeId(4)),
-            []
-        );
+        assert_eq!(plan_moves(&view, &EQUAL_COSTS, |node| node != NodeId(4)), []);
         let range = ranges_on_node(&view, NodeId(3))[0];
-        assert_eq!(
-            Placement::new(&view).target(range, NodeId(3), |_| false),
-            None
-        );
+        assert_eq!(Placement::new(&view).target(range, NodeId(3), |_| false), None);
     }
 
     #[test]
@@ -590,11 +537,7 @@ mod tests {
         }
         let view = CatalogView::new(drained).unwrap();
         let planned = plan_moves(&view, &EQUAL_COSTS, |_| true);
-        let meta = PlannedMove {
-            range: RangeId::META,
-            from: NodeId(3),
-            to: NodeId(4),
-        };
+        let meta = PlannedMove { range: RangeId::META, from: NodeId(3), to: NodeId(4) };
         assert_eq!(planned, [meta]);
     }
 

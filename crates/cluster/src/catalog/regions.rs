@@ -29,18 +29,12 @@ pub struct Geography {
 
 /// The possible policies of the meta range.
 static NO_GOAL: Geography = Geography::surviving(None);
-static GOALS_STRONGEST_FIRST: [Geography; 2] = [
-    Geography::surviving(Some(Survive::Region)),
-    Geography::surviving(Some(Survive::Zone)),
-];
+static GOALS_STRONGEST_FIRST: [Geography; 2] =
+    [Geography::surviving(Some(Survive::Region)), Geography::surviving(Some(Survive::Zone))];
 
 impl Geography {
     const fn surviving(survive: Option<Survive>) -> Geography {
-        Geography {
-            survive,
-            leaders: String::new(),
-            lease_reads: None,
-        }
+        Geography { survive, leaders: String::new(), lease_reads: None }
     }
 
     pub(crate) fn from_keyspace(keyspace: &wire::CatalogKeyspace) -> Geography {
@@ -70,22 +64,13 @@ impl Geography {
             |one: &NodeView, other: &NodeView| same_region(one, other) && one.zone == other.zone;
         // For each node, the number of earlier nodes in the same region or zone.
         let before = |is_same: &dyn Fn(&NodeView, &NodeView) -> bool| -> Vec<usize> {
-            let count = |at: usize| {
-                nodes[..at]
-                    .iter()
-                    .filter(|it| is_same(it, nodes[at]))
-                    .count()
-            };
+            let count = |at: usize| nodes[..at].iter().filter(|it| is_same(it, nodes[at])).count();
             (0..nodes.len()).map(count).collect()
         };
         let (regions, zones) = (before(&same_region), before(&same_zone));
         let tolerated_losses = replication.saturating_sub(1) / 2;
-        let violations = |before: &[usize]| {
-            before
-                .iter()
-                .filter(|count| **count >= tolerated_losses)
-                .count()
-        };
+        let violations =
+            |before: &[usize]| before.iter().filter(|count| **count >= tolerated_losses).count();
         let is_outside_leader_region =
             |node: &&&NodeView| !self.leaders.is_empty() && node.region != self.leaders;
         let outside_leader_region = nodes.iter().filter(is_outside_leader_region).count();
@@ -96,11 +81,7 @@ impl Geography {
                 Some(Survive::Zone) => violations(&zones),
                 None => 0,
             },
-            regions: if is_single_region {
-                outside_leader_region
-            } else {
-                regions.iter().sum()
-            },
+            regions: if is_single_region { outside_leader_region } else { regions.iter().sum() },
             zones: zones.iter().sum(),
             outside_leader_region,
         }
@@ -154,14 +135,9 @@ impl CatalogView {
             return &keyspace.geography;
         }
         let is_used = |goal: &&Geography| {
-            self.keyspaces()
-                .iter()
-                .any(|it| it.geography.survive == goal.survive)
+            self.keyspaces().iter().any(|it| it.geography.survive == goal.survive)
         };
-        GOALS_STRONGEST_FIRST
-            .iter()
-            .find(is_used)
-            .unwrap_or(&NO_GOAL)
+        GOALS_STRONGEST_FIRST.iter().find(is_used).unwrap_or(&NO_GOAL)
     }
 
     /// The crowding of a range's replicas, now or after the move `moved` (from, to).
@@ -172,16 +148,9 @@ impl CatalogView {
             Some(_) | None => *node,
         });
         let added = moved.filter(|(from, _)| *from == NO_NODE).map(|(_, to)| to);
-        let nodes: Vec<&NodeView> = after
-            .chain(added)
-            .filter_map(|node| self.node(node))
-            .collect();
+        let nodes: Vec<&NodeView> = after.chain(added).filter_map(|node| self.node(node)).collect();
         let is_resized = nodes.len() != holders.len();
-        let replication = if is_resized {
-            self.wanted_replicas(range)
-        } else {
-            holders.len()
-        };
+        let replication = if is_resized { self.wanted_replicas(range) } else { holders.len() };
         self.geography(range).crowding(&nodes, replication)
     }
 
@@ -245,21 +214,13 @@ pub fn place_new_keyspace(next: &mut wire::Catalog, name: &str) -> Result<(), Ca
     let keyspace = keyspace_of(&view, name)?;
     let replication = keyspace.options.replication;
     let ring = view.ring_for_new_ranges(replication);
-    for range in next
-        .ranges
-        .iter_mut()
-        .filter(|it| it.keyspace == keyspace.id.0)
-    {
+    for range in next.ranges.iter_mut().filter(|it| it.keyspace == keyspace.id.0) {
         let walk = ring.place(RangeId(range.id), replication);
         let nodes = walk.primaries.iter().chain(&walk.stand_ins);
         let nodes = nodes.filter_map(|node| view.node(*node));
-        let chosen = keyspace
-            .geography
-            .choose(nodes.collect(), replication.into());
+        let chosen = keyspace.geography.choose(nodes.collect(), replication.into());
         range.replicas = chosen.iter().map(|node| node.id.0).collect();
-        let initial_replica_ids = chosen
-            .iter()
-            .map(|node| replica_id_in(view.wire(), node.id, 0));
+        let initial_replica_ids = chosen.iter().map(|node| replica_id_in(view.wire(), node.id, 0));
         range.founders = initial_replica_ids.collect();
     }
     Ok(())
@@ -289,17 +250,9 @@ pub fn set_geography(
     let keyspace = keyspace_of(&view, name)?;
     // Check placement only for the fields being set: an earlier setting's region may be gone by
     // now.
-    let problem = (change
-        .survive
-        .as_ref()
-        .and_then(|_| survival_problem(&view, keyspace)))
-    .or_else(|| {
-        change
-            .leaders
-            .as_ref()
-            .and_then(|_| leader_region_problem(&view, keyspace))
-    })
-    .or_else(|| lease_reads_problem(keyspace));
+    let problem = (change.survive.as_ref().and_then(|_| survival_problem(&view, keyspace)))
+        .or_else(|| change.leaders.as_ref().and_then(|_| leader_region_problem(&view, keyspace)))
+        .or_else(|| lease_reads_problem(keyspace));
     problem.map_or(Ok(()), |reason| Err(CatalogError::Refused(reason)))
 }
 
@@ -341,10 +294,7 @@ pub(crate) fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> O
 
 fn leader_region_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
     let wanted = keyspace.geography.leaders.as_str();
-    let present = view
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed && !node.region.is_empty());
+    let present = view.nodes().iter().filter(|node| !node.removed && !node.region.is_empty());
     let regions: BTreeSet<&str> = present.map(|node| node.region.as_str()).collect();
     if wanted.is_empty() || regions.contains(wanted) {
         return None;
@@ -413,11 +363,8 @@ pub(crate) mod tests {
     /// How many replicas of a range are in eu, us and asia.
     pub(crate) fn by_region(view: &CatalogView, range: RangeId) -> [usize; 3] {
         let holders = || view.replicas(range).iter();
-        ["eu", "us", "asia"].map(|region| {
-            holders()
-                .filter(|it| view.region_of(**it) == region)
-                .count()
-        })
+        ["eu", "us", "asia"]
+            .map(|region| holders().filter(|it| view.region_of(**it) == region).count())
     }
 
     fn placed(replication: u8, survive: &str, leaders: &str) -> CatalogView {
@@ -461,9 +408,7 @@ pub(crate) mod tests {
     #[test]
     fn unsatisfiable_policy_is_rejected_with_a_hint() {
         let refusal = |mut base: wire::Catalog, wanted| {
-            set_geography(&mut base, "k", &wanted)
-                .unwrap_err()
-                .to_string()
+            set_geography(&mut base, "k", &wanted).unwrap_err().to_string()
         };
         let mut two_regions = catalog(5);
         for node in &mut two_regions.nodes[6..] {

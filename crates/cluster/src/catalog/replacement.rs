@@ -67,9 +67,7 @@ fn check(view: &CatalogView, old: NodeId, replacement: NodeId) -> Result<(), Cat
             return ranges.try_for_each(|range| check_not_shared(view, range, old, replacement));
         }
     };
-    Err(CatalogError::Refused(format!(
-        "node {replacement} {problem}"
-    )))
+    Err(CatalogError::Refused(format!("node {replacement} {problem}")))
 }
 
 /// The next catalog, which records that `replacement` is replacing `old`, so that an interrupted replacement

@@ -109,11 +109,7 @@ pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog, keyspace_id: u32
             let numbers = [
                 id,
                 catalog.epoch,
-                if is_planted(Bug::SharedIncarnations) {
-                    0
-                } else {
-                    keyspace_id.into()
-                },
+                if is_planted(Bug::SharedIncarnations) { 0 } else { keyspace_id.into() },
             ];
             stable_hash(numbers.map(u64::to_be_bytes).as_flattened())
         }
@@ -145,11 +141,7 @@ pub fn with_unique_incarnations(base: &wire::Catalog) -> wire::Catalog {
 
 fn renew_incarnation(catalog: &mut wire::Catalog, keyspace_id: u32) {
     let incarnation = new_keyspace_incarnation(catalog, keyspace_id);
-    for keyspace in catalog
-        .keyspaces
-        .iter_mut()
-        .filter(|it| it.id == keyspace_id)
-    {
+    for keyspace in catalog.keyspaces.iter_mut().filter(|it| it.id == keyspace_id) {
         keyspace.incarnation = incarnation;
     }
 }
@@ -205,12 +197,7 @@ mod tests {
     use crate::catalog::tests::nodes;
     use crate::catalog::{first_catalog, regions, with_keyspace};
 
-    const DISK: Disk = Disk {
-        id: 7,
-        added: 1,
-        reached: 100,
-        started: 5,
-    };
+    const DISK: Disk = Disk { id: 7, added: 1, reached: 100, started: 5 };
 
     #[test]
     fn a_replica_keeps_its_move_on_a_new_disk() {
@@ -220,11 +207,7 @@ mod tests {
         let renewed = with_disk_count(move_number, 2);
         assert_eq!(renewed, replica_id(NodeId(3), 2, 7));
         assert!(generation_of(renewed) > generation_of(move_number));
-        assert_eq!(
-            with_disk_count(renewed, 1),
-            renewed,
-            "an old catalog changes nothing"
-        );
+        assert_eq!(with_disk_count(renewed, 1), renewed, "an old catalog changes nothing");
         assert!(generation_of(replica_id(NodeId(3), 0, 8)) > generation_of(renewed));
     }
 
@@ -233,10 +216,7 @@ mod tests {
         let bootstrapped = |id| {
             let mut first = first_catalog("c", nodes(1), &[]).unwrap();
             init_cluster_id(&mut first, id);
-            let options = KeyspaceOptions {
-                replication: 1,
-                ..KeyspaceOptions::default()
-            };
+            let options = KeyspaceOptions { replication: 1, ..KeyspaceOptions::default() };
             let next = with_keyspace(&first, "more", &options).unwrap();
             let incarnations = next.keyspaces.iter().map(|keyspace| keyspace.incarnation);
             incarnations.collect::<Vec<_>>()

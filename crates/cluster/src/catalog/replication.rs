@@ -26,10 +26,7 @@ fn setting(keyspace: u32) -> String {
 
 /// Earlier releases did not record it, and only the default keyspace is known not to have chosen a number.
 pub(crate) fn is_automatic(catalog: &wire::Catalog, keyspace: &wire::CatalogKeyspace) -> bool {
-    let stored = catalog
-        .settings
-        .get(&setting(keyspace.id))
-        .and_then(|it| it.parse().ok());
+    let stored = catalog.settings.get(&setting(keyspace.id)).and_then(|it| it.parse().ok());
     stored.unwrap_or(keyspace.name == KEYSPACE_DEFAULT)
 }
 
@@ -69,9 +66,7 @@ impl CatalogView {
 
     /// The nodes that are neither removed nor draining.
     pub fn staying_nodes(&self) -> impl Iterator<Item = &NodeView> {
-        self.nodes()
-            .iter()
-            .filter(|node| !node.removed && !node.draining)
+        self.nodes().iter().filter(|node| !node.removed && !node.draining)
     }
 
     /// The number of replicas that a range, which may be the meta range, should have.
@@ -79,18 +74,15 @@ impl CatalogView {
         if range == RangeId::META {
             return self.wanted_meta_voters();
         }
-        self.range(range)
-            .map_or(0, |(keyspace, _)| keyspace.options.replication.into())
+        self.range(range).map_or(0, |(keyspace, _)| keyspace.options.replication.into())
     }
 
     /// The higher replication factor that the cluster's size now gives a keyspace, if any. It is never two,
     /// with which the failure of either node would stop the keyspace.
     pub fn grown_replication(&self, keyspace: &KeyspaceView) -> Option<u8> {
         let regions = self.available_nodes().map(|node| node.region.as_str());
-        let wanted = keyspace
-            .geography
-            .survive
-            .map_or(REPLICATION_DEFAULT, |it| it.replication(regions));
+        let wanted =
+            keyspace.geography.survive.map_or(REPLICATION_DEFAULT, |it| it.replication(regions));
         let grows = keyspace.has_automatic_replication
             && wanted > keyspace.options.replication
             && self.available_nodes().count() >= usize::from(wanted)
@@ -130,25 +122,17 @@ pub(crate) fn choose_replication(
     next: &mut wire::Catalog,
     name: &str,
 ) -> Result<(), CatalogError> {
-    let before = keyspace_of(&CatalogView::new(base.clone())?, name)?
-        .options
-        .replication;
+    let before = keyspace_of(&CatalogView::new(base.clone())?, name)?.options.replication;
     let view = CatalogView::new(next.clone())?;
     let keyspace = keyspace_of(&view, name)?;
     let (requested, nodes) = (keyspace.options.replication, view.staying_nodes().count());
     if requested != before {
-        require_version(
-            base,
-            REPLICATION_VERSION,
-            "changes of the replication factor",
-        )?;
+        require_version(base, REPLICATION_VERSION, "changes of the replication factor")?;
         if usize::from(requested) > nodes {
             return Err(CatalogError::TooFewNodes { requested, nodes });
         }
         if let Some(problem) = survival_problem(&view, keyspace) {
-            return Err(CatalogError::Refused(format!(
-                "{problem}, or add --survive none"
-            )));
+            return Err(CatalogError::Refused(format!("{problem}, or add --survive none")));
         }
         set_replication(next, keyspace, requested);
     }

@@ -42,23 +42,15 @@ impl Restore {
     /// is `BACKUP/KEYSPACE/PREFIX at TIME`; other sources are always restored in full.
     pub fn includes(&self, prefix: &[u8]) -> bool {
         let selection = self.origin.splitn(3, '/').nth(2);
-        selection
-            .and_then(|selection| selection.rsplit_once(" at "))
-            .is_none_or(|(selected, _)| {
-                selected.is_empty() || prefix.escape_ascii().to_string().starts_with(selected)
-            })
+        selection.and_then(|selection| selection.rsplit_once(" at ")).is_none_or(|(selected, _)| {
+            selected.is_empty() || prefix.escape_ascii().to_string().starts_with(selected)
+        })
     }
 }
 
 pub(crate) fn restore_record(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
-    let (ended, origin) = catalog
-        .settings
-        .get(&format!("{SETTING}{id}"))?
-        .split_once(' ')?;
-    Some(Restore {
-        origin: origin.to_owned(),
-        ended: ended.parse().ok()?,
-    })
+    let (ended, origin) = catalog.settings.get(&format!("{SETTING}{id}"))?.split_once(' ')?;
+    Some(Restore { origin: origin.to_owned(), ended: ended.parse().ok()? })
 }
 
 pub(crate) fn set_restore_record(next: &mut wire::Catalog, id: u32, restore: Option<&Restore>) {
@@ -72,9 +64,7 @@ pub(crate) fn set_restore_record(next: &mut wire::Catalog, id: u32, restore: Opt
 impl KeyspaceView {
     /// Whether a restore has closed the keyspace to clients.
     pub fn is_closed(&self) -> bool {
-        self.restore
-            .as_ref()
-            .is_some_and(|restore| restore.ended.is_none())
+        self.restore.as_ref().is_some_and(|restore| restore.ended.is_none())
     }
 
     /// Whether the keyspace contains only data of an unfinished restore.
@@ -109,9 +99,7 @@ impl KeyspaceView {
             options: Some(to_wire(options)),
             split: splitting.to_string(),
             together: colocation_separator.clone(),
-            cuts: later
-                .map(|range| position_of(&range.interval.start))
-                .collect(),
+            cuts: later.map(|range| position_of(&range.interval.start)).collect(),
             origin: restore.clone().unwrap_or_default().origin,
             is_closed: self.is_being_restored(),
             indexes: self.usable_indexes().map(IndexView::definition).collect(),
@@ -176,10 +164,8 @@ pub fn with_restore_started(
     replaced: Option<u32>,
 ) -> Result<wire::Catalog, CatalogError> {
     require_version(base, RESTORES_VERSION, "restores")?;
-    let options = from_wire(
-        &saved.options.clone().unwrap_or_default(),
-        KeyspaceOptions::default(),
-    )?;
+    let options =
+        from_wire(&saved.options.clone().unwrap_or_default(), KeyspaceOptions::default())?;
     let open = Bytes::new();
     let starts = || [&open].into_iter().chain(&saved.cuts);
     if saved.origin.is_empty() || !starts().is_sorted_by(|left, right| left < right) {
@@ -192,15 +178,11 @@ pub fn with_restore_started(
     if let Some(id) = replaced.filter(is_closed) {
         remove_keyspace(&mut without, id);
     }
-    let mut next = with_ranges(&without, &saved.name, &options, |id| {
-        match options.partitioning {
-            Partitioning::Hash(_) => options.partitioning.intervals(id),
-            Partitioning::Ordered => {
-                let bounds = starts().zip(saved.cuts.iter().chain([&open]));
-                bounds
-                    .map(|(start, end)| user_interval(id, None, start, end))
-                    .collect()
-            }
+    let mut next = with_ranges(&without, &saved.name, &options, |id| match options.partitioning {
+        Partitioning::Hash(_) => options.partitioning.intervals(id),
+        Partitioning::Ordered => {
+            let bounds = starts().zip(saved.cuts.iter().chain([&open]));
+            bounds.map(|(start, end)| user_interval(id, None, start, end)).collect()
         }
     })?;
     if let Some(geography) = &saved.geography
@@ -221,10 +203,7 @@ pub fn with_restore_started(
         set_eviction(&mut next, &saved.name, saved.evict_above_bytes)?;
     }
     set_splitting(&mut next, &saved.name, Splitting::Never)?;
-    let restore = Restore {
-        origin: saved.origin.clone(),
-        ended: Revision::ZERO,
-    };
+    let restore = Restore { origin: saved.origin.clone(), ended: Revision::ZERO };
     set_restore_record(&mut next, base.next_keyspace, Some(&restore));
     for name in authors {
         add_author(next.access.get_or_insert_default(), name)?;

@@ -72,10 +72,8 @@ impl CatalogView {
             return false;
         }
         // The ranges that remain after the splits and merges in progress.
-        let remaining = keyspace
-            .all_ranges()
-            .filter(|range| range.lineage.successors.is_empty())
-            .count();
+        let remaining =
+            keyspace.all_ranges().filter(|range| range.lineage.successors.is_empty()).count();
         (keyspace.ranges.len() > 1 || remaining > 1)
             && remaining <= QUOTA_MERGE_RANGES_MAX
             && unsupported_reason(&keyspace.options).is_none()
@@ -101,16 +99,12 @@ mod tests {
 
     fn at_version(version: u32) -> wire::Catalog {
         let mut base = catalog(3);
-        base.settings
-            .insert(SETTING_VERSION.to_owned(), version.to_string());
+        base.settings.insert(SETTING_VERSION.to_owned(), version.to_string());
         base
     }
 
     fn create(options: &KeyspaceOptions, splitting: Option<Splitting>) -> wire::Catalog {
-        let settings = Settings {
-            splitting,
-            ..Settings::default()
-        };
+        let settings = Settings { splitting, ..Settings::default() };
         with_keyspace_created(&at_version(9), NAME, options, settings).unwrap()
     }
 
@@ -123,10 +117,7 @@ mod tests {
     /// Whether a keyspace splits by size and by load.
     fn splits(catalog: &wire::Catalog, name: &str) -> (bool, bool) {
         let (view, keyspace) = views(catalog, name);
-        (
-            view.splits_by_size(&keyspace),
-            view.splits_by_load(&keyspace),
-        )
+        (view.splits_by_size(&keyspace), view.splits_by_load(&keyspace))
     }
 
     #[test]
@@ -160,10 +151,7 @@ mod tests {
         };
         assert_eq!(splits(&create(&options, None), NAME), (true, false));
         let mut chosen = create(&options, Some(Splitting::Auto));
-        let cache = Settings {
-            evict_above_bytes: Some(1 << 30),
-            ..Settings::default()
-        };
+        let cache = Settings { evict_above_bytes: Some(1 << 30), ..Settings::default() };
         let cache = with_keyspace_altered(&chosen, NAME, &options, cache).unwrap();
         assert_eq!(splits(&cache, NAME), (false, false));
         chosen.settings = at_version(8).settings;
@@ -173,10 +161,7 @@ mod tests {
     #[test]
     fn default_splits_by_load_need_a_spare_node() {
         let nodes = u8::try_from(catalog(3).nodes.len()).unwrap();
-        let on = |replication| KeyspaceOptions {
-            replication,
-            ..KeyspaceOptions::default()
-        };
+        let on = |replication| KeyspaceOptions { replication, ..KeyspaceOptions::default() };
         assert_eq!(splits(&create(&on(1), None), NAME), (true, true));
         assert_eq!(splits(&create(&on(nodes), None), NAME), (true, false));
         let chosen = create(&on(nodes), Some(Splitting::Auto));
@@ -186,10 +171,7 @@ mod tests {
     #[test]
     fn a_quota_merges_a_limited_number_of_ranges_in_version_9() {
         let mut base = create(&KeyspaceOptions::default(), None);
-        let limited = KeyspaceOptions {
-            quota_bytes: Some(9),
-            ..KeyspaceOptions::default()
-        };
+        let limited = KeyspaceOptions { quota_bytes: Some(9), ..KeyspaceOptions::default() };
         for ranges in 2..=QUOTA_MERGE_RANGES_MAX + 1 {
             let (_, keyspace) = views(&base, NAME);
             let key = format!("{ranges:02}");

@@ -81,10 +81,7 @@ impl Lineage {
 
     /// Whether the range serves its keys, given the successors that are known to have started.
     pub(crate) fn serves(&self, id: RangeId, started: &BTreeSet<RangeId>) -> bool {
-        let has_ended = self
-            .successors
-            .iter()
-            .any(|successor| started.contains(successor));
+        let has_ended = self.successors.iter().any(|successor| started.contains(successor));
         !has_ended && (self.parents.is_empty() || started.contains(&id))
     }
 }
@@ -130,10 +127,7 @@ impl CatalogView {
 
     /// Whether a range has ended and successors hold its keys.
     pub fn has_ended(&self, range: RangeId) -> bool {
-        let mut ranges = self
-            .keyspaces()
-            .iter()
-            .flat_map(|keyspace| &keyspace.ranges);
+        let mut ranges = self.keyspaces().iter().flat_map(|keyspace| &keyspace.ranges);
         !self.serves(range) && ranges.any(|successor| successor.lineage.ancestors.contains(&range))
     }
 }
@@ -172,9 +166,7 @@ fn check_can_split(
         );
         return Err(refused(reason));
     }
-    check_can_split_or_merge(keyspace, "split", |options| {
-        fixed_ranges_reason(base, options)
-    })
+    check_can_split_or_merge(keyspace, "split", |options| fixed_ranges_reason(base, options))
 }
 
 /// Returns a keyspace's options, or rejects it if `reason_against` gives a reason for them.
@@ -220,9 +212,7 @@ pub(crate) fn unsupported_error(
     reason: &str,
 ) -> CatalogError {
     let name = &keyspace.name;
-    refused(format!(
-        "ranges of keyspace `{name}` cannot be {operation}: {reason}"
-    ))
+    refused(format!("ranges of keyspace `{name}` cannot be {operation}: {reason}"))
 }
 
 /// Sets a keyspace's split policy in a catalog that is being changed.
@@ -238,10 +228,7 @@ pub fn set_splitting(
     if splitting != Splitting::ByHand {
         require_splits_version(next)?;
     }
-    let keyspace = next
-        .keyspaces
-        .iter_mut()
-        .find(|existing| existing.name == name);
+    let keyspace = next.keyspaces.iter_mut().find(|existing| existing.name == name);
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
@@ -278,10 +265,7 @@ pub fn with_split(
     check_not_changing(base, range)?;
     let mut next = next_epoch(base);
     let missing = || refused(format!("range {range} does not exist"));
-    let found = next
-        .ranges
-        .iter()
-        .position(|existing| existing.id == range.0);
+    let found = next.ranges.iter().position(|existing| existing.id == range.0);
     let parent = next.ranges[found.ok_or_else(missing)?].clone();
     let mut keyspaces = next.keyspaces.iter();
     let keyspace = keyspaces.find(|one| one.id == parent.keyspace);
@@ -328,11 +312,7 @@ pub fn with_split(
             ..parent.clone()
         });
     }
-    for existing in next
-        .ranges
-        .iter_mut()
-        .filter(|existing| existing.id == range.0)
-    {
+    for existing in next.ranges.iter_mut().filter(|existing| existing.id == range.0) {
         existing.heirs.clone_from(&successors);
     }
     Ok(next)
@@ -351,31 +331,17 @@ pub fn with_successor_started(
     let mut next = next_epoch(base);
     let is_pending =
         |existing: &&mut CatalogRange| !existing.parents.is_empty() && !existing.has_begun;
-    let mut existing = next
-        .ranges
-        .iter_mut()
-        .filter(|existing| existing.id == successor.0);
+    let mut existing = next.ranges.iter_mut().filter(|existing| existing.id == successor.0);
     let Some(existing) = existing.find(is_pending) else {
-        return Err(refused(format!(
-            "range {successor} has already started, or was dropped"
-        )));
+        return Err(refused(format!("range {successor} has already started, or was dropped")));
     };
     existing.has_begun = true;
     let parents = existing.parents.clone();
     let is_sibling = |existing: &CatalogRange| existing.parents == parents;
-    if next
-        .ranges
-        .iter()
-        .filter(|existing| is_sibling(existing))
-        .all(|existing| existing.has_begun)
+    if next.ranges.iter().filter(|existing| is_sibling(existing)).all(|existing| existing.has_begun)
     {
-        next.ranges
-            .retain(|existing| !parents.contains(&existing.id));
-        for successor in next
-            .ranges
-            .iter_mut()
-            .filter(|existing| is_sibling(existing))
-        {
+        next.ranges.retain(|existing| !parents.contains(&existing.id));
+        for successor in next.ranges.iter_mut().filter(|existing| is_sibling(existing)) {
             successor.parents.clear();
             successor.has_begun = false;
         }
@@ -394,10 +360,7 @@ mod tests {
     use crate::catalog::{first_catalog, with_keyspace};
 
     fn options() -> KeyspaceOptions {
-        KeyspaceOptions {
-            mode: Mode::Strong,
-            ..KeyspaceOptions::default()
-        }
+        KeyspaceOptions { mode: Mode::Strong, ..KeyspaceOptions::default() }
     }
 
     fn catalog(options: &KeyspaceOptions) -> wire::Catalog {
@@ -430,47 +393,25 @@ mod tests {
         let next = split(&base, "m").unwrap();
         let (left, right) = (RangeId(base.next_range), RangeId(base.next_range + 1));
         let waiting = view(&next, &[]);
-        assert_eq!(
-            (range_for(&waiting, "a"), range_for(&waiting, "z")),
-            (parent, parent)
-        );
+        assert_eq!((range_for(&waiting, "a"), range_for(&waiting, "z")), (parent, parent));
         assert!(!waiting.has_ended(parent));
-        assert_eq!(
-            waiting.range(right).unwrap().1.replicas,
-            waiting.replicas(parent)
-        );
+        assert_eq!(waiting.range(right).unwrap().1.replicas, waiting.replicas(parent));
         let over = view(&next, &[parent.0]);
-        assert_eq!(
-            (range_for(&over, "l"), range_for(&over, "m")),
-            (left, right)
-        );
+        assert_eq!((range_for(&over, "l"), range_for(&over, "m")), (left, right));
         assert!(over.has_ended(parent) && !over.has_ended(left));
         let one = with_successor_started(&next, left).unwrap();
         assert!(with_successor_started(&one, left).is_err());
-        assert_eq!(
-            range_for(&view(&one, &[]), "a"),
-            parent,
-            "the other half has no leader yet"
-        );
+        assert_eq!(range_for(&view(&one, &[]), "a"), parent, "the other half has no leader yet");
         let both = with_successor_started(&one, right).unwrap();
         let after = view(&both, &[]);
         assert!(after.range(parent).is_none() && after.splitting().is_empty());
-        assert_eq!(
-            (range_for(&after, "a"), range_for(&after, "z")),
-            (left, right)
-        );
+        assert_eq!((range_for(&after, "a"), range_for(&after, "z")), (left, right));
         let successors = after.keyspace("k").unwrap().successors_of(parent);
-        assert_eq!(
-            successors.map(|successor| successor.id).collect::<Vec<_>>(),
-            [left, right]
-        );
+        assert_eq!(successors.map(|successor| successor.id).collect::<Vec<_>>(), [left, right]);
         // After another split, the first range's ID still leads to its keys.
         let third = split(&both, "t").unwrap();
         let ended = view(&third, &[right.0]);
-        assert_eq!(
-            ended.keyspace("k").unwrap().successors_of(parent).count(),
-            3
-        );
+        assert_eq!(ended.keyspace("k").unwrap().successors_of(parent).count(), 3);
     }
 
     #[test]
@@ -484,21 +425,12 @@ mod tests {
         };
         refused(split(&next, "t"), "is being split");
         let replica_nodes = view(&next, &[]).replicas(parent).to_vec();
-        let free = (1..=4)
-            .map(NodeId)
-            .find(|node| !replica_nodes.contains(node))
-            .unwrap();
+        let free = (1..=4).map(NodeId).find(|node| !replica_nodes.contains(node)).unwrap();
         for range in [parent.0, base.next_range] {
-            refused(
-                with_move(&next, RangeId(range), replica_nodes[0], free),
-                "is being split",
-            );
+            refused(with_move(&next, RangeId(range), replica_nodes[0], free), "is being split");
         }
         refused(
-            split(
-                &with_move(&base, parent, replica_nodes[0], free).unwrap(),
-                "m",
-            ),
+            split(&with_move(&base, parent, replica_nodes[0], free).unwrap(), "m"),
             "is moving",
         );
         refused(split(&base, ""), "not within");
@@ -511,17 +443,9 @@ mod tests {
     fn split_policy_is_enforced() {
         let mut base = catalog(&options());
         set_splitting(&mut base, "k", Splitting::Never).unwrap();
-        assert!(
-            split(&base, "m")
-                .unwrap_err()
-                .to_string()
-                .contains("--split")
-        );
+        assert!(split(&base, "m").unwrap_err().to_string().contains("--split"));
         set_splitting(&mut base, "k", Splitting::Auto).unwrap();
-        assert_eq!(
-            view(&base, &[]).keyspace("k").unwrap().splitting,
-            Splitting::Auto
-        );
+        assert_eq!(view(&base, &[]).keyspace("k").unwrap().splitting, Splitting::Auto);
         split(&base, "m").unwrap();
     }
 
@@ -532,10 +456,7 @@ mod tests {
         let with_mode = |mode| KeyspaceOptions { mode, ..options() };
         assert!(reason(with_mode(Mode::Eventual)).contains("upgrade"));
         assert!(reason(with_mode(Mode::Mixed)).contains("upgrade"));
-        let limited = KeyspaceOptions {
-            quota_bytes: Some(1 << 20),
-            ..options()
-        };
+        let limited = KeyspaceOptions { quota_bytes: Some(1 << 20), ..options() };
         assert!(reason(limited).contains("quota"));
     }
 }

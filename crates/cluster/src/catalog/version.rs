@@ -126,11 +126,7 @@ impl CatalogView {
 
     /// The owner to record for a lease that `author` grants.
     pub fn lease_owner(&self, author: Author) -> Author {
-        if self.cluster_version() >= LEASE_OWNERS_VERSION {
-            author
-        } else {
-            Author::NONE
-        }
+        if self.cluster_version() >= LEASE_OWNERS_VERSION { author } else { Author::NONE }
     }
 
     /// Whether replicas of a keyspace with this policy keep each amount of a counter until the whole
@@ -149,9 +145,7 @@ pub fn version_of(catalog: &wire::Catalog) -> ClusterVersion {
 /// Records this binary's version in a cluster's first catalog.
 pub fn set_bootstrap_version(first: &mut wire::Catalog) {
     let version = CLUSTER_VERSION.to_string();
-    first
-        .settings
-        .insert(SETTING_BOOTSTRAP_VERSION.to_string(), version);
+    first.settings.insert(SETTING_BOOTSTRAP_VERSION.to_string(), version);
 }
 
 /// The version to which the cluster rises automatically, or 0 if there is none.
@@ -210,10 +204,7 @@ pub fn with_version_raised(
     }
     let version = common.to_string();
     next.settings.insert(SETTING_VERSION.to_string(), version);
-    debug_assert!(
-        version_of(&next) > version_of(base),
-        "the cluster version never decreases"
-    );
+    debug_assert!(version_of(&next) > version_of(base), "the cluster version never decreases");
     Some(next)
 }
 
@@ -247,11 +238,7 @@ mod tests {
     use super::*;
 
     fn catalog(nodes: u64) -> wire::Catalog {
-        let node = |id| wire::CatalogNode {
-            id,
-            weight: 1,
-            ..wire::CatalogNode::default()
-        };
+        let node = |id| wire::CatalogNode { id, weight: 1, ..wire::CatalogNode::default() };
         catalog::first_catalog("c", (1..=nodes).map(node).collect(), &[]).unwrap()
     }
 
@@ -273,14 +260,9 @@ mod tests {
     fn a_node_that_is_too_old_does_not_join() {
         let old = catalog(2);
         let joining = catalog(3);
-        let change = |from: &wire::Catalog| wire::Catalog {
-            nodes: joining.nodes.clone(),
-            ..from.clone()
-        };
-        assert_eq!(
-            too_old_to_join(&old, &change(&old), ClusterVersion(0)),
-            None
-        );
+        let change =
+            |from: &wire::Catalog| wire::Catalog { nodes: joining.nodes.clone(), ..from.clone() };
+        assert_eq!(too_old_to_join(&old, &change(&old), ClusterVersion(0)), None);
         let raised = with_version_raised(&old, |_| Some(ClusterVersion(1))).unwrap();
         let next = change(&raised);
         assert_eq!(too_old_to_join(&raised, &next, ClusterVersion(1)), None);

@@ -88,38 +88,20 @@ impl Calls {
         group: u64,
         body: Body,
     ) -> Result<(), SendError> {
-        let envelope = Envelope {
-            group,
-            id: 0,
-            response: false,
-            body: Some(body),
-            added: 0,
-        };
+        let envelope = Envelope { group, id: 0, response: false, body: Some(body), added: 0 };
         self.transport.send(to, class, envelope)
     }
 
     /// Responds to a call. If the response is too large, the caller gets its size instead.
     pub fn respond(&self, to: NodeId, class: Class, group: u64, id: u64, body: Body) {
-        let mut envelope = Envelope {
-            group,
-            id,
-            response: true,
-            body: Some(body),
-            added: 0,
-        };
+        let mut envelope = Envelope { group, id, response: true, body: Some(body), added: 0 };
         let bytes = envelope.encoded_len();
         if bytes > ENVELOPE_MAX_BYTES {
             tracing::warn!(%to, bytes, "response exceeds the peer message limit");
             let answer_bytes = bytes as u64;
             // A message for older nodes that do not know `answer_bytes`.
-            let problem = CallError::ResponseTooLarge {
-                bytes: answer_bytes,
-            }
-            .to_string();
-            envelope.body = Some(Body::Failure(Failure {
-                problem,
-                answer_bytes,
-            }));
+            let problem = CallError::ResponseTooLarge { bytes: answer_bytes }.to_string();
+            envelope.body = Some(Body::Failure(Failure { problem, answer_bytes }));
         }
         if let Err(error) = self.transport.send(to, class, envelope) {
             tracing::debug!(%to, %error, "failed to send a response");
@@ -135,8 +117,7 @@ impl Calls {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        self.call_replica((to, 0), class, group, body, timeout)
-            .await
+        self.call_replica((to, 0), class, group, body, timeout).await
     }
 
     /// Like [`Calls::call`], addressed to one specific replica of the node: see
@@ -150,9 +131,7 @@ impl Calls {
         timeout: Duration,
     ) -> Result<Body, CallError> {
         let call = self.send_and_wait((to, generation), class, group, body);
-        tokio::time::timeout(timeout, call)
-            .await
-            .unwrap_or(Err(CallError::TimedOut))
+        tokio::time::timeout(timeout, call).await.unwrap_or(Err(CallError::TimedOut))
     }
 
     /// Like [`Calls::call_replica`], but does not time out while the request is in transit. Sending it again
@@ -191,16 +170,8 @@ impl Calls {
         }
         // No range has this ID, so nodes of every version refuse the request immediately.
         let body = Some(Body::ReadIndex(ReadIndexRequest::default()));
-        let probe = Envelope {
-            group: NODE.0,
-            id,
-            body,
-            ..Envelope::default()
-        };
-        matches!(
-            self.transport.send(to, class, probe),
-            Ok(()) | Err(SendError::Full)
-        )
+        let probe = Envelope { group: NODE.0, id, body, ..Envelope::default() };
+        matches!(self.transport.send(to, class, probe), Ok(()) | Err(SendError::Full))
     }
 
     async fn send_and_wait(
@@ -211,13 +182,7 @@ impl Calls {
         body: Body,
     ) -> Result<Body, CallError> {
         let id = self.next_id();
-        let envelope = Envelope {
-            group,
-            id,
-            response: false,
-            body: Some(body),
-            added: generation,
-        };
+        let envelope = Envelope { group, id, response: false, body: Some(body), added: generation };
         // Log entries are checked against their own limit when they are proposed.
         if !matches!(envelope.body, Some(Body::Append(_))) {
             let bytes = envelope.encoded_len();
@@ -227,14 +192,7 @@ impl Calls {
             }
         }
         let (response_sender, receiver) = oneshot::channel();
-        self.pending.lock().insert(
-            id,
-            Pending {
-                to,
-                class,
-                response_sender,
-            },
-        );
+        self.pending.lock().insert(id, Pending { to, class, response_sender });
         let _guard = PendingGuard { calls: self, id };
         self.transport.send(to, class, envelope)?;
         match receiver.await {

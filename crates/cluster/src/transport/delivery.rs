@@ -40,9 +40,7 @@ impl Probes {
 
     /// Whether a message that was sent at `sent_at` may still be in transit.
     pub(super) fn may_be_in_transit(&self, to: NodeId, class: Class, sent_at: Instant) -> bool {
-        self.last_heartbeats
-            .get(&to)
-            .is_some_and(|at| at.elapsed() < SILENCE_MAX)
+        self.last_heartbeats.get(&to).is_some_and(|at| at.elapsed() < SILENCE_MAX)
             && self
                 .connections
                 .get(&(to, class))
@@ -52,10 +50,8 @@ impl Probes {
     /// Records a probe with call ID `id`, unless there is a recent one. Returns whether to send it.
     pub(super) fn begin(&mut self, to: NodeId, class: Class, id: u64) -> bool {
         let outstanding = &mut self.connections.entry((to, class)).or_default().outstanding;
-        let is_due = outstanding
-            .values()
-            .next_back()
-            .is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
+        let is_due =
+            outstanding.values().next_back().is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
         if is_due {
             outstanding.retain(|_, at| at.elapsed() < TRANSIT_MAX);
             outstanding.insert(id, Instant::now());

@@ -100,9 +100,7 @@ pub struct GrpcTransport {
 
 impl std::fmt::Debug for GrpcTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GrpcTransport")
-            .field("options", &self.options)
-            .finish_non_exhaustive()
+        f.debug_struct("GrpcTransport").field("options", &self.options).finish_non_exhaustive()
     }
 }
 
@@ -124,10 +122,7 @@ impl GrpcTransport {
             bulk: Arc::default(),
             tasks: Vec::new(),
         };
-        for (class, lane) in [
-            (Class::Consensus, &lanes.consensus),
-            (Class::Bulk, &lanes.bulk),
-        ] {
+        for (class, lane) in [(Class::Consensus, &lanes.consensus), (Class::Bulk, &lanes.bulk)] {
             let dialler = Dialler {
                 options: self.options.clone(),
                 to: id,
@@ -154,11 +149,7 @@ impl PeerTransport for GrpcTransport {
         let Some(handler) = self.handler.get() else {
             return;
         };
-        let address = self
-            .options
-            .address_overrides
-            .get(&id)
-            .map_or(address, String::as_str);
+        let address = self.options.address_overrides.get(&id).map_or(address, String::as_str);
         let mut peers = self.peers.write();
         if id == self.options.node || peers.get(&id).is_some_and(|p| p.address == address) {
             return;
@@ -190,9 +181,7 @@ impl PeerTransport for GrpcTransport {
 
     fn connected(&self, to: NodeId) -> bool {
         let peers = self.peers.read();
-        peers
-            .get(&to)
-            .is_some_and(|lanes| lanes.consensus.sender.read().is_some())
+        peers.get(&to).is_some_and(|lanes| lanes.consensus.sender.read().is_some())
     }
 }
 
@@ -371,9 +360,7 @@ impl Dialler {
             (HEADER_KEEPALIVE, true.to_string()),
         ];
         for (name, value) in headers {
-            let value = value
-                .parse()
-                .map_err(|_| format!("invalid value for header {name}"))?;
+            let value = value.parse().map_err(|_| format!("invalid value for header {name}"))?;
             request.metadata_mut().insert(name, value);
         }
         Ok(request)
@@ -452,11 +439,7 @@ fn fits_in_message(envelope: &Envelope) -> bool {
     let bytes = envelope.encoded_len();
     let fits = bytes + FRAME_OVERHEAD_BYTES <= PEER_MESSAGE_MAX_BYTES;
     if !fits {
-        tracing::error!(
-            bytes,
-            range = envelope.group,
-            "dropped an oversized message"
-        );
+        tracing::error!(bytes, range = envelope.group, "dropped an oversized message");
     }
     fits
 }
@@ -476,11 +459,7 @@ impl PeerService {
         handler: Weak<dyn PeerHandler>,
         stopped: watch::Receiver<bool>,
     ) -> PeerService {
-        PeerService {
-            options,
-            handler,
-            stopped,
-        }
+        PeerService { options, handler, stopped }
     }
 
     /// Wraps the service for a node's gRPC port.
@@ -500,11 +479,7 @@ impl PeerService {
             ));
         }
         let header = |name: &str| {
-            request
-                .metadata()
-                .get(name)
-                .and_then(|v| v.to_str().ok())
-                .unwrap_or_default()
+            request.metadata().get(name).and_then(|v| v.to_str().ok()).unwrap_or_default()
         };
         if header(HEADER_CLUSTER) != self.options.cluster {
             return Err(Status::permission_denied(format!(
@@ -577,10 +552,7 @@ mod tests {
     fn envelope(id: u64, bytes: usize) -> Envelope {
         Envelope {
             id,
-            body: Some(Body::Failure(Failure {
-                problem: "x".repeat(bytes),
-                answer_bytes: 0,
-            })),
+            body: Some(Body::Failure(Failure { problem: "x".repeat(bytes), answer_bytes: 0 })),
             ..Envelope::default()
         }
     }
@@ -623,10 +595,6 @@ mod tests {
         let ids = |frame: &Frame| frame.envelopes.iter().map(|e| e.id).collect::<Vec<_>>();
         let ids: Vec<_> = frames.iter().map(ids).collect();
         assert_eq!(ids, [vec![1], vec![2], vec![3, 4], vec![6]]);
-        assert!(
-            frames
-                .iter()
-                .all(|f| f.encoded_len() <= PEER_MESSAGE_MAX_BYTES)
-        );
+        assert!(frames.iter().all(|f| f.encoded_len() <= PEER_MESSAGE_MAX_BYTES));
     }
 }

@@ -55,11 +55,7 @@ const BULK_BYTES_MIN: usize = 64 << 10;
 impl Class {
     /// The class of a forwarded client request or response.
     pub fn by_size(message: &impl prost::Message) -> Class {
-        if message.encoded_len() < BULK_BYTES_MIN {
-            Class::Consensus
-        } else {
-            Class::Bulk
-        }
+        if message.encoded_len() < BULK_BYTES_MIN { Class::Consensus } else { Class::Bulk }
     }
 }
 

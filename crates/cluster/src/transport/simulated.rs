@@ -110,10 +110,7 @@ struct State {
 /// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
 /// is final only if the request does not arrive again, which the real transport's connection ensures.
 fn may_be_duplicated(envelope: &Envelope) -> bool {
-    !matches!(
-        envelope.body,
-        Some(Body::Forward(_) | Body::Etcd(_) | Body::Relay(_))
-    )
+    !matches!(envelope.body, Some(Body::Forward(_) | Body::Etcd(_) | Body::Relay(_)))
 }
 
 /// Whether a message may be redelivered to the node's next process.
@@ -134,11 +131,7 @@ struct StartupMessages {
 
 impl StartupMessages {
     fn new() -> StartupMessages {
-        StartupMessages {
-            since: Instant::now(),
-            messages: Vec::new(),
-            should_replay: false,
-        }
+        StartupMessages { since: Instant::now(), messages: Vec::new(), should_replay: false }
     }
 
     fn record(&mut self, (from, _, class): Lane, envelope: &Envelope) {
@@ -201,9 +194,7 @@ impl SimulatedNetwork {
         let mut state = self.state.lock();
         *state.crashes.entry(node).or_default() += 1;
         state.handlers.remove(&node);
-        state
-            .queues
-            .retain(|(from, to, _), _| *from != node && *to != node);
+        state.queues.retain(|(from, to, _), _| *from != node && *to != node);
     }
 
     /// Makes the host of a crashed node reset and refuse connections until the node starts again. Peers
@@ -287,11 +278,7 @@ impl SimulatedNetwork {
     /// Decides whether a message is redelivered, and after what delay.
     fn redelivery_delay(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let FaultRates {
-            late_per_mille,
-            late_max,
-            ..
-        } = state.fault_rates;
+        let FaultRates { late_per_mille, late_max, .. } = state.fault_rates;
         let is_late = state.chance(late_per_mille);
         is_late.then(|| Duration::from_micros(state.below(late_max.as_micros() as u64)))
     }
@@ -307,10 +294,7 @@ impl SimulatedNetwork {
 
     /// Partitions two groups of nodes from each other, in both directions.
     pub fn partition(&self, left: &[NodeId], right: &[NodeId]) {
-        for (a, b) in left
-            .iter()
-            .flat_map(|a| right.iter().map(move |b| (*a, *b)))
-        {
+        for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
             self.block(a, b);
             self.block(b, a);
         }
@@ -424,11 +408,7 @@ impl SimulatedNetwork {
         }
         state.last_number += 1;
         let number = state.last_number;
-        state
-            .queues
-            .entry((from, to, class))
-            .or_default()
-            .push_back(Sent { number, envelope });
+        state.queues.entry((from, to, class)).or_default().push_back(Sent { number, envelope });
         let span = DELAY_MAX_MICROSECONDS - DELAY_MIN_MICROSECONDS;
         let mut extra = state.random.as_mut().map_or(0, |r| r.next_u64() % span);
         if state.chance(fault_rates.slow_per_mille) {
@@ -440,16 +420,9 @@ impl SimulatedNetwork {
             }
         }
         let paused = [from, to].map(|node| state.paused_until.get(&node).copied());
-        let begin = paused
-            .into_iter()
-            .flatten()
-            .fold(Instant::now(), Instant::max);
+        let begin = paused.into_iter().flatten().fold(Instant::now(), Instant::max);
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);
-        let link_latency = state
-            .link_latencies
-            .get(&(from, to))
-            .copied()
-            .unwrap_or_default();
+        let link_latency = state.link_latencies.get(&(from, to)).copied().unwrap_or_default();
         let arrival = begin + state.base_latency + link_latency + delay;
         let busy = state.busy_until.entry((from, to, class)).or_insert(arrival);
         *busy = (*busy).max(arrival);
@@ -498,10 +471,8 @@ impl SimulatedNetwork {
         state.delivered += 1;
         let handler = state.handlers.get(&to).and_then(Weak::upgrade);
         // Record only delivered messages, so that a lost message never arrives after later ones.
-        if let Some(startup_messages) = state
-            .startup_messages
-            .get_mut(&to)
-            .filter(|_| handler.is_some())
+        if let Some(startup_messages) =
+            state.startup_messages.get_mut(&to).filter(|_| handler.is_some())
         {
             startup_messages.record((from, to, class), &envelope);
         }
@@ -548,19 +519,13 @@ pub struct Link {
 
 impl std::fmt::Debug for Link {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Link")
-            .field("node", &self.node)
-            .finish_non_exhaustive()
+        f.debug_struct("Link").field("node", &self.node).finish_non_exhaustive()
     }
 }
 
 impl PeerTransport for Link {
     fn start(&self, handler: Weak<dyn PeerHandler>) {
-        self.network
-            .state
-            .lock()
-            .handlers
-            .insert(self.node, handler.clone());
+        self.network.state.lock().handlers.insert(self.node, handler.clone());
         // A second start keeps the first handler.
         let _ = self.handler.set(handler);
     }

@@ -74,10 +74,7 @@ async fn a_transfer_times_out_only_after_it_has_left_the_queue() {
     assert_eq!(started.elapsed(), TIMEOUT);
 
     peer.abort();
-    assert_eq!(
-        timeout(TIMEOUT * 3, send(1)).await,
-        Ok(Err(CallError::TimedOut))
-    );
+    assert_eq!(timeout(TIMEOUT * 3, send(1)).await, Ok(Err(CallError::TimedOut)));
 }
 
 #[tokio::test]
@@ -97,10 +94,7 @@ async fn both_addresses_of_an_unreachable_peer_are_dialled() {
     for listener in [&registered, &configured, &registered] {
         // One connection of each class. Dropping it fails the attempt.
         for _ in 0..2 {
-            timeout(TIMEOUT * 15, listener.accept())
-                .await
-                .unwrap()
-                .unwrap();
+            timeout(TIMEOUT * 15, listener.accept()).await.unwrap().unwrap();
         }
     }
 }

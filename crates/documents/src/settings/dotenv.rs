@@ -15,29 +15,17 @@ const UNKNOWN_REFERENCE: &str = "ambiguous `$`: only `${NAME}` of an earlier lin
 /// Returns the settings, and the references among them.
 pub(super) fn parse(text: &str) -> Result<(Map, Vec<Reference>), DocumentError> {
     let mut references = Vec::new();
-    let mut reader = Reader {
-        rest: text,
-        map: Map::new(),
-        expanded_bytes: 0,
-        referenced: BTreeSet::new(),
-    };
+    let mut reader =
+        Reader { rest: text, map: Map::new(), expanded_bytes: 0, referenced: BTreeSet::new() };
     let mut line = 1;
     while !reader.rest.is_empty() {
         let start = reader.rest;
-        if let Some((name, value)) = reader
-            .entry()
-            .map_err(|problem| line_error(line, problem))?
-        {
+        if let Some((name, value)) = reader.entry().map_err(|problem| line_error(line, problem))? {
             insert(&mut reader.map, name.to_owned(), value, line)?;
             let sources = std::mem::take(&mut reader.referenced).into_iter();
-            references.extend(sources.map(|source| Reference {
-                name: name.to_owned(),
-                source,
-            }));
+            references.extend(sources.map(|source| Reference { name: name.to_owned(), source }));
         }
-        line += start[..start.len() - reader.rest.len()]
-            .matches('\n')
-            .count() as u64;
+        line += start[..start.len() - reader.rest.len()].matches('\n').count() as u64;
     }
     Ok((reader.map, references))
 }
@@ -75,9 +63,7 @@ impl<'a> Reader<'a> {
             Some(quote @ ('"' | '\'')) => self.quoted(&from_value[1..], quote)?,
             _ => {
                 let mut hashes = value.match_indices('#').map(|(offset, _)| &value[..offset]);
-                let value = hashes
-                    .find(|before| before.ends_with(BLANKS))
-                    .unwrap_or(value);
+                let value = hashes.find(|before| before.ends_with(BLANKS)).unwrap_or(value);
                 self.expand(value.trim_matches(BLANKS), false)?
             }
         };
@@ -97,11 +83,7 @@ impl<'a> Reader<'a> {
         if !is_blank_or_comment(self.take_line()) {
             return Err("unexpected text after the closing quote");
         }
-        if has_escapes {
-            self.expand(&text[..end], true)
-        } else {
-            Ok(text[..end].to_owned())
-        }
+        if has_escapes { self.expand(&text[..end], true) } else { Ok(text[..end].to_owned()) }
     }
 
     /// Replaces references and, with `has_escapes`, backslash escapes.
@@ -150,18 +132,12 @@ pub(super) fn is_name_character(next: char) -> bool {
 
 /// Writes a value so that [`parse`] returns it unchanged.
 pub(super) fn quote(value: &str) -> String {
-    if value
-        .chars()
-        .all(|next| is_name_character(next) || "/:@,+=%".contains(next))
-    {
+    if value.chars().all(|next| is_name_character(next) || "/:@,+=%".contains(next)) {
         return value.to_owned();
     }
     if !value.contains(['\'', '\r']) {
         return format!("'{value}'");
     }
-    let escaped = value
-        .replace('\\', r"\\")
-        .replace('"', "\\\"")
-        .replace('$', r"\$");
+    let escaped = value.replace('\\', r"\\").replace('"', "\\\"").replace('$', r"\$");
     format!("\"{}\"", escaped.replace('`', r"\`").replace('\r', r"\r"))
 }

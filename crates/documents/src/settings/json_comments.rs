@@ -18,9 +18,7 @@ pub(super) fn strip(text: &str) -> Stripped {
                 break;
             };
             let comment = bytes[offset..offset + length].iter_mut();
-            comment
-                .filter(|byte| **byte != b'\n')
-                .for_each(|byte| *byte = b' ');
+            comment.filter(|byte| **byte != b'\n').for_each(|byte| *byte = b' ');
             had_comments = true;
             offset += length;
             continue;
@@ -32,11 +30,7 @@ pub(super) fn strip(text: &str) -> Stripped {
             comma = (byte == b',' && !b"[{,".contains(&previous)).then_some(offset);
             previous = byte;
         }
-        offset += if byte == b'"' {
-            string_length(&bytes[offset..])
-        } else {
-            1
-        };
+        offset += if byte == b'"' { string_length(&bytes[offset..]) } else { 1 };
     }
     let json = String::from_utf8(bytes).expect("only whole characters were replaced");
     Stripped { json, had_comments }

@@ -118,11 +118,7 @@ pub fn check_syntax(text: &str, form: Form) -> Result<(), DocumentError> {
         Form::Toml => parse(text, form).map(drop),
         Form::Json => {
             let stripped = json_comments::strip(text);
-            let json = if stripped.had_comments {
-                &stripped.json
-            } else {
-                text
-            };
+            let json = if stripped.had_comments { &stripped.json } else { text };
             parse(json, form).map(drop)
         }
     }
@@ -133,11 +129,7 @@ fn with_line_feeds(text: &str) -> String {
 }
 
 fn line_error(line: u64, problem: impl Into<String>) -> DocumentError {
-    DocumentError::Syntax {
-        line,
-        column: 1,
-        problem: problem.into(),
-    }
+    DocumentError::Syntax { line, column: 1, problem: problem.into() }
 }
 
 /// Adds a setting of a flat format. It may be repeated only with the same value.
@@ -147,11 +139,7 @@ fn insert(map: &mut Map, name: String, value: String, line: u64) -> Result<(), D
         return Err(line_error(line, "the name is empty"));
     }
     if map.get(&name).is_some_and(|earlier| *earlier != value) {
-        return Err(DocumentError::Twice {
-            line,
-            column: 1,
-            name,
-        });
+        return Err(DocumentError::Twice { line, column: 1, name });
     }
     map.insert(name, value);
     Ok(())

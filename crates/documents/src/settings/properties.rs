@@ -8,10 +8,7 @@ const SEPARATORS: [char; 2] = ['=', ':'];
 
 pub(super) fn parse(text: &str) -> Result<Map, DocumentError> {
     let mut map = Map::new();
-    let mut lines = text
-        .lines()
-        .map(|line| line.trim_start_matches(BLANKS))
-        .zip(1..);
+    let mut lines = text.lines().map(|line| line.trim_start_matches(BLANKS)).zip(1..);
     while let Some((mut line, number)) = lines.next() {
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;

@@ -19,18 +19,12 @@ pub(super) fn parse(text: &str) -> Result<Node, DocumentError> {
                 fill_omitted_values(&mut map);
                 merge(&mut merged, map).map_err(|path| {
                     let name = path.join("/");
-                    error(
-                        &path,
-                        format!("{name:?} has another value in an earlier document"),
-                    )
+                    error(&path, format!("{name:?} has another value in an earlier document"))
                 })?;
             }
             other => {
                 let found = other.kind();
-                return Err(error(
-                    &[],
-                    format!("expected a map at the top level, found {found}"),
-                ));
+                return Err(error(&[], format!("expected a map at the top level, found {found}")));
             }
         }
     }

@@ -58,11 +58,7 @@ pub(super) fn with_etcd_semantics(
 ) -> Result<Change, Status> {
     let keep_root = |is_root| refuse_if(is_root && access.enabled, errors::bad_auth_management);
     let has_grant = |role, grant| {
-        Ok::<_, Status>(
-            grants(access, role)?
-                .iter()
-                .any(|existing| has_same_keys(existing, grant)),
-        )
+        Ok::<_, Status>(grants(access, role)?.iter().any(|existing| has_same_keys(existing, grant)))
     };
     match change {
         Change::Enable { .. } => return enable(access, is_secure),
@@ -83,10 +79,7 @@ pub(super) fn with_etcd_semantics(
         }
         Change::RevokeRole { user: name, role } => {
             keep_root(name == USER_ROOT && role == ROLE_ROOT)?;
-            refuse_if(
-                !user(access, name)?.roles.contains(role),
-                errors::role_not_granted,
-            )?;
+            refuse_if(!user(access, name)?.roles.contains(role), errors::role_not_granted)?;
         }
         // In Quorate the root role always exists and has all permissions.
         Change::AddRole(role) | Change::Grant { role, .. } if role == ROLE_ROOT => {
@@ -99,10 +92,8 @@ pub(super) fn with_etcd_semantics(
         Change::RemoveRole(role) if role == ROLE_ROOT => {
             keep_root(true)?;
             let holders = access.users.iter().filter(|user| user.roles.contains(role));
-            let revoked = holders.map(|user| Change::RevokeRole {
-                user: user.name.clone(),
-                role: role.clone(),
-            });
+            let revoked = holders
+                .map(|user| Change::RevokeRole { user: user.name.clone(), role: role.clone() });
             return Ok(Change::Batch(revoked.collect()));
         }
         Change::RemoveRole(role) => {
@@ -113,10 +104,7 @@ pub(super) fn with_etcd_semantics(
             let permissions = vec![Permission::Read.into(), Permission::Write.into()];
             let revoked = Change::Revoke {
                 role: role.clone(),
-                grant: Grant {
-                    permissions,
-                    ..grant.clone()
-                },
+                grant: Grant { permissions, ..grant.clone() },
             };
             return Ok(Change::Batch(vec![revoked, change.clone()]));
         }
@@ -138,16 +126,11 @@ fn enable(access: &CatalogAccess, is_secure: bool) -> Result<Change, Status> {
         return Ok(NO_CHANGE);
     }
     let root = user(access, USER_ROOT).map_err(|_| errors::no_root_user())?;
-    refuse_if(
-        !root.roles.iter().any(|role| role == ROLE_ROOT),
-        errors::no_root_role,
-    )?;
+    refuse_if(!root.roles.iter().any(|role| role == ROLE_ROOT), errors::no_root_role)?;
     if root.password.is_empty() && !is_secure {
         return Err(Status::failed_precondition(
             "etcdserver: root would be locked out; run `etcdctl user passwd root` first",
         ));
     }
-    Ok(Change::Enable {
-        caller: Some(USER_ROOT.to_owned()),
-    })
+    Ok(Change::Enable { caller: Some(USER_ROOT.to_owned()) })
 }

@@ -28,12 +28,7 @@ pub(super) fn to_grant(keyspace: &str, permission: Permission) -> Grant {
         end if end == prefix_end(&key) => (key, None),
         _ => (key, Some(range_end)),
     };
-    Grant {
-        keyspace: keyspace.to_owned(),
-        prefix,
-        end,
-        permissions,
-    }
+    Grant { keyspace: keyspace.to_owned(), prefix, end, permissions }
 }
 
 /// Converts a grant to an etcd permission. Returns `None` if it allows neither reads nor writes in this
@@ -57,11 +52,7 @@ pub(crate) fn to_permission(keyspace: &str, grant: &Grant) -> Option<Permission>
             (or_zero(start), or_zero(end))
         }
     };
-    Some(Permission {
-        perm_type: kind.into(),
-        key,
-        range_end,
-    })
+    Some(Permission { perm_type: kind.into(), key, range_end })
 }
 
 #[cfg(test)]

@@ -85,10 +85,7 @@ impl AuthCall<'_> {
         if name.is_some_and(|name| user(self.access(), &name).is_ok_and(is_own)) {
             return Ok(());
         }
-        gateway
-            .authorizer()
-            .authorize_one(&self.principal, &ADMIN)
-            .map_err(to_etcd_status)
+        gateway.authorizer().authorize_one(&self.principal, &ADMIN).map_err(to_etcd_status)
     }
 
     /// Applies a change atomically with an optional follow-up change. The auth middleware has already checked
@@ -128,11 +125,7 @@ impl AuthCall<'_> {
                 &Change::Batch([translated].into_iter().chain(follow_up.clone()).collect()),
             )
         };
-        match gateway
-            .boxed()
-            .change_and_propagate(self.deadline, &change)
-            .await
-        {
+        match gateway.boxed().change_and_propagate(self.deadline, &change).await {
             Ok(()) => Ok(self.header().await),
             Err(UpdateError::TimedOut) => Err(errors::timed_out()),
             Err(UpdateError::Refused(why)) => {
@@ -193,10 +186,7 @@ impl Auth for AuthService {
             return Err(errors::auth_not_enabled());
         }
         let session =
-            self.0
-                .gateway
-                .boxed()
-                .login(&call.principal, &message.name, message.password);
+            self.0.gateway.boxed().login(&call.principal, &message.name, message.password);
         Ok(Response::new(pb::AuthenticateResponse {
             token: session.await.map_err(to_etcd_status)?.secret,
             header: call.header().await,
@@ -208,19 +198,11 @@ impl Auth for AuthService {
         request: Request<pb::AuthUserAddRequest>,
     ) -> RpcResult<pb::AuthUserAddResponse> {
         let (call, message) = self.call(request)?;
-        let password = set_password(
-            message.name.clone(),
-            message.password,
-            &message.hashed_password,
-        )?;
-        let password = message
-            .options
-            .is_none_or(|options| !options.no_password)
-            .then_some(password);
-        let add = AddUser {
-            name: message.name,
-            roles: Vec::new(),
-        };
+        let password =
+            set_password(message.name.clone(), message.password, &message.hashed_password)?;
+        let password =
+            message.options.is_none_or(|options| !options.no_password).then_some(password);
+        let add = AddUser { name: message.name, roles: Vec::new() };
         let header = call.change(Asked::AddUser(add), password).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header }))
     }
@@ -243,10 +225,7 @@ impl Auth for AuthService {
     ) -> RpcResult<pb::AuthUserListResponse> {
         let (call, _) = self.call(request)?;
         let users = sorted(call.access().users.iter().map(|user| &user.name));
-        Ok(Response::new(pb::AuthUserListResponse {
-            users,
-            header: call.header().await,
-        }))
+        Ok(Response::new(pb::AuthUserListResponse { users, header: call.header().await }))
     }
 
     async fn user_delete(
@@ -273,10 +252,7 @@ impl Auth for AuthService {
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> RpcResult<pb::AuthUserGrantRoleResponse> {
         let (call, message) = self.call(request)?;
-        let granted = UserRole {
-            user: message.user,
-            role: message.role,
-        };
+        let granted = UserRole { user: message.user, role: message.role };
         let header = call.change(Asked::GrantRole(granted), None).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
@@ -286,10 +262,7 @@ impl Auth for AuthService {
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> RpcResult<pb::AuthUserRevokeRoleResponse> {
         let (call, message) = self.call(request)?;
-        let revoked = UserRole {
-            user: message.name,
-            role: message.role,
-        };
+        let revoked = UserRole { user: message.name, role: message.role };
         let header = call.change(Asked::RevokeRole(revoked), None).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
@@ -310,9 +283,8 @@ impl Auth for AuthService {
         let (call, message) = self.call(request)?;
         call.authorize_self_or_admin(|user| user.roles.contains(&message.role))?;
         let grants = grants(call.access(), &message.role)?.iter();
-        let mut perm: Vec<_> = grants
-            .filter_map(|grant| to_permission(&self.0.keyspace, grant))
-            .collect();
+        let mut perm: Vec<_> =
+            grants.filter_map(|grant| to_permission(&self.0.keyspace, grant)).collect();
         perm.sort_by(|one, other| one.key.cmp(&other.key));
         if message.role == ROLE_ROOT {
             perm.push(pb::Permission {
@@ -321,10 +293,7 @@ impl Auth for AuthService {
                 range_end: Bytes::from_static(&[0]),
             });
         }
-        Ok(Response::new(pb::AuthRoleGetResponse {
-            perm,
-            header: call.header().await,
-        }))
+        Ok(Response::new(pb::AuthRoleGetResponse { perm, header: call.header().await }))
     }
 
     async fn role_list(
@@ -357,14 +326,10 @@ impl Auth for AuthService {
         if key.is_empty() || (!matches!(end[..], [] | [0]) && end <= key) {
             return Err(errors::bad_auth_management());
         }
-        let granted = RoleGrant {
-            role: message.name,
-            grant: Some(to_grant(&self.0.keyspace, permission)),
-        };
+        let granted =
+            RoleGrant { role: message.name, grant: Some(to_grant(&self.0.keyspace, permission)) };
         let header = call.change(Asked::Grant(granted), None).await?;
-        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
-            header,
-        }))
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
     async fn role_revoke_permission(
@@ -377,13 +342,9 @@ impl Auth for AuthService {
             key: message.key,
             range_end: message.range_end,
         };
-        let revoked = RoleGrant {
-            role: message.role,
-            grant: Some(to_grant(&self.0.keyspace, permission)),
-        };
+        let revoked =
+            RoleGrant { role: message.role, grant: Some(to_grant(&self.0.keyspace, permission)) };
         let header = call.change(Asked::Revoke(revoked), None).await?;
-        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
-            header,
-        }))
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 }

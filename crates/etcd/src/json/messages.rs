@@ -75,9 +75,7 @@ impl Decoder for DynamicCodec {
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
         let decoded = DynamicMessage::decode(self.0.clone(), bytes);
-        decoded
-            .map(Some)
-            .map_err(|error| Status::internal(error.to_string()))
+        decoded.map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
@@ -121,16 +119,8 @@ mod tests {
         );
         check("PutRequest", r#"{"key":"_-8"}"#, r#"{"key":"/+8="}"#);
         check("PutRequest", r#"{"key":null}"#, "{}");
-        check(
-            "LeaseGrantRequest",
-            r#"{"TTL":5,"ID":"3"}"#,
-            r#"{"TTL":"5","ID":"3"}"#,
-        );
-        check(
-            "HashResponse",
-            r#"{"hash":4000000000}"#,
-            r#"{"hash":4000000000}"#,
-        );
+        check("LeaseGrantRequest", r#"{"TTL":5,"ID":"3"}"#, r#"{"TTL":"5","ID":"3"}"#);
+        check("HashResponse", r#"{"hash":4000000000}"#, r#"{"hash":4000000000}"#);
         check(
             "RangeRequest",
             r#"{"sort_order":"DESCEND","sortTarget":3,"serializable":true}"#,

@@ -93,10 +93,7 @@ impl JsonGateway {
             let mut principal =
                 Principal::from_connection(request.extensions().get(), request.headers());
             let call = format!("{} {}", request.method(), request.uri().path());
-            gateway
-                .authorizer()
-                .audit_call(&mut principal, &call)
-                .finish(Code::PermissionDenied);
+            gateway.authorizer().audit_call(&mut principal, &call).finish(Code::PermissionDenied);
             return error_response(&Status::permission_denied(format!("etcdserver: {reason}")));
         }
         let (parts, body) = request.into_parts();
@@ -139,9 +136,7 @@ impl JsonGateway {
         let on_timeout =
             |_| error_response(&Status::deadline_exceeded("context deadline exceeded"));
         match deadline_of(&MetadataMap::from_headers(parts.headers.clone())) {
-            Ok(deadline) => timeout_at(deadline, calling)
-                .await
-                .unwrap_or_else(on_timeout),
+            Ok(deadline) => timeout_at(deadline, calling).await.unwrap_or_else(on_timeout),
             Err(status) => error_response(&status),
         }
     }
@@ -149,11 +144,7 @@ impl JsonGateway {
     async fn call(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Response {
         let principal =
             Principal::from_connection(parts.extensions.get::<Caller>(), &parts.headers);
-        let result = match self
-            .auth
-            .guard_body(&principal, &path_of(method), body)
-            .await
-        {
+        let result = match self.auth.guard_body(&principal, &path_of(method), body).await {
             Ok(Some(body)) if method.is_client_streaming() => {
                 Ok(self.send_streaming(method, parts, body).await)
             }
@@ -309,10 +300,7 @@ async fn streaming_response(mut responses: ResponseStream) -> Response {
 /// Formats a response as a line, and returns whether it is the last.
 fn line(message: Result<DynamicMessage, Status>) -> (Bytes, bool) {
     match message.and_then(|message| to_json(&message)) {
-        Ok(json) => (
-            Bytes::from([b"{\"result\":", &json[..], b"}\n"].concat()),
-            false,
-        ),
+        Ok(json) => (Bytes::from([b"{\"result\":", &json[..], b"}\n"].concat()), false),
         Err(status) => {
             let json = json!({ "error": error(&status) });
             (Bytes::from(format!("{json}\n")), true)

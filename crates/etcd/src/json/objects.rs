@@ -30,10 +30,7 @@ struct ObjectSplitter {
 
 impl ObjectReader {
     pub(super) fn new(body: Body) -> ObjectReader {
-        ObjectReader {
-            body: body.into_data_stream(),
-            splitter: ObjectSplitter::default(),
-        }
+        ObjectReader { body: body.into_data_stream(), splitter: ObjectSplitter::default() }
     }
 
     /// Returns the next object, or `None` at the end of the body.
@@ -62,12 +59,9 @@ impl ObjectSplitter {
     fn next_object(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scanned == 0 {
             let blank = |byte: &&u8| byte.is_ascii_whitespace();
-            self.bytes
-                .advance(self.bytes.iter().take_while(blank).count());
+            self.bytes.advance(self.bytes.iter().take_while(blank).count());
             if self.bytes.first().is_some_and(|byte| *byte != b'{') {
-                return Err(Status::invalid_argument(
-                    "json: request must be an object: {…}",
-                ));
+                return Err(Status::invalid_argument("json: request must be an object: {…}"));
             }
         }
         while let Some(byte) = self.bytes.get(self.scanned) {
@@ -110,9 +104,8 @@ mod tests {
     /// Splits a body that arrives in chunks of `piece` bytes.
     async fn split_body(body: &str, piece: usize) -> Result<Vec<String>, Status> {
         let pieces = body.as_bytes().chunks(piece);
-        let pieces: Vec<_> = pieces
-            .map(|piece| Ok::<_, Infallible>(Bytes::copy_from_slice(piece)))
-            .collect();
+        let pieces: Vec<_> =
+            pieces.map(|piece| Ok::<_, Infallible>(Bytes::copy_from_slice(piece))).collect();
         let mut objects = ObjectReader::new(Body::from_stream(stream::iter(pieces)));
         let mut found = Vec::new();
         while let Some(object) = objects.next().await? {

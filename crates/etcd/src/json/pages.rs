@@ -19,14 +19,8 @@ struct Check {
     linearizable: bool,
 }
 
-const LOCAL: Check = Check {
-    name: "serializable_read",
-    linearizable: false,
-};
-const MAJORITY: Check = Check {
-    name: "linearizable_read",
-    linearizable: true,
-};
+const LOCAL: Check = Check { name: "serializable_read", linearizable: false };
+const MAJORITY: Check = Check { name: "linearizable_read", linearizable: true };
 
 /// The paths of the pages. As in etcd they need no authentication: they only report whether the store is
 /// serving.
@@ -89,9 +83,7 @@ async fn health(store: &EtcdStore, query: &[&str]) -> Response {
         return unhealthy(format!("ALARM {alarm}"));
     }
     match probe(store, !query.contains(&"serializable=true")).await {
-        Ok(()) => json!({ "health": "true", "reason": "" })
-            .to_string()
-            .into_response(),
+        Ok(()) => json!({ "health": "true", "reason": "" }).to_string().into_response(),
         Err(reason) => unhealthy(format!("RANGE ERROR:{reason}")),
     }
 }
@@ -123,14 +115,7 @@ async fn probe(store: &EtcdStore, linearizable: bool) -> Result<(), String> {
     if linearizable && let Some(problem) = store.gateway.node().certificate_problem() {
         return Err(problem);
     }
-    let probe = EtcdLook {
-        linearizable,
-        ..EtcdLook::default()
-    };
-    let result = store
-        .query_state(probe, Instant::now() + TIMEOUT_DEFAULT)
-        .await;
-    result
-        .map(|_| ())
-        .map_err(|status| status.message().to_owned())
+    let probe = EtcdLook { linearizable, ..EtcdLook::default() };
+    let result = store.query_state(probe, Instant::now() + TIMEOUT_DEFAULT).await;
+    result.map(|_| ()).map_err(|status| status.message().to_owned())
 }

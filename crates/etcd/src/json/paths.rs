@@ -27,54 +27,22 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("kv/lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
     ("lease/keepalive", "etcdserverpb.Lease", "LeaseKeepAlive"),
     ("lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
-    (
-        "kv/lease/timetolive",
-        "etcdserverpb.Lease",
-        "LeaseTimeToLive",
-    ),
+    ("kv/lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
     ("lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
     ("kv/lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
     ("cluster/member/add", "etcdserverpb.Cluster", "MemberAdd"),
-    (
-        "cluster/member/remove",
-        "etcdserverpb.Cluster",
-        "MemberRemove",
-    ),
-    (
-        "cluster/member/update",
-        "etcdserverpb.Cluster",
-        "MemberUpdate",
-    ),
+    ("cluster/member/remove", "etcdserverpb.Cluster", "MemberRemove"),
+    ("cluster/member/update", "etcdserverpb.Cluster", "MemberUpdate"),
     ("cluster/member/list", "etcdserverpb.Cluster", "MemberList"),
-    (
-        "cluster/member/promote",
-        "etcdserverpb.Cluster",
-        "MemberPromote",
-    ),
+    ("cluster/member/promote", "etcdserverpb.Cluster", "MemberPromote"),
     ("maintenance/alarm", "etcdserverpb.Maintenance", "Alarm"),
     ("maintenance/status", "etcdserverpb.Maintenance", "Status"),
-    (
-        "maintenance/defragment",
-        "etcdserverpb.Maintenance",
-        "Defragment",
-    ),
+    ("maintenance/defragment", "etcdserverpb.Maintenance", "Defragment"),
     ("maintenance/hash", "etcdserverpb.Maintenance", "Hash"),
     ("maintenance/hashkv", "etcdserverpb.Maintenance", "HashKV"),
-    (
-        "maintenance/snapshot",
-        "etcdserverpb.Maintenance",
-        "Snapshot",
-    ),
-    (
-        "maintenance/transfer-leadership",
-        "etcdserverpb.Maintenance",
-        "MoveLeader",
-    ),
-    (
-        "maintenance/downgrade",
-        "etcdserverpb.Maintenance",
-        "Downgrade",
-    ),
+    ("maintenance/snapshot", "etcdserverpb.Maintenance", "Snapshot"),
+    ("maintenance/transfer-leadership", "etcdserverpb.Maintenance", "MoveLeader"),
+    ("maintenance/downgrade", "etcdserverpb.Maintenance", "Downgrade"),
     ("auth/status", "etcdserverpb.Auth", "AuthStatus"),
     ("auth/enable", "etcdserverpb.Auth", "AuthEnable"),
     ("auth/disable", "etcdserverpb.Auth", "AuthDisable"),
@@ -83,27 +51,15 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("auth/user/get", "etcdserverpb.Auth", "UserGet"),
     ("auth/user/list", "etcdserverpb.Auth", "UserList"),
     ("auth/user/delete", "etcdserverpb.Auth", "UserDelete"),
-    (
-        "auth/user/changepw",
-        "etcdserverpb.Auth",
-        "UserChangePassword",
-    ),
+    ("auth/user/changepw", "etcdserverpb.Auth", "UserChangePassword"),
     ("auth/user/grant", "etcdserverpb.Auth", "UserGrantRole"),
     ("auth/user/revoke", "etcdserverpb.Auth", "UserRevokeRole"),
     ("auth/role/add", "etcdserverpb.Auth", "RoleAdd"),
     ("auth/role/get", "etcdserverpb.Auth", "RoleGet"),
     ("auth/role/list", "etcdserverpb.Auth", "RoleList"),
     ("auth/role/delete", "etcdserverpb.Auth", "RoleDelete"),
-    (
-        "auth/role/grant",
-        "etcdserverpb.Auth",
-        "RoleGrantPermission",
-    ),
-    (
-        "auth/role/revoke",
-        "etcdserverpb.Auth",
-        "RoleRevokePermission",
-    ),
+    ("auth/role/grant", "etcdserverpb.Auth", "RoleGrantPermission"),
+    ("auth/role/revoke", "etcdserverpb.Auth", "RoleRevokePermission"),
     ("lock/lock", "v3lockpb.Lock", "Lock"),
     ("lock/unlock", "v3lockpb.Lock", "Unlock"),
     ("election/campaign", "v3electionpb.Election", "Campaign"),
@@ -125,9 +81,7 @@ pub(super) fn find(path: &str) -> Path {
         return Path::None;
     };
     let found = PATHS.iter().find(|(path, ..)| *path == call);
-    found.map_or(Path::Unknown, |(_, service, method)| {
-        Path::Method(service, method)
-    })
+    found.map_or(Path::Unknown, |(_, service, method)| Path::Method(service, method))
 }
 
 #[cfg(test)]
@@ -150,9 +104,8 @@ mod tests {
         let mut served = 0;
         for method in methods.filter(|method| method.name() != WITHOUT_PATH) {
             let service = method.parent_service().full_name().to_owned();
-            let matching = PATHS
-                .iter()
-                .filter(|(_, at, name)| (*at, *name) == (&service[..], method.name()));
+            let matching =
+                PATHS.iter().filter(|(_, at, name)| (*at, *name) == (&service[..], method.name()));
             let paths = matching.count();
             assert!(paths > 0, "{} has no path", method.full_name());
             served += paths;

@@ -81,10 +81,7 @@ impl SavedAccess {
 
     fn add_role(&mut self, name: &str, mut permissions: Vec<pb::Permission>) {
         permissions.sort_by(|one, other| one.key.cmp(&other.key));
-        let role = SavedRole {
-            name: name.to_owned(),
-            permissions,
-        };
+        let role = SavedRole { name: name.to_owned(), permissions };
         self.roles.insert(name.into(), role.encode_to_vec());
     }
 

@@ -50,10 +50,7 @@ impl<W: Write + Seek> BoltWriter<W> {
     /// Creates a writer. `file` must be empty.
     pub(super) fn new(mut file: W) -> io::Result<Self> {
         file.seek(SeekFrom::Start(FIRST_PAGES * PAGE_BYTES as u64))?;
-        Ok(BoltWriter {
-            file: BufWriter::new(file),
-            next_page: FIRST_PAGES,
-        })
+        Ok(BoltWriter { file: BufWriter::new(file), next_page: FIRST_PAGES })
     }
 
     /// Writes a bucket and returns its root page. The rows must be sorted by key, without duplicates.
@@ -63,11 +60,7 @@ impl<W: Write + Seek> BoltWriter<W> {
     ) -> io::Result<u64> {
         let rows = rows.map(|row| {
             let (key, value) = row?;
-            Ok(Element {
-                kind: 0,
-                key,
-                value,
-            })
+            Ok(Element { kind: 0, key, value })
         });
         self.tree(rows)
     }
@@ -77,24 +70,14 @@ impl<W: Write + Seek> BoltWriter<W> {
         let buckets = buckets.iter().map(|(name, root)| {
             // The second number is the bucket's sequence counter, which etcd does not use.
             let value = [root.to_le_bytes(), 0_u64.to_le_bytes()].concat();
-            Ok(Element {
-                kind: IS_BUCKET,
-                key: name.as_bytes().to_vec(),
-                value,
-            })
+            Ok(Element { kind: IS_BUCKET, key: name.as_bytes().to_vec(), value })
         });
         let root = self.tree(buckets)?;
         let pages = self.next_page;
-        let mut file = self
-            .file
-            .into_inner()
-            .map_err(io::IntoInnerError::into_error)?;
+        let mut file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.seek(SeekFrom::Start(0))?;
         for (page, generation) in [(0, 0), (1, 1)] {
-            file.write_all(&padded(
-                header(page, META, 0, 0),
-                &meta(root, pages, generation),
-            ))?;
+            file.write_all(&padded(header(page, META, 0, 0), &meta(root, pages, generation)))?;
         }
         file.write_all(&padded(header(FREE_LIST_PAGE, FREE_LIST, 0, 0), &[]))?;
         Ok(file)
@@ -139,11 +122,7 @@ impl<W: Write + Seek> BoltWriter<W> {
 
     fn page_and_key(&mut self, kind: u16, rows: &[Element]) -> io::Result<Element> {
         let number = self.page(kind, rows)?;
-        Ok(Element {
-            kind: 0,
-            key: rows[0].key.clone(),
-            value: number.to_le_bytes().to_vec(),
-        })
+        Ok(Element { kind: 0, key: rows[0].key.clone(), value: number.to_le_bytes().to_vec() })
     }
 
     fn page(&mut self, kind: u16, rows: &[Element]) -> io::Result<u64> {
@@ -240,19 +219,16 @@ mod tests {
             } else {
                 let key = at + part(at + 4);
                 let value = key + part(at + 8);
-                found.push((
-                    page[key..value].to_vec(),
-                    page[value..value + part(at + 12)].to_vec(),
-                ));
+                found
+                    .push((page[key..value].to_vec(), page[value..value + part(at + 12)].to_vec()));
             }
         }
         found
     }
 
     fn check(count: u32, value_bytes: usize) {
-        let wanted: Vec<_> = (0..count)
-            .map(|at| (at.to_be_bytes().to_vec(), vec![at as u8; value_bytes]))
-            .collect();
+        let wanted: Vec<_> =
+            (0..count).map(|at| (at.to_be_bytes().to_vec(), vec![at as u8; value_bytes])).collect();
         let mut writer = BoltWriter::new(Cursor::new(Vec::new())).unwrap();
         let empty = writer.bucket(std::iter::empty()).unwrap();
         let full = writer.bucket(wanted.iter().cloned().map(Ok)).unwrap();

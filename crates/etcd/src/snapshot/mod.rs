@@ -208,10 +208,7 @@ fn send(
         checksum.update(&blob);
         remaining_bytes -= blob.len() as u64;
         // Report one extra remaining byte, because the checksum still follows.
-        if parts
-            .blocking_send(Ok(part(blob.into(), remaining_bytes + 1)))
-            .is_err()
-        {
+        if parts.blocking_send(Ok(part(blob.into(), remaining_bytes + 1))).is_err() {
             return Ok(());
         }
     }
@@ -221,12 +218,7 @@ fn send(
 }
 
 fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
-    SnapshotResponse {
-        header: None,
-        remaining_bytes,
-        blob,
-        version: STORAGE_VERSION.to_owned(),
-    }
+    SnapshotResponse { header: None, remaining_bytes, blob, version: STORAGE_VERSION.to_owned() }
 }
 
 /// Runs file I/O on a blocking thread.
@@ -237,9 +229,7 @@ async fn run_blocking<T: Send + 'static>(
     let failed = |error: io::Error| {
         Status::unavailable(format!("etcdserver: failed to create snapshot: {error}"))
     };
-    done.map_err(io::Error::other)
-        .and_then(|done| done)
-        .map_err(failed)
+    done.map_err(io::Error::other).and_then(|done| done).map_err(failed)
 }
 
 impl EtcdStore {
@@ -249,16 +239,10 @@ impl EtcdStore {
         let bytes_max = 2 * (node.engine().used_bytes() + node.engine().backlog_bytes() as u64);
         let headroom = node.headroom_bytes(node.node_id());
         let is_usable = || {
-            RealDisk
-                .space(&temporary)
-                .is_some_and(|it| it.free_bytes > headroom)
+            RealDisk.space(&temporary).is_some_and(|it| it.free_bytes > headroom)
                 && tempfile::tempfile_in(&temporary).is_ok()
         };
-        if headroom < bytes_max && is_usable() {
-            temporary
-        } else {
-            node.dir().to_owned()
-        }
+        if headroom < bytes_max && is_usable() { temporary } else { node.dir().to_owned() }
     }
 
     /// Streams an etcd snapshot file with all rows at one revision, and the current leases and users.
@@ -278,22 +262,10 @@ impl EtcdStore {
         }
         let (header, leases) = self.leases(EtcdLeaseLook::default(), steps.next()).await?;
         let catalog = self.gateway.node().catalog();
-        let is_admin = self
-            .gateway
-            .authorizer()
-            .authorize_one(&principal, &ADMIN)
-            .is_ok();
-        let access = SavedAccess::new(
-            &catalog,
-            &self.keyspace,
-            is_admin || !catalog.access().is_enabled(),
-        );
-        let state = StoreState {
-            access,
-            revision: pages.revision,
-            term: header.raft_term,
-            leases,
-        };
+        let is_admin = self.gateway.authorizer().authorize_one(&principal, &ADMIN).is_ok();
+        let access =
+            SavedAccess::new(&catalog, &self.keyspace, is_admin || !catalog.access().is_enabled());
+        let state = StoreState { access, revision: pages.revision, term: header.raft_term, leases };
         run_blocking(move || {
             let (file, bytes) = build_snapshot(&dir, spool, state)?;
             send(file, bytes, &parts)

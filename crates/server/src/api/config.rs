@@ -27,10 +27,7 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
     let layers = request.query.text("layers");
     let layers: Vec<_> = layers.split_terminator(',').map(str::to_owned).collect();
     if layers.len() > LAYERS_MAX {
-        return Err(ApiError::invalid(
-            "layers",
-            format!("at most {LAYERS_MAX} are allowed"),
-        ));
+        return Err(ApiError::invalid("layers", format!("at most {LAYERS_MAX} are allowed")));
     }
     let scan = v1::ScanRequest {
         keyspace: request.keyspace()?,

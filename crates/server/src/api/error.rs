@@ -45,11 +45,7 @@ impl ApiError {
     pub(super) fn port_full() -> Self {
         Self {
             retry_after_seconds: Some(1),
-            ..Self::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                Reason::Overloaded,
-                PORT_FULL_MESSAGE,
-            )
+            ..Self::new(StatusCode::SERVICE_UNAVAILABLE, Reason::Overloaded, PORT_FULL_MESSAGE)
         }
     }
 
@@ -93,9 +89,7 @@ impl From<Status> for ApiError {
             Some(info) => (info.reason, info.metadata.into_iter().collect()),
             None => (Reason::Internal.to_string(), BTreeMap::new()),
         };
-        let delay = status
-            .get_details_retry_info()
-            .and_then(|info| info.retry_delay);
+        let delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
         Self {
             status: http_status(status.code(), reason.parse().ok()),
             message: status.message().to_owned(),

@@ -36,10 +36,7 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         at_revision: request.parameter("revision")?.unwrap_or(0),
     });
     let got: v1::GetResponse = request.serve(get, request.context()?).await?;
-    let entry = got.entry.unwrap_or_else(|| v1::KeyValue {
-        key,
-        ..v1::KeyValue::default()
-    });
+    let entry = got.entry.unwrap_or_else(|| v1::KeyValue { key, ..v1::KeyValue::default() });
     let mut headers = key_headers(got.receipt.as_ref(), entry.revision);
     if got.partial {
         set_header(&mut headers, "quorate-partial", true);
@@ -102,11 +99,7 @@ pub(super) async fn put(request: ApiRequest, body: Body) -> Result<Response, Api
         Some(current) => format!("the key's revision is {}", current.revision),
         None => "the key does not exist".to_owned(),
     };
-    let error = ApiError::new(
-        StatusCode::PRECONDITION_FAILED,
-        Reason::CompareFailed,
-        message,
-    );
+    let error = ApiError::new(StatusCode::PRECONDITION_FAILED, Reason::CompareFailed, message);
     Ok((receipt_headers(done.receipt.as_ref()), error).into_response())
 }
 
@@ -175,23 +168,16 @@ pub(super) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
 
 /// The state that `If-Match` or `If-None-Match` requires. A condition that cannot be checked is an error.
 fn precondition(request: &ApiRequest) -> Result<Option<State>, ApiError> {
-    match (
-        request.header("if-match")?,
-        request.header("if-none-match")?,
-    ) {
+    match (request.header("if-match")?, request.header("if-none-match")?) {
         (None, None) => Ok(None),
         (None, Some("*")) => Ok(Some(State::Absent(true))),
-        (_, Some(_)) => Err(ApiError::invalid(
-            "if-none-match",
-            "a write accepts only `*`, without If-Match",
-        )),
+        (_, Some(_)) => {
+            Err(ApiError::invalid("if-none-match", "a write accepts only `*`, without If-Match"))
+        }
         (Some("*"), None) => Ok(Some(State::Present(true))),
         (Some(tag), None) => match tag.trim_start_matches("W/").trim_matches('"').parse() {
             Ok(revision @ 1..) => Ok(Some(State::Revision(revision))),
-            _ => Err(ApiError::invalid(
-                "if-match",
-                "expected `*` or one ETag of this key",
-            )),
+            _ => Err(ApiError::invalid("if-match", "expected `*` or one ETag of this key")),
         },
     }
 }

@@ -57,9 +57,7 @@ pub(crate) fn router(gateway: Gateway) -> Router {
         .with_state(gateway.clone())
         .layer(map_response(response::add_security_headers));
     let count = count_unsent(gateway.admission());
-    routes.layer(map_response(move |response| {
-        std::future::ready(count(response))
-    }))
+    routes.layer(map_response(move |response| std::future::ready(count(response))))
 }
 
 /// The response to a client beyond the port's connection limit.
@@ -68,10 +66,7 @@ pub(crate) fn port_full(request: &HeaderMap) -> Response {
 }
 
 async fn describe() -> impl IntoResponse {
-    (
-        [(CONTENT_TYPE, "application/yaml")],
-        include_str!("openapi.yaml"),
-    )
+    ([(CONTENT_TYPE, "application/yaml")], include_str!("openapi.yaml"))
 }
 
 async fn wrong_method() -> ApiError {

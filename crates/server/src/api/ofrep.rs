@@ -81,9 +81,7 @@ pub(super) async fn evaluate(request: ApiRequest, body: Body) -> Response {
         };
         Ok((status, receipt_headers(got.receipt.as_ref()), Json(result)).into_response())
     };
-    evaluated
-        .await
-        .unwrap_or_else(|failure: Failure| failure.respond(Some(&name)))
+    evaluated.await.unwrap_or_else(|failure: Failure| failure.respond(Some(&name)))
 }
 
 /// Evaluates all flags. The entity tag covers the results, so it also changes with the context.
@@ -95,11 +93,7 @@ pub(super) async fn evaluate_all(request: ApiRequest, body: Body) -> Response {
         let found = request.scan_all(scan, FLAGS_MAX_BYTES).await?;
         let work = move |deadline| {
             let mut results = Vec::new();
-            for entry in found
-                .entries
-                .iter()
-                .filter(|entry| entry.key.len() > prefix_bytes)
-            {
+            for entry in found.entries.iter().filter(|entry| entry.key.len() > prefix_bytes) {
                 if Instant::now() >= deadline {
                     return None;
                 }
@@ -109,16 +103,9 @@ pub(super) async fn evaluate_all(request: ApiRequest, body: Body) -> Response {
             Some(format!(r#"{{"flags":[{}]}}"#, results.join(",")))
         };
         let json = run_blocking(&request, work).await?;
-        Ok(tagged_json(
-            &request,
-            found.receipt.as_ref(),
-            Sha256::new_with_prefix(&json),
-            json,
-        ))
+        Ok(tagged_json(&request, found.receipt.as_ref(), Sha256::new_with_prefix(&json), json))
     };
-    evaluated
-        .await
-        .unwrap_or_else(|failure: Failure| failure.respond(None))
+    evaluated.await.unwrap_or_else(|failure: Failure| failure.respond(None))
 }
 
 /// Runs `work` outside the threads that serve requests. It returns `None` if its deadline has passed.
@@ -133,9 +120,7 @@ async fn run_blocking<T: Send + 'static>(
         let _permit = permit;
         work(deadline)
     });
-    let result = result
-        .await
-        .map_err(|error| GatewayError::internal(error.to_string()))?;
+    let result = result.await.map_err(|error| GatewayError::internal(error.to_string()))?;
     Ok(result.ok_or(GatewayError::TimedOut)?)
 }
 
@@ -151,14 +136,9 @@ fn flags_scan(request: &ApiRequest) -> Result<v1::ScanRequest, ApiError> {
         Some(Mode::Eventual) => "eventual:quorum@250ms > eventual:one",
         _ => "linearizable@250ms > stale",
     };
-    let ladder = request
-        .header("quorate-level")?
-        .unwrap_or(default_level)
-        .parse::<Ladder>();
+    let ladder = request.header("quorate-level")?.unwrap_or(default_level).parse::<Ladder>();
     let ladder = ladder.map_err(|error| ApiError::invalid("quorate-level", error))?;
-    let prefix = request
-        .header("quorate-flag-prefix")?
-        .unwrap_or(FLAGS_PREFIX);
+    let prefix = request.header("quorate-flag-prefix")?.unwrap_or(FLAGS_PREFIX);
     Ok(v1::ScanRequest {
         keyspace: keyspace.to_owned(),
         prefix: Bytes::from(prefix.to_owned()),
@@ -190,19 +170,10 @@ fn parse_context(body: &[u8]) -> Result<EvaluationContext, String> {
         Some(Value::String(key)) => Some(key).filter(|key| !key.is_empty()),
         Some(_) => return Err("`targetingKey` must be a string".to_owned()),
     };
-    if attributes
-        .values()
-        .filter_map(Value::as_array)
-        .any(|list| list.len() > CONTEXT_LIST_MAX)
-    {
-        return Err(format!(
-            "a list can have at most {CONTEXT_LIST_MAX} elements"
-        ));
+    if attributes.values().filter_map(Value::as_array).any(|list| list.len() > CONTEXT_LIST_MAX) {
+        return Err(format!("a list can have at most {CONTEXT_LIST_MAX} elements"));
     }
-    Ok(EvaluationContext {
-        targeting_key,
-        attributes: attributes.into_iter().collect(),
-    })
+    Ok(EvaluationContext { targeting_key, attributes: attributes.into_iter().collect() })
 }
 
 fn evaluation_json(name: &str, definition: Option<&[u8]>, context: &EvaluationContext) -> Value {

@@ -85,9 +85,7 @@ impl ApiRequest {
     ) -> Result<Option<T>, ApiError> {
         let is_present = self.query.names().any(|present| present == name);
         let parsed = is_present.then(|| self.query.text(name).parse());
-        parsed
-            .transpose()
-            .map_err(|error| ApiError::invalid(name, error))
+        parsed.transpose().map_err(|error| ApiError::invalid(name, error))
     }
 
     /// Parses a query parameter that is a positive duration, such as `30s`.
@@ -101,15 +99,12 @@ impl ApiRequest {
 
     pub(super) fn header(&self, name: &'static str) -> Result<Option<&str>, ApiError> {
         let text = self.parts.headers.get(name).map(|value| value.to_str());
-        text.transpose()
-            .map_err(|_| ApiError::invalid(name, "must be ASCII text"))
+        text.transpose().map_err(|_| ApiError::invalid(name, "must be ASCII text"))
     }
 
     /// Decodes a header that repeats a token from an earlier response.
     pub(super) fn token_header(&self, name: &'static str) -> Result<Option<Bytes>, ApiError> {
-        self.header(name)?
-            .map(|text| decode_token(name, text))
-            .transpose()
+        self.header(name)?.map(|text| decode_token(name, text)).transpose()
     }
 
     pub(super) fn keyspace(&self) -> Result<String, ApiError> {
@@ -162,10 +157,7 @@ impl ApiRequest {
         request: Request,
         context: Context,
     ) -> Result<R, ApiError> {
-        let served = self
-            .gateway
-            .boxed()
-            .authorize_and_serve(&self.principal, request, context);
+        let served = self.gateway.boxed().authorize_and_serve(&self.principal, request, context);
         R::unpack(served.await?)
             .ok_or_else(|| GatewayError::internal("unexpected response type").into())
     }
@@ -206,22 +198,14 @@ impl ApiRequest {
 
     /// Reads the body. The bytes received so far count toward the node's limit on requests in flight.
     pub(super) async fn read_body(&self, body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
-        if self
-            .header("content-encoding")?
-            .is_some_and(|encoding| encoding != "identity")
-        {
-            let error = ApiError::invalid(
-                "content-encoding",
-                "not supported; send the body uncompressed",
-            );
+        if self.header("content-encoding")?.is_some_and(|encoding| encoding != "identity") {
+            let error =
+                ApiError::invalid("content-encoding", "not supported; send the body uncompressed");
             return Err(error.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         // RFC 9110, section 14.5: the part would be taken for the whole.
         if self.parts.headers.contains_key("content-range") {
-            return Err(ApiError::invalid(
-                "content-range",
-                "not supported; send the whole value",
-            ));
+            return Err(ApiError::invalid("content-range", "not supported; send the whole value"));
         }
         let too_large = || {
             let message = format!("the body exceeds the limit of {max_bytes} bytes");

@@ -14,17 +14,12 @@ use super::request::{ApiRequest, CONTEXT_HEADER, SESSION_HEADER, encode_token};
 /// Keeps browsers from rendering, running, embedding or caching stored values.
 pub(super) async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
-        (
-            "content-security-policy",
-            "default-src 'none'; frame-ancestors 'none'; sandbox",
-        ),
+        ("content-security-policy", "default-src 'none'; frame-ancestors 'none'; sandbox"),
         ("x-content-type-options", "nosniff"),
         ("cross-origin-resource-policy", "same-origin"),
         ("cache-control", "no-store"),
     ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
 }
@@ -105,16 +100,8 @@ pub(super) fn tagged_json(
     json: String,
 ) -> Response {
     let mut headers = receipt_headers(receipt);
-    set_header(
-        &mut headers,
-        "etag",
-        format!("\"{}\"", encode_token(&version.finalize())),
-    );
-    unless_cached(
-        request,
-        headers,
-        ([(CONTENT_TYPE, "application/json")], json),
-    )
+    set_header(&mut headers, "etag", format!("\"{}\"", encode_token(&version.finalize())));
+    unless_cached(request, headers, ([(CONTENT_TYPE, "application/json")], json))
 }
 
 /// Formats a key and its value.
@@ -148,10 +135,7 @@ pub(super) fn key_json(
         remove_value(&mut object);
         put_wire_typed(&mut object, typed);
     } else if !siblings.is_empty() {
-        object.insert(
-            "siblings".to_owned(),
-            siblings.iter().map(entry_json).collect(),
-        );
+        object.insert("siblings".to_owned(), siblings.iter().map(entry_json).collect());
     }
     object
 }

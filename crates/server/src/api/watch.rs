@@ -86,10 +86,7 @@ async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
         per_range: request.parameter("per_range")?.unwrap_or(false),
         ..v1::WatchRequest::default()
     };
-    if let Some(id) = request
-        .token_header(RESUME_HEADER)?
-        .filter(|id| !id.is_empty())
-    {
+    if let Some(id) = request.token_header(RESUME_HEADER)?.filter(|id| !id.is_empty()) {
         let resume = (id.len() <= EVENT_ID_MAX_BYTES)
             .then(|| v1::WatchRequest::decode(id).ok())
             .flatten()
@@ -115,9 +112,8 @@ async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
     }
     // Once the caller has the response's headers, the watch must miss no write.
     let first = timeout_at(deadline, next_event(response.into_body())).await;
-    let (first, rest) = first
-        .map_err(|_| GatewayError::TimedOut)??
-        .ok_or(GatewayError::Stopping)?;
+    let (first, rest) =
+        first.map_err(|_| GatewayError::TimedOut)??.ok_or(GatewayError::Stopping)?;
     let events = stream::iter([Ok(first)]).chain(stream::try_unfold(rest, next_event));
     let events = events.map(|event: Result<Bytes, Status>| {
         Ok::<_, Infallible>(event.unwrap_or_else(|status| failure_event(&status.into()).into()))
@@ -129,14 +125,9 @@ async fn open(request: &ApiRequest) -> Result<Response, ApiError> {
 async fn start(service: WatchService, watch: v1::WatchRequest, call: Request) -> Response {
     let mut encoder = EventEncoder::default();
     encoder.advance(watch.positions.clone());
-    match service
-        .watch(tonic::Request::from_http(call.map(|_| watch)))
-        .await
-    {
+    match service.watch(tonic::Request::from_http(call.map(|_| watch))).await {
         Ok(messages) => {
-            let events = messages
-                .into_inner()
-                .map_ok(move |message| encoder.encode(message));
+            let events = messages.into_inner().map_ok(move |message| encoder.encode(message));
             Response::new(Body::from_stream(events))
         }
         Err(status) => status.into_http(),
@@ -163,11 +154,7 @@ struct EventEncoder {
 
 impl EventEncoder {
     fn advance(&mut self, positions: Vec<v1::WatchPosition>) {
-        self.positions.extend(
-            positions
-                .into_iter()
-                .map(|position| (position.range, position)),
-        );
+        self.positions.extend(positions.into_iter().map(|position| (position.range, position)));
     }
 
     fn encode(&mut self, message: v1::WatchResponse) -> String {
@@ -204,20 +191,13 @@ impl EventEncoder {
 fn change_json(event: v1::WatchEvent) -> Value {
     let is_delete = event.kind() == watch_event::Kind::Delete;
     let is_tentative = event.state() == watch_event::State::Tentative;
-    let mut object = key_json(
-        &event.entry.unwrap_or_default(),
-        &event.siblings,
-        event.typed,
-    );
+    let mut object = key_json(&event.entry.unwrap_or_default(), &event.siblings, event.typed);
     if is_delete {
         remove_value(&mut object);
     }
     if is_tentative {
         object.insert("tentative".to_owned(), true.into());
     }
-    object.insert(
-        "type".to_owned(),
-        if is_delete { "delete" } else { "put" }.into(),
-    );
+    object.insert("type".to_owned(), if is_delete { "delete" } else { "put" }.into());
     object.into()
 }

@@ -60,11 +60,7 @@ pub fn check(dir: &Path) -> io::Result<Report> {
                 }
                 Err(description) => {
                     let line = index + 1;
-                    report.problem = Some(Problem {
-                        file,
-                        line,
-                        description,
-                    });
+                    report.problem = Some(Problem { file, line, description });
                     return Ok(report);
                 }
             }
@@ -121,10 +117,7 @@ mod tests {
     #[test]
     fn log_verifies_across_restarts_and_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let limits = Limits {
-            file_bytes: 1_000,
-            files: 4,
-        };
+        let limits = Limits { file_bytes: 1_000, files: 4 };
         write(dir.path(), 0..3, limits);
         write(dir.path(), 3..20, limits);
         let report = check(dir.path()).unwrap();
@@ -150,16 +143,10 @@ mod tests {
         let damaged = |text: String| {
             fs::write(&files[0], text).unwrap();
             let problem = check(dir.path()).unwrap().problem.unwrap();
-            (
-                files.iter().position(|file| *file == problem.file),
-                problem.line,
-            )
+            (files.iter().position(|file| *file == problem.file), problem.line)
         };
         let without = |removed: usize| {
-            let kept = lines
-                .iter()
-                .enumerate()
-                .filter(|(index, _)| *index != removed);
+            let kept = lines.iter().enumerate().filter(|(index, _)| *index != removed);
             kept.map(|(_, line)| *line).collect::<String>()
         };
         assert_eq!(damaged(without(0)), (Some(0), 1));

@@ -32,10 +32,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Limits {
-            file_bytes: 64 << 20,
-            files: 64,
-        }
+        Limits { file_bytes: 64 << 20, files: 64 }
     }
 }
 
@@ -74,11 +71,7 @@ impl AuditLog {
         let writer = std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || writer.run(&queue))?;
-        Ok(AuditLog {
-            lines: Some(lines),
-            lost,
-            writer: Some(writer),
-        })
+        Ok(AuditLog { lines: Some(lines), lost, writer: Some(writer) })
     }
 
     /// Queues a line, which must be a JSON object with at least one field.
@@ -175,11 +168,7 @@ impl Writer {
         self.sync()?;
         let name = format!("audit-{:012}.jsonl", self.number + 1);
         let path = self.dir.join(name);
-        let file = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .mode(0o600)
-            .open(path)?;
+        let file = fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         self.file = Some(BufWriter::new(file));
         self.bytes = 0;
         let header = format!("{{\"call\":\"begin\",\"previous\":\"{}\"}}", self.hash);

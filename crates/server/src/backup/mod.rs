@@ -29,9 +29,7 @@ fn find_keyspace<'a>(
     reference: Option<&v1::KeyspaceRef>,
 ) -> Result<&'a KeyspaceView, GatewayError> {
     let v1::KeyspaceRef { name, incarnation } = reference.cloned().unwrap_or_default();
-    let found = catalog
-        .keyspace(&name)
-        .filter(|found| found.incarnation == incarnation);
+    let found = catalog.keyspace(&name).filter(|found| found.incarnation == incarnation);
     found.ok_or(GatewayError::KeyspaceNotFound { name })
 }
 
@@ -63,9 +61,7 @@ impl Backup for BackupService {
         request: Request<v1::SettleRequest>,
     ) -> Result<Response<v1::SettleResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            settle_range(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(settle_range(&self.0, request.into_inner(), deadline).await?))
     }
 
     async fn read_rows(
@@ -73,9 +69,7 @@ impl Backup for BackupService {
         request: Request<v1::ReadRowsRequest>,
     ) -> Result<Response<v1::SavedPage>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            read_rows(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(read_rows(&self.0, request.into_inner(), deadline).await?))
     }
 
     async fn begin_restore(
@@ -83,9 +77,7 @@ impl Backup for BackupService {
         request: Request<v1::BeginRestoreRequest>,
     ) -> Result<Response<v1::BeginRestoreResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            begin_restore(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(begin_restore(&self.0, request.into_inner(), deadline).await?))
     }
 
     async fn load_rows(
@@ -93,9 +85,7 @@ impl Backup for BackupService {
         request: Request<v1::LoadRowsRequest>,
     ) -> Result<Response<v1::LoadRowsResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            load_rows(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(load_rows(&self.0, request.into_inner(), deadline).await?))
     }
 
     async fn end_restore(
@@ -103,9 +93,7 @@ impl Backup for BackupService {
         request: Request<v1::EndRestoreRequest>,
     ) -> Result<Response<v1::EndRestoreResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            end_restore(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(end_restore(&self.0, request.into_inner(), deadline).await?))
     }
 
     async fn restore_users(
@@ -113,8 +101,6 @@ impl Backup for BackupService {
         request: Request<v1::RestoreUsersRequest>,
     ) -> Result<Response<v1::RestoreUsersResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        Ok(Response::new(
-            restore_users(&self.0, request.into_inner(), deadline).await?,
-        ))
+        Ok(Response::new(restore_users(&self.0, request.into_inner(), deadline).await?))
     }
 }

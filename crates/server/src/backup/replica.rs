@@ -58,11 +58,7 @@ pub(super) async fn backup_on_node(
     let response = if node == gateway.node_id() {
         backup_locally(gateway, range, call).await
     } else {
-        gateway
-            .node()
-            .call_peer(node, range, call, remaining)
-            .await
-            .unwrap_or_default()
+        gateway.node().call_peer(node, range, call, remaining).await.unwrap_or_default()
     };
     match response.answer {
         Some(Answer::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
@@ -77,9 +73,7 @@ pub(crate) async fn backup_on_any_replica(
     call: &Call,
     deadline: Instant,
 ) -> Result<Answer, GatewayError> {
-    let mut search = gateway
-        .router()
-        .search(range, Policy::until(Prefer::Leader, deadline));
+    let mut search = gateway.router().search(range, Policy::until(Prefer::Leader, deadline));
     while let Some(node) = search.next().await {
         if let Some(response) =
             backup_on_node(gateway, node, range.id, call, false, deadline).await?
@@ -122,43 +116,29 @@ async fn backup_step(
     let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.into());
     let catalog = gateway.node().catalog();
     let (keyspace, range) = catalog.range(range).ok_or_else(elsewhere)?;
-    let group = gateway
-        .node()
-        .group(range.id)
-        .filter(|group| !(call.spares_leader && group.is_leader()));
+    let group =
+        gateway.node().group(range.id).filter(|group| !(call.spares_leader && group.is_leader()));
     match (call.call, group) {
         (Some(Call::Read(read)), _) if keyspace.options.mode == Mode::Eventual => {
-            visible_rows(gateway, keyspace, range, &read)
-                .map(Answer::Page)
-                .ok_or_else(elsewhere)
+            visible_rows(gateway, keyspace, range, &read).map(Answer::Page).ok_or_else(elsewhere)
         }
         (Some(Call::Read(read)), Some(group)) => {
             let catch_up_deadline = Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT);
-            group
-                .close_at(Revision(read.through), deadline.min(catch_up_deadline))
-                .await?;
+            group.close_at(Revision(read.through), deadline.min(catch_up_deadline)).await?;
             page(&group, keyspace, range, &read).await.map(Answer::Page)
         }
         (Some(Call::Load(load)), Some(group)) if group.is_leader() => {
-            group
-                .propose(
-                    command_without_id(Operation::Load(Box::new(load))),
-                    deadline,
-                )
-                .await?;
+            group.propose(command_without_id(Operation::Load(Box::new(load))), deadline).await?;
             Ok(Answer::Loaded(true))
         }
         (Some(Call::Settle(_)), Some(group)) => {
             let received = match keyspace.options.mode {
-                Mode::Mixed => gateway
-                    .eventual()
-                    .received_dots(range.id)
-                    .map_err(|_| elsewhere())?,
+                Mode::Mixed => {
+                    gateway.eventual().received_dots(range.id).map_err(|_| elsewhere())?
+                }
                 Mode::Strong | Mode::Eventual => Dots::new(),
             };
-            settle(&group, &received, deadline)
-                .await
-                .map(Answer::Settled)
+            settle(&group, &received, deadline).await.map(Answer::Settled)
         }
         (Some(Call::Leases(asked)), Some(group)) => {
             let until = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
@@ -198,15 +178,8 @@ fn visible_rows(
         rows: rows.unwrap_or_default(),
         ..v1::SavedPage::default()
     };
-    let v1::ReplicaCursor {
-        node: disk,
-        start,
-        number,
-    } = request.seen.unwrap_or_default();
-    let mut position = VisiblePosition {
-        actor: Actor { disk, start },
-        number,
-    };
+    let v1::ReplicaCursor { node: disk, start, number } = request.seen.unwrap_or_default();
+    let mut position = VisiblePosition { actor: Actor { disk, start }, number };
     let has_split = keys.end != requested.end;
     if has_split || position.actor != now.actor || position.number > now.number {
         return Some(page(now, None));
@@ -218,10 +191,7 @@ fn visible_rows(
             return Some(page(now, None));
         }
         rows.extend(
-            found
-                .writes
-                .iter()
-                .map(|write| to_saved_row(keyspace, &write.key, &write.state)),
+            found.writes.iter().map(|write| to_saved_row(keyspace, &write.key, &write.state)),
         );
         position = found.position;
     }
@@ -237,11 +207,7 @@ async fn page(
     let from = request.from.clone().unwrap_or_default();
     let requested = user_interval(keyspace.id, None, &from.position, &request.end);
     let keys = &requested.intersect(&range.interval);
-    let wanted = PageQuery {
-        request,
-        keys,
-        partitioning: keyspace.options.partitioning,
-    };
+    let wanted = PageQuery { request, keys, partitioning: keyspace.options.partitioning };
     let mut page = match group.read_backup_page(wanted).await {
         Ok(page) if !group.has_ended() => page,
         Ok(_)
@@ -270,10 +236,7 @@ async fn settle(
     loop {
         let is_unsure = !group.uncommitted(None, received).is_empty();
         if !is_unsure || Instant::now() >= until {
-            return Ok(v1::SettleResponse {
-                revision: group.last_committed().0,
-                is_unsure,
-            });
+            return Ok(v1::SettleResponse { revision: group.last_committed().0, is_unsure });
         }
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }

@@ -38,11 +38,8 @@ pub(super) async fn begin_restore(
 ) -> Result<v1::BeginRestoreResponse, GatewayError> {
     let saved = request.keyspace.unwrap_or_default();
     validate_keyspace_name(&saved.name)?;
-    let catalog = gateway
-        .node()
-        .confirmed_catalog(deadline)
-        .await
-        .ok_or(GatewayError::CatalogUnknown)?;
+    let catalog =
+        gateway.node().confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
     let newest = Revision(request.newest_revision);
     let is_ahead = gateway.read_points().check_not_in_future(newest).is_err();
     if is_ahead && catalog.cluster_version() < REVISION_LEAD_VERSION {
@@ -50,10 +47,7 @@ pub(super) async fn begin_restore(
         return Err(GatewayError::field("newest_revision", problem));
     }
     if is_ahead && newest > RESTORED_REVISION_MAX {
-        return Err(GatewayError::field(
-            "newest_revision",
-            "is after the year 2255",
-        ));
+        return Err(GatewayError::field("newest_revision", "is after the year 2255"));
     }
     let existing = catalog.keyspace(&saved.name);
     if let Some(existing) = existing.filter(|existing| !existing.is_being_restored())
@@ -75,15 +69,8 @@ pub(super) async fn begin_restore(
             check_secrets(next, &saved.name)
         })
         .await?;
-    gateway
-        .node()
-        .await_catalog_everywhere(updated.epoch(), deadline)
-        .await;
-    let authors = updated
-        .wire()
-        .access
-        .iter()
-        .flat_map(|access| &access.authors);
+    gateway.node().await_catalog_everywhere(updated.epoch(), deadline).await;
+    let authors = updated.wire().access.iter().flat_map(|access| &access.authors);
     let numbers: BTreeMap<&String, u32> = authors.zip(1..).collect();
     let created = any_keyspace(&updated, &saved.name)?;
     Ok(v1::BeginRestoreResponse {
@@ -115,19 +102,14 @@ async fn is_replaceable(
                 with_restore(base, existing, Some(&Restore::default()))
             })
             .await?;
-        gateway
-            .node()
-            .await_catalog_everywhere(closed.epoch(), deadline)
-            .await;
+        gateway.node().await_catalog_everywhere(closed.epoch(), deadline).await;
         (is_closed, has_keys) = (true, save::has_keys(gateway, existing, deadline).await?);
     }
     if has_keys && is_closed {
         let before = existing.restore.as_ref().filter(|_| !existing.is_closed());
         gateway
             .boxed()
-            .change_catalog(deadline, &existing.name, &|base| {
-                with_restore(base, existing, before)
-            })
+            .change_catalog(deadline, &existing.name, &|base| with_restore(base, existing, before))
             .await?;
     }
     Ok(!has_keys)
@@ -149,9 +131,7 @@ pub(super) async fn load_rows(
         lease.owner = catalog.lease_owner(Author(lease.owner)).0;
     }
     let newest = page.rows.iter().map(|row| row.revision).max();
-    gateway
-        .read_points()
-        .check_not_in_future(Revision(newest.unwrap_or(0)))?;
+    gateway.read_points().check_not_in_future(Revision(newest.unwrap_or(0)))?;
     let mut loads = split_by_range(keyspace, page);
     let mode = keyspace.options.mode;
     let mut loading = Vec::new();
@@ -159,30 +139,15 @@ pub(super) async fn load_rows(
         let Some(part) = loads.remove(&range.id) else {
             continue;
         };
-        let load = Load {
-            number: request.number,
-            is_mixed: mode == Mode::Mixed,
-            ..part
-        };
+        let load = Load { number: request.number, is_mixed: mode == Mode::Mixed, ..part };
         loading.push(async move {
             if mode == Mode::Eventual {
-                gateway
-                    .node()
-                    .admit_data(range.id, load.encoded_len(), deadline)
-                    .await?;
-                let reservation = gateway
-                    .node()
-                    .throttle_write(load.encoded_len(), deadline)
-                    .await;
+                gateway.node().admit_data(range.id, load.encoded_len(), deadline).await?;
+                let reservation = gateway.node().throttle_write(load.encoded_len(), deadline).await;
                 reservation.map_err(|_| GatewayError::TimedOut)?;
-                return Ok(gateway
-                    .eventual()
-                    .load(range.id, load.rows, deadline)
-                    .await?);
+                return Ok(gateway.eventual().load(range.id, load.rows, deadline).await?);
             }
-            backup_on_any_replica(gateway, range, &Call::Load(load), deadline)
-                .await
-                .map(drop)
+            backup_on_any_replica(gateway, range, &Call::Load(load), deadline).await.map(drop)
         });
     }
     try_join_all(loading).await?;
@@ -196,41 +161,26 @@ pub(super) async fn end_restore(
     request: v1::EndRestoreRequest,
     deadline: Instant,
 ) -> Result<v1::EndRestoreResponse, GatewayError> {
-    let catalog = gateway
-        .node()
-        .confirmed_catalog(deadline)
-        .await
-        .ok_or(GatewayError::CatalogUnknown)?;
+    let catalog =
+        gateway.node().confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
     let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
-    let Some(mut restore) = keyspace
-        .restore
-        .clone()
-        .filter(|_| keyspace.is_being_restored())
+    let Some(mut restore) = keyspace.restore.clone().filter(|_| keyspace.is_being_restored())
     else {
         return Ok(v1::EndRestoreResponse {});
     };
     let splitting = splitting(&request.split)?.unwrap_or_default();
-    gateway
-        .read_points()
-        .check_not_in_future(Revision(request.through))?;
+    gateway.read_points().check_not_in_future(Revision(request.through))?;
     restore.ended = Revision(gateway.node().now().0.max(request.through + 1));
     let is_etcd = keyspace.options.api == Api::Etcd;
     let seal = Seal {
         revision: restore.ended.0,
         // etcd clients see all earlier revisions as compacted.
         floor: if is_etcd { u64::MAX } else { request.floor },
-        etcd_revision: if is_etcd {
-            request.etcd_revision.clamp(1, i64::MAX / 2)
-        } else {
-            0
-        },
+        etcd_revision: if is_etcd { request.etcd_revision.clamp(1, i64::MAX / 2) } else { 0 },
         is_alone: keyspace.ranges.len() == 1,
     };
     if keyspace.options.mode != Mode::Eventual {
-        let call = &Call::Load(Load {
-            seal: Some(seal),
-            ..Load::default()
-        });
+        let call = &Call::Load(Load { seal: Some(seal), ..Load::default() });
         try_join_all(
             keyspace
                 .ranges
@@ -239,23 +189,15 @@ pub(super) async fn end_restore(
         )
         .await?;
     }
-    gateway
-        .boxed()
-        .enforce_unique_indexes(keyspace, deadline)
-        .await?;
+    gateway.boxed().enforce_unique_indexes(keyspace, deadline).await?;
     let open = |base: &_| {
         let mut next = with_restore(base, keyspace, Some(&restore))?;
         set_splitting(&mut next, &keyspace.name, splitting)?;
         set_needed_keys(&mut next, keyspace, &request.secret_keys);
         Ok(next)
     };
-    let opened = gateway
-        .boxed()
-        .change_catalog(deadline, &keyspace.name, &open);
-    gateway
-        .node()
-        .await_catalog_everywhere(opened.await?.epoch(), deadline)
-        .await;
+    let opened = gateway.boxed().change_catalog(deadline, &keyspace.name, &open);
+    gateway.node().await_catalog_everywhere(opened.await?.epoch(), deadline).await;
     Ok(v1::EndRestoreResponse {})
 }
 
@@ -267,31 +209,16 @@ pub(super) async fn restore_users(
 ) -> Result<v1::RestoreUsersResponse, GatewayError> {
     let saved = CatalogAccess::decode(request.users)
         .map_err(|error| GatewayError::field("users", error.to_string()))?;
-    let saved = CatalogAccess {
-        enabled: request.check_rights,
-        ..saved
-    };
+    let saved = CatalogAccess { enabled: request.check_rights, ..saved };
     let count = |catalog: &CatalogView| {
-        catalog
-            .wire()
-            .access
-            .as_ref()
-            .map_or(0, |access| access.users.len())
+        catalog.wire().access.as_ref().map_or(0, |access| access.users.len())
     };
-    let (before, key) = (
-        count(&gateway.node().catalog()),
-        gateway.random_bytes::<32>(),
-    );
+    let (before, key) = (count(&gateway.node().catalog()), gateway.random_bytes::<32>());
     let changed = gateway
         .boxed()
-        .change_topology(deadline, "users", &|base| {
-            with_users_restored(base, &saved, &key)
-        })
+        .change_topology(deadline, "users", &|base| with_users_restored(base, &saved, &key))
         .await?;
-    gateway
-        .node()
-        .await_catalog_everywhere(changed.epoch(), deadline)
-        .await;
+    gateway.node().await_catalog_everywhere(changed.epoch(), deadline).await;
     Ok(v1::RestoreUsersResponse {
         users: u32::try_from(count(&changed).saturating_sub(before)).unwrap_or(u32::MAX),
     })
@@ -302,11 +229,7 @@ fn split_by_range(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<Rang
     let mut loads: BTreeMap<RangeId, Load> = BTreeMap::new();
     for row in page.rows {
         let (range, key) = keyspace.route(&row.key);
-        loads
-            .entry(range.id)
-            .or_default()
-            .rows
-            .push(v1::SavedRow { key, ..row });
+        loads.entry(range.id).or_default().rows.push(v1::SavedRow { key, ..row });
     }
     for lease in page.leases {
         let (range, _) = keyspace.route(&LeaseId(lease.id).home_key());
@@ -316,23 +239,12 @@ fn split_by_range(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<Rang
         return loads;
     };
     let swept = user_interval(keyspace.id, None, &sweep.start, &sweep.end);
-    for range in keyspace
-        .ranges
-        .iter()
-        .filter(|range| range.interval.overlaps(&swept))
-    {
+    for range in keyspace.ranges.iter().filter(|range| range.interval.overlaps(&swept)) {
         let keys = swept.intersect(&range.interval);
-        let kept = sweep
-            .kept
-            .iter()
-            .map(|position| key_at(keyspace.id, position));
+        let kept = sweep.kept.iter().map(|position| key_at(keyspace.id, position));
         let kept = kept.filter(|key| keys.contains(key)).collect();
-        loads.entry(range.id).or_default().sweep = Some(v1::Sweep {
-            start: keys.start,
-            end: keys.end,
-            kept,
-            revision: sweep.revision,
-        });
+        loads.entry(range.id).or_default().sweep =
+            Some(v1::Sweep { start: keys.start, end: keys.end, kept, revision: sweep.revision });
     }
     loads
 }

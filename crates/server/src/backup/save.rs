@@ -33,11 +33,8 @@ pub(super) async fn survey(
     gateway.check_clock()?;
     // Read the time first, so that the catalog includes every keyspace that has a key at that time.
     let clock = gateway.node().expiry_clock();
-    let catalog = gateway
-        .node()
-        .confirmed_catalog(deadline)
-        .await
-        .ok_or(GatewayError::CatalogUnknown)?;
+    let catalog =
+        gateway.node().confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
     let mut saved = catalog.saved();
     if gateway
         .authorizer()
@@ -46,10 +43,7 @@ pub(super) async fn survey(
     {
         saved.users = None;
     }
-    let nodes = catalog
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed && !node.draining);
+    let nodes = catalog.nodes().iter().filter(|node| !node.removed && !node.draining);
     Ok(v1::SurveyResponse {
         now: clock.now.0,
         lead: clock.lead.as_micros() as u64,
@@ -71,10 +65,8 @@ pub(super) async fn settle_range(
     let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
     let range = keyspace.route_encoded(&key_at(keyspace.id, &request.position));
     let mut settled = settle_replicas(gateway, keyspace, range, deadline).await?;
-    let mut others = catalog
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed && node.id != gateway.node_id());
+    let mut others =
+        catalog.nodes().iter().filter(|node| !node.removed && node.id != gateway.node_id());
     settled.is_unsure |= keyspace.options.mode != Mode::Strong
         && others.any(|node| !gateway.node().peer_reachable(node.id));
     Ok(settled)
@@ -91,11 +83,7 @@ pub(crate) async fn settle_replicas(
     let mut responses = match keyspace.options.mode {
         Mode::Eventual => Vec::new(),
         Mode::Strong | Mode::Mixed => {
-            vec![
-                backup_on_any_replica(gateway, range, call, deadline)
-                    .await
-                    .map(Some),
-            ]
+            vec![backup_on_any_replica(gateway, range, call, deadline).await.map(Some)]
         }
     };
     if keyspace.options.mode == Mode::Mixed {
@@ -125,9 +113,7 @@ pub(crate) async fn read_rows(
 ) -> Result<v1::SavedPage, GatewayError> {
     let catalog = gateway.node().catalog();
     let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
-    gateway
-        .read_points()
-        .check_not_in_future(Revision(request.through))?;
+    gateway.read_points().check_not_in_future(Revision(request.through))?;
     let from = request.from.clone().unwrap_or_default();
     let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
     if keyspace.options.mode == Mode::Eventual && from.range != 0 {
@@ -138,10 +124,7 @@ pub(crate) async fn read_rows(
         return Err(GatewayError::internal("unexpected response type"));
     };
     if page.begins_copy {
-        page.next = Some(v1::RowCursor {
-            range: range.id.0,
-            ..from
-        });
+        page.next = Some(v1::RowCursor { range: range.id.0, ..from });
     }
     Ok(page)
 }
@@ -186,11 +169,7 @@ async fn merged_rows(
         reverse: false,
         rows_max: SCAN_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
-        copies: if is_partial {
-            Copies::Quorum
-        } else {
-            Copies::All
-        },
+        copies: if is_partial { Copies::Quorum } else { Copies::All },
         wanted: SessionRequirement::default(),
         deadline,
     };
@@ -201,10 +180,7 @@ async fn merged_rows(
             GatewayError::RangeMoved { range: range.id }
         }
     })?;
-    let rows = found
-        .rows
-        .iter()
-        .map(|(key, state)| to_saved_row(keyspace, key, state));
+    let rows = found.rows.iter().map(|(key, state)| to_saved_row(keyspace, key, state));
     let rows: Vec<v1::SavedRow> = rows.filter(|row| !row.values.is_empty()).collect();
     let mut digest = v1::ContentDigest::default();
     for row in &rows {
@@ -229,22 +205,14 @@ pub(super) async fn has_keys(
     keyspace: &KeyspaceView,
     deadline: Instant,
 ) -> Result<bool, GatewayError> {
-    let converge = Some(v1::KeyspaceRef {
-        name: keyspace.name.clone(),
-        incarnation: keyspace.incarnation,
-    });
+    let converge =
+        Some(v1::KeyspaceRef { name: keyspace.name.clone(), incarnation: keyspace.incarnation });
     for range in &keyspace.ranges {
         let position = position_of(&range.interval.start);
-        let settle = v1::SettleRequest {
-            keyspace: converge.clone(),
-            position: position.clone(),
-        };
+        let settle = v1::SettleRequest { keyspace: converge.clone(), position: position.clone() };
         let mut read = v1::ReadRowsRequest {
             keyspace: converge.clone(),
-            from: Some(v1::RowCursor {
-                position,
-                ..v1::RowCursor::default()
-            }),
+            from: Some(v1::RowCursor { position, ..v1::RowCursor::default() }),
             end: position_of(&range.interval.end),
             through: settle_range(gateway, settle, deadline).await?.revision,
             ..v1::ReadRowsRequest::default()

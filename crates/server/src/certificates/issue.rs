@@ -71,10 +71,7 @@ pub fn authority(validity: Validity) -> Result<IssuedCertificate, IssueError> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     validity.set(&mut params);
-    Ok(IssuedCertificate {
-        certificate: params.self_signed(&key)?.pem(),
-        key: key.serialize_pem(),
-    })
+    Ok(IssuedCertificate { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
 /// A CA that can issue certificates.
@@ -105,10 +102,8 @@ impl Authority {
         names.push(DnType::OrganizationName, NODE_ORGANIZATION);
         params.subject_alt_names = hosts.to_vec();
         // Nodes are also clients of each other.
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.sign(params, validity)
     }
 
@@ -165,18 +160,13 @@ pub fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(KeyPair, Vec<u8>), IssueE
 /// Returns a message that describes the expected format.
 pub fn parse_host(text: &str) -> Result<SanType, String> {
     const EXPECTED: &str = "expected a name or an IP address without a port, such as node-1.example, 10.0.0.1 or fd00::1";
-    let bare = text
-        .strip_prefix('[')
-        .and_then(|inner| inner.strip_suffix(']'))
-        .unwrap_or(text);
+    let bare = text.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }
     let name = text.strip_prefix("*.").unwrap_or(text);
-    let is_name = !name.contains(':')
-        && format!("{name}:1")
-            .parse::<crate::address::HostPort>()
-            .is_ok();
+    let is_name =
+        !name.contains(':') && format!("{name}:1").parse::<crate::address::HostPort>().is_ok();
     // Names in certificates have no trailing dot.
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     match name.try_into() {
@@ -206,24 +196,11 @@ mod tests {
         for text in ["10.0.0.1", "fd00::1", "[fd00::1]", "::ffff:10.0.0.1"] {
             assert!(matches!(parse_host(text).unwrap(), SanType::IpAddress(_)));
         }
-        for text in [
-            "localhost",
-            "*.example",
-            "Node_1.example",
-            "a.svc.cluster.local.",
-        ] {
+        for text in ["localhost", "*.example", "Node_1.example", "a.svc.cluster.local."] {
             assert!(matches!(parse_host(text).unwrap(), SanType::DnsName(_)));
         }
-        for text in [
-            "",
-            "a:7450",
-            "10.0.0.256",
-            "a b",
-            "*",
-            "a.*.b",
-            "https://a",
-            "bücher.example",
-        ] {
+        for text in ["", "a:7450", "10.0.0.256", "a b", "*", "a.*.b", "https://a", "bücher.example"]
+        {
             let error = parse_host(text).unwrap_err();
             assert!(error.contains("expected"), "{error}");
         }

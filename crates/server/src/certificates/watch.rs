@@ -100,10 +100,7 @@ pub(crate) async fn report_expiry(credentials: Arc<Credentials>, gateway: WeakGa
 /// no longer in use become NaN, which matches no alert.
 fn export_expiries(credentials: &Credentials, previous: Vec<String>) -> Vec<String> {
     let expiries = earliest_expiries(&credentials.installed());
-    for file in previous
-        .into_iter()
-        .filter(|file| !expiries.contains_key(file))
-    {
+    for file in previous.into_iter().filter(|file| !expiries.contains_key(file)) {
         metrics::gauge!(EXPIRY_METRIC, "file" => file).set(f64::NAN);
     }
     for (file, (seconds, _)) in &expiries {
@@ -122,9 +119,7 @@ fn earliest_expiries(installed: &[LoadedCertificate]) -> BTreeMap<String, (i64, 
     let mut expiries = BTreeMap::new();
     for LoadedCertificate { file, certificate } in installed {
         let expiry = (certificate.not_after, certificate.expiry_text());
-        let first = expiries
-            .entry(file.clone())
-            .or_insert_with(|| expiry.clone());
+        let first = expiries.entry(file.clone()).or_insert_with(|| expiry.clone());
         if expiry.0 < first.0 {
             *first = expiry;
         }

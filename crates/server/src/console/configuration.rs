@@ -35,11 +35,8 @@ static PLANS: Semaphore = Semaphore::const_new(1);
 /// Lists the prefixes of a keyspace that have configuration steps.
 pub(super) async fn prefixes(request: ConsoleRequest) -> Response {
     let listed = async {
-        let found = request
-            .client()?
-            .config_prefixes(PREFIXES_MAX)
-            .await
-            .map_err(config_error_status)?;
+        let found =
+            request.client()?.config_prefixes(PREFIXES_MAX).await.map_err(config_error_status)?;
         let names: Vec<&str> = found.iter().map(|prefix| prefix.as_str()).collect();
         Ok(json!({"prefixes": names}))
     };
@@ -63,28 +60,20 @@ pub(super) async fn abort(request: ConsoleRequest) -> Response {
 }
 
 async fn abort_rollout(request: &ConsoleRequest) -> Result<Value, Status> {
-    let aborted = open_config(request)?
-        .abort_rollout_if(request.number("id")?)
-        .await;
-    let aborted = aborted
-        .map_err(config_error_status)?
-        .ok_or_else(|| conflict_error("The rollout"))?;
+    let aborted = open_config(request)?.abort_rollout_if(request.number("id")?).await;
+    let aborted =
+        aborted.map_err(config_error_status)?.ok_or_else(|| conflict_error("The rollout"))?;
     Ok(json!({"done": format!("Aborted rollout {}.", aborted.id)}))
 }
 
 fn open_config(request: &ConsoleRequest) -> Result<Config, Status> {
-    request
-        .client()?
-        .config(&request.query.text("prefix"))
-        .map_err(config_error_status)
+    request.client()?.config(&request.query.text("prefix")).map_err(config_error_status)
 }
 
 async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
     let config = open_config(request)?;
     let steps = config.steps(STEPS_MAX).await.map_err(config_error_status)?;
-    let chosen = request
-        .number("step")?
-        .or(steps.first().map(|last| last.number));
+    let chosen = request.number("step")?.or(steps.first().map(|last| last.number));
     let mut output =
         json!({"steps": steps.iter().map(step_to_json).collect::<Vec<_>>(), "step": chosen});
     let _permit = PLANS.acquire().await;
@@ -102,19 +91,13 @@ async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
         }
         Err(error) => json!({"error": chain(&error)}),
     };
-    let failed = config
-        .failed_rollouts()
-        .await
-        .map_err(config_error_status)?;
+    let failed = config.failed_rollouts().await.map_err(config_error_status)?;
     output["failed"] = failed.iter().map(Rollout::to_json).collect();
     let Some(number) = chosen else {
         return Ok(output);
     };
     let changes = if request.query.bytes("back").is_empty() {
-        config
-            .changes_of(number, CHANGES_MAX)
-            .await
-            .map_err(config_error_status)?
+        config.changes_of(number, CHANGES_MAX).await.map_err(config_error_status)?
     } else {
         let plan = config
             .plan_back_with(chosen, false, restores_secrets(request))
@@ -150,15 +133,9 @@ async fn masked_diff(
 
 async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     // Retention is set by the client that applies steps, so a rollback from the console drops none.
-    let (config, to) = (
-        open_config(request)?.keep_history(u64::MAX),
-        request.number("step")?,
-    );
-    if let Some(rollout) = config
-        .rollout()
-        .await
-        .map_err(config_error_status)?
-        .filter(Rollout::is_running)
+    let (config, to) = (open_config(request)?.keep_history(u64::MAX), request.number("step")?);
+    if let Some(rollout) =
+        config.rollout().await.map_err(config_error_status)?.filter(Rollout::is_running)
     {
         return Err(Status::aborted(format!(
             "Rollout {} is running; nothing was changed. Wait for it, or abort it.",
@@ -176,18 +153,11 @@ async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     if !plan.is_worth_a_step() {
         return Ok(json!({"done": "Nothing to change."}));
     }
-    let user = request
-        .gateway
-        .authorizer()
-        .with_user(&request.principal, |user| user.name().to_owned());
-    let (author, message) = (
-        user.as_deref().unwrap_or("console"),
-        request.query.text("message"),
-    );
-    let applied = config
-        .roll_back(&plan, to, author, &message)
-        .await
-        .map_err(config_error_status)?;
+    let user =
+        request.gateway.authorizer().with_user(&request.principal, |user| user.name().to_owned());
+    let (author, message) = (user.as_deref().unwrap_or("console"), request.query.text("message"));
+    let applied =
+        config.roll_back(&plan, to, author, &message).await.map_err(config_error_status)?;
     Ok(json!({"done": format!("Rolled back; recorded as step {}.", applied.step.number)}))
 }
 
@@ -218,16 +188,9 @@ fn changes_to_json(changes: &BTreeMap<Bytes, Change>, masked: &BTreeSet<Bytes>) 
     let to_json = |(key, change): (&Bytes, &Change)| {
         let texts = diffable_text(change.before()).zip(diffable_text(change.after()));
         let lines = texts.map(|(before, after)| {
-            line_changes(before, after)
-                .iter()
-                .map(line_to_json)
-                .collect::<Value>()
+            line_changes(before, after).iter().map(line_to_json).collect::<Value>()
         });
-        let lines = if masked.contains(key) {
-            Some(json!([["same", MASK]]))
-        } else {
-            lines
-        };
+        let lines = if masked.contains(key) { Some(json!([["same", MASK]])) } else { lines };
         json!({
             "key": bytes_to_json(key, usize::MAX),
             "before_bytes": change.before().map(Bytes::len),

@@ -53,19 +53,10 @@ pub(super) async fn toggle(request: ConsoleRequest) -> Response {
 }
 
 async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
-    let (client, key, expected_revision) = (
-        request.client()?,
-        request.query.bytes("key"),
-        request.number("seen")?,
-    );
-    let read = ReadOptions {
-        ladder: Some(Level::Linearizable.into()),
-        ..ReadOptions::default()
-    };
-    let got = client
-        .get_with(key.clone(), read)
-        .await
-        .map_err(client_error_status)?;
+    let (client, key, expected_revision) =
+        (request.client()?, request.query.bytes("key"), request.number("seen")?);
+    let read = ReadOptions { ladder: Some(Level::Linearizable.into()), ..ReadOptions::default() };
+    let got = client.get_with(key.clone(), read).await.map_err(client_error_status)?;
     let entry = got
         .entry
         .filter(|entry| Some(entry.revision.0) == expected_revision && got.siblings.is_empty());
@@ -78,10 +69,7 @@ async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
         value,
         WriteOptions::default(),
     );
-    if matches!(
-        set.await.map_err(client_error_status)?,
-        CasOutcome::Refused { .. }
-    ) {
+    if matches!(set.await.map_err(client_error_status)?, CasOutcome::Refused { .. }) {
         return Err(conflict_error("The flag"));
     }
     Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))
@@ -109,10 +97,7 @@ mod tests {
             toggle_definition(format!("\u{feff}{flag}").as_bytes()),
             Some((false, off.clone()))
         );
-        assert_eq!(
-            toggle_definition(off.as_bytes()),
-            Some((true, off.replace("false", "true")))
-        );
+        assert_eq!(toggle_definition(off.as_bytes()), Some((true, off.replace("false", "true"))));
         assert_eq!(toggle_definition(b"{}"), None);
     }
 }

@@ -53,9 +53,7 @@ pub(super) fn typed_to_json(typed: &v1::TypedValue) -> Value {
 
 fn list(values: &[bytes::Bytes]) -> Vec<Value> {
     let values = values.iter();
-    values
-        .map(|one| bytes_to_json(one, PREVIEW_BYTES))
-        .collect()
+    values.map(|one| bytes_to_json(one, PREVIEW_BYTES)).collect()
 }
 
 fn fields(fields: &[typed_value::Field]) -> Vec<Value> {

@@ -34,10 +34,7 @@ impl ConsoleRequest {
     }
 
     fn mask<'a>(&self, entries: impl IntoIterator<Item = &'a mut v1::KeyValue>) {
-        for entry in entries
-            .into_iter()
-            .filter(|entry| self.is_masked(&entry.key))
-        {
+        for entry in entries.into_iter().filter(|entry| self.is_masked(&entry.key)) {
             entry.value = MASK.into();
         }
     }
@@ -63,9 +60,8 @@ impl ConsoleRequest {
             .filter(|_| has_seen_all && !response.siblings.is_empty());
         let picked = picked.ok_or_else(|| conflict_error("The key"))?;
         let receipt = response.receipt.clone().unwrap_or_default();
-        let left_micros = picked
-            .expires_at
-            .saturating_sub(self.gateway.node().expiry_clock().wall().0);
+        let left_micros =
+            picked.expires_at.saturating_sub(self.gateway.node().expiry_clock().wall().0);
         let request = Asked::Put(v1::PutRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),
@@ -74,18 +70,11 @@ impl ConsoleRequest {
                 rungs: receipt
                     .level
                     .into_iter()
-                    .map(|level| v1::Rung {
-                        budget_ms: 0,
-                        ..level
-                    })
+                    .map(|level| v1::Rung { budget_ms: 0, ..level })
                     .collect(),
                 ..v1::Consistency::default()
             }),
-            ttl_ms: if picked.expires_at == 0 {
-                0
-            } else {
-                (left_micros / 1_000).max(1)
-            },
+            ttl_ms: if picked.expires_at == 0 { 0 } else { (left_micros / 1_000).max(1) },
             // With this context, a write made after the read is kept as a sibling.
             context: Some(receipt.context),
             ..v1::PutRequest::default()
@@ -137,9 +126,7 @@ impl ConsoleRequest {
             keyspace: self.keyspace.clone(),
             key: Some(self.query.bytes("key")),
         };
-        self.gateway
-            .authorizer()
-            .authorize(&self.principal, &request)?;
+        self.gateway.authorizer().authorize(&self.principal, &request)?;
         Ok(explain_as_json(&self.gateway.admin().explain(&request)?))
     }
 }
@@ -204,10 +191,7 @@ pub(super) async fn scan(console_request: &ConsoleRequest) -> Result<v1::ScanRes
 
 /// Returns the token for the next page, percent-encoded for use in a URL.
 pub(super) fn next_page_token(page: &v1::ScanResponse) -> String {
-    page.next_page_token
-        .iter()
-        .map(|byte| format!("%{byte:02x}"))
-        .collect()
+    page.next_page_token.iter().map(|byte| format!("%{byte:02x}")).collect()
 }
 
 async fn list(console_request: &ConsoleRequest) -> Result<Value, Status> {
@@ -229,10 +213,7 @@ async fn served<A: OperationResponse>(
     request: Asked,
     context: Context,
 ) -> Result<A, Status> {
-    let response = gateway
-        .boxed()
-        .authorize_and_serve(principal, request, context)
-        .await?;
+    let response = gateway.boxed().authorize_and_serve(principal, request, context).await?;
     let answer = A::unpack(response);
     Ok(answer.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

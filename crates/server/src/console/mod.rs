@@ -40,9 +40,9 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
 
 /// Returns the console's routes.
 pub(crate) fn router(gateway: Gateway) -> Router {
-    let files = FILE_PATHS.iter().fold(Router::new(), |router, path| {
-        router.route(path, get(files::serve_file))
-    });
+    let files = FILE_PATHS
+        .iter()
+        .fold(Router::new(), |router, path| router.route(path, get(files::serve_file)));
     let data = data::router(gateway);
     files.merge(data).layer(map_response(add_security_headers))
 }

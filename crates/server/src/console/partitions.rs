@@ -91,9 +91,7 @@ fn refusal(error: io::Error) -> (StatusCode, String) {
 
 async fn links(State(transport): State<Arc<DevTransport>>) -> JsonResult {
     let network = DevNetwork::read(&transport.dir).map_err(refusal)?;
-    Ok(Json(
-        json!({"nodes": network.nodes.len(), "links": network.links}),
-    ))
+    Ok(Json(json!({"nodes": network.nodes.len(), "links": network.links})))
 }
 
 async fn change_links(
@@ -107,18 +105,12 @@ async fn change_links(
                 .await??;
         io::Result::Ok(network.reload_nodes().await)
     });
-    let problems = changed
-        .await
-        .unwrap_or_else(|error| Err(error.into()))
-        .map_err(refusal)?;
+    let problems = changed.await.unwrap_or_else(|error| Err(error.into())).map_err(refusal)?;
     Ok(Json(json!({"problems": problems})))
 }
 
 async fn reload(State(transport): State<Arc<DevTransport>>) -> JsonResult {
-    transport
-        .reload()
-        .map(|()| Json(Value::Null))
-        .map_err(refusal)
+    transport.reload().map(|()| Json(Value::Null)).map_err(refusal)
 }
 
 async fn relay(
@@ -132,12 +124,8 @@ async fn relay(
         ));
     }
     let network = DevNetwork::read(&transport.dir).map_err(refusal)?;
-    let responses = join_all(
-        requests
-            .into_iter()
-            .map(|request| relay_one(&network, request)),
-    )
-    .await;
+    let responses =
+        join_all(requests.into_iter().map(|request| relay_one(&network, request))).await;
     Ok(Json(responses.into()))
 }
 
@@ -149,10 +137,7 @@ async fn relay_one(network: &DevNetwork, request: RelayedRequest) -> Value {
     let Some((method, _)) = allowed else {
         return json!({"status": 400, "body": "this request cannot be relayed"});
     };
-    match network
-        .request(request.node, method, &request.path, request.body)
-        .await
-    {
+    match network.request(request.node, method, &request.path, request.body).await {
         Ok(response) => json!({"status": response.status().as_u16(), "body": response.body()}),
         Err(error) => json!({"status": 0, "body": error.to_string()}),
     }

@@ -25,10 +25,7 @@ const KEY_DISPLAY_MAX_BYTES: usize = 64;
 /// Lists the ranges of the keyspaces that the caller may read in full, since range boundaries reveal keys.
 pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> Response {
     let principal = Principal::from_extensions(request.extensions());
-    let ranges_request = v1::RangesRequest {
-        sizes: true,
-        ..v1::RangesRequest::default()
-    };
+    let ranges_request = v1::RangesRequest { sizes: true, ..v1::RangesRequest::default() };
     let response = match gateway.boxed().ranges(&ranges_request).await {
         Ok(response) => response,
         Err(refused) => return error_response(&refused.into()),
@@ -40,20 +37,13 @@ pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> 
             return *is_allowed;
         }
         let need = Requirement::Keys(keyspace.into(), Keys::ALL, Permission::Read);
-        let is_allowed = gateway
-            .authorizer()
-            .authorize_one(&principal, &need)
-            .is_ok();
+        let is_allowed = gateway.authorizer().authorize_one(&principal, &need).is_ok();
         access_cache.insert(keyspace.to_owned(), is_allowed);
         is_allowed
     };
-    let visible = response
-        .ranges
-        .iter()
-        .filter(|range| is_visible(&range.keyspace));
-    let entries: Vec<Value> = visible
-        .map(|range| range_to_json(&gateway, &catalog, range))
-        .collect();
+    let visible = response.ranges.iter().filter(|range| is_visible(&range.keyspace));
+    let entries: Vec<Value> =
+        visible.map(|range| range_to_json(&gateway, &catalog, range)).collect();
     Json(json!({"answered_by": gateway.node_id().0, "ranges": entries})).into_response()
 }
 
@@ -101,8 +91,6 @@ fn describe_change(range: &RangeView) -> Option<String> {
     match &lineage.successors[..] {
         [] => None,
         [successor] => Some(format!("is merging into range {successor}")),
-        [first, ..] => Some(format!(
-            "is splitting into two ranges, starting with range {first}"
-        )),
+        [first, ..] => Some(format!("is splitting into two ranges, starting with range {first}")),
     }
 }

@@ -63,14 +63,10 @@ impl InProcess for AuthenticatedServices {
         if let Some(caller) = caller {
             call.extensions_mut().insert(caller);
         }
-        call.headers_mut()
-            .extend(token.map(|token| (AUTHORIZATION, token)));
+        call.headers_mut().extend(token.map(|token| (AUTHORIZATION, token)));
         // In-process services are always ready, so there is no need to poll for readiness.
         Box::pin(async move {
-            services
-                .call(call)
-                .await
-                .unwrap_or_else(|never: Infallible| match never {})
+            services.call(call).await.unwrap_or_else(|never: Infallible| match never {})
         })
     }
 }
@@ -142,23 +138,16 @@ impl ConsoleRequest {
             (Mode::Mixed, false) => format!("linearizable@{FIRST_RUNG_BUDGET} > eventual:one"),
             (Mode::Mixed | Mode::Strong, _) => format!("linearizable@{FIRST_RUNG_BUDGET} > stale"),
         };
-        let ladder: Ladder = ladder
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("level: {error}")))?;
-        Ok(v1::Consistency {
-            rungs: ladder_to_wire(&ladder),
-            ..v1::Consistency::default()
-        })
+        let ladder: Ladder =
+            ladder.parse().map_err(|error| Status::invalid_argument(format!("level: {error}")))?;
+        Ok(v1::Consistency { rungs: ladder_to_wire(&ladder), ..v1::Consistency::default() })
     }
 }
 
 /// Converts a client error to a status, noting if the change may have been applied.
 pub(super) fn client_error_status(error: ClientError) -> Status {
-    let effect = if error.effect() == Effect::None {
-        ""
-    } else {
-        "; the change may have been applied"
-    };
+    let effect =
+        if error.effect() == Effect::None { "" } else { "; the change may have been applied" };
     Status::new(error.code(), format!("{error}{effect}"))
 }
 
@@ -171,10 +160,7 @@ pub(super) fn conflict_error(subject: &str) -> Status {
 
 /// Converts a result to a JSON response or an HTTP error.
 pub(super) fn json_response(result: Result<Value, Status>) -> Response {
-    result.map_or_else(
-        |status| error_response(&status),
-        |value| Json(value).into_response(),
-    )
+    result.map_or_else(|status| error_response(&status), |value| Json(value).into_response())
 }
 
 /// Like [`json_response`], for a page that stays useful when the cluster cannot respond. Errors other than access

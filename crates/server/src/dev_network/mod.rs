@@ -68,9 +68,7 @@ impl LinkChange {
         let mut seen = BTreeSet::new();
         for node in self.groups.iter().flatten() {
             if !(1..=nodes).contains(node) {
-                return Err(format!(
-                    "invalid node {node}: the cluster has the nodes 1 to {nodes}"
-                ));
+                return Err(format!("invalid node {node}: the cluster has the nodes 1 to {nodes}"));
             }
             if !seen.insert(node) {
                 return Err(format!("invalid groups: node {node} appears twice"));
@@ -98,9 +96,7 @@ impl LinkChange {
 
 impl DevNetwork {
     pub(crate) fn read(dir: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&std::fs::read(
-            dir.join(NETWORK_FILE),
-        )?)?)
+        Ok(serde_json::from_slice(&std::fs::read(dir.join(NETWORK_FILE))?)?)
     }
 
     /// Replaces the file in a cluster's directory.
@@ -142,19 +138,13 @@ impl DevNetwork {
     fn link(&self, mut nodes: [u64; 2]) -> LinkFault {
         nodes.sort_unstable();
         let found = self.links.iter().find(|link| link.nodes == nodes);
-        found.copied().unwrap_or(LinkFault {
-            nodes,
-            ..LinkFault::default()
-        })
+        found.copied().unwrap_or(LinkFault { nodes, ..LinkFault::default() })
     }
 
     /// Makes all nodes apply the file. Returns a problem for each node that did not confirm it.
     pub async fn reload_nodes(&self) -> Vec<String> {
         let reloads = (1..=self.nodes.len()).map(|node| async move {
-            let problem = match self
-                .request(node, Method::POST, RELOAD_PATH, String::new())
-                .await
-            {
+            let problem = match self.request(node, Method::POST, RELOAD_PATH, String::new()).await {
                 Ok(response) if response.status().is_success() => return None,
                 Ok(response) => format!("{} {}", response.status(), response.body().trim()),
                 Err(error) => error.to_string(),
@@ -179,10 +169,7 @@ impl DevNetwork {
             .as_ref()
             .map(|dir| Credentials::open(dir, CertificateOwner::User(self.user.clone())));
         let credentials = credentials.transpose().map_err(io::Error::other)?;
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("quorate-console", "1");
+        let request = Request::builder().method(method).uri(path).header("quorate-console", "1");
         tokio::time::timeout(
             REQUEST_TIMEOUT,
             http_client::send(address, credentials, request, body),

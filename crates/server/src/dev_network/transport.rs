@@ -84,24 +84,11 @@ impl DevTransport {
 
     fn dial(&self, id: NodeId, peer: &Peer) {
         if let Some(fallback) = &peer.fallback {
-            self.inner.set_fallback(
-                id,
-                if peer.fault.blocked {
-                    BLOCKED_ADDRESS
-                } else {
-                    fallback
-                },
-            );
+            self.inner
+                .set_fallback(id, if peer.fault.blocked { BLOCKED_ADDRESS } else { fallback });
         }
         if let Some(address) = &peer.address {
-            self.inner.set_peer(
-                id,
-                if peer.fault.blocked {
-                    BLOCKED_ADDRESS
-                } else {
-                    address
-                },
-            );
+            self.inner.set_peer(id, if peer.fault.blocked { BLOCKED_ADDRESS } else { address });
         }
     }
 
@@ -110,12 +97,7 @@ impl DevTransport {
         let (sender, mut receiver) = mpsc::channel::<DelayedMessage>(DELAYED_MESSAGES_MAX);
         let (inner, handler) = (self.inner.clone(), self.handler.clone());
         tokio::spawn(async move {
-            while let Some(DelayedMessage {
-                due,
-                class,
-                envelope,
-            }) = receiver.recv().await
-            {
+            while let Some(DelayedMessage { due, class, envelope }) = receiver.recv().await {
                 // Even an expired timer takes up to a millisecond.
                 if due > Instant::now() {
                     sleep_until(due).await;
@@ -139,8 +121,7 @@ impl DevTransport {
 
 impl PeerTransport for DevTransport {
     fn start(&self, handler: Weak<dyn PeerHandler>) {
-        self.inner
-            .start(self.handler.get_or_init(|| handler).clone());
+        self.inner.start(self.handler.get_or_init(|| handler).clone());
     }
 
     fn set_fallback(&self, id: NodeId, address: &str) {
@@ -157,19 +138,11 @@ impl PeerTransport for DevTransport {
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
         if self.has_queues.load(Ordering::Relaxed)
             && self.inner.connected(to)
-            && let Some(Peer {
-                queue: Some(queue),
-                fault,
-                ..
-            }) = self.peers().get(&to)
+            && let Some(Peer { queue: Some(queue), fault, .. }) = self.peers().get(&to)
         {
             let due = Instant::now() + Duration::from_millis(fault.delay_ms);
             return queue
-                .try_send(DelayedMessage {
-                    due,
-                    class,
-                    envelope,
-                })
+                .try_send(DelayedMessage { due, class, envelope })
                 .map_err(|_| SendError::Full);
         }
         self.inner.send(to, class, envelope)

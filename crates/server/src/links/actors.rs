@@ -30,32 +30,19 @@ pub(super) fn next_dot(
     };
     let fits =
         |entry: &link_actors::Actor| last_of(entry).actor.writes_leased_copies() == is_leased;
-    let own = actors
-        .iter()
-        .rposition(|entry| entry.range == range && fits(entry));
-    let found = own.or_else(|| {
-        actors
-            .iter()
-            .rposition(|entry| fits(entry) && is_inherited(entry))
-    });
+    let own = actors.iter().rposition(|entry| entry.range == range && fits(entry));
+    let found = own.or_else(|| actors.iter().rposition(|entry| fits(entry) && is_inherited(entry)));
     let next = found
         .map(|at| last_of(&actors.remove(at)))
         .map(|last| Dot::new(last.actor, last.counter + 1));
     // The range can know the next dot only if the link's state was rolled back.
     let next = next.filter(|dot| !context.contains(*dot));
-    let new_actor = if is_leased {
-        Actor::for_leased_copies
-    } else {
-        Actor::for_link
-    };
+    let new_actor = if is_leased { Actor::for_leased_copies } else { Actor::for_link };
     let dot = next.unwrap_or_else(|| Dot::new(new_actor(random()), 1));
     if actors.len() >= ACTORS_MAX {
         actors.remove(0);
     }
-    actors.push(link_actors::Actor {
-        range,
-        last: Some(dot_to_wire(dot)),
-    });
+    actors.push(link_actors::Actor { range, last: Some(dot_to_wire(dot)) });
     dot
 }
 

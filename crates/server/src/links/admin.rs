@@ -61,11 +61,7 @@ pub(crate) async fn create_link(
         )
     })?;
     link.incarnation = described.incarnation;
-    link.set_kind(if remote_options.mode == Mode::Strong {
-        Kind::Copy
-    } else {
-        Kind::BothWays
-    });
+    link.set_kind(if remote_options.mode == Mode::Strong { Kind::Copy } else { Kind::BothWays });
     let problem = ambiguity(&catalog, &link, &described)
         .or_else(|| incompatibility(&catalog, &link, &remote_options, request.overwrite));
     if let Some(problem) = problem {
@@ -96,10 +92,7 @@ pub(crate) async fn create_link(
         call_remote_cluster(
             gateway,
             &link,
-            Step::Join(v1::Link {
-                incarnation,
-                ..link.clone()
-            }),
+            Step::Join(v1::Link { incarnation, ..link.clone() }),
             deadline,
         )
         .await?;
@@ -217,9 +210,7 @@ pub(crate) async fn drop_link(
     let (catalog, name) = (gateway.node().catalog(), &request.name);
     let refused = |problem: String| Err(GatewayError::field("name", problem));
     let Some(link) = catalog.links().find(|link| link.name == *name) else {
-        return refused(format!(
-            "link `{name}` not found; list links with `quorate link list`"
-        ));
+        return refused(format!("link `{name}` not found; list links with `quorate link list`"));
     };
     let keyspace = &link.keyspace;
     let state = match (link.kind() == Kind::Copy, request.promote) {
@@ -238,33 +229,22 @@ pub(crate) async fn drop_link(
             ));
         }
     };
-    let remove = if request.promote {
-        with_copy_promoted
-    } else {
-        with_link_dropped
-    };
-    let changed = gateway
-        .boxed()
-        .change_catalog(deadline, keyspace, &|base| Ok(remove(base, link)))
-        .await?;
+    let remove = if request.promote { with_copy_promoted } else { with_link_dropped };
+    let changed =
+        gateway.boxed().change_catalog(deadline, keyspace, &|base| Ok(remove(base, link))).await?;
     if request.promote {
         // A node that still sees a copy would refuse writes, or skip the keyspace's rules for forwarded ones.
-        gateway
-            .node()
-            .await_catalog_everywhere(changed.epoch(), deadline)
-            .await;
+        gateway.node().await_catalog_everywhere(changed.epoch(), deadline).await;
     }
     let leave_error = match link.kind() {
-        Kind::BothWays => call_remote_cluster(gateway, link, Step::Leave(true), deadline)
-            .await
-            .err(),
+        Kind::BothWays => {
+            call_remote_cluster(gateway, link, Step::Leave(true), deadline).await.err()
+        }
         Kind::Copy | Kind::Joined | Kind::Unspecified => None,
     };
     Ok(v1::DropLinkResponse {
         status: Some(status(link, state)),
-        left_there: leave_error
-            .map(|error| error.to_string())
-            .unwrap_or_default(),
+        left_there: leave_error.map(|error| error.to_string()).unwrap_or_default(),
     })
 }
 
@@ -301,10 +281,7 @@ async fn end_copy(
 fn status(link: &v1::Link, state: Option<LinkState>) -> v1::LinkStatus {
     v1::LinkStatus {
         link: Some(link.clone()),
-        lag_ms: state
-            .as_ref()
-            .and_then(LinkState::lag)
-            .map(|lag| lag.as_millis() as u64),
+        lag_ms: state.as_ref().and_then(LinkState::lag).map(|lag| lag.as_millis() as u64),
         progress: state.map(|state| state.progress),
     }
 }
@@ -314,10 +291,7 @@ fn status(link: &v1::Link, state: Option<LinkState>) -> v1::LinkStatus {
 fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> KeyspaceOptions {
     let base = default_options(catalog, None);
     if remote_options.mode != Mode::Strong {
-        return KeyspaceOptions {
-            replication: base.replication,
-            ..remote_options
-        };
+        return KeyspaceOptions { replication: base.replication, ..remote_options };
     }
     KeyspaceOptions {
         mode: remote_options.mode,
@@ -326,11 +300,7 @@ fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> Keys
         history: remote_options.history,
         key_max_bytes: remote_options.key_max_bytes,
         value_max_bytes: remote_options.value_max_bytes,
-        schemas: remote_options
-            .schemas
-            .into_iter()
-            .filter(|(name, _)| is_mark(name))
-            .collect(),
+        schemas: remote_options.schemas.into_iter().filter(|(name, _)| is_mark(name)).collect(),
         ..base
     }
 }
@@ -342,9 +312,7 @@ fn ambiguity(
     link: &v1::Link,
     remote: &v1::LinkStepResponse,
 ) -> Option<String> {
-    catalog
-        .keyspace(&link.keyspace)
-        .filter(|it| it.incarnation == remote.incarnation)?;
+    catalog.keyspace(&link.keyspace).filter(|it| it.incarnation == remote.incarnation)?;
     if remote.cluster_id == catalog.cluster_id() {
         return Some("the endpoints belong to this cluster".to_owned());
     }
@@ -416,21 +384,12 @@ mod tests {
 
     #[test]
     fn cluster_ids_tell_apart_keyspaces_of_the_first_release() {
-        let node = CatalogNode {
-            id: 1,
-            weight: 1,
-            ..CatalogNode::default()
-        };
+        let node = CatalogNode { id: 1, weight: 1, ..CatalogNode::default() };
         let mut upgraded = first_catalog("c", vec![node], &[]).unwrap();
         set_cluster_id_if_missing(&mut upgraded, 7);
-        upgraded
-            .settings
-            .insert(SETTING_VERSION.to_owned(), LINK_DOTS_VERSION.to_string());
+        upgraded.settings.insert(SETTING_VERSION.to_owned(), LINK_DOTS_VERSION.to_string());
         let catalog = CatalogView::new(upgraded).unwrap();
-        let link = v1::Link {
-            keyspace: "default".to_owned(),
-            ..v1::Link::default()
-        };
+        let link = v1::Link { keyspace: "default".to_owned(), ..v1::Link::default() };
         let described = |cluster_id, cluster_version| v1::LinkStepResponse {
             incarnation: catalog.keyspace("default").unwrap().incarnation,
             cluster_id,
@@ -439,10 +398,7 @@ mod tests {
         };
         let is_refused =
             |(id, version)| ambiguity(&catalog, &link, &described(id, version)).is_some();
-        assert_eq!(
-            [(8, 9), (7, 9), (8, 8), (0, 0)].map(is_refused),
-            [false, true, true, true]
-        );
+        assert_eq!([(8, 9), (7, 9), (8, 8), (0, 0)].map(is_refused), [false, true, true, true]);
         let labels = Labels::new(&[described(7, 9), described(8, 9)]);
         assert_ne!(labels.current[0], labels.current[1]);
     }

@@ -51,10 +51,7 @@ struct ComparePass {
 
 impl ComparePass {
     fn begin() -> Option<ComparePass> {
-        Some(ComparePass {
-            position: Bytes::new(),
-            started: Instant::now(),
-        })
+        Some(ComparePass { position: Bytes::new(), started: Instant::now() })
     }
 }
 
@@ -106,15 +103,9 @@ pub(super) async fn replicate(
             && let Some(message) = next_update(&mut changes, std::mem::take(&mut wait)).await?
         {
             let position = |key: &Bytes| {
-                position_of(&encode_key(
-                    keyspace.id,
-                    &keyspace.options.partitioning,
-                    key,
-                ))
+                position_of(&encode_key(keyspace.id, &keyspace.options.partitioning, key))
             };
-            replicator
-                .pending
-                .extend(message.changed.iter().map(|item| position(&item.key)));
+            replicator.pending.extend(message.changed.iter().map(|item| position(&item.key)));
             has_gap |= message.has_gap;
             if message.complete.is_some() {
                 last_progress_at = local.gateway.node().now().0;
@@ -132,10 +123,7 @@ pub(super) async fn replicate(
             let end = replicator.compare(&position).await?;
             next_pass =
                 Instant::now() + COMPARE_PAUSE_MIN.max(started.elapsed() * COMPARE_PAUSE_FACTOR);
-            pass = (!end.is_empty()).then_some(ComparePass {
-                position: end,
-                started,
-            });
+            pass = (!end.is_empty()).then_some(ComparePass { position: end, started });
         }
         replicator.reconcile_pending().await?;
         let progress = &mut replicator.state.progress;
@@ -175,8 +163,7 @@ impl Replicator<'_> {
     async fn compare(&mut self, start: &Bytes) -> Result<Bytes, LinkError> {
         let page = compare::page(self.sides, start).await?;
         let stored = self.state.hashes(start, &page.end).await?;
-        self.pending
-            .extend(compare::differing(page.local_rows.iter(), &stored));
+        self.pending.extend(compare::differing(page.local_rows.iter(), &stored));
         self.pending.extend(page.differing);
         Ok(page.end)
     }
@@ -186,9 +173,7 @@ impl Replicator<'_> {
         let pending = Vec::from_iter(std::mem::take(&mut self.pending));
         let mut rest = &pending[..];
         while !rest.is_empty() {
-            let done = self
-                .reconcile_batch(&rest[..rest.len().min(STEP_KEYS)])
-                .await?;
+            let done = self.reconcile_batch(&rest[..rest.len().min(STEP_KEYS)]).await?;
             rest = &rest[done..];
         }
         Ok(())
@@ -222,9 +207,7 @@ impl Replicator<'_> {
             }
         }
         if batch.is_empty() {
-            return Err(LinkError::Other(
-                "the response lacks the requested keys".to_owned(),
-            ));
+            return Err(LinkError::Other("the response lacks the requested keys".to_owned()));
         }
         if batch.iter().any(|item| item.plan.removes_orphans) {
             // Fails if the copies may be those of a worker that has taken over since the pairs were read.
@@ -241,11 +224,7 @@ impl Replicator<'_> {
         let mut rows = Vec::new();
         for (at, item) in batch.iter_mut().enumerate() {
             let written = [&received[at], &sent[at]];
-            if let Some(refused) = written
-                .into_iter()
-                .flatten()
-                .find(|it| !it.refused.is_empty())
-            {
+            if let Some(refused) = written.into_iter().flatten().find(|it| !it.refused.is_empty()) {
                 self.refused = format!(
                     "skipped key \"{}\": {}",
                     item.position.escape_ascii(),
@@ -254,8 +233,7 @@ impl Replicator<'_> {
                 continue;
             }
             pair_up(&mut item.plan, written);
-            self.pending
-                .extend(item.plan.is_partial.then(|| item.position.clone()));
+            self.pending.extend(item.plan.is_partial.then(|| item.position.clone()));
             let row = row_of(item.position, &item.key, &item.plan.pairs);
             if row != item.row && !(row.pairs.is_empty() && item.row.pairs.is_empty()) {
                 rows.push(row);
@@ -358,8 +336,7 @@ fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
         let dots = written.iter().flat_map(|item| &item.dots);
         for (add, dot) in plan.changes[side].adds.iter().zip(dots) {
             if add.dot.is_none() {
-                plan.pairs
-                    .push(Pair::of_copy(add.source, side, dot_from_wire(*dot)));
+                plan.pairs.push(Pair::of_copy(add.source, side, dot_from_wire(*dot)));
             }
         }
     }
@@ -422,9 +399,7 @@ async fn write(
         _ => side.step(Step::Write(Write { changes })).await?.written,
     };
     if written.len() != count {
-        return Err(LinkError::Other(
-            "the response lacks results for some changes".to_owned(),
-        ));
+        return Err(LinkError::Other("the response lacks results for some changes".to_owned()));
     }
     let mut written = written.into_iter();
     let result_of = |is_sent: bool| is_sent.then(|| written.next()).flatten();

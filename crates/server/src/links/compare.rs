@@ -29,24 +29,14 @@ pub(super) struct PageDiff {
 }
 
 fn checksum(rows: &[Row]) -> u64 {
-    rows.iter()
-        .fold(0, |checksum, row| checksum.wrapping_add(row.hash))
+    rows.iter().fold(0, |checksum, row| checksum.wrapping_add(row.hash))
 }
 
 /// Compares the page that begins at `start`.
 pub(super) async fn page([local, remote]: &Sides, start: &Bytes) -> Result<PageDiff, LinkError> {
-    let list = |start: &Bytes, end: &Bytes| {
-        Step::List(List {
-            start: start.clone(),
-            end: end.clone(),
-        })
-    };
-    let sums = |ends: Vec<Bytes>| {
-        Step::Sum(Sum {
-            start: start.clone(),
-            ends,
-        })
-    };
+    let list =
+        |start: &Bytes, end: &Bytes| Step::List(List { start: start.clone(), end: end.clone() });
+    let sums = |ends: Vec<Bytes>| Step::Sum(Sum { start: start.clone(), ends });
     let local_rows = local.step(list(start, &Bytes::new())).await?;
     let mut diff = PageDiff {
         differing: Vec::new(),
@@ -67,25 +57,15 @@ pub(super) async fn page([local, remote]: &Sides, start: &Bytes) -> Result<PageD
         let remote_result = remote.step(sums(ends.clone())).await?.sums;
         spans = differing_spans(start, &ends, &diff.local_rows, &remote_result);
     }
-    let lists: Vec<_> = spans
-        .iter()
-        .map(|(start, end)| remote.step(list(start, end)))
-        .collect();
+    let lists: Vec<_> = spans.iter().map(|(start, end)| remote.step(list(start, end))).collect();
     for ((start, end), remote_result) in spans.iter().zip(try_join_all(lists).await?) {
         // If the other cluster has more keys in this span than fit in a page, this page ends where they stop.
         let is_truncated = !remote_result.resume.is_empty();
-        let end = if is_truncated {
-            &remote_result.resume
-        } else {
-            end
-        };
+        let end = if is_truncated { &remote_result.resume } else { end };
         let is_before = |row: &Row| end.is_empty() || row.position < *end;
-        let local_rows = diff
-            .local_rows
-            .iter()
-            .filter(|row| row.position >= *start && is_before(row));
-        diff.differing
-            .extend(differing(local_rows, &remote_result.rows));
+        let local_rows =
+            diff.local_rows.iter().filter(|row| row.position >= *start && is_before(row));
+        diff.differing.extend(differing(local_rows, &remote_result.rows));
         diff.now = diff.now.max(remote_result.now);
         if is_truncated {
             diff.local_rows.retain(is_before);
@@ -105,10 +85,8 @@ fn differing_spans(
 ) -> Vec<(Bytes, Bytes)> {
     let mut spans: Vec<(Bytes, Bytes)> = Vec::new();
     let starts = [start].into_iter().chain(ends);
-    for (at, (block, (start, end))) in local_rows
-        .chunks(BLOCK_KEYS)
-        .zip(starts.zip(ends))
-        .enumerate()
+    for (at, (block, (start, end))) in
+        local_rows.chunks(BLOCK_KEYS).zip(starts.zip(ends)).enumerate()
     {
         match spans.last_mut() {
             _ if remote_result.get(at) == Some(&checksum(block)) => {}
@@ -137,23 +115,14 @@ mod tests {
     #[test]
     fn only_blocks_that_differ_are_listed() {
         let at = |number: usize| Bytes::from(format!("{number:03}"));
-        let local_rows: Vec<Row> = (0..5 * BLOCK_KEYS)
-            .map(|number| Row {
-                position: at(number),
-                hash: 1,
-            })
-            .collect();
+        let local_rows: Vec<Row> =
+            (0..5 * BLOCK_KEYS).map(|number| Row { position: at(number), hash: 1 }).collect();
         let ends = [at(16), at(32), at(48), at(64), Bytes::new()];
         // The checksum of the last block is missing.
         let spans = differing_spans(&Bytes::new(), &ends, &local_rows, &[16, 15, 17, 16]);
         assert_eq!(spans, [(at(16), at(48)), (at(64), Bytes::new())]);
-        let remote_result = [(1, 1), (2, 7), (90, 1)].map(|(number, hash)| Row {
-            position: at(number),
-            hash,
-        });
-        assert_eq!(
-            differing(local_rows[..3].iter(), &remote_result),
-            [at(0), at(2), at(90)]
-        );
+        let remote_result =
+            [(1, 1), (2, 7), (90, 1)].map(|(number, hash)| Row { position: at(number), hash });
+        assert_eq!(differing(local_rows[..3].iter(), &remote_result), [at(0), at(2), at(90)]);
     }
 }

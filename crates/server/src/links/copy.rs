@@ -53,10 +53,7 @@ struct PendingChanges {
 impl PendingChanges {
     fn add(&mut self, changed: KeyChange) {
         self.bytes += bytes_of(&changed.key, changed.value.as_ref());
-        self.revisions
-            .entry(changed.revision)
-            .or_default()
-            .push(changed);
+        self.revisions.entry(changed.revision).or_default().push(changed);
     }
 
     /// Removes the next revisions up to `complete` that fit in one transaction, and returns the last revision
@@ -64,16 +61,9 @@ impl PendingChanges {
     /// and must not move backwards.
     fn take(&mut self, complete: u64, applied: u64) -> Option<(u64, Values)> {
         let (mut values, mut bytes, mut last) = (Values::new(), 0, None);
-        while let Some(next) = self
-            .revisions
-            .first_entry()
-            .filter(|item| *item.key() <= complete)
-        {
-            let more: usize = next
-                .get()
-                .iter()
-                .map(|item| bytes_of(&item.key, item.value.as_ref()))
-                .sum();
+        while let Some(next) = self.revisions.first_entry().filter(|item| *item.key() <= complete) {
+            let more: usize =
+                next.get().iter().map(|item| bytes_of(&item.key, item.value.as_ref())).sum();
             let fits =
                 values.len() + next.get().len() <= TXN_KEYS_MAX && bytes + more <= TXN_BYTES_MAX;
             if !fits && last.is_some() && *next.key() > applied {
@@ -102,9 +92,7 @@ pub(super) async fn replicate(
 
 async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, LinkError> {
     let from = Some(state.progress.complete).filter(|complete| *complete > 0);
-    let mut changes = sides[1]
-        .changes(from.map(|complete| Revision(complete + 1)), false)
-        .await?;
+    let mut changes = sides[1].changes(from.map(|complete| Revision(complete + 1)), false).await?;
     // A watch identifies its keyspace only by name, so check the incarnation too.
     let mut with_leases = carries_leases(sides).await?;
     let lacks_leases = with_leases && !state.progress.has_leases;
@@ -112,25 +100,17 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
     // A node that does not know the link yet could accept a write behind the comparison.
     let node = sides[0].gateway.node();
     let epoch = node.catalog().epoch();
-    node.await_catalog_everywhere(epoch, Instant::now() + STEP_TIMEOUT)
-        .await;
+    node.await_catalog_everywhere(epoch, Instant::now() + STEP_TIMEOUT).await;
     // When maintenance last ran, and how many keys had been received when leases were last revoked.
     let (mut maintained, mut revoked_at) = (Instant::now(), None);
     let (mut pending, mut complete) = (PendingChanges::default(), 0);
     loop {
-        let mut wait = if position.is_none() {
-            IDLE_WAIT
-        } else {
-            Duration::ZERO
-        };
+        let mut wait = if position.is_none() { IDLE_WAIT } else { Duration::ZERO };
         for _ in 0..ROUND_MESSAGES {
             let Some(update) = next_update(&mut changes, std::mem::take(&mut wait)).await? else {
                 break;
             };
-            update
-                .changed
-                .into_iter()
-                .for_each(|changed| pending.add(changed));
+            update.changed.into_iter().for_each(|changed| pending.add(changed));
             complete = complete.max(update.complete.unwrap_or(0));
         }
         state.progress.is_comparing = position.is_some();
@@ -189,11 +169,7 @@ async fn repair_page(
     record_read(state, page.now);
     let mut rest = &page.differing[..];
     while !rest.is_empty() {
-        let read = sides[1]
-            .step(Step::Read(Read {
-                positions: rest.to_vec(),
-            }))
-            .await?;
+        let read = sides[1].step(Step::Read(Read { positions: rest.to_vec() })).await?;
         let keys = read.keys.into_iter().map(|key| key.value);
         let values: Values = rest.iter().cloned().zip(keys).collect();
         rest = &rest[values.len().max(1)..];
@@ -219,10 +195,11 @@ async fn apply(
             && let Some((key, value)) = values.next()
         {
             bytes += bytes_of(&key, value.as_ref());
-            versions.extend(value.as_ref().map(|value| v1::LinkVersion {
-                key: key.clone(),
-                revision: value.timestamp,
-            }));
+            versions.extend(
+                value
+                    .as_ref()
+                    .map(|value| v1::LinkVersion { key: key.clone(), revision: value.timestamp }),
+            );
             changes.push((key, value));
         }
         let mut lease_ids = Vec::new().into_iter();
@@ -243,9 +220,7 @@ async fn apply(
                     lease: lease_ids.next().unwrap_or(0),
                 }),
             };
-            operations.push(v1::Operation {
-                operation: Some(operation),
-            });
+            operations.push(v1::Operation { operation: Some(operation) });
         }
         let txn = v1::TxnRequest {
             keyspace: local.keyspace.clone(),
@@ -263,10 +238,7 @@ async fn apply(
 fn ttl_ms(expiry: u64, now: Timestamp) -> u64 {
     match expiry {
         0 => 0,
-        _ => expiry
-            .saturating_sub(now.0)
-            .div_ceil(1_000)
-            .clamp(1, TTL_MAX.as_millis() as u64),
+        _ => expiry.saturating_sub(now.0).div_ceil(1_000).clamp(1, TTL_MAX.as_millis() as u64),
     }
 }
 
@@ -279,11 +251,7 @@ mod tests {
         // Three transactions of 600 keys each, interleaved as if reported by several ranges.
         for number in 0..1_800_u64 {
             let key = Bytes::from(number.to_string());
-            pending.add(KeyChange {
-                key,
-                revision: 10 + number % 3,
-                value: None,
-            });
+            pending.add(KeyChange { key, revision: 10 + number % 3, value: None });
         }
         pending
     }
@@ -291,20 +259,11 @@ mod tests {
     #[test]
     fn revisions_are_applied_atomically_once_complete() {
         let mut pending = pending();
-        let mut take = |complete| {
-            pending
-                .take(complete, 0)
-                .map(|(last, values)| (last, values.len()))
-        };
+        let mut take =
+            |complete| pending.take(complete, 0).map(|(last, values)| (last, values.len()));
         assert_eq!(
             [9, 11, 11, 11, 12].map(&mut take),
-            [
-                None,
-                Some((10, 600)),
-                Some((11, 600)),
-                None,
-                Some((12, 600))
-            ]
+            [None, Some((10, 600)), Some((11, 600)), None, Some((12, 600))]
         );
         assert_eq!(pending.bytes, 0);
     }
@@ -313,10 +272,7 @@ mod tests {
     fn ttl_stays_valid_if_the_clocks_differ() {
         let (longest, now) = (TTL_MAX.as_millis() as u64, Timestamp(5_000));
         let expiries = [0, 1_000, 7_000, longest * 1_000 + 9_000];
-        assert_eq!(
-            expiries.map(|expiry| ttl_ms(expiry, now)),
-            [0, 1, 2, longest]
-        );
+        assert_eq!(expiries.map(|expiry| ttl_ms(expiry, now)), [0, 1, 2, longest]);
     }
 
     #[test]

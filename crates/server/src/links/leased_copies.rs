@@ -33,8 +33,7 @@ pub(super) fn supports_leases(options: &KeyspaceOptions) -> bool {
 /// The next catalog, without a bidirectional link, and with a cleanup of its keyspace scheduled.
 pub(super) fn with_link_dropped(base: &Catalog, link: &v1::Link) -> Catalog {
     let mut next = without_link(base, link);
-    next.settings
-        .insert(format!("{SETTING}{}", link.id), link.keyspace.clone());
+    next.settings.insert(format!("{SETTING}{}", link.id), link.keyspace.clone());
     next
 }
 
@@ -57,12 +56,8 @@ pub(super) async fn check_still_linked(
     deadline: Instant,
 ) -> Result<(), GatewayError> {
     let mut states = keys.iter().flat_map(|key| KeyState::decode(&key.state));
-    if !states.any(|state| {
-        state
-            .context()
-            .actors()
-            .any(|(actor, _)| actor.writes_leased_copies())
-    }) {
+    if !states.any(|state| state.context().actors().any(|(actor, _)| actor.writes_leased_copies()))
+    {
         return Ok(());
     }
     let catalog = gateway.node().confirmed_catalog(deadline).await;
@@ -92,10 +87,7 @@ pub(super) async fn clean_up(gateway: Gateway, link_id: u64, name: String) {
     };
     // If this fails, the cleanup runs again.
     let deadline = Instant::now() + STEP_TIMEOUT;
-    let _ = gateway
-        .boxed()
-        .change_topology(deadline, "link", &finish)
-        .await;
+    let _ = gateway.boxed().change_topology(deadline, "link", &finish).await;
 }
 
 /// Removes the leased copies of one page, and keeps their siblings. Returns the start of the next page, if any.
@@ -105,10 +97,7 @@ async fn clean_page(
     start: &Bytes,
 ) -> Result<Option<Bytes>, GatewayError> {
     let (catalog, deadline) = (gateway.node().catalog(), Instant::now() + STEP_TIMEOUT);
-    let Some(keyspace) = catalog
-        .keyspace(name)
-        .filter(|it| supports_leases(&it.options))
-    else {
+    let Some(keyspace) = catalog.keyspace(name).filter(|it| supports_leases(&it.options)) else {
         return Ok(None);
     };
     let (states, resume) = scan_states(gateway, keyspace, start, &Bytes::new(), deadline).await?;
@@ -121,9 +110,7 @@ async fn clean_page(
     let mut changes = Vec::new();
     for (key, state) in states {
         let dots = state.live().map(|(dot, _)| *dot);
-        let copies: Dots = dots
-            .filter(|dot| dot.actor.writes_leased_copies())
-            .collect();
+        let copies: Dots = dots.filter(|dot| dot.actor.writes_leased_copies()).collect();
         changes.extend((!copies.is_empty()).then(|| v1::LinkChange {
             position: position_of(&key),
             replaces: copies.to_bytes(),

@@ -42,11 +42,8 @@ pub(crate) async fn leases_on_replica(
     deadline: Instant,
 ) -> Result<VersionLeases, AttemptError> {
     group.read_barrier(deadline).await?;
-    let lease = |it: &v1::LinkVersion| {
-        group
-            .lease_at(&it.key, Revision(it.revision))
-            .map_or(0, |id| id.0)
-    };
+    let lease =
+        |it: &v1::LinkVersion| group.lease_at(&it.key, Revision(it.revision)).map_or(0, |id| id.0);
     let ids = versions.iter().map(lease).collect();
     if group.has_ended() {
         return Err(AttemptError::Redirect { hint: None });
@@ -94,9 +91,7 @@ async fn lease_ids_by_range(
         lookups.push(async move {
             match backup_on_any_replica(gateway, range, &Call::Leases(asked), deadline).await? {
                 Answer::Leases(found) => Ok((indexes, found.ids)),
-                _ => Err(GatewayError::internal(
-                    "unexpected response to a lease lookup",
-                )),
+                _ => Err(GatewayError::internal("unexpected response to a lease lookup")),
             }
         });
     }
@@ -135,14 +130,9 @@ pub(super) async fn leases_of(
             }
         });
     }
-    let ttls: BTreeMap<u64, u64> = stream::iter(lookups)
-        .buffered(CONCURRENCY)
-        .try_collect()
-        .await?;
-    let lease = |id: u64| Lease {
-        id,
-        ttl_ms: ttls.get(&id).copied().unwrap_or(0),
-    };
+    let ttls: BTreeMap<u64, u64> =
+        stream::iter(lookups).buffered(CONCURRENCY).try_collect().await?;
+    let lease = |id: u64| Lease { id, ttl_ms: ttls.get(&id).copied().unwrap_or(0) };
     Ok(ids.into_iter().map(lease).collect())
 }
 
@@ -154,9 +144,7 @@ pub(super) async fn look_up(
     let count = versions.len();
     let leases = side.step(Step::Leases(Leases { versions })).await?.leases;
     if leases.len() != count {
-        return Err(LinkError::Other(
-            "the response lacks the leases of some keys".to_owned(),
-        ));
+        return Err(LinkError::Other("the response lacks the leases of some keys".to_owned()));
     }
     Ok(leases)
 }
@@ -168,12 +156,8 @@ pub(super) async fn grant_for(
     versions: Vec<v1::LinkVersion>,
 ) -> Result<Vec<u64>, LinkError> {
     let leases = look_up(remote, versions).await?;
-    let distinct = BTreeMap::from_iter(
-        leases
-            .iter()
-            .filter(|it| it.id != 0)
-            .map(|it| (it.id, it.ttl_ms)),
-    );
+    let distinct =
+        BTreeMap::from_iter(leases.iter().filter(|it| it.id != 0).map(|it| (it.id, it.ttl_ms)));
     let mut grants = Vec::new();
     for (id, ttl_ms) in distinct {
         grants.push(Request::LeaseGrant(v1::LeaseGrantRequest {
@@ -183,13 +167,7 @@ pub(super) async fn grant_for(
             request_id: None,
         }));
     }
-    execute_all(
-        local,
-        grants,
-        Reason::AlreadyExists,
-        Instant::now() + STEP_TIMEOUT,
-    )
-    .await?;
+    execute_all(local, grants, Reason::AlreadyExists, Instant::now() + STEP_TIMEOUT).await?;
     Ok(leases.into_iter().map(|lease| lease.id).collect())
 }
 
@@ -257,12 +235,7 @@ async fn execute_all(
     let mut running = Vec::new();
     for request in requests {
         let context = Context::new(Instant::now(), deadline);
-        running.push(
-            local
-                .gateway
-                .boxed()
-                .execute_through_splits(request, context),
-        );
+        running.push(local.gateway.boxed().execute_through_splits(request, context));
     }
     let mut results = stream::iter(running).buffered(CONCURRENCY);
     while let Some(result) = results.next().await {

@@ -91,15 +91,8 @@ pub(crate) async fn run(gateway: WeakGateway) {
             return;
         };
         let catalog = gateway.node().catalog();
-        let is_leader = gateway
-            .node()
-            .group(RangeId::META)
-            .is_some_and(|it| it.is_leader());
-        let wanted = || {
-            catalog
-                .links()
-                .filter(|link| is_leader && link.kind() != Kind::Joined)
-        };
+        let is_leader = gateway.node().group(RangeId::META).is_some_and(|it| it.is_leader());
+        let wanted = || catalog.links().filter(|link| is_leader && link.kind() != Kind::Joined);
         let scheduled = || cleanups(&catalog).filter(|_| is_leader);
         workers.retain(|job, task| {
             let stays = !task.is_finished()
@@ -114,9 +107,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         });
         for link in wanted() {
             let begin = || tasks.spawn(run_link(gateway.clone(), link.clone()));
-            workers
-                .entry(Job::Replication(link.id))
-                .or_insert_with(begin);
+            workers.entry(Job::Replication(link.id)).or_insert_with(begin);
         }
         for (id, keyspace) in scheduled() {
             let begin = || tasks.spawn(clean_up(gateway.clone(), id, keyspace.clone()));

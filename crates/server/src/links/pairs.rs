@@ -36,10 +36,7 @@ impl Pair {
     pub(super) fn of_copy(source: Dot, target: usize, dot: Dot) -> Pair {
         let mut dots = [source; 2];
         dots[target] = dot;
-        Pair {
-            dots,
-            pending: None,
-        }
+        Pair { dots, pending: None }
     }
 }
 
@@ -111,10 +108,7 @@ impl Plan {
                 let dot = next_dot(side, add);
                 let pair = Pair::of_copy(add.source, side, *add.dot.insert(dot));
                 self.pairs.push(pair);
-                new_pairs.push(Pair {
-                    pending: Some(side),
-                    ..pair
-                });
+                new_pairs.push(Pair { pending: Some(side), ..pair });
             }
         }
         new_pairs
@@ -147,18 +141,10 @@ impl Key<'_> {
     fn add_of(&self, side: usize, source: Dot, value: &Value) -> Add {
         let mut value = value.clone();
         if self.is_typed {
-            let origin = Origin {
-                keyspace: self.labels.current[side],
-                dot: source,
-            };
+            let origin = Origin { keyspace: self.labels.current[side], dot: source };
             value.payload = origin.prefix(&Origin::split_payload(&value.payload).1);
         }
-        Add {
-            source,
-            dot: None,
-            value,
-            is_leased: false,
-        }
+        Add { source, dot: None, value, is_leased: false }
     }
 
     fn is_replaced(&self, side: usize, dot: Dot) -> bool {
@@ -175,10 +161,7 @@ impl Key<'_> {
                 dot: Some(dot),
                 ..self.add_of(1 - target, pair.dots[1 - target], value)
             });
-            plan.pairs.push(Pair {
-                pending: None,
-                ..pair
-            });
+            plan.pairs.push(Pair { pending: None, ..pair });
         } else {
             // The replicas that responded lack the source value. A later round finds it, or its end.
             plan.pairs.push(pair);
@@ -216,9 +199,7 @@ impl Key<'_> {
         plan.remove_orphans(&mut unpaired);
         let identities = |side: usize| {
             Vec::from_iter(
-                unpaired[side]
-                    .iter()
-                    .map(|(dot, value)| (self.identity(side, *dot, value), *dot)),
+                unpaired[side].iter().map(|(dot, value)| (self.identity(side, *dot, value), *dot)),
             )
         };
         let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
@@ -248,9 +229,7 @@ impl Key<'_> {
                     (None, Some(_)) => {}
                     (None, None) if pending[other] < ADDS_MAX => {
                         pending[other] += 1;
-                        plan.changes[other]
-                            .adds
-                            .push(self.add_of(side, *dot, value));
+                        plan.changes[other].adds.push(self.add_of(side, *dot, value));
                         paired.insert(identity, false);
                     }
                     (Some(false), _) | (None, None) => plan.is_partial = true,
@@ -269,12 +248,9 @@ impl Key<'_> {
         let live = self
             .states
             .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
-        let values = pairs.iter().filter_map(|pair| {
-            live[0]
-                .get(&pair.dots[0])
-                .or(live[1].get(&pair.dots[1]))
-                .copied()
-        });
+        let values = pairs
+            .iter()
+            .filter_map(|pair| live[0].get(&pair.dots[0]).or(live[1].get(&pair.dots[1])).copied());
         hash_of_values(position, self.is_typed, values).unwrap_or(0)
     }
 }
@@ -292,32 +268,19 @@ pub(super) fn hash_of_values<'a>(
     values: impl Iterator<Item = &'a Value>,
 ) -> Option<u64> {
     let hash = |value: &Value| {
-        let payload = if is_typed {
-            Origin::split_payload(&value.payload).1
-        } else {
-            value.payload.clone()
-        };
+        let payload =
+            if is_typed { Origin::split_payload(&value.payload).1 } else { value.payload.clone() };
         hash_of(position, value.timestamp.0, &payload)
     };
     values.map(hash).reduce(u64::wrapping_add)
 }
 
 pub(super) fn dot_to_wire(dot: Dot) -> v1::LinkDot {
-    v1::LinkDot {
-        disk: dot.actor.disk,
-        start: dot.actor.start,
-        counter: dot.counter,
-    }
+    v1::LinkDot { disk: dot.actor.disk, start: dot.actor.start, counter: dot.counter }
 }
 
 pub(super) fn dot_from_wire(dot: v1::LinkDot) -> Dot {
-    Dot::new(
-        Actor {
-            disk: dot.disk,
-            start: dot.start,
-        },
-        dot.counter,
-    )
+    Dot::new(Actor { disk: dot.disk, start: dot.start }, dot.counter)
 }
 
 #[cfg(test)]
@@ -359,20 +322,10 @@ mod tests {
             update: &Update,
             timestamp: Timestamp,
         ) -> Dot {
-            let by = WriteSource {
-                seen,
-                actor: ACTOR,
-                now: timestamp,
-                lead: std::time::Duration::ZERO,
-            };
-            let planned = plan(
-                self.policy,
-                &Limits::default(),
-                &self.states[side],
-                by,
-                update,
-            )
-            .unwrap();
+            let by =
+                WriteSource { seen, actor: ACTOR, now: timestamp, lead: std::time::Duration::ZERO };
+            let planned =
+                plan(self.policy, &Limits::default(), &self.states[side], by, update).unwrap();
             self.counters[side] += 1;
             let dot = Dot::new(ACTOR, self.counters[side]);
             let delta: Delta = planned[0].clone().delta(dot, timestamp, None);
@@ -382,12 +335,7 @@ mod tests {
 
         fn write(&mut self, side: usize, update: Update) {
             self.now += 1;
-            self.store(
-                side,
-                WriteContext::Coordinator,
-                &update,
-                Timestamp(self.now),
-            );
+            self.store(side, WriteContext::Coordinator, &update, Timestamp(self.now));
         }
 
         /// Runs one round of a link that assigns no dots. Each add is repeated `times` times, and pairs are stored only if
@@ -396,15 +344,10 @@ mod tests {
             let [local, remote] = &self.states;
             let key = Key {
                 is_typed: self.policy.is_typed(),
-                labels: Labels {
-                    current: [7, 8],
-                    incarnations: [1, 1],
-                },
+                labels: Labels { current: [7, 8], incarnations: [1, 1] },
                 states: [local, remote],
             };
-            let Plan {
-                mut pairs, changes, ..
-            } = key.plan(&self.pairs);
+            let Plan { mut pairs, changes, .. } = key.plan(&self.pairs);
             for (side, change) in changes.into_iter().enumerate() {
                 self.store(
                     side,
@@ -415,18 +358,9 @@ mod tests {
                 for Add { source, value, .. } in change.adds {
                     let (update, nothing) = (Update::Linked(value.payload), Dots::new());
                     let dots = (0..times).map(|_| {
-                        self.store(
-                            side,
-                            WriteContext::Client(&nothing),
-                            &update,
-                            value.timestamp,
-                        )
+                        self.store(side, WriteContext::Client(&nothing), &update, value.timestamp)
                     });
-                    pairs.push(Pair::of_copy(
-                        source,
-                        side,
-                        *Vec::from_iter(dots).last().unwrap(),
-                    ));
+                    pairs.push(Pair::of_copy(source, side, *Vec::from_iter(dots).last().unwrap()));
                 }
             }
             if stores_pairs {
@@ -435,11 +369,8 @@ mod tests {
         }
 
         fn values(&self, side: usize) -> Vec<Bytes> {
-            let mut values = Vec::from_iter(
-                self.states[side]
-                    .live()
-                    .map(|(_, item)| item.payload.clone()),
-            );
+            let mut values =
+                Vec::from_iter(self.states[side].live().map(|(_, item)| item.payload.clone()));
             values.sort();
             values
         }
@@ -482,11 +413,8 @@ mod tests {
     #[test]
     fn counters_converge_despite_repeats_and_lost_pairs() {
         for seed in 0..300 {
-            let (mut rng, mut key, mut total) = (
-                SeededRng::new(seed),
-                LinkedKeyModel::new(ConflictPolicy::Counter),
-                0,
-            );
+            let (mut rng, mut key, mut total) =
+                (SeededRng::new(seed), LinkedKeyModel::new(ConflictPolicy::Counter), 0);
             for _ in 0..40 {
                 if rng.percent(60) {
                     key.write(rng.below(2) as usize, Update::Increment(1));

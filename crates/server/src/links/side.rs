@@ -71,9 +71,7 @@ impl Side {
             gateway: gateway.clone(),
             client: None,
             keyspace: link.keyspace.clone(),
-            incarnation: catalog
-                .keyspace(&link.keyspace)
-                .map_or(0, |value| value.incarnation),
+            incarnation: catalog.keyspace(&link.keyspace).map_or(0, |value| value.incarnation),
             link: link.id,
         }
     }
@@ -160,17 +158,12 @@ impl Side {
             tentative: true,
             ..v1::WatchRequest::default()
         };
-        let messages = self
-            .gateway
-            .watches()
-            .watch(request, self.gateway.watches().limits().open(None)?)?;
+        let messages =
+            self.gateway.watches().watch(request, self.gateway.watches().limits().open(None)?)?;
         let to_update = |message: v1::WatchResponse| {
             let entries = message.events.into_iter().filter_map(|event| event.entry);
-            let changed = entries.map(|entry| KeyChange {
-                key: entry.key,
-                revision: 0,
-                value: None,
-            });
+            let changed =
+                entries.map(|entry| KeyChange { key: entry.key, revision: 0, value: None });
             WatchUpdate {
                 changed: changed.collect(),
                 complete: None,
@@ -178,11 +171,8 @@ impl Side {
             }
         };
         let ended = |why: &str| LinkError::Other(format!("the local watch ended {why}"));
-        let messages = messages.map(move |message| {
-            message
-                .map(to_update)
-                .map_err(|status| ended(status.message()))
-        });
+        let messages = messages
+            .map(move |message| message.map(to_update).map_err(|status| ended(status.message())));
         Ok(messages.chain(stream::iter([Err(ended(""))])).boxed())
     }
 }
@@ -193,9 +183,7 @@ pub(super) type Descriptions = [v1::LinkStepResponse; 2];
 /// Describes both clusters. Fails if a keyspace is no longer the one that was linked.
 pub(super) async fn describe([local, remote]: &Sides) -> Result<Descriptions, LinkError> {
     let step = || Step::Describe(true);
-    Ok(try_join(local.step(step()), remote.step(step()))
-        .await?
-        .into())
+    Ok(try_join(local.step(step()), remote.step(step())).await?.into())
 }
 
 /// Whether both clusters have reached a version.

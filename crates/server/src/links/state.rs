@@ -257,15 +257,10 @@ impl LinkState {
         if operations.is_empty() {
             return Ok(());
         }
-        let to_wire = |operation| v1::Operation {
-            operation: Some(operation),
-        };
+        let to_wire = |operation| v1::Operation { operation: Some(operation) };
         let request = Request::Txn(v1::TxnRequest {
             keyspace: self.keyspace.clone(),
-            compare: vec![v1::Compare {
-                key: PROGRESS_KEY,
-                expect: Some(self.unchanged()),
-            }],
+            compare: vec![v1::Compare { key: PROGRESS_KEY, expect: Some(self.unchanged()) }],
             then: operations.into_iter().map(to_wire).collect(),
             ..v1::TxnRequest::default()
         });
@@ -284,11 +279,7 @@ impl LinkState {
         let mut scan = v1::ScanRequest {
             keyspace: self.keyspace.clone(),
             start: row_key(start),
-            end: if end.is_empty() {
-                prefix_end(PAIRS_PREFIX)
-            } else {
-                row_key(end)
-            },
+            end: if end.is_empty() { prefix_end(PAIRS_PREFIX) } else { row_key(end) },
             ..v1::ScanRequest::default()
         };
         let mut rows = Vec::new();

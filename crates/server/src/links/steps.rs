@@ -67,15 +67,10 @@ pub(crate) async fn link_step(
         let problem = "was dropped or restored after the link was created; drop the link and create a new one";
         return Err(GatewayError::field("keyspace", problem));
     }
-    let link = keyspace
-        .link
-        .as_ref()
-        .filter(|link| link.id == request.link && link.kind() != Kind::Copy);
+    let link =
+        keyspace.link.as_ref().filter(|link| link.id == request.link && link.kind() != Kind::Copy);
     let mut response = v1::LinkStepResponse::default();
-    match request
-        .step
-        .ok_or_else(|| GatewayError::field("step", "no step specified"))?
-    {
+    match request.step.ok_or_else(|| GatewayError::field("step", "no step specified"))? {
         Step::Describe(_) => {
             response.options = to_wire(&keyspace.options).encode_to_vec().into();
             response.incarnation = keyspace.incarnation;
@@ -195,11 +190,7 @@ pub(super) async fn scan_states(
 ) -> Result<(Vec<(Bytes, KeyState)>, Bytes), GatewayError> {
     let wanted = KeyInterval {
         start: key_at(keyspace.id, start),
-        end: if end.is_empty() {
-            Bytes::new()
-        } else {
-            key_at(keyspace.id, end)
-        },
+        end: if end.is_empty() { Bytes::new() } else { key_at(keyspace.id, end) },
     };
     let range = keyspace.route_encoded(&wanted.start);
     let keys = wanted.intersect(&range.interval);
@@ -215,11 +206,8 @@ pub(super) async fn scan_states(
         deadline,
     });
     let page = page.await?;
-    let is_last = keys.end == wanted.end
-        || keyspace
-            .ranges
-            .last()
-            .is_some_and(|last| last.id == range.id);
+    let is_last =
+        keys.end == wanted.end || keyspace.ranges.last().is_some_and(|last| last.id == range.id);
     let resume = page.resume.clone().or(Some(keys.end).filter(|_| !is_last));
     Ok((page.rows, position_of(&resume.unwrap_or_default())))
 }
@@ -241,20 +229,17 @@ async fn strong_hashes(
     let (entries, resume) = scan_page(gateway, keyspace, &start, end, deadline).await?;
     let mut leases = vec![0; entries.len()];
     if reports_leases(gateway, keyspace) {
-        let versions = Vec::from_iter(entries.iter().map(|entry| v1::LinkVersion {
-            key: entry.key.clone(),
-            revision: entry.revision,
-        }));
+        let versions = Vec::from_iter(
+            entries
+                .iter()
+                .map(|entry| v1::LinkVersion { key: entry.key.clone(), revision: entry.revision }),
+        );
         leases = lease_ids(gateway, &keyspace.name, &versions, deadline).await?;
     }
     let rows = entries.into_iter().zip(leases).map(|(entry, lease)| Row {
         hash: hash_of(
             &entry.key,
-            if is_planted(Bug::CopyIgnoresExpiries) {
-                lease
-            } else {
-                entry.expires_at ^ lease
-            },
+            if is_planted(Bug::CopyIgnoresExpiries) { lease } else { entry.expires_at ^ lease },
             &entry.value,
         ),
         position: entry.key,
@@ -277,11 +262,7 @@ async fn scan_page(
     let mut scan = v1::ScanRequest {
         keyspace: keyspace.name.clone(),
         start: start.slice(..start.len().min(max_bytes)),
-        end: if end.len() > max_bytes {
-            prefix_end(&end[..max_bytes])
-        } else {
-            end.clone()
-        },
+        end: if end.len() > max_bytes { prefix_end(&end[..max_bytes]) } else { end.clone() },
         limit: PAGE_KEYS as u32,
         ..v1::ScanRequest::default()
     };
@@ -297,12 +278,8 @@ async fn scan_page(
                 continue;
             }
         };
-        page.entries
-            .retain(|entry| entry.key >= *start && is_before_end(&entry.key));
-        return Ok((
-            page.entries,
-            Some(resume).filter(is_before_end).unwrap_or_default(),
-        ));
+        page.entries.retain(|entry| entry.key >= *start && is_before_end(&entry.key));
+        return Ok((page.entries, Some(resume).filter(is_before_end).unwrap_or_default()));
     }
 }
 
@@ -315,16 +292,9 @@ async fn read_strong(
 ) -> Result<Option<v1::KeyValue>, GatewayError> {
     if key.len() > keyspace.options.key_max_bytes as usize {
         let end: Bytes = [&key[..], &[0]].concat().into();
-        return Ok(scan_page(gateway, keyspace, &key, &end, deadline)
-            .await?
-            .0
-            .pop());
+        return Ok(scan_page(gateway, keyspace, &key, &end, deadline).await?.0.pop());
     }
-    let get = v1::GetRequest {
-        keyspace: keyspace.name.clone(),
-        key,
-        ..v1::GetRequest::default()
-    };
+    let get = v1::GetRequest { keyspace: keyspace.name.clone(), key, ..v1::GetRequest::default() };
     let response: v1::GetResponse = execute_for_link(gateway, Request::Get(get), deadline).await?;
     Ok(response.entry.filter(|_| response.found))
 }
@@ -372,10 +342,7 @@ async fn read_key(
             timestamp: entry.revision,
             dot: None,
         });
-        return Ok(Key {
-            value,
-            ..Key::default()
-        });
+        return Ok(Key { value, ..Key::default() });
     }
     let key = key_at(keyspace.id, &position);
     let range = keyspace.route_encoded(&key).id;
@@ -388,11 +355,7 @@ async fn read_key(
         deadline,
     });
     let state = visible(keyspace, &read.await?.state, gateway.node().expiry_clock()).encode();
-    Ok(Key {
-        state,
-        value: None,
-        range: range.0,
-    })
+    Ok(Key { state, value: None, range: range.0 })
 }
 
 /// Applies a change to one key. The first added value replaces the removed ones in a single write, so
@@ -403,10 +366,8 @@ async fn apply_change(
     change: v1::LinkChange,
     deadline: Instant,
 ) -> Result<Written, GatewayError> {
-    let refused = |why: &dyn std::fmt::Display| Written {
-        dots: Vec::new(),
-        refused: why.to_string(),
-    };
+    let refused =
+        |why: &dyn std::fmt::Display| Written { dots: Vec::new(), refused: why.to_string() };
     let key = key_at(keyspace.id, &change.position);
     let replaces = match validate_change(keyspace, &key, &change) {
         Ok(replaces) => replaces,
@@ -414,15 +375,9 @@ async fn apply_change(
     };
     if !change.adds.is_empty() {
         let range = keyspace.route_encoded(&key).id;
-        gateway
-            .node()
-            .admit_data(range, change.encoded_len(), deadline)
-            .await?;
+        gateway.node().admit_data(range, change.encoded_len(), deadline).await?;
     }
-    let reservation = gateway
-        .node()
-        .throttle_write(change.encoded_len(), deadline)
-        .await;
+    let reservation = gateway.node().throttle_write(change.encoded_len(), deadline).await;
     reservation.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
     let context = Context::new(Instant::now(), deadline);
     let write = |value: Option<&v1::LinkValue>, update: Update, seen: Dots| {
@@ -434,9 +389,7 @@ async fn apply_change(
             session: SessionDots::default(),
             sent_at: None,
             is_retry: false,
-            expiry: value
-                .filter(|item| item.expiry > 0)
-                .map(|item| Timestamp(item.expiry)),
+            expiry: value.filter(|item| item.expiry > 0).map(|item| Timestamp(item.expiry)),
             timestamp: value
                 .map_or_else(|| gateway.node().clock(), |item| Timestamp(item.timestamp)),
             author: Author::NONE,
@@ -468,11 +421,7 @@ async fn apply_change(
     }
     match try_join_all(writes).await {
         Ok(done) => Ok(Written {
-            dots: done
-                .iter()
-                .take(change.adds.len())
-                .map(|item| dot_to_wire(item.dot))
-                .collect(),
+            dots: done.iter().take(change.adds.len()).map(|item| dot_to_wire(item.dot)).collect(),
             refused: String::new(),
         }),
         Err(error @ EventualError::Write(_)) => Ok(refused(&error)),
@@ -493,20 +442,15 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
             basis: None,
         })
     });
-    let cancels = change
-        .cancels
-        .iter()
-        .copied()
-        .map(dot_from_wire)
-        .map(|dot| Delta {
-            dot,
-            context: Dots::from_iter([dot]),
-            value: None,
-            timestamp: now,
-            expiry: None,
-            author: Author::NONE,
-            basis: None,
-        });
+    let cancels = change.cancels.iter().copied().map(dot_from_wire).map(|dot| Delta {
+        dot,
+        context: Dots::from_iter([dot]),
+        value: None,
+        timestamp: now,
+        expiry: None,
+        author: Author::NONE,
+        basis: None,
+    });
     let mut deltas = Vec::from_iter(adds.chain(cancels));
     if let Some(first) = deltas.first_mut() {
         first.context.union(replaces);
@@ -540,15 +484,9 @@ fn validate_change(
         return Err(GatewayError::field("adds", problem));
     }
     let assigned = change.adds.iter().filter_map(|value| value.dot);
-    let assigned: Vec<Dot> = assigned
-        .chain(change.cancels.iter().copied())
-        .map(dot_from_wire)
-        .collect();
-    let valid: Dots = assigned
-        .iter()
-        .copied()
-        .filter(|dot| dot.actor.is_link())
-        .collect();
+    let assigned: Vec<Dot> =
+        assigned.chain(change.cancels.iter().copied()).map(dot_from_wire).collect();
+    let valid: Dots = assigned.iter().copied().filter(|dot| dot.actor.is_link()).collect();
     if !assigned.is_empty() && valid.len() != count as u64 {
         let problem = "either no value has a dot, or each has a distinct dot of a link";
         return Err(GatewayError::field("adds", problem));

@@ -32,9 +32,7 @@ async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
         }),
         ..v1::CreateKeyspaceRequest::default()
     };
-    let created = gateway
-        .boxed()
-        .create_keyspace(request, Instant::now() + TIMEOUT);
+    let created = gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT);
     created.await.unwrap();
 }
 
@@ -57,10 +55,7 @@ async fn start_cluster(seed: u64) -> Cluster {
 impl LinkedClusters {
     async fn start(seed: u64, mode: &str, conflict: &str) -> LinkedClusters {
         quorate_raft::seed_thread(Some(seed));
-        let clusters = [
-            start_cluster(2 * seed).await,
-            start_cluster(2 * seed + 1).await,
-        ];
+        let clusters = [start_cluster(2 * seed).await, start_cluster(2 * seed + 1).await];
         let gateways = clusters.each_ref().map(|it| it.process(0).unwrap().gateway);
         // Neither cluster runs a link of this kind.
         let link = v1::Link {
@@ -76,24 +71,12 @@ impl LinkedClusters {
             assert!(tokio::time::timeout(TIMEOUT, raised).await.is_ok());
             create(gateway, KEYSPACE, mode, conflict).await;
             let join = |base: &_| with_link(base, &link);
-            let joined = gateway
-                .boxed()
-                .change_catalog(Instant::now() + TIMEOUT, KEYSPACE, &join);
+            let joined = gateway.boxed().change_catalog(Instant::now() + TIMEOUT, KEYSPACE, &join);
             joined.await.unwrap();
         }
-        create(
-            &gateways[0],
-            &state_keyspace_name(&link),
-            "strong",
-            "siblings",
-        )
-        .await;
+        create(&gateways[0], &state_keyspace_name(&link), "strong", "siblings").await;
         tokio::time::sleep(SETTLE_TIME).await;
-        LinkedClusters {
-            gateways,
-            link,
-            _clusters: clusters,
-        }
+        LinkedClusters { gateways, link, _clusters: clusters }
     }
 
     fn gateway(&self, side: usize) -> &Gateway {
@@ -103,9 +86,7 @@ impl LinkedClusters {
     /// Starts a worker, and drops it after `time`, as a crash would.
     async fn run_link(&self, time: Duration) {
         let sides = [0, 1].map(|side| Side::local(self.gateway(side), &self.link));
-        let mut state = LinkState::take_over(self.gateway(0), &self.link)
-            .await
-            .unwrap();
+        let mut state = LinkState::take_over(self.gateway(0), &self.link).await.unwrap();
         // A worker may also fail, for example during a split.
         let _ = tokio::time::timeout(time, bidirectional::replicate(&sides, &mut state)).await;
     }
@@ -147,9 +128,7 @@ impl LinkedClusters {
         let update = v1::UpdateRequest {
             keyspace: KEYSPACE.to_owned(),
             key: key.to_owned().into(),
-            change: Some(v1::Change {
-                change: Some(v1::change::Change::Increment(1)),
-            }),
+            change: Some(v1::Change { change: Some(v1::change::Change::Increment(1)) }),
             ..v1::UpdateRequest::default()
         };
         let _: v1::UpdateResponse = self.execute(side, Request::Update(update)).await;
@@ -158,19 +137,13 @@ impl LinkedClusters {
     /// Splits the keyspace at a key, and merges it again.
     async fn split_and_merge(&self, side: usize, key: &'static str) {
         let (gateway, deadline) = (self.gateway(side).boxed(), Instant::now() + TIMEOUT);
-        let split = v1::SplitRangeRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: key.into(),
-        };
+        let split = v1::SplitRangeRequest { keyspace: KEYSPACE.to_owned(), key: key.into() };
         while !gateway.split_range(&split, deadline).await.unwrap().done {
             assert!(Instant::now() < deadline, "the split did not finish");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         tokio::time::sleep(SETTLE_TIME).await;
-        let merge = v1::MergeRangeRequest {
-            keyspace: KEYSPACE.to_owned(),
-            key: key.into(),
-        };
+        let merge = v1::MergeRangeRequest { keyspace: KEYSPACE.to_owned(), key: key.into() };
         while !gateway.merge_range(&merge, deadline).await.unwrap().done {
             assert!(Instant::now() < deadline, "the merge did not finish");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -183,14 +156,7 @@ fn check_deletes_after_crashes(mode: &str) {
     seeded_runtime(1).block_on(async {
         let world = LinkedClusters::start(1, mode, "siblings").await;
         // For each key: the side that writes it, and the side that deletes it if it can see it.
-        let roles = [
-            (0, Some(0)),
-            (0, Some(1)),
-            (0, None),
-            (1, Some(0)),
-            (1, Some(1)),
-            (1, None),
-        ];
+        let roles = [(0, Some(0)), (0, Some(1)), (0, None), (1, Some(0)), (1, Some(1)), (1, None)];
         let mut rounds_after_arrival = 0;
         for millis in (0..).step_by(2) {
             let keys = [0, 1, 2, 3, 4, 5].map(|at| format!("{millis}/{at}"));
@@ -257,11 +223,7 @@ fn counters_converge_through_crashes_splits_and_merges() {
             world.run_link(3 * SETTLE_TIME).await;
             for side in [0, 1] {
                 for (key, total) in keys.iter().zip(totals) {
-                    let value = world
-                        .get(side, key)
-                        .await
-                        .typed
-                        .and_then(|typed| typed.value);
+                    let value = world.get(side, key).await.typed.and_then(|typed| typed.value);
                     let expected = Some(v1::typed_value::Value::Counter(total));
                     assert_eq!(value, expected, "seed {seed}, side {side}, key {key}");
                 }

@@ -45,10 +45,7 @@ struct Search {
 pub(super) struct Discovery(BTreeMap<RangeId, Search>);
 
 pub(super) fn led_group(gateway: &Gateway, range: RangeId) -> Option<Arc<Group>> {
-    gateway
-        .node()
-        .group(range)
-        .filter(|group| group.is_leader() && !group.has_ended())
+    gateway.node().group(range).filter(|group| group.is_leader() && !group.has_ended())
 }
 
 impl Discovery {
@@ -76,10 +73,7 @@ impl Discovery {
                 let mut search = previous
                     .remove(&range.id)
                     .filter(|search| search.cursor.is_some() || search.version == version)
-                    .unwrap_or_else(|| Search {
-                        version,
-                        cursor: Some(root.clone()),
-                    });
+                    .unwrap_or_else(|| Search { version, cursor: Some(root.clone()) });
                 if let Some(cursor) = search.cursor.clone() {
                     let root = root.clone();
                     let page =

@@ -40,11 +40,7 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn new(gateway: Gateway, staged: StagedPrefix) -> Host {
-        Host {
-            handler: native_services(&gateway).into_handler(),
-            gateway,
-            staged,
-        }
+        Host { handler: native_services(&gateway).into_handler(), gateway, staged }
     }
 
     pub(super) fn connect(&self, principal: Principal) -> Result<Client, ClientError> {
@@ -83,9 +79,8 @@ impl DriverHost for Host {
                 }
             }
             let catalog = self.gateway.node().catalog();
-            let keyspace = catalog
-                .keyspace(name)
-                .filter(|_| catalog.cluster_version() >= ONE_COPY_VERSION)?;
+            let keyspace =
+                catalog.keyspace(name).filter(|_| catalog.cluster_version() >= ONE_COPY_VERSION)?;
             let group = self.gateway.node().group(self.staged.range)?;
             let exceeded = self.gateway.strong().exceeded_quota(
                 keyspace,
@@ -104,21 +99,12 @@ impl DriverHost for Host {
     }
 
     fn on_end(&self, rollout: &Rollout) {
-        let StagedPrefix {
-            keyspace, prefix, ..
-        } = &self.staged;
+        let StagedPrefix { keyspace, prefix, .. } = &self.staged;
         if rollout.state == RolloutState::Completed {
             return count("completed", 1);
         }
         tracing::warn!(%keyspace, %prefix, id = rollout.id, reason = ?rollout.reason, "rolled back a rollout");
-        count(
-            if rollout.is_aborted() {
-                "aborted"
-            } else {
-                "rolled_back"
-            },
-            1,
-        );
+        count(if rollout.is_aborted() { "aborted" } else { "rolled_back" }, 1);
     }
 }
 
@@ -133,10 +119,6 @@ impl InProcess for LocalServices {
     fn call(&self, mut call: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         call.extensions_mut().insert(self.principal.clone());
         let response = self.handler.clone().call(call);
-        Box::pin(async move {
-            response
-                .await
-                .unwrap_or_else(|never: Infallible| match never {})
-        })
+        Box::pin(async move { response.await.unwrap_or_else(|never: Infallible| match never {}) })
     }
 }

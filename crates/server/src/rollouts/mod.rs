@@ -33,10 +33,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         host::count(outcome, 0);
     }
     let (mut tasks, mut drivers) = (JoinSet::new(), BTreeMap::<StagedPrefix, AbortHandle>::new());
-    while tokio::time::timeout(DISCOVERY_INTERVAL, stop.wait_for(|stop| *stop))
-        .await
-        .is_err()
-    {
+    while tokio::time::timeout(DISCOVERY_INTERVAL, stop.wait_for(|stop| *stop)).await.is_err() {
         let Some(gateway) = gateway.upgrade() else {
             return;
         };
@@ -52,10 +49,7 @@ pub(crate) async fn run(gateway: WeakGateway) {
         pending.retain(|staged| {
             let must_wait = drivers.len() >= DRIVERS_MAX || drivers.contains_key(staged);
             if !must_wait {
-                drivers.insert(
-                    staged.clone(),
-                    tasks.spawn(drive(gateway.clone(), staged.clone())),
-                );
+                drivers.insert(staged.clone(), tasks.spawn(drive(gateway.clone(), staged.clone())));
             }
             must_wait
         });
@@ -65,24 +59,14 @@ pub(crate) async fn run(gateway: WeakGateway) {
 /// Drives one prefix until its staged keys are deleted, or this node no longer leads their range.
 /// Returns a prefix that must be queued again: a mirror, which would otherwise keep its source waiting.
 async fn drive(gateway: Gateway, staged: StagedPrefix) -> Option<StagedPrefix> {
-    let StagedPrefix {
-        keyspace,
-        prefix,
-        range,
-    } = staged.clone();
+    let StagedPrefix { keyspace, prefix, range } = staged.clone();
     let host = Host::new(gateway.clone(), staged.clone());
-    let config = host
-        .connect(Principal::PROCESS)
-        .ok()?
-        .config(prefix.as_str())
-        .ok()?;
+    let config = host.connect(Principal::PROCESS).ok()?.config(prefix.as_str()).ok()?;
     let mut driver = RolloutDriver::new(config, Box::new(host));
     let mut was_failing = false;
     while discovery::led_group(&gateway, range).is_some() {
         let catalog = gateway.node().catalog();
-        let link = catalog
-            .keyspace(&keyspace)
-            .and_then(|view| view.link.as_ref());
+        let link = catalog.keyspace(&keyspace).and_then(|view| view.link.as_ref());
         let veto = match link.map(|link| link.kind()) {
             None => None,
             // The source cluster drives it, until this copy is promoted.
@@ -102,12 +86,7 @@ async fn drive(gateway: Gateway, staged: StagedPrefix) -> Option<StagedPrefix> {
             Ok(DriverState::Busy) | Err(_) => {}
         }
         was_failing = result.is_err();
-        tokio::time::sleep(if was_failing {
-            RETRY_DELAY
-        } else {
-            TICK_INTERVAL
-        })
-        .await;
+        tokio::time::sleep(if was_failing { RETRY_DELAY } else { TICK_INTERVAL }).await;
     }
     None
 }

@@ -13,14 +13,8 @@ use crate::address::{HostPort, is_outside_loopback};
 use crate::file_limit::FileBudget;
 
 /// Even if all these clients watch, a quarter of the node's watches remains for the other ports.
-const HTTP_LIMITS: ConnectionLimits = ConnectionLimits {
-    clients: 12_288,
-    reserved: 256,
-};
-const METRICS_LIMITS: ConnectionLimits = ConnectionLimits {
-    clients: 52,
-    reserved: 12,
-};
+const HTTP_LIMITS: ConnectionLimits = ConnectionLimits { clients: 12_288, reserved: 256 };
+const METRICS_LIMITS: ConnectionLimits = ConnectionLimits { clients: 52, reserved: 12 };
 /// Connections that may wait to be accepted, as when all clients of a failed node arrive at once.
 const BACKLOG: u32 = 4096;
 
@@ -61,9 +55,7 @@ impl Listeners {
                     wanted.clients
                 );
             }
-            let tls = credentials
-                .zip(tls)
-                .map(|(it, port)| Acceptor::new(it.clone(), port));
+            let tls = credentials.zip(tls).map(|(it, port)| Acceptor::new(it.clone(), port));
             Listener::new(tcp, tls, limits)
         };
         // In ascending order of the limits, as the budget requires.
@@ -79,17 +71,11 @@ impl Listeners {
 /// Binds the first available address that `address` resolves to. The loopback check applies to the resolved
 /// addresses.
 pub async fn listen(address: &HostPort, may_be_exposed: bool) -> Result<TcpListener, ServerError> {
-    let failed = |source| ServerError::Listen {
-        address: address.clone(),
-        source,
-    };
+    let failed = |source| ServerError::Listen { address: address.clone(), source };
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for resolved in address.resolve().await.map_err(failed)? {
         if is_outside_loopback(resolved.ip()) && !may_be_exposed {
-            return Err(ServerError::Exposed {
-                address: address.clone(),
-                resolved: resolved.ip(),
-            });
+            return Err(ServerError::Exposed { address: address.clone(), resolved: resolved.ip() });
         }
         match bind(resolved) {
             Ok(listener) => return Ok(listener),

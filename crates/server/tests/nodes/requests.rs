@@ -101,9 +101,7 @@ pub trait Leveled: Sized {
 
     /// Allows a response that does not meet the session's guarantees.
     fn best_available(mut self, is_allowed: bool) -> Self {
-        self.consistency_mut()
-            .get_or_insert_default()
-            .best_available = is_allowed;
+        self.consistency_mut().get_or_insert_default().best_available = is_allowed;
         self
     }
 
@@ -160,10 +158,9 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
         let (level, staleness_max_ms) = match name.split_once(':') {
             Some(("eventual", _)) => (v1::Level::Eventual, 0),
             Some((_, age)) => (v1::Level::Bounded, age.parse().unwrap()),
-            None => (
-                v1::Level::from_str_name(&format!("LEVEL_{}", name.to_uppercase())).unwrap(),
-                0,
-            ),
+            None => {
+                (v1::Level::from_str_name(&format!("LEVEL_{}", name.to_uppercase())).unwrap(), 0)
+            }
         };
         let budget_ms = budget.parse().unwrap();
         v1::Rung {
@@ -184,12 +181,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
 }
 
 pub fn request_id(client: u64, sequence: u64, first_tried: Timestamp) -> v1::RequestId {
-    v1::RequestId {
-        client,
-        sequence,
-        first_tried: first_tried.0,
-        retry_age_us: None,
-    }
+    v1::RequestId { client, sequence, first_tried: first_tried.0, retry_age_us: None }
 }
 
 fn bytes(text: &str) -> Bytes {
@@ -209,11 +201,7 @@ pub fn sorted_values(got: &v1::GetResponse) -> Vec<String> {
 }
 
 pub fn get(keyspace: &str, key: &str) -> v1::GetRequest {
-    v1::GetRequest {
-        keyspace: keyspace.to_owned(),
-        key: bytes(key),
-        ..Default::default()
-    }
+    v1::GetRequest { keyspace: keyspace.to_owned(), key: bytes(key), ..Default::default() }
 }
 
 pub fn put(keyspace: &str, key: &str, value: &str) -> v1::PutRequest {
@@ -226,11 +214,7 @@ pub fn put(keyspace: &str, key: &str, value: &str) -> v1::PutRequest {
 }
 
 pub fn delete(keyspace: &str, key: &str) -> v1::DeleteRequest {
-    v1::DeleteRequest {
-        keyspace: keyspace.to_owned(),
-        key: bytes(key),
-        ..Default::default()
-    }
+    v1::DeleteRequest { keyspace: keyspace.to_owned(), key: bytes(key), ..Default::default() }
 }
 
 pub fn update(keyspace: &str, key: &str, update: Update) -> v1::UpdateRequest {
@@ -262,66 +246,37 @@ pub fn expect(state: v1::expect::State) -> Option<v1::Expect> {
 }
 
 pub fn scan(keyspace: &str, prefix: &str) -> v1::ScanRequest {
-    v1::ScanRequest {
-        keyspace: keyspace.to_owned(),
-        prefix: bytes(prefix),
-        ..Default::default()
-    }
+    v1::ScanRequest { keyspace: keyspace.to_owned(), prefix: bytes(prefix), ..Default::default() }
 }
 
 pub fn history(keyspace: &str, key: &str) -> v1::HistoryRequest {
-    v1::HistoryRequest {
-        keyspace: keyspace.to_owned(),
-        key: bytes(key),
-        ..Default::default()
-    }
+    v1::HistoryRequest { keyspace: keyspace.to_owned(), key: bytes(key), ..Default::default() }
 }
 
 pub fn batch(keyspace: &str, operations: Vec<v1::Operation>) -> v1::BatchRequest {
-    v1::BatchRequest {
-        keyspace: keyspace.to_owned(),
-        operations,
-        ..Default::default()
-    }
+    v1::BatchRequest { keyspace: keyspace.to_owned(), operations, ..Default::default() }
 }
 
 /// A transaction without conditions.
 pub fn txn(keyspace: &str, then: Vec<v1::Operation>) -> v1::TxnRequest {
-    v1::TxnRequest {
-        keyspace: keyspace.to_owned(),
-        then,
-        ..Default::default()
-    }
+    v1::TxnRequest { keyspace: keyspace.to_owned(), then, ..Default::default() }
 }
 
 /// With an `id` of 0, the cluster chooses the lease's ID.
 pub fn lease_grant(keyspace: &str, id: u64, ttl_ms: u64) -> v1::LeaseGrantRequest {
-    v1::LeaseGrantRequest {
-        keyspace: keyspace.to_owned(),
-        id,
-        ttl_ms,
-        request_id: None,
-    }
+    v1::LeaseGrantRequest { keyspace: keyspace.to_owned(), id, ttl_ms, request_id: None }
 }
 
 pub fn lease_revoke(keyspace: &str, id: u64) -> v1::LeaseRevokeRequest {
-    v1::LeaseRevokeRequest {
-        keyspace: keyspace.to_owned(),
-        id,
-        request_id: None,
-    }
+    v1::LeaseRevokeRequest { keyspace: keyspace.to_owned(), id, request_id: None }
 }
 
 pub fn op(operation: operation::Operation) -> v1::Operation {
-    v1::Operation {
-        operation: Some(operation),
-    }
+    v1::Operation { operation: Some(operation) }
 }
 
 pub fn op_get(key: &str) -> v1::Operation {
-    op(operation::Operation::Get(operation::Get {
-        key: bytes(key),
-    }))
+    op(operation::Operation::Get(operation::Get { key: bytes(key) }))
 }
 
 pub fn op_put(key: &str, value: &str) -> v1::Operation {
@@ -351,11 +306,7 @@ pub fn new_keyspace(name: &str, options: v1::KeyspaceOptions) -> v1::CreateKeysp
 }
 
 pub fn alter_keyspace(name: &str, options: v1::KeyspaceOptions) -> v1::AlterKeyspaceRequest {
-    v1::AlterKeyspaceRequest {
-        name: name.to_owned(),
-        options: Some(options),
-        ..Default::default()
-    }
+    v1::AlterKeyspaceRequest { name: name.to_owned(), options: Some(options), ..Default::default() }
 }
 
 /// An ordered keyspace with the default conflict policy.
@@ -376,22 +327,13 @@ pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
 }
 
 pub fn strong(partitioning: &str) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        partitioning: partitioning.to_owned(),
-        ..in_mode("strong")
-    }
+    v1::KeyspaceOptions { partitioning: partitioning.to_owned(), ..in_mode("strong") }
 }
 
 pub fn hashed(buckets: u16) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        partitioning: format!("hash({buckets})"),
-        ..Default::default()
-    }
+    v1::KeyspaceOptions { partitioning: format!("hash({buckets})"), ..Default::default() }
 }
 
 pub fn replicated(replication: u32) -> v1::KeyspaceOptions {
-    v1::KeyspaceOptions {
-        replication,
-        ..Default::default()
-    }
+    v1::KeyspaceOptions { replication, ..Default::default() }
 }

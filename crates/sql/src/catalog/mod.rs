@@ -60,10 +60,7 @@ const ALWAYS_TEXT: [(&str, &str); 7] = [
 
 /// Whether the keyspace is exposed as a table. Keyspaces served by the etcd API are not.
 pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
-    keyspace
-        .options
-        .as_ref()
-        .is_none_or(|options| options.api != "etcd")
+    keyspace.options.as_ref().is_none_or(|options| options.api != "etcd")
 }
 
 /// Whether a query refers to an `UNSUPPORTED_TABLES` table (indexes, constraints and so on). Clients write such queries
@@ -74,21 +71,13 @@ pub(crate) fn uses_unsupported_table(statement: &Statement) -> bool {
 
 /// An equivalent for a driver's catalog query that cannot be translated.
 pub(crate) fn replacement(statement: &Statement) -> Option<Statement> {
-    let mentions = |names: [&str; 2]| {
-        names
-            .iter()
-            .all(|it| statement.mentions(|name| name == *it))
-    };
+    let mentions = |names: [&str; 2]| names.iter().all(|it| statement.mentions(|name| name == *it));
     if mentions(["typeinfo_tree", "pg_range"]) {
         return Some(Statement::generated(include_str!("array_types.sql")));
     }
     // JDBC lists all types, or one, in the order of a search path that it expands with array functions.
     mentions(["typinput", "array_upper"]).then(|| {
-        let filter = if statement.parameter_count() > 0 {
-            "WHERE oid = $1"
-        } else {
-            ""
-        };
+        let filter = if statement.parameter_count() > 0 { "WHERE oid = $1" } else { "" };
         Statement::generated(&format!(
             "SELECT typelem <> 0 AS is_array, typtype, typname, oid FROM pg_type {filter}"
         ))
@@ -127,10 +116,7 @@ pub(crate) fn register(
     for (name, text) in ALWAYS_TEXT {
         database.create_scalar_function(name, -1, PURE, move |_| Ok(text))?;
     }
-    let version = format!(
-        "PostgreSQL {SERVER_VERSION} (Quorate, SQLite {})",
-        rusqlite::version()
-    );
+    let version = format!("PostgreSQL {SERVER_VERSION} (Quorate, SQLite {})", rusqlite::version());
     database.create_scalar_function("version", 0, PURE, move |_| Ok(version.clone()))?;
     let uses_information_schema = names(|name| name == "information_schema");
     if !uses_information_schema && !names(|name| name.starts_with("pg_")) {
@@ -156,18 +142,12 @@ fn populate(
         let insert = "INSERT INTO pg_type (oid, typname, sql_name, typarray, typelem, typinput) \
                       VALUES (?1, ?2, ?3, ?4, 0, ''), (?4, '_' || ?2, ?3 || '[]', 0, ?1, 'pg_catalog.array_in')";
         let (scalar, array) = (kind.postgres(), kind.postgres_array());
-        database.execute(
-            insert,
-            (scalar.oid(), scalar.name(), kind.name(), array.oid()),
-        )?;
+        database.execute(insert, (scalar.oid(), scalar.name(), kind.name(), array.oid()))?;
     }
     let mut oids = HashMap::new();
     for keyspace in reader.keyspaces().iter().filter(|it| is_table(it)) {
         let (oid, name) = (OID_FIRST + i64::from(keyspace.id), keyspace.name.as_str());
-        database.execute(
-            "INSERT INTO pg_class (oid, relname) VALUES (?, ?)",
-            (oid, name),
-        )?;
+        database.execute("INSERT INTO pg_class (oid, relname) VALUES (?, ?)", (oid, name))?;
         oids.insert(name.to_owned(), oid);
         if !has_columns {
             continue;
@@ -191,9 +171,7 @@ fn register_functions(database: &Connection, oids: HashMap<String, i64>) -> rusq
     }
     database.create_scalar_function("format_type", 2, PURE, |call| {
         let oid = call.get::<u32>(0).ok();
-        let kind = Kind::ALL
-            .into_iter()
-            .find(|kind| Some(kind.postgres().oid()) == oid);
+        let kind = Kind::ALL.into_iter().find(|kind| Some(kind.postgres().oid()) == oid);
         Ok(kind.map(Kind::name))
     })?;
     database.create_scalar_function("to_regtype", 1, PURE, |call| {

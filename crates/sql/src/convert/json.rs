@@ -47,36 +47,19 @@ fn respell(json: &RawValue, depth_left: usize) -> Option<String> {
     Some(match json.as_bytes().first()? {
         b'[' => {
             let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-            format!(
-                "[{}]",
-                elements
-                    .into_iter()
-                    .map(inner)
-                    .collect::<Option<Vec<_>>>()?
-                    .join(",")
-            )
+            format!("[{}]", elements.into_iter().map(inner).collect::<Option<Vec<_>>>()?.join(","))
         }
         b'{' => {
             let members: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
             let member = |(name, json)| {
-                Some(format!(
-                    "{}:{}",
-                    serde_json::Value::String(name),
-                    inner(json)?
-                ))
+                Some(format!("{}:{}", serde_json::Value::String(name), inner(json)?))
             };
             format!(
                 "{{{}}}",
-                members
-                    .into_iter()
-                    .map(member)
-                    .collect::<Option<Vec<_>>>()?
-                    .join(",")
+                members.into_iter().map(member).collect::<Option<Vec<_>>>()?.join(",")
             )
         }
-        b'"' => serde_json::from_str::<serde_json::Value>(json)
-            .ok()?
-            .to_string(),
+        b'"' => serde_json::from_str::<serde_json::Value>(json).ok()?.to_string(),
         _ => match number::parse(json) {
             Some(Cell::Real(real)) => (real + 0.0).to_string(),
             other => other.map_or_else(|| json.to_owned(), |it| it.to_string()),

@@ -38,27 +38,20 @@ pub(crate) fn cast(cell: Cell, kind: Kind) -> Result<Cell, SqlError> {
         }
         (Kind::Numeric, Cell::Integer(integer)) if !is_exact_as_real(*integer) => return Ok(cell),
         (Kind::Real | Kind::Numeric, Cell::Integer(integer)) => Some(Cell::Real(*integer as f64)),
-        (Kind::Real, Cell::Text(text)) => text
-            .trim()
-            .parse()
-            .ok()
-            .filter(|real: &f64| !real.is_nan())
-            .map(Cell::Real),
-        (Kind::Blob, Cell::Text(text)) => Some(Cell::Bytes(
-            parse_bytea(text).unwrap_or_else(|| text.clone().into_bytes()),
-        )),
+        (Kind::Real, Cell::Text(text)) => {
+            text.trim().parse().ok().filter(|real: &f64| !real.is_nan()).map(Cell::Real)
+        }
+        (Kind::Blob, Cell::Text(text)) => {
+            Some(Cell::Bytes(parse_bytea(text).unwrap_or_else(|| text.clone().into_bytes())))
+        }
         (Kind::Uuid, Cell::Text(text)) => parse_uuid(text).map(|it| Cell::Text(format_uuid(it))),
-        (_, Cell::Text(text)) if kind.is_time() => Time::parse(text)
-            .and_then(|time| time.format(kind))
-            .map(Cell::Text),
+        (_, Cell::Text(text)) if kind.is_time() => {
+            Time::parse(text).and_then(|time| time.format(kind)).map(Cell::Text)
+        }
         _ => None,
     };
     converted.ok_or_else(|| {
-        let format = if kind.is_time() {
-            " in ISO 8601 format"
-        } else {
-            ""
-        };
+        let format = if kind.is_time() { " in ISO 8601 format" } else { "" };
         invalid(&cell, &format!("{}{format}", kind.name()))
     })
 }
@@ -73,14 +66,7 @@ pub(crate) fn parse_uuid(text: &str) -> Option<u128> {
 
 pub(crate) fn format_uuid(uuid: u128) -> String {
     let hex = format!("{uuid:032x}");
-    [
-        &hex[..8],
-        &hex[8..12],
-        &hex[12..16],
-        &hex[16..20],
-        &hex[20..],
-    ]
-    .join("-")
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
 /// Maximum number of elements in an array constant or parameter.
@@ -88,11 +74,7 @@ pub(crate) const ARRAY_MAX_ELEMENTS: usize = 100_000;
 
 /// Parses a one-dimensional Postgres array, such as `{1,NULL,"a b"}`, into texts and NULLs.
 pub(crate) fn parse_array(text: &str) -> Option<Vec<Cell>> {
-    let mut rest = text
-        .trim()
-        .strip_prefix('{')?
-        .strip_suffix('}')?
-        .trim_ascii();
+    let mut rest = text.trim().strip_prefix('{')?.strip_suffix('}')?.trim_ascii();
     let mut elements = Vec::new();
     while !rest.is_empty() && elements.len() < ARRAY_MAX_ELEMENTS {
         if !elements.is_empty() {

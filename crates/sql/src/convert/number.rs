@@ -102,12 +102,8 @@ pub(crate) fn round(cell: Cell, scale: i32) -> Result<Cell, SqlError> {
         return Ok(number);
     }
     // Shifting the decimal text keeps 1.005 a tie, which multiplying by 100 does not.
-    let shift = |real: f64, by: i32| {
-        format!("{real}e{by}")
-            .parse()
-            .ok()
-            .filter(|it: &f64| it.is_finite())
-    };
+    let shift =
+        |real: f64, by: i32| format!("{real}e{by}").parse().ok().filter(|it: &f64| it.is_finite());
     let rounded = as_real(&number)
         .and_then(|real| shift(shift(real, scale)?.round(), scale.saturating_neg()));
     Ok(rounded.map_or(number, |real| Cell::Real(real + 0.0)))
@@ -122,17 +118,10 @@ pub(crate) fn compare(one: &str, other: &str) -> Ordering {
         (left, right) => return (left.is_none(), one).cmp(&(right.is_none(), other)),
     };
     let magnitude = |text: &str| {
-        let digits = if is_integer(text) {
-            text.to_owned()
-        } else {
-            format!("{:.0}", nearest + 0.0)
-        };
+        let digits =
+            if is_integer(text) { text.to_owned() } else { format!("{:.0}", nearest + 0.0) };
         (digits.len(), digits)
     };
     let order = magnitude(one).cmp(&magnitude(other));
-    if nearest < 0.0 {
-        order.reverse()
-    } else {
-        order
-    }
+    if nearest < 0.0 { order.reverse() } else { order }
 }

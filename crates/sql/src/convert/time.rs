@@ -6,9 +6,8 @@ use chrono::{Datelike, NaiveDate, NaiveDateTime, NaiveTime, SubsecRound, TimeDel
 use crate::value::Kind;
 
 /// The origin of dates and timestamps in the Postgres binary format.
-pub(crate) const EPOCH: NaiveDateTime = NaiveDate::from_ymd_opt(2000, 1, 1)
-    .expect("the date exists")
-    .and_time(NaiveTime::MIN);
+pub(crate) const EPOCH: NaiveDateTime =
+    NaiveDate::from_ymd_opt(2000, 1, 1).expect("the date exists").and_time(NaiveTime::MIN);
 
 /// An ISO 8601 date with an optional time and UTC offset.
 pub(crate) struct Time {

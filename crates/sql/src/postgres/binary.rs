@@ -17,11 +17,7 @@ const WEIGHT_MAX: u16 = 80;
 pub(super) fn to_text(bytes: &[u8], type_name: &str) -> Option<String> {
     let time = |since: TimeDelta| {
         let local = EPOCH.checked_add_signed(since)?;
-        Time {
-            local,
-            offset: None,
-        }
-        .format(kind_of_type(type_name)?)
+        Time { local, offset: None }.format(kind_of_type(type_name)?)
     };
     Some(match type_name {
         "bool" => (u8::from_be_bytes(bytes.try_into().ok()?) != 0).to_string(),
@@ -34,12 +30,10 @@ pub(super) fn to_text(bytes: &[u8], type_name: &str) -> Option<String> {
         "numeric" => numeric_to_text(bytes)?,
         "bytea" => Cell::Bytes(bytes.to_vec()).to_string(),
         "uuid" => format_uuid(u128::from_be_bytes(bytes.try_into().ok()?)),
-        "date" => time(TimeDelta::try_days(
-            i32::from_be_bytes(bytes.try_into().ok()?).into(),
-        )?)?,
-        "timestamp" | "timestamptz" => time(TimeDelta::microseconds(i64::from_be_bytes(
-            bytes.try_into().ok()?,
-        )))?,
+        "date" => time(TimeDelta::try_days(i32::from_be_bytes(bytes.try_into().ok()?).into())?)?,
+        "timestamp" | "timestamptz" => {
+            time(TimeDelta::microseconds(i64::from_be_bytes(bytes.try_into().ok()?)))?
+        }
         "jsonb" => to_text(bytes.strip_prefix(&[1])?, "json")?,
         "text" | "varchar" | "bpchar" | "name" | "json" => str::from_utf8(bytes).ok()?.to_owned(),
         _ => array_to_text(bytes, type_name.strip_prefix('_')?)?,
@@ -59,11 +53,7 @@ fn numeric_to_text(mut bytes: &[u8]) -> Option<String> {
     let (count, weight) = (i32::from(count), i32::from(weight));
     for at in weight.min(0)..count.max(weight + 1) {
         let digit = usize::try_from(at).ok().and_then(|at| digits.get(at));
-        text += &format!(
-            "{}{:04}",
-            if at == weight + 1 { "." } else { "" },
-            digit.unwrap_or(&0)
-        );
+        text += &format!("{}{:04}", if at == weight + 1 { "." } else { "" }, digit.unwrap_or(&0));
     }
     Some(text)
 }
@@ -84,10 +74,7 @@ fn array_to_text(mut bytes: &[u8], element_type: &str) -> Option<String> {
             continue;
         };
         let text = to_text(bytes.split_off(..length)?, element_type)?;
-        elements.push(format!(
-            "\"{}\"",
-            text.replace('\\', "\\\\").replace('"', "\\\"")
-        ));
+        elements.push(format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")));
     }
     Some(format!("{{{}}}", elements.join(",")))
 }
@@ -97,32 +84,17 @@ pub(super) fn from_text(text: &str, kind: Kind) -> Option<Vec<u8>> {
     let since_epoch = || Some(Time::parse(text)?.local - EPOCH);
     Some(match kind {
         Kind::Uuid => parse_uuid(text)?.to_be_bytes().into(),
-        Kind::Date => i32::try_from(since_epoch()?.num_days())
-            .ok()?
-            .to_be_bytes()
-            .into(),
+        Kind::Date => i32::try_from(since_epoch()?.num_days()).ok()?.to_be_bytes().into(),
         Kind::Timestamp | Kind::TimestampTz => {
             since_epoch()?.num_microseconds()?.to_be_bytes().into()
         }
         Kind::Numeric => {
             let groups = text.trim_start_matches('-').as_bytes().rchunks(4).rev();
             let count = i16::try_from(groups.len()).ok()?;
-            let header = [
-                count,
-                count - 1,
-                if text.starts_with('-') { NEGATIVE } else { 0 },
-                0,
-            ];
-            let digits = groups.map(|group| {
-                group
-                    .iter()
-                    .fold(0, |sum, digit| sum * 10 + i16::from(digit - b'0'))
-            });
-            header
-                .into_iter()
-                .chain(digits)
-                .flat_map(i16::to_be_bytes)
-                .collect()
+            let header = [count, count - 1, if text.starts_with('-') { NEGATIVE } else { 0 }, 0];
+            let digits = groups
+                .map(|group| group.iter().fold(0, |sum, digit| sum * 10 + i16::from(digit - b'0')));
+            header.into_iter().chain(digits).flat_map(i16::to_be_bytes).collect()
         }
         _ => text.into(),
     })

@@ -32,11 +32,8 @@ pub(super) fn encode(
     let mut data = BytesMut::new();
     for (index, (cell, column)) in row.iter().zip(columns).enumerate() {
         if !column.kind.can_represent(cell) {
-            let feature = format!(
-                "a type other than {} in column `{}`",
-                column.kind.name(),
-                column.name
-            );
+            let feature =
+                format!("a type other than {} in column `{}`", column.kind.name(), column.name);
             let hint = "the values have mixed types: cast the column, as in ::text or ::float8";
             return Err(SqlError::unsupported(feature, hint));
         }
@@ -57,9 +54,7 @@ pub(super) fn encode(
             (Kind::Blob, Cell::Bytes(bytes), true) => put(bytes)?,
             // Clients written in C would truncate the text at the NUL byte.
             (_, Cell::Text(text), _) if text.contains('\0') => {
-                put(Cell::Bytes(text.clone().into_bytes())
-                    .to_string()
-                    .as_bytes())?;
+                put(Cell::Bytes(text.clone().into_bytes()).to_string().as_bytes())?;
             }
             (kind, Cell::Text(text), true) if kind != Kind::Text => {
                 put(&binary::from_text(text, kind).ok_or_else(|| invalid(cell, kind.name()))?)?
@@ -68,10 +63,7 @@ pub(super) fn encode(
             _ => put(cell.to_string().as_bytes())?,
         }
     }
-    Ok(DataRow::new(
-        data,
-        i16::try_from(row.len()).expect("SQLite allows 2,000 columns"),
-    ))
+    Ok(DataRow::new(data, i16::try_from(row.len()).expect("SQLite allows 2,000 columns")))
 }
 
 /// Converts a parameter to the text format. Returns `None` if it is invalid for its type, or if the type's
@@ -107,10 +99,7 @@ mod tests {
             for format in [Format::UnifiedText, Format::UnifiedBinary] {
                 let row = encoded(kind, &cell, &format).unwrap();
                 let read = decode(&row.data[4..], &kind.postgres(), is_binary(&format, 0));
-                assert_eq!(
-                    crate::convert::cast(Cell::Text(read.unwrap()), kind).unwrap(),
-                    cell
-                );
+                assert_eq!(crate::convert::cast(Cell::Text(read.unwrap()), kind).unwrap(), cell);
             }
         }
     }

@@ -81,10 +81,6 @@ pub async fn serve(listener: TcpListener, session: Session, password: Option<Str
             session: Mutex::new(session.fork()),
             portals: Mutex::default(),
         };
-        open.spawn(pgwire::tokio::process_socket(
-            socket,
-            None,
-            Handlers(Arc::new(connection)),
-        ));
+        open.spawn(pgwire::tokio::process_socket(socket, None, Handlers(Arc::new(connection))));
     }
 }

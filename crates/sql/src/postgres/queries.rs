@@ -72,8 +72,7 @@ struct PendingResult {
 impl Portals {
     /// Cancels the queries of closed portals.
     fn remove_closed(&mut self) {
-        self.0
-            .retain(|_, started| started.portal.strong_count() > 0);
+        self.0.retain(|_, started| started.portal.strong_count() > 0);
     }
 
     fn begin(
@@ -81,21 +80,12 @@ impl Portals {
         portal: &Portal<Arc<Prepared>>,
         result: PendingResult,
     ) -> Result<(), SqlError> {
-        if self
-            .0
-            .values()
-            .filter(|started| started.result.is_some())
-            .count()
-            >= RESULTS_MAX
-        {
+        if self.0.values().filter(|started| started.result.is_some()).count() >= RESULTS_MAX {
             return Err(SqlError::Invalid(format!(
                 "too many open results; the limit is {RESULTS_MAX}"
             )));
         }
-        let started = StartedPortal {
-            portal: Arc::downgrade(&portal.state),
-            result: Some(result),
-        };
+        let started = StartedPortal { portal: Arc::downgrade(&portal.state), result: Some(result) };
         self.0.insert(portal.name.clone(), started);
         Ok(())
     }
@@ -103,11 +93,7 @@ impl Portals {
 
 impl PendingResult {
     fn new(rows: Rows) -> Self {
-        Self {
-            columns: rows.columns().to_vec(),
-            rows,
-            batch: VecDeque::new(),
-        }
+        Self { columns: rows.columns().to_vec(), rows, batch: VecDeque::new() }
     }
 }
 
@@ -134,13 +120,9 @@ impl Connection {
                 client.feed(Message::CommandComplete(tag.into())).await?;
                 return Ok(true);
             };
-            client
-                .feed(Message::DataRow(encode(&row, &result.columns, format)?))
-                .await?;
+            client.feed(Message::DataRow(encode(&row, &result.columns, format)?)).await?;
         }
-        client
-            .feed(Message::PortalSuspended(PortalSuspended::new()))
-            .await?;
+        client.feed(Message::PortalSuspended(PortalSuspended::new())).await?;
         Ok(false)
     }
 
@@ -159,9 +141,7 @@ impl Connection {
             }
             _ => {}
         }
-        Ok(client
-            .feed(Message::CommandComplete(Tag::new(tag).into()))
-            .await?)
+        Ok(client.feed(Message::CommandComplete(Tag::new(tag).into())).await?)
     }
 }
 
@@ -187,9 +167,7 @@ async fn cancellable<T>(
 
 fn statements(text: &str) -> Result<Vec<Statement>, SqlError> {
     if text.len() > TEXT_MAX_BYTES {
-        return Err(SqlError::Invalid(
-            "a message may contain at most 4 MiB of SQL".to_owned(),
-        ));
+        return Err(SqlError::Invalid("a message may contain at most 4 MiB of SQL".to_owned()));
     }
     Statement::parse(text)
 }
@@ -197,28 +175,19 @@ fn statements(text: &str) -> Result<Vec<Statement>, SqlError> {
 fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
     let field = |(index, column): (usize, &Column)| {
         let format = FieldFormat::from(i16::from(is_binary(format, index)));
-        FieldInfo::new(
-            column.name.clone(),
-            None,
-            None,
-            column.kind.postgres(),
-            format,
-        )
+        FieldInfo::new(column.name.clone(), None, None, column.kind.postgres(), format)
     };
     columns.iter().enumerate().map(field).collect()
 }
 
 /// A statement's parameters with their declared types, all NULL.
 fn unbound(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Parameter> {
-    let declared = stored.parameter_types.iter().map(|it| Parameter {
-        text: None,
-        declared: it.clone().filter(|it| *it != Type::UNKNOWN),
-    });
+    let declared = stored
+        .parameter_types
+        .iter()
+        .map(|it| Parameter { text: None, declared: it.clone().filter(|it| *it != Type::UNKNOWN) });
     let mut all: Vec<Parameter> = declared.collect();
-    all.resize(
-        all.len().max(stored.statement.statement.parameter_count()),
-        Parameter::default(),
-    );
+    all.resize(all.len().max(stored.statement.statement.parameter_count()), Parameter::default());
     all
 }
 
@@ -230,30 +199,19 @@ impl Connection {
     ) -> Result<Vec<Column>, SqlError> {
         let (statement, parameters) = (&stored.statement.statement, unbound(stored));
         let (command, session) = (statement.command()?, self.session.lock().await);
-        let rows = session
-            .rows(statement, &command, &parameters, QueryOutput::Columns)
-            .await?;
-        let types = parameters
-            .into_iter()
-            .enumerate()
-            .map(|(index, parameter)| {
-                let inferred = || rows.as_ref()?.parameters.get(index)?.clone();
-                parameter.declared.or_else(inferred).unwrap_or(Type::TEXT)
-            });
-        stored
-            .statement
-            .parameter_types
-            .lock()
-            .get_or_insert(types.collect());
+        let rows = session.rows(statement, &command, &parameters, QueryOutput::Columns).await?;
+        let types = parameters.into_iter().enumerate().map(|(index, parameter)| {
+            let inferred = || rows.as_ref()?.parameters.get(index)?.clone();
+            parameter.declared.or_else(inferred).unwrap_or(Type::TEXT)
+        });
+        stored.statement.parameter_types.lock().get_or_insert(types.collect());
         Ok(rows.map(|rows| rows.columns().to_vec()).unwrap_or_default())
     }
 
     /// Decodes a portal's parameters.
     async fn parameters(&self, portal: &Portal<Arc<Prepared>>) -> Result<Vec<Parameter>, SqlError> {
-        let (mut all, types) = (
-            unbound(&portal.statement),
-            &portal.statement.statement.parameter_types,
-        );
+        let (mut all, types) =
+            (unbound(&portal.statement), &portal.statement.statement.parameter_types);
         all.truncate(portal.parameters.len());
         for (index, (parameter, bytes)) in all.iter_mut().zip(&portal.parameters).enumerate() {
             let Some(bytes) = bytes else { continue };
@@ -262,11 +220,7 @@ impl Connection {
                 self.describe(&portal.statement).await?;
             }
             let inferred = || types.lock().as_ref()?.get(index).cloned();
-            let pg_type = parameter
-                .declared
-                .clone()
-                .or_else(inferred)
-                .unwrap_or(Type::TEXT);
+            let pg_type = parameter.declared.clone().or_else(inferred).unwrap_or(Type::TEXT);
             let invalid =
                 || SqlError::Data(format!("cannot read parameter ${} as {pg_type}", index + 1));
             parameter.text = Some(decode(bytes, &pg_type, is_binary).ok_or_else(invalid)?);
@@ -286,11 +240,7 @@ impl SimpleQueryHandler for Connection {
     {
         self.portals.lock().await.remove_closed();
         let handle = cancel_handle(client);
-        cancellable(
-            handle,
-            SimpleQueryHandler::do_query(self, client, &query.query),
-        )
-        .await?;
+        cancellable(handle, SimpleQueryHandler::do_query(self, client, &query.query)).await?;
         let status = client.transaction_status();
         send_ready_for_query(client, status).await
     }
@@ -305,9 +255,7 @@ impl SimpleQueryHandler for Connection {
     {
         let statements = statements(text)?;
         if statements.is_empty() {
-            client
-                .feed(Message::EmptyQueryResponse(EmptyQueryResponse::new()))
-                .await?;
+            client.feed(Message::EmptyQueryResponse(EmptyQueryResponse::new())).await?;
         }
         for statement in &statements {
             let outcome = self.session.lock().await.execute(statement, &[]).await?;
@@ -318,8 +266,7 @@ impl SimpleQueryHandler for Connection {
                     let fields = RowDescription::new(fields.iter().map(Into::into).collect());
                     client.feed(Message::RowDescription(fields)).await?;
                     let result = &mut PendingResult::new(rows);
-                    self.send(client, result, &Format::UnifiedText, usize::MAX)
-                        .await?;
+                    self.send(client, result, &Format::UnifiedText, usize::MAX).await?;
                 }
             }
         }
@@ -349,11 +296,7 @@ impl QueryParser for Preparer {
         }
         let described = Mutex::default();
         Ok(all.pop().map(|statement| {
-            Arc::new(Prepared {
-                statement,
-                described,
-                parameter_types: Mutex::default(),
-            })
+            Arc::new(Prepared { statement, described, parameter_types: Mutex::default() })
         }))
     }
 
@@ -390,12 +333,7 @@ impl ExtendedQueryHandler for Connection {
         C: ClientInfo + Unpin + Send + Sync,
     {
         let columns = self.describe(stored).await?;
-        let types = stored
-            .statement
-            .parameter_types
-            .lock()
-            .clone()
-            .unwrap_or_default();
+        let types = stored.statement.parameter_types.lock().clone().unwrap_or_default();
         let fields = fields(&columns, &Format::UnifiedText);
         *stored.statement.described.lock() = Some(columns);
         Ok(DescribeStatementResponse::new(types, fields))
@@ -417,9 +355,7 @@ impl ExtendedQueryHandler for Connection {
             let (statement, parameters) = (&prepared.statement, self.parameters(portal).await?);
             let (command, session) = (statement.command()?, self.session.lock().await);
             let rows = async {
-                Ok(session
-                    .rows(statement, &command, &parameters, QueryOutput::Rows)
-                    .await?)
+                Ok(session.rows(statement, &command, &parameters, QueryOutput::Rows).await?)
             };
             if let Some(rows) = cancellable(cancel_handle(client), rows).await? {
                 *prepared.described.lock() = Some(rows.columns().to_vec());
@@ -427,10 +363,7 @@ impl ExtendedQueryHandler for Connection {
             }
         }
         let columns = prepared.described.lock().clone().unwrap_or_default();
-        Ok(DescribePortalResponse::new(fields(
-            &columns,
-            &portal.result_column_format,
-        )))
+        Ok(DescribePortalResponse::new(fields(&columns, &portal.result_column_format)))
     }
 
     async fn on_execute<C>(&self, client: &mut C, message: Execute) -> PgWireResult<()>
@@ -450,9 +383,7 @@ impl ExtendedQueryHandler for Connection {
             }
             None => return Err(PgWireError::PortalNotFound(name.to_owned())),
         };
-        let rows_max = usize::try_from(message.max_rows)
-            .ok()
-            .filter(|rows| *rows > 0);
+        let rows_max = usize::try_from(message.max_rows).ok().filter(|rows| *rows > 0);
         let handle = cancel_handle(client);
         let work =
             ExtendedQueryHandler::do_query(self, client, &portal, rows_max.unwrap_or(usize::MAX));
@@ -482,12 +413,8 @@ impl ExtendedQueryHandler for Connection {
         if !portals.0.contains_key(&portal.name) {
             let (prepared, parameters) =
                 (&portal.statement.statement, self.parameters(portal).await?);
-            let outcome = self
-                .session
-                .lock()
-                .await
-                .execute(&prepared.statement, &parameters)
-                .await?;
+            let outcome =
+                self.session.lock().await.execute(&prepared.statement, &parameters).await?;
             match outcome {
                 Outcome::Done(tag) => self.complete_command(client, tag).await?,
                 Outcome::Rows(rows) => {
@@ -498,10 +425,7 @@ impl ExtendedQueryHandler for Connection {
         if let Some(started) = portals.0.get_mut(&portal.name) {
             let exhausted = PendingResult::new(Rows::from_rows(&[], Vec::new()));
             let mut result = started.result.take().unwrap_or(exhausted);
-            if !self
-                .send(client, &mut result, &portal.result_column_format, rows_max)
-                .await?
-            {
+            if !self.send(client, &mut result, &portal.result_column_format, rows_max).await? {
                 started.result = Some(result);
             }
         }

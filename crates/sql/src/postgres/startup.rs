@@ -31,13 +31,11 @@ impl StartupHandler for Connection {
     {
         // Make every error fatal: after a non-fatal error, pgwire would accept queries.
         let done = self.start(client, message).await;
-        done.map_err(|error| {
-            if error.is_fatal() {
-                error
-            } else {
-                fatal("08P01", error.to_string())
-            }
-        })
+        done.map_err(
+            |error| {
+                if error.is_fatal() { error } else { fatal("08P01", error.to_string()) }
+            },
+        )
     }
 }
 
@@ -67,21 +65,14 @@ impl Connection {
                 }
             }
             (PgWireFrontendMessage::PasswordMessageFamily(sent), Some(password)) => {
-                let sent = sent
-                    .into_password()
-                    .map(|sent| sent.password)
-                    .unwrap_or_default();
+                let sent = sent.into_password().map(|sent| sent.password).unwrap_or_default();
                 if !bool::from(sent.as_bytes().ct_eq(password.as_bytes())) {
                     return Err(fatal("28P01", "wrong password".to_owned()));
                 }
             }
             _ => return Err(fatal("08P01", "expected a startup message".to_owned())),
         }
-        let options = client
-            .metadata()
-            .get("options")
-            .cloned()
-            .unwrap_or_default();
+        let options = client.metadata().get("options").cloned().unwrap_or_default();
         for (name, value) in settings(&options) {
             let set = self.session.lock().await.set_default(&name, &value);
             set.map_err(|error| fatal("22023", error.to_string()))?;
@@ -103,10 +94,7 @@ fn settings(options: &str) -> Vec<(String, String)> {
     let words = options.replace("\\ ", "\0");
     let words = words.split_whitespace().filter(|word| *word != "-c");
     let setting = |word: &str| {
-        let word = word
-            .strip_prefix("--")
-            .or(word.strip_prefix("-c"))
-            .unwrap_or(word);
+        let word = word.strip_prefix("--").or(word.strip_prefix("-c")).unwrap_or(word);
         let (name, value) = word.split_once('=').unwrap_or((word, ""));
         (name.to_owned(), value.replace('\0', " "))
     };
@@ -120,10 +108,7 @@ mod tests {
     #[test]
     fn options_are_read_as_postgres_reads_them() {
         let found = settings(r"-c level=a\ >\ b -cat=1 --x=");
-        let found: Vec<_> = found
-            .iter()
-            .map(|(name, value)| (&**name, &**value))
-            .collect();
+        let found: Vec<_> = found.iter().map(|(name, value)| (&**name, &**value)).collect();
         assert_eq!(found, [("level", "a > b"), ("at", "1"), ("x", "")]);
     }
 }

@@ -58,10 +58,7 @@ impl Field {
                 // JavaScript and Go write doubles below 1e21 without an exponent.
                 let is_double = |real: &f64| column == Some(Kind::Real) && real.to_string() == text;
                 Cell::Real(
-                    text.parse()
-                        .ok()
-                        .filter(is_double)
-                        .ok_or_else(|| number::too_long(&text))?,
+                    text.parse().ok().filter(is_double).ok_or_else(|| number::too_long(&text))?,
                 )
             }
             (column, _) => match json::scalar(&text) {
@@ -87,9 +84,8 @@ impl Fields {
                 let property: serde_json::Value =
                     serde_json::from_str(property).unwrap_or_default();
                 let type_name = &property["type"];
-                let types = type_name
-                    .as_array()
-                    .map_or(std::slice::from_ref(type_name), Vec::as_slice);
+                let types =
+                    type_name.as_array().map_or(std::slice::from_ref(type_name), Vec::as_slice);
                 for type_name in types {
                     self.add(&name, type_name.as_str().and_then(declared_kind), reserved);
                 }
@@ -100,9 +96,7 @@ impl Fields {
     /// Adds the fields of one sampled value.
     pub(crate) fn add_sample(&mut self, value: &[u8], reserved: &[&str]) {
         let mut seen = Vec::new();
-        if members(value, |name, json| {
-            seen.push((name.into_owned(), kind_of(json)))
-        }) {
+        if members(value, |name, json| seen.push((name.into_owned(), kind_of(json)))) {
             for (name, kind) in seen {
                 self.add(&name, kind, reserved);
             }
@@ -117,10 +111,7 @@ impl Fields {
             let columns = self.list.iter().map(|field| field.column.as_str());
             let columns = columns.chain(reserved.iter().copied());
             let mut column = name.to_owned();
-            while columns
-                .clone()
-                .any(|other| other.eq_ignore_ascii_case(&column))
-            {
+            while columns.clone().any(|other| other.eq_ignore_ascii_case(&column)) {
                 column.push('_');
             }
             // A field keeps its own name, even if another column got that name through a suffix.
@@ -130,11 +121,7 @@ impl Fields {
             self.indexes.insert(name.to_owned(), self.list.len());
             let kinds = Vec::new();
             let name = name.to_owned();
-            self.list.push(Field {
-                name,
-                column,
-                kinds,
-            });
+            self.list.push(Field { name, column, kinds });
         }
         let kinds = &mut self.list[self.indexes[name]].kinds;
         kinds.extend(kind.filter(|kind| !kinds.contains(kind)));
@@ -190,12 +177,7 @@ mod tests {
             let kind = field.kind().map_or("any", Kind::declaration);
             format!("{} {kind}", field.column)
         };
-        fields
-            .list
-            .iter()
-            .map(column)
-            .collect::<Vec<_>>()
-            .join(", ")
+        fields.list.iter().map(column).collect::<Vec<_>>().join(", ")
     }
 
     fn row(fields: &Fields, value: &str) -> Vec<Cell> {
@@ -232,13 +214,7 @@ mod tests {
         let marked = "\u{feff}\r\n{\"b\": 2, \"\\u0061\": \"x\\n\", \"b\": 3}";
         assert_eq!(row(&fields, marked), ["x\n".into(), Cell::Real(2.0)]);
         let large = r#"{"a": 1.5, "b": 9007199254740993}"#;
-        assert_eq!(
-            row(&fields, large),
-            [Cell::Real(1.5), Cell::Integer(9_007_199_254_740_993)]
-        );
-        assert_eq!(
-            row(&fields, r#"{"a": 1} trailing"#),
-            [Cell::Null, Cell::Null]
-        );
+        assert_eq!(row(&fields, large), [Cell::Real(1.5), Cell::Integer(9_007_199_254_740_993)]);
+        assert_eq!(row(&fields, r#"{"a": 1} trailing"#), [Cell::Null, Cell::Null]);
     }
 }

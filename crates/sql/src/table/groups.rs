@@ -53,28 +53,14 @@ impl Groups {
                 Operand::Field(column) => schema.replica_expression(column)?,
                 Operand::KeyPart(expression) => (expression.clone(), None),
             };
-            let is_lossy = expression
-                .to_string()
-                .to_lowercase()
-                .starts_with("split_part");
-            Some(ReplicaExpression {
-                expression,
-                kind,
-                is_lossy,
-            })
+            let is_lossy = expression.to_string().to_lowercase().starts_with("split_part");
+            Some(ReplicaExpression { expression, kind, is_lossy })
         };
-        let summarize = grouping
-            .summarize
-            .iter()
-            .map(|(operand, _)| computed(operand));
+        let summarize = grouping.summarize.iter().map(|(operand, _)| computed(operand));
         let fits = grouping.group_by.len() + grouping.summarize.len() <= AGGREGATE_EXPRESSIONS_MAX;
         fits.then_some(Groups {
             keyspace: keyspace.to_owned(),
-            group_by: grouping
-                .group_by
-                .iter()
-                .map(computed)
-                .collect::<Option<_>>()?,
+            group_by: grouping.group_by.iter().map(computed).collect::<Option<_>>()?,
             summarize: summarize.collect::<Option<_>>()?,
             grouping,
             reader: Arc::clone(reader),
@@ -84,22 +70,14 @@ impl Groups {
     /// Creates the virtual table and returns the SQL of the query that reads it.
     pub(crate) fn register(self: &Arc<Self>, database: &Connection) -> Result<String, SqlError> {
         const MODULE: Module<Table> = Module::eponymous_only_module();
-        database.create_module(
-            GROUPS_TABLE,
-            &MODULE,
-            Some(AssertUnwindSafe(Arc::clone(self))),
-        )?;
+        database.create_module(GROUPS_TABLE, &MODULE, Some(AssertUnwindSafe(Arc::clone(self))))?;
         Ok(self.grouping.final_query.text())
     }
 
     fn declaration(&self) -> String {
         let mut columns = vec![quote_name(KEYS_COLUMN)];
-        for (index, (operand, computed)) in self
-            .grouping
-            .group_by
-            .iter()
-            .zip(&self.group_by)
-            .enumerate()
+        for (index, (operand, computed)) in
+            self.grouping.group_by.iter().zip(&self.group_by).enumerate()
         {
             let kind = computed.kind.map_or("", Kind::declaration);
             columns.push(match operand {
@@ -126,20 +104,10 @@ impl Groups {
     /// on integers that overflow 64 bits.
     fn is_exact(&self, group: &Group) -> bool {
         let extremes = group.summaries.iter().flat_map(|it| [&it.min, &it.max]);
-        if group
-            .terms
-            .iter()
-            .chain(extremes)
-            .flatten()
-            .any(may_be_rounded)
-        {
+        if group.terms.iter().chain(extremes).flatten().any(may_be_rounded) {
             return false;
         }
-        let used = self
-            .grouping
-            .summarize
-            .iter()
-            .map(|(_, is_summed)| *is_summed);
+        let used = self.grouping.summarize.iter().map(|(_, is_summed)| *is_summed);
         let summaries = group.summaries.iter().zip(&self.summarize).zip(used);
         let mut summed = summaries.filter(|(_, is_summed)| *is_summed);
         summed.all(|((summary, computed), _)| {
@@ -185,10 +153,8 @@ impl Display for Groups {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}, counted by the replicas", self.grouping.span)?;
         let summarized = self.grouping.summarize.iter().map(|(operand, _)| operand);
-        let lists = [
-            ("for each", Vec::from_iter(&self.grouping.group_by)),
-            ("with", summarized.collect()),
-        ];
+        let lists =
+            [("for each", Vec::from_iter(&self.grouping.group_by)), ("with", summarized.collect())];
         for (word, operands) in lists.iter().filter(|(_, operands)| !operands.is_empty()) {
             let names = operands.iter().map(|operand| match operand {
                 Operand::Field(column) => column.clone(),
@@ -212,10 +178,7 @@ struct Table {
 )]
 unsafe impl Send for Table {}
 
-#[expect(
-    unsafe_code,
-    reason = "the trait's contract: `repr(C)`, and `base` comes first"
-)]
+#[expect(unsafe_code, reason = "the trait's contract: `repr(C)`, and `base` comes first")]
 unsafe impl VTab for Table {
     type Aux = AssertUnwindSafe<Arc<Groups>>;
     type Cursor<'a> = Cursor<'a>;
@@ -264,9 +227,7 @@ struct Cursor<'a> {
 
 impl Cursor<'_> {
     fn fill(&mut self) -> rusqlite::Result<()> {
-        let Groups {
-            reader, keyspace, ..
-        } = self.groups;
+        let Groups { reader, keyspace, .. } = self.groups;
         while self.page.is_empty() && self.next.is_some() {
             let page = reader.groups(keyspace, &mut self.next);
             self.page = page.map_err(|error| reader.fail(error))?;
@@ -278,16 +239,11 @@ impl Cursor<'_> {
     }
 }
 
-#[expect(
-    unsafe_code,
-    reason = "the trait's contract: `repr(C)`, and `base` comes first"
-)]
+#[expect(unsafe_code, reason = "the trait's contract: `repr(C)`, and `base` comes first")]
 unsafe impl VTabCursor for Cursor<'_> {
     fn filter(&mut self, _: c_int, _: Option<&CStr>, _: &Filters<'_>) -> rusqlite::Result<()> {
         let groups = self.groups;
-        let scan = groups
-            .reader
-            .scan_options(&groups.keyspace, &groups.grouping.span);
+        let scan = groups.reader.scan_options(&groups.keyspace, &groups.grouping.span);
         self.next = scan.map(|scan| {
             let mut options = groups.options();
             options.scan = scan;
@@ -311,8 +267,7 @@ unsafe impl VTabCursor for Cursor<'_> {
         let (Some(group), Ok(column)) = (self.page.last(), usize::try_from(column)) else {
             return Ok(());
         };
-        self.groups
-            .cell(group, column, |cell| result.set_result(cell))
+        self.groups.cell(group, column, |cell| result.set_result(cell))
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {

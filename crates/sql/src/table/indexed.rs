@@ -54,10 +54,7 @@ impl IndexScan {
             Some(Term::Text(_)) => Some(Term::Real(f64::NEG_INFINITY)),
             _ => Some(Term::text("")),
         };
-        let others = others.map(|first| TermSpan {
-            from: Some(first),
-            to: None,
-        });
+        let others = others.map(|first| TermSpan { from: Some(first), to: None });
         Some([span].into_iter().chain(others).collect())
     }
 }
@@ -68,10 +65,7 @@ pub(super) fn term_span(
     comparison: Comparison,
     value: ValueRef<'_>,
 ) -> Option<TermSpan> {
-    let is_numeric = matches!(
-        kind,
-        None | Some(Kind::Integer | Kind::Real | Kind::Boolean)
-    );
+    let is_numeric = matches!(kind, None | Some(Kind::Integer | Kind::Real | Kind::Boolean));
     let term = match value {
         ValueRef::Text(text) if matches!(kind, None | Some(Kind::Text)) => Term::text(text),
         // Larger JSON numbers are rounded in a column, but not in an index.

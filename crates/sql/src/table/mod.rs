@@ -69,10 +69,7 @@ enum CacheState {
     TooLarge,
 }
 
-#[expect(
-    unsafe_code,
-    reason = "the trait's contract: `repr(C)`, and `base` comes first"
-)]
+#[expect(unsafe_code, reason = "the trait's contract: `repr(C)`, and `base` comes first")]
 unsafe impl VTab for Table {
     type Aux = AssertUnwindSafe<Arc<Reader>>;
     type Cursor<'a> = Cursor<'a>;
@@ -86,9 +83,7 @@ unsafe impl VTab for Table {
         _: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
         let reader = &reader.expect("each module is registered with the reader").0;
-        let schema = reader
-            .schema(keyspace)
-            .map_err(|error| reader.fail(error))?;
+        let schema = reader.schema(keyspace).map_err(|error| reader.fail(error))?;
         let declaration = CString::new(schema.declaration())?;
         let table = Table {
             base: vtab::sqlite3_vtab::default(),
@@ -101,10 +96,7 @@ unsafe impl VTab for Table {
     }
 
     fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let schema = self
-            .reader
-            .serves_queries(&self.keyspace)
-            .then_some(&*self.schema);
+        let schema = self.reader.serves_queries(&self.keyspace).then_some(&*self.schema);
         let plan = Plan::choose(&self.keyspace, schema, info)?;
         info.set_idx_num(self.reader.register_plan(plan));
         info.set_idx_str(PLAN_NAME)?;
@@ -124,10 +116,7 @@ unsafe impl VTab for Table {
 
 impl Table {
     fn source(&self, number: c_int, values: &[ValueRef<'_>]) -> Result<Source, SqlError> {
-        let plan = self
-            .reader
-            .plan(number)
-            .expect("SQLite uses a plan that was offered");
+        let plan = self.reader.plan(number).expect("SQLite uses a plan that was offered");
         let mut span = plan.span.clone();
         for (comparison, value) in plan.comparisons.iter().zip(values) {
             span.narrow(*comparison, *value);
@@ -135,13 +124,8 @@ impl Table {
         if span.is_empty() {
             return Ok(Source::Empty);
         }
-        let by_key = plan
-            .comparisons
-            .iter()
-            .position(|it| *it == Comparison::Equal);
-        let lookup = by_key
-            .map(|at| (KEY, at))
-            .or(plan.lookup.map(|column| (column, 0)));
+        let by_key = plan.comparisons.iter().position(|it| *it == Comparison::Equal);
+        let lookup = by_key.map(|at| (KEY, at)).or(plan.lookup.map(|column| (column, 0)));
         let column = lookup.map(|(column, _)| column);
         let by_index = plan.by_index.as_ref();
         let terms = by_index.and_then(|it| Some((it.name.clone(), it.spans(values)?)));
@@ -151,9 +135,7 @@ impl Table {
             _ => self.cached(number, &plan, column, span == plan.span && terms.is_none())?,
         };
         let Some(cached) = cached else {
-            let mut pages = self
-                .reader
-                .pages(&self.keyspace, span, plan.reverse, plan.keys_only);
+            let mut pages = self.reader.pages(&self.keyspace, span, plan.reverse, plan.keys_only);
             if let Some((index, terms)) = terms {
                 pages.by_index(QueryOptions::new(index, terms));
             }
@@ -182,11 +164,7 @@ impl Table {
         let cache_state = all.entry(number).or_insert(CacheState::Counted(0));
         if let CacheState::Counted(count) = cache_state {
             if *count < REQUESTS_BEFORE_CACHING {
-                *count += if reads_all {
-                    REQUESTS_BEFORE_CACHING
-                } else {
-                    1
-                };
+                *count += if reads_all { REQUESTS_BEFORE_CACHING } else { 1 };
                 return Ok(None);
             }
             *cache_state = match self.read_all(plan)? {
@@ -204,9 +182,7 @@ impl Table {
 
     fn read_all(&self, plan: &Plan) -> Result<Option<Vec<Entry>>, SqlError> {
         let span = plan.span.clone();
-        let mut pages = self
-            .reader
-            .pages(&self.keyspace, span, false, plan.keys_only);
+        let mut pages = self.reader.pages(&self.keyspace, span, false, plan.keys_only);
         let (mut rows, mut bytes) = (Vec::new(), 0);
         loop {
             let page = pages.next(&self.reader)?;
@@ -247,17 +223,14 @@ impl Cursor<'_> {
         match &self.source {
             Source::Empty => None,
             Source::Cluster(_, page) => page.get(self.at),
-            Source::Memory(cached, positions) => positions
-                .get(self.at)
-                .map(|position| &cached.rows[*position]),
+            Source::Memory(cached, positions) => {
+                positions.get(self.at).map(|position| &cached.rows[*position])
+            }
         }
     }
 }
 
-#[expect(
-    unsafe_code,
-    reason = "the trait's contract: `repr(C)`, and `base` comes first"
-)]
+#[expect(unsafe_code, reason = "the trait's contract: `repr(C)`, and `base` comes first")]
 unsafe impl VTabCursor for Cursor<'_> {
     fn filter(
         &mut self,
@@ -302,8 +275,6 @@ unsafe impl VTabCursor for Cursor<'_> {
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {
-        Err(rusqlite::Error::ModuleError(
-            "a keyspace has no rowid".to_owned(),
-        ))
+        Err(rusqlite::Error::ModuleError("a keyspace has no rowid".to_owned()))
     }
 }

@@ -68,11 +68,7 @@ impl Plan {
                 continue;
             }
             let is_equal = comparison == Comparison::Equal;
-            rows = if is_equal && column == KEY {
-                1.0
-            } else {
-                rows / SELECTIVITY_FACTOR
-            };
+            rows = if is_equal && column == KEY { 1.0 } else { rows / SELECTIVITY_FACTOR };
             if column != KEY {
                 other_conditions.push((
                     at,
@@ -154,19 +150,12 @@ fn by_index(
     offered: &[(usize, usize, Comparison, Option<Cell>)],
     arguments: &mut Vec<usize>,
 ) -> Option<IndexScan> {
-    let usable = offered
-        .iter()
-        .filter_map(|offer @ (_, column, comparison, constant)| {
-            let (name, kind) = schema.index_of(*column, span)?;
-            let narrows = |it: &Cell| term_span(kind, *comparison, it.as_sql()).is_some();
-            constant
-                .as_ref()
-                .is_none_or(narrows)
-                .then_some((offer, name, kind))
-        });
-    let best = usable
-        .clone()
-        .max_by_key(|(offer, ..)| offer.2 == Comparison::Equal);
+    let usable = offered.iter().filter_map(|offer @ (_, column, comparison, constant)| {
+        let (name, kind) = schema.index_of(*column, span)?;
+        let narrows = |it: &Cell| term_span(kind, *comparison, it.as_sql()).is_some();
+        constant.as_ref().is_none_or(narrows).then_some((offer, name, kind))
+    });
+    let best = usable.clone().max_by_key(|(offer, ..)| offer.2 == Comparison::Equal);
     let ((_, column, ..), name, kind) = best?;
     let column_conditions = usable.filter(|(offer, ..)| offer.1 == *column);
     let conditions = column_conditions.map(|((at, _, comparison, constant), ..)| {
@@ -181,11 +170,7 @@ fn by_index(
         );
         (*comparison, operand)
     });
-    Some(IndexScan {
-        conditions: conditions.collect(),
-        name: name.to_owned(),
-        kind,
-    })
+    Some(IndexScan { conditions: conditions.collect(), name: name.to_owned(), kind })
 }
 
 fn comparison(operator: &Op) -> Option<Comparison> {
@@ -214,10 +199,7 @@ impl Display for Plan {
         }
         write!(out, "{}", self.span)?;
         for (applies, text) in [
-            (
-                self.lookup.is_some() && self.by_index.is_none(),
-                "looked up in memory",
-            ),
+            (self.lookup.is_some() && self.by_index.is_none(), "looked up in memory"),
             (self.keys_only, "without values"),
             (self.is_ordered && !self.reverse, "in order"),
             (self.reverse, "in reverse order"),

@@ -66,9 +66,7 @@ fn hash(value: ValueRef<'_>) -> Option<u64> {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => {
             // SQLite stops parsing a number at a NUL byte.
             let head = bytes.split(|byte| *byte == 0).next().unwrap_or(bytes);
-            let number = str::from_utf8(head)
-                .ok()
-                .and_then(|it| it.trim().parse().ok());
+            let number = str::from_utf8(head).ok().and_then(|it| it.trim().parse().ok());
             number.map_or_else(|| stable_hash(bytes), hash_number)
         }
     })

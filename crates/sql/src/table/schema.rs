@@ -136,21 +136,14 @@ impl Schema {
 
     fn new(values: ValueKind, fields: Fields) -> Schema {
         let indexes = Vec::new();
-        Schema {
-            values,
-            fields,
-            indexes,
-        }
+        Schema { values, fields, indexes }
     }
 
     fn add_index(&mut self, index: &v1::Index) {
         // Skip an index whose expression comes from a newer version.
         let Ok(on) = index.on.parse() else { return };
         let mut column = index.name.clone();
-        while self
-            .all_columns()
-            .any(|(other, _)| other.eq_ignore_ascii_case(&column))
-        {
+        while self.all_columns().any(|(other, _)| other.eq_ignore_ascii_case(&column)) {
             column.push('_');
         }
         self.indexes.push(IndexColumn {
@@ -187,10 +180,7 @@ impl Schema {
     pub(crate) fn classify_name(&self, name: &str) -> NameKind {
         if self.replica_expression(name).is_some() {
             NameKind::Field
-        } else if self
-            .all_columns()
-            .any(|(column, _)| column.eq_ignore_ascii_case(name))
-        {
+        } else if self.all_columns().any(|(column, _)| column.eq_ignore_ascii_case(name)) {
             NameKind::Other
         } else {
             NameKind::NotAColumn
@@ -203,29 +193,18 @@ impl Schema {
     }
 
     fn all_columns(&self) -> impl Iterator<Item = (&str, Option<Kind>)> {
-        let builtin = BUILTIN_COLUMNS
-            .into_iter()
-            .enumerate()
-            .map(|(column, name)| {
-                let is_text = column == KEY || (column == VALUE && self.values != ValueKind::Sums);
-                (name, Some(if is_text { Kind::Text } else { Kind::Integer }))
-            });
+        let builtin = BUILTIN_COLUMNS.into_iter().enumerate().map(|(column, name)| {
+            let is_text = column == KEY || (column == VALUE && self.values != ValueKind::Sums);
+            (name, Some(if is_text { Kind::Text } else { Kind::Integer }))
+        });
         builtin
-            .chain(
-                self.fields
-                    .list
-                    .iter()
-                    .map(|it| (it.column.as_str(), it.kind())),
-            )
+            .chain(self.fields.list.iter().map(|it| (it.column.as_str(), it.kind())))
             .chain(self.indexes.iter().map(|it| (it.column.as_str(), None)))
     }
 
     /// The columns of `SELECT *`, with their types.
     pub(crate) fn columns(&self) -> impl Iterator<Item = (&str, Option<Kind>)> {
-        let visible = self
-            .all_columns()
-            .enumerate()
-            .filter(|(column, _)| !self.is_hidden(*column));
+        let visible = self.all_columns().enumerate().filter(|(column, _)| !self.is_hidden(*column));
         visible.map(|(_, column)| column)
     }
 
@@ -245,9 +224,7 @@ impl Schema {
         }
         for (column, index) in indexes.iter_mut().zip(&self.indexes) {
             let on = index.on.to_string().to_ascii_lowercase().replace(' ', "");
-            let operand = on
-                .strip_prefix("lower(")
-                .and_then(|it| it.strip_suffix(')'));
+            let operand = on.strip_prefix("lower(").and_then(|it| it.strip_suffix(')'));
             column.is_lowercase = operand.is_some_and(|it| it.parse::<Expression>().is_ok());
         }
         all
@@ -255,18 +232,11 @@ impl Schema {
 
     /// The `CREATE TABLE` statement that declares the virtual table to SQLite.
     pub(super) fn declaration(&self) -> String {
-        let columns = self
-            .all_columns()
-            .enumerate()
-            .map(|(column, (name, kind))| {
-                let hidden = if self.is_hidden(column) {
-                    " HIDDEN"
-                } else {
-                    ""
-                };
-                let kind = kind.map_or("", Kind::declaration);
-                format!("{} {kind}{hidden}, ", quote_name(name))
-            });
+        let columns = self.all_columns().enumerate().map(|(column, (name, kind))| {
+            let hidden = if self.is_hidden(column) { " HIDDEN" } else { "" };
+            let kind = kind.map_or("", Kind::declaration);
+            format!("{} {kind}{hidden}, ", quote_name(name))
+        });
         let columns: String = columns.collect();
         format!("CREATE TABLE x({columns}PRIMARY KEY (key)) WITHOUT ROWID")
     }

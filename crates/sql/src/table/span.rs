@@ -113,14 +113,8 @@ impl Span {
             _ => Some(bound.clone()),
         };
         match short(&self.start) {
-            Some(start) => Span {
-                start,
-                end: self.end.as_ref().and_then(short),
-            },
-            None => Span {
-                start: Bytes::new(),
-                end: Some(Bytes::new()),
-            },
+            Some(start) => Span { start, end: self.end.as_ref().and_then(short) },
+            None => Span { start: Bytes::new(), end: Some(Bytes::new()) },
         }
     }
 }
@@ -166,10 +160,7 @@ mod tests {
             (&[(Like, "a/_b%")], "prefix 'a/'"),
             (&[(Glob, "a%[bc]*")], "prefix 'a%'"),
             (&[(Equal, "a"), (Like, "a%")], "key 'a'"),
-            (
-                &[(Above, "a"), (AtMost, "c")],
-                r"keys from 'a\0' below 'c\0'",
-            ),
+            (&[(Above, "a"), (AtMost, "c")], r"keys from 'a\0' below 'c\0'"),
             (&[(AtLeast, "c"), (Below, "a")], "no key"),
             (&[(Below, "")], "no key"),
         ] {
@@ -179,14 +170,8 @@ mod tests {
 
     #[test]
     fn a_bound_longer_than_any_key_is_shortened_to_the_same_keys() {
-        assert_eq!(
-            span(&[(Equal, "ab")]).truncate_bounds(2).to_string(),
-            "prefix 'ab'"
-        );
-        assert_eq!(
-            span(&[(Equal, "abc")]).truncate_bounds(2).to_string(),
-            "no key"
-        );
+        assert_eq!(span(&[(Equal, "ab")]).truncate_bounds(2).to_string(), "prefix 'ab'");
+        assert_eq!(span(&[(Equal, "abc")]).truncate_bounds(2).to_string(), "no key");
         let mut last = Span::default();
         last.advance_past(&Bytes::from_static(&[255, 255]), false);
         assert!(last.truncate_bounds(2).is_empty());

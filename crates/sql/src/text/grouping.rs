@@ -87,10 +87,7 @@ pub(crate) fn grouping(
     let from = find_top_level(&words, 0, &["from"]);
     let end = find_top_level(&words, from, &CLAUSES);
     let alias = alias_of(words.get(from + 1..end)?, keyspace)?;
-    words.splice(
-        from + 1..end,
-        [Token::new(TokenKind::Name, quote_name(GROUPS_TABLE))],
-    );
+    words.splice(from + 1..end, [Token::new(TokenKind::Name, quote_name(GROUPS_TABLE))]);
     let mut words = unqualified(words, &alias);
     let span = take_key_conditions(&mut words);
     let mut found = Grouping {
@@ -115,10 +112,7 @@ pub(crate) fn grouping(
         } else {
             return None;
         };
-        found
-            .final_query
-            .tokens
-            .extend(Statement::generated(&format!("{text} ")).tokens);
+        found.final_query.tokens.extend(Statement::generated(&format!("{text} ")).tokens);
         at += length;
     }
     is_grouped.then_some(found)
@@ -130,11 +124,7 @@ impl Grouping {
         if !self.group_by.contains(&operand) {
             self.group_by.push(operand.clone());
         }
-        let index = self
-            .group_by
-            .iter()
-            .take_while(|it| **it != operand)
-            .count();
+        let index = self.group_by.iter().take_while(|it| **it != operand).count();
         match operand {
             Operand::Field(column) => quote_name(&column),
             Operand::KeyPart(_) => format!("\"#by{index}\""),
@@ -151,9 +141,8 @@ impl Grouping {
         let [function, open, rest @ ..] = words else {
             return None;
         };
-        let (function, closes) = (function.name(), |at: usize| {
-            rest.get(at).is_some_and(|it| it.is(")"))
-        });
+        let (function, closes) =
+            (function.name(), |at: usize| rest.get(at).is_some_and(|it| it.is(")")));
         if !open.is("(") || !["count", "sum", "total", "avg", "min", "max"].contains(&&*function) {
             return None;
         }
@@ -172,11 +161,7 @@ impl Grouping {
         if !closes(length) {
             return None;
         }
-        let at = self
-            .summarize
-            .iter()
-            .take_while(|it| it.0 != operand)
-            .count();
+        let at = self.summarize.iter().take_while(|it| it.0 != operand).count();
         if at == self.summarize.len() {
             self.summarize.push((operand, false));
         }
@@ -226,9 +211,9 @@ fn is_safe_over_groups(
 ) -> bool {
     match words {
         [count, open, distinct, ..] if count.is("count") && open.is("(") => distinct.is("distinct"),
-        [name, open, ..] if name.is_name() && open.is("(") => SAFE_BEFORE_PARENTHESIS
-            .split_whitespace()
-            .any(|known| name.is(known)),
+        [name, open, ..] if name.is_name() && open.is("(") => {
+            SAFE_BEFORE_PARENTHESIS.split_whitespace().any(|known| name.is(known))
+        }
         [name, ..] if name.is_name() => classify(&name.name()) == NameKind::NotAColumn,
         [star, ..] if star.is("*") => {
             !before.is_some_and(|it| it.is_any(&["select", "distinct", "all", ","]))
@@ -262,11 +247,7 @@ fn alias_of(words: &[Token], keyspace: &str) -> Option<String> {
 fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
     let mut plain: Vec<Token> = Vec::with_capacity(words.len());
     for word in words {
-        if word.is(".")
-            && plain
-                .last()
-                .is_some_and(|it| it.is_name() && it.name() == alias)
-        {
+        if word.is(".") && plain.last().is_some_and(|it| it.is_name() && it.name() == alias) {
             plain.pop();
         } else {
             plain.push(word);
@@ -320,9 +301,7 @@ fn key_condition(words: &[Token]) -> Option<Vec<(Comparison, String)>> {
         _ => return None,
     };
     let is_prefix = |last: char, wildcards: [char; 4]| {
-        operand
-            .strip_suffix(last)
-            .is_some_and(|prefix| !prefix.contains(wildcards))
+        operand.strip_suffix(last).is_some_and(|prefix| !prefix.contains(wildcards))
     };
     let comparison = match &*operator.name() {
         ">" => Comparison::Above,
@@ -360,11 +339,7 @@ mod tests {
         let expected = r##"prefix 'a': SELECT "city" ,(total("#sum0") / sum("#count0")) AS a FROM "groups of keys" WHERE 1 AND "age" BETWEEN 1 AND 9 AND 1 GROUP BY 1"##;
         assert_eq!(finish(text).unwrap(), expected);
         let text = "select split_part(key, '/', 1), max(age + 1), count(distinct city) from users group by 1";
-        assert!(
-            finish(text)
-                .unwrap()
-                .contains(r##""#by0" , max( "age" + 1 )"##)
-        );
+        assert!(finish(text).unwrap().contains(r##""#by0" , max( "age" + 1 )"##));
     }
 
     #[test]

@@ -69,9 +69,7 @@ impl Statement {
         let parts = parts.filter(|part| !part.iter().all(Token::is_space));
         let statement = |part: &[Token]| {
             if part.iter().map(|token| token.text.len()).sum::<usize>() > STATEMENT_MAX_BYTES {
-                return Err(SqlError::Invalid(
-                    "a statement may be at most 1 MiB".to_owned(),
-                ));
+                return Err(SqlError::Invalid("a statement may be at most 1 MiB".to_owned()));
             }
             let tokens = part.to_vec();
             Ok(Statement { tokens })
@@ -89,12 +87,7 @@ impl Statement {
         let words: Vec<&Token> = self.words().collect();
         let names: Vec<String> = words.iter().map(|token| token.name()).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let rest = |from: usize| {
-            names[from..]
-                .join(" ")
-                .replace(" . ", ".")
-                .replace(" - ", "-")
-        };
+        let rest = |from: usize| names[from..].join(" ").replace(" . ", ".").replace(" - ", "-");
         Ok(match names[..] {
             ["select" | "with" | "values", ..] => Command::Query,
             ["explain", "query", "plan", _, ..] => Command::Explain(self.skip_words(3)),
@@ -112,19 +105,15 @@ impl Statement {
             ["describe", "table", _, ..] => Command::Describe(rest(2)),
             ["describe", _, ..] => Command::Describe(rest(1)),
             ["create", ..] => self.view(&names)?,
-            ["drop", "view", name] | ["drop", "view", "if", "exists", name] => Command::DropView {
-                name: name.to_owned(),
-                may_be_missing: names.len() > 3,
-            },
+            ["drop", "view", name] | ["drop", "view", "if", "exists", name] => {
+                Command::DropView { name: name.to_owned(), may_be_missing: names.len() > 3 }
+            }
             ["commit" | "end", ..] => Command::NoOp("COMMIT"),
             ["rollback", "to", ..] | ["savepoint", ..] => Command::NoOp("SAVEPOINT"),
             ["rollback" | "abort", ..] => Command::NoOp("ROLLBACK"),
             ["release", ..] => Command::NoOp("RELEASE"),
             ["deallocate", ..] => Command::NoOp("DEALLOCATE"),
-            [
-                "insert" | "update" | "delete" | "replace" | "drop" | "alter" | "truncate",
-                ..,
-            ] => {
+            ["insert" | "update" | "delete" | "replace" | "drop" | "alter" | "truncate", ..] => {
                 return Err(read_only_error(&names[0].to_uppercase()));
             }
             _ => {
@@ -139,10 +128,9 @@ impl Statement {
         let is_option = |name: &&&str| matches!(**name, "or" | "replace" | "temp" | "temporary");
         let at = 1 + names[1..].iter().take_while(is_option).count();
         match names[at..] {
-            ["view", name, _, ..] => Ok(Command::CreateView(
-                name.to_owned(),
-                self.skip_words(at + 1),
-            )),
+            ["view", name, _, ..] => {
+                Ok(Command::CreateView(name.to_owned(), self.skip_words(at + 1)))
+            }
             _ => Err(read_only_error("CREATE of anything but a view")),
         }
     }
@@ -185,11 +173,7 @@ impl Statement {
 
     /// The lowercased names in the statement.
     pub(crate) fn names(&self) -> std::collections::HashSet<String> {
-        self.tokens
-            .iter()
-            .filter(|it| it.is_name())
-            .map(Token::name)
-            .collect()
+        self.tokens.iter().filter(|it| it.is_name()).map(Token::name).collect()
     }
 
     pub(crate) fn text(&self) -> String {
@@ -263,20 +247,11 @@ mod tests {
     fn statements_are_classified() {
         check("/* c */ With a as (select 1) select 2", "Query");
         check("EXPLAIN SELECT 1", "Explain(SELECT 1)");
-        check(
-            "SET level TO bounded:5s",
-            r#"Set("level", Some("bounded:5s"))"#,
-        );
-        check(
-            "set session quorate.at = '-10m'",
-            r#"Set("quorate.at", Some("-10m"))"#,
-        );
+        check("SET level TO bounded:5s", r#"Set("level", Some("bounded:5s"))"#);
+        check("set session quorate.at = '-10m'", r#"Set("quorate.at", Some("-10m"))"#);
         check("SET at = DEFAULT", r#"Set("at", None)"#);
         check("describe my-keys", r#"Describe("my-keys")"#);
-        check(
-            "CREATE TEMP VIEW V AS SELECT 1",
-            "CreateView(v, V AS SELECT 1)",
-        );
+        check("CREATE TEMP VIEW V AS SELECT 1", "CreateView(v, V AS SELECT 1)");
         check("BEGIN READ ONLY", r#"NoOp("BEGIN")"#);
     }
 
@@ -287,10 +262,7 @@ mod tests {
         check("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", refused);
         check("SET LOCAL level = stale", "SET LOCAL is not supported");
         check("delete from t", "DELETE is not supported");
-        check(
-            "ATTACH 'f' AS f",
-            "a statement that begins with `ATTACH` is not supported",
-        );
+        check("ATTACH 'f' AS f", "a statement that begins with `ATTACH` is not supported");
     }
 
     #[test]
@@ -306,15 +278,8 @@ mod tests {
     fn hints_are_read_or_refused() {
         let statement =
             Statement::generated("select /*+ level('a@1s > b') at( -1s ) */ 1 /* at(2) */");
-        assert_eq!(
-            statement.hints().unwrap(),
-            [("level", "a@1s > b"), ("at", "-1s")]
-        );
-        assert!(
-            Statement::generated("select /*+ stale */ 1")
-                .hints()
-                .is_err()
-        );
+        assert_eq!(statement.hints().unwrap(), [("level", "a@1s > b"), ("at", "-1s")]);
+        assert!(Statement::generated("select /*+ stale */ 1").hints().is_err());
     }
 
     #[test]

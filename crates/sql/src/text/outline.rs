@@ -5,28 +5,17 @@ use super::tokens::{Token, TokenKind};
 /// Maximum number of parameters per statement, as in the Postgres protocol.
 const PARAMETERS_MAX: usize = 65_535;
 /// Keywords that end a `SELECT` list.
-const CLAUSES: [&str; 8] = [
-    "from",
-    "where",
-    "group",
-    "order",
-    "limit",
-    "union",
-    "intersect",
-    "except",
-];
+const CLAUSES: [&str; 8] =
+    ["from", "where", "group", "order", "limit", "union", "intersect", "except"];
 
 /// The last word of each item of the outermost `SELECT`: its alias, or its column's name.
 pub(crate) fn item_names(tokens: &[Token]) -> Vec<String> {
     let mut depth = 0;
-    let with_depth = tokens
-        .iter()
-        .filter(|token| !token.is_space())
-        .map(|token| {
-            let before = depth;
-            depth += token.nesting();
-            (before.min(depth), token)
-        });
+    let with_depth = tokens.iter().filter(|token| !token.is_space()).map(|token| {
+        let before = depth;
+        depth += token.nesting();
+        (before.min(depth), token)
+    });
     let list: Vec<_> = with_depth
         .skip_while(|(depth, token)| *depth > 0 || !token.is("select"))
         .skip(1)
@@ -43,12 +32,7 @@ pub(crate) fn item_names(tokens: &[Token]) -> Vec<String> {
 
 /// The highest number among `$1`, `$2` and so on.
 pub(crate) fn parameter_count(tokens: &[Token]) -> usize {
-    let parameters = tokens
-        .iter()
-        .filter(|token| token.class == TokenKind::Parameter);
+    let parameters = tokens.iter().filter(|token| token.class == TokenKind::Parameter);
     let numbers = parameters.filter_map(|token| token.text[1..].parse().ok());
-    numbers
-        .filter(|number| *number <= PARAMETERS_MAX)
-        .max()
-        .unwrap_or(0)
+    numbers.filter(|number| *number <= PARAMETERS_MAX).max().unwrap_or(0)
 }

@@ -35,18 +35,12 @@ pub(super) struct Column {
 
 impl Column {
     pub fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            ..Self::default()
-        }
+        Self { name: name.to_owned(), ..Self::default() }
     }
 
     pub fn observe(&mut self, cell: &str, line: u64, notation: Notation) {
         let cell = cell.trim();
-        let example = || Example {
-            line,
-            text: cell.chars().take(40).collect(),
-        };
+        let example = || Example { line, text: cell.chars().take(40).collect() };
         if cell.is_empty() || self.is_text {
             return;
         }
@@ -65,9 +59,7 @@ impl Column {
         } else if cell.bytes().all(|byte| byte.is_ascii_digit()) {
             self.is_text = true;
         } else if cell.contains(',')
-            && number(cell, Some(','))
-                .or_else(|| number(cell, Some('.')))
-                .is_some()
+            && number(cell, Some(',')).or_else(|| number(cell, Some('.'))).is_some()
         {
             self.first_with_comma.get_or_insert_with(example);
         } else {
@@ -80,23 +72,16 @@ impl Column {
     pub fn finish(&mut self) -> Result<Option<String>, String> {
         let name = &self.name;
         self.is_text |= self.has_numbers && self.has_booleans;
-        let point = self
-            .first_with_ambiguous_point
-            .as_ref()
-            .filter(|_| !self.has_decimal_points);
+        let point = self.first_with_ambiguous_point.as_ref().filter(|_| !self.has_decimal_points);
         match (&self.first_text, self.first_with_comma.as_ref().or(point)) {
             _ if self.is_text => Ok(None),
             (Some(Example { line, text }), _) => {
                 self.is_text = true;
                 let is_amount =
                     number(text.trim_matches(['$', '€', '£', '¥', '%', ' ']), Some('.')).is_some();
-                Ok(
-                    (self.has_numbers || is_amount || self.has_booleans).then(|| {
-                        format!(
-                            "column {name:?} is stored as text, because line {line} has {text:?}"
-                        )
-                    }),
-                )
+                Ok((self.has_numbers || is_amount || self.has_booleans).then(|| {
+                    format!("column {name:?} is stored as text, because line {line} has {text:?}")
+                }))
             }
             (None, Some(Example { line, text })) => Err(format!(
                 "line {line}: the number {text:?} in column {name:?} is ambiguous; \
@@ -127,14 +112,9 @@ fn number(cell: &str, decimal_separator: Option<char>) -> Option<String> {
     let mut json = cell.to_owned();
     if let Some(separator) = decimal_separator {
         let (whole, fraction) = cell.split_at(cell.find(separator).unwrap_or(cell.len()));
-        let groups: Vec<&str> = whole
-            .split(['.', ',', '\'', ' ', '\u{a0}', '\u{202f}'])
-            .collect();
+        let groups: Vec<&str> = whole.split(['.', ',', '\'', ' ', '\u{a0}', '\u{202f}']).collect();
         let is_first_valid = (1..=3).contains(&groups[0].trim_start_matches('-').len());
-        if groups[1..]
-            .iter()
-            .any(|group| group.len() != 3 || !is_first_valid)
-        {
+        if groups[1..].iter().any(|group| group.len() != 3 || !is_first_valid) {
             return None;
         }
         json = groups.concat() + &fraction.replace(separator, ".");

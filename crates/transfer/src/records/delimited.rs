@@ -34,24 +34,14 @@ pub(super) struct Rows<R> {
 
 impl<R: BufRead> Rows<R> {
     pub fn new(reader: R, delimiter: u8, has_quoting: bool) -> Self {
-        Self {
-            bytes: reader.bytes(),
-            delimiter,
-            has_quoting,
-            previous: 0,
-            lines_read: 0,
-            line: 0,
-        }
+        Self { bytes: reader.bytes(), delimiter, has_quoting, previous: 0, lines_read: 0, line: 0 }
     }
 
     /// Returns the next row that is not blank, or `None` at the end.
     pub fn next_row(&mut self) -> Result<Option<Vec<String>>, LineError> {
         loop {
             match self.read_row()? {
-                Some(row)
-                    if row
-                        .iter()
-                        .all(|cell| cell.trim_matches(is_blank).is_empty()) => {}
+                Some(row) if row.iter().all(|cell| cell.trim_matches(is_blank).is_empty()) => {}
                 row => return Ok(row),
             }
         }
@@ -108,9 +98,7 @@ impl<R: BufRead> Rows<R> {
                 }
             }
         }
-        fail(&format!(
-            "the row is longer than {VALUE_MAX_BYTES_CAP} bytes; check its quotes"
-        ))
+        fail(&format!("the row is longer than {VALUE_MAX_BYTES_CAP} bytes; check its quotes"))
     }
 }
 

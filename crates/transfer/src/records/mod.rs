@@ -63,17 +63,12 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
             path,
             "--text-field, --quoting and --decimal-separator apply only to CSV and TSV",
         )),
-        _ => Err(TransferError::NotImportable {
-            path: path.to_owned(),
-        }),
+        _ => Err(TransferError::NotImportable { path: path.to_owned() }),
     }
 }
 
 pub(super) fn invalid(path: &Path, problem: impl Into<String>) -> TransferError {
-    TransferError::InvalidRecords {
-        path: path.to_owned(),
-        problem: problem.into(),
-    }
+    TransferError::InvalidRecords { path: path.to_owned(), problem: problem.into() }
 }
 
 type Text = BufReader<TextReader<File>>;
@@ -108,10 +103,7 @@ fn json_lines(path: &Path, key_field: Option<String>) -> Result<Records, Transfe
         });
         Record { line, parsed }
     });
-    Ok(Records {
-        records: Box::new(records),
-        notices: Vec::new(),
-    })
+    Ok(Records { records: Box::new(records), notices: Vec::new() })
 }
 
 /// Stores a JSON object as written, under the text or the digits of one of its members.
@@ -138,9 +130,5 @@ fn json_record(line: &[u8], key_field: &str) -> Result<ParsedLine, LineError> {
 }
 
 fn plain(key: String, value: String) -> ParsedLine {
-    ParsedLine {
-        key: key.into(),
-        content: Bytes::from(value).into(),
-        left_out: 0,
-    }
+    ParsedLine { key: key.into(), content: Bytes::from(value).into(), left_out: 0 }
 }

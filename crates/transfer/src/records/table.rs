@@ -74,9 +74,7 @@ fn find_header(path: &Path, key_field: &str, has_quoting: bool) -> Result<Header
             }
         }
     }
-    let best = headers
-        .into_iter()
-        .min_by_key(|it| (it.line, std::cmp::Reverse(it.cells.len())));
+    let best = headers.into_iter().min_by_key(|it| (it.line, std::cmp::Reverse(it.cells.len())));
     best.ok_or_else(|| {
         let found: String = widest.join(", ").chars().take(200).collect();
         let missing = format!("no header row has a column {key_field:?} (found {found:?}); choose one with --key-field");
@@ -100,18 +98,15 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
     let mut table = Table::new(header, options).map_err(|problem| invalid(path, problem))?;
     let mut rows = table.body(path)?;
     let mut total_line = None;
-    let mut merged_line = table
-        .may_hide_rows(&table.header.cells)
-        .then_some(table.header.line);
+    let mut merged_line = table.may_hide_rows(&table.header.cells).then_some(table.header.line);
     while let Some(row) = table
         .next_row(&mut rows)
         .map_err(|error| invalid(path, format!("line {}: {error}", rows.line)))?
     {
         merged_line = merged_line.or_else(|| table.may_hide_rows(&row).then_some(rows.line));
         let key = row[table.header.key].to_lowercase();
-        total_line = ["total", "totals", "grand total", "sum"]
-            .contains(&&*key)
-            .then_some(rows.line);
+        total_line =
+            ["total", "totals", "grand total", "sum"].contains(&&*key).then_some(rows.line);
         for (column, cell) in table.columns.iter_mut().zip(&row) {
             column.observe(cell, rows.line, table.notation);
         }
@@ -123,9 +118,7 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         );
         // CSV always has quoting, but many programs write TSV without it.
         if table.header.delimiter == b'\t'
-            || path
-                .extension()
-                .is_some_and(|it| it.eq_ignore_ascii_case("tsv"))
+            || path.extension().is_some_and(|it| it.eq_ignore_ascii_case("tsv"))
         {
             return Err(invalid(path, problem));
         }
@@ -142,36 +135,24 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
     let mut remaining = Some(table.body(path)?);
     let records = std::iter::from_fn(move || {
         let mut rows = remaining.take()?;
-        let parsed = table
-            .next_row(&mut rows)
-            .transpose()?
-            .map(|row| table.record(row));
+        let parsed = table.next_row(&mut rows).transpose()?.map(|row| table.record(row));
         let line = rows.line;
         remaining = parsed.is_ok().then_some(rows);
         Some(Record { line, parsed })
     });
-    Ok(Records {
-        records: Box::new(records),
-        notices,
-    })
+    Ok(Records { records: Box::new(records), notices })
 }
 
 impl Table {
     fn new(header: Header, options: &RecordOptions) -> Result<Table, String> {
         let cells = &header.cells;
-        let mut columns: Vec<Column> = cells
-            .iter()
-            .map(|it| Column::new(it.trim_matches(is_blank)))
-            .collect();
+        let mut columns: Vec<Column> =
+            cells.iter().map(|it| Column::new(it.trim_matches(is_blank))).collect();
         let mut names = HashSet::new();
-        if let Some(column) = columns
-            .iter()
-            .find(|it| !it.name.is_empty() && !names.insert(&it.name))
+        if let Some(column) =
+            columns.iter().find(|it| !it.name.is_empty() && !names.insert(&it.name))
         {
-            return Err(format!(
-                "line {}: two columns are named {:?}",
-                header.line, column.name
-            ));
+            return Err(format!("line {}: two columns are named {:?}", header.line, column.name));
         }
         let value =
             position(cells, "value").filter(|_| names.len() == 2 && options.key_field.is_none());
@@ -188,38 +169,22 @@ impl Table {
             may_group_with_points: header.delimiter == b';' && options.decimal_separator.is_none(),
         };
         let is_padded = cells.iter().any(|it| it.trim() != it);
-        Ok(Table {
-            header,
-            columns,
-            notation,
-            is_padded,
-            value,
-        })
+        Ok(Table { header, columns, notation, is_padded, value })
     }
 
     /// Whether two stray quotes may have merged several rows into this one. The cell between them then has a line
     /// break, and the delimiters of a whole row.
     fn may_hide_rows(&self, row: &[String]) -> bool {
-        let delimiters = self
-            .columns
-            .iter()
-            .rposition(|it| !it.name.is_empty())
-            .unwrap_or(0);
+        let delimiters = self.columns.iter().rposition(|it| !it.name.is_empty()).unwrap_or(0);
         let delimiter = char::from(self.header.delimiter);
-        row.iter()
-            .any(|cell| cell.contains('\n') && cell.matches(delimiter).count() >= delimiters)
+        row.iter().any(|cell| cell.contains('\n') && cell.matches(delimiter).count() >= delimiters)
     }
 
     /// Opens the rows after the header.
     fn body(&self, path: &Path) -> Result<Rows<Text>, TransferError> {
-        let mut rows = Rows::new(
-            open_text(path)?,
-            self.header.delimiter,
-            self.header.has_quoting,
-        );
+        let mut rows = Rows::new(open_text(path)?, self.header.delimiter, self.header.has_quoting);
         for _ in 0..=self.header.rows_before {
-            rows.next_row()
-                .map_err(|error| invalid(path, error.to_string()))?;
+            rows.next_row().map_err(|error| invalid(path, error.to_string()))?;
         }
         Ok(rows)
     }
@@ -230,17 +195,12 @@ impl Table {
             return Ok(None);
         };
         if self.is_padded {
-            row.iter_mut()
-                .for_each(|cell| *cell = cell.trim().to_owned());
+            row.iter_mut().for_each(|cell| *cell = cell.trim().to_owned());
         }
         let is_named = |at: usize| self.columns.get(at).is_some_and(|it| !it.name.is_empty());
         let key = row.get(self.header.key).map_or("", String::as_str);
         let problem = if (row.len()..self.columns.len()).any(is_named) {
-            format!(
-                "the row has {} cell(s), but the header has {}",
-                row.len(),
-                self.columns.len()
-            )
+            format!("the row has {} cell(s), but the header has {}", row.len(), self.columns.len())
         } else if let Some(at) =
             (0..row.len()).find(|at| !is_named(*at) && !row[*at].trim().is_empty())
         {
@@ -256,10 +216,7 @@ impl Table {
         {
             "the row repeats the header".to_owned()
         } else if key.is_empty() {
-            format!(
-                "the key field {:?} is empty",
-                self.columns[self.header.key].name
-            )
+            format!("the key field {:?} is empty", self.columns[self.header.key].name)
         } else if key.trim_matches(is_blank) != key {
             "the key begins or ends with whitespace".to_owned()
         } else if key.contains("E+") && key.replace(',', ".").parse::<f64>().is_ok() {
@@ -275,21 +232,10 @@ impl Table {
         if let Some(value) = self.value {
             return plain(key, row.swap_remove(value));
         }
-        let cells = self
-            .columns
-            .iter()
-            .zip(&row)
-            .filter(|(column, _)| !column.name.is_empty());
+        let cells = self.columns.iter().zip(&row).filter(|(column, _)| !column.name.is_empty());
         let members = cells.map(|(column, cell)| {
-            format!(
-                "{}:{}",
-                quoted(&column.name),
-                column.json(cell, self.notation)
-            )
+            format!("{}:{}", quoted(&column.name), column.json(cell, self.notation))
         });
-        plain(
-            key,
-            format!("{{{}}}", members.collect::<Vec<_>>().join(",")),
-        )
+        plain(key, format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
     }
 }

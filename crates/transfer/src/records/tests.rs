@@ -5,10 +5,7 @@ use super::*;
 const CLEAN: &str = "id,name,zip,card,price,paid\n007,\"Zoë \"\"Z\"\"\nLee\",01234,18446744073709551615,1.50,TRUE\n8,,10115,1,2,false\n";
 
 fn by_id() -> RecordOptions {
-    RecordOptions {
-        key_field: Some("id".to_owned()),
-        ..RecordOptions::default()
-    }
+    RecordOptions { key_field: Some("id".to_owned()), ..RecordOptions::default() }
 }
 
 fn read(
@@ -19,12 +16,8 @@ fn read(
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(name);
     std::fs::write(&path, content).unwrap();
-    let records = open(&path, options)
-        .map_err(|error| error.to_string())?
-        .records;
-    records
-        .map(|it| it.parsed.map_err(|error| error.to_string()))
-        .collect()
+    let records = open(&path, options).map_err(|error| error.to_string())?.records;
+    records.map(|it| it.parsed.map_err(|error| error.to_string())).collect()
 }
 
 fn pair(key: &str, value: &str) -> ParsedLine {
@@ -38,10 +31,7 @@ fn saved_forms_of_a_table_give_the_same_records() {
             "007",
             r#"{"id":"007","name":"Zoë \"Z\"\nLee","zip":"01234","card":"18446744073709551615","price":1.50,"paid":true}"#,
         ),
-        pair(
-            "8",
-            r#"{"id":"8","name":null,"zip":"10115","card":"1","price":2,"paid":false}"#,
-        ),
+        pair("8", r#"{"id":"8","name":null,"zip":"10115","card":"1","price":2,"paid":false}"#),
     ];
     for text in [
         CLEAN.trim().to_owned(),
@@ -55,10 +45,8 @@ fn saved_forms_of_a_table_give_the_same_records() {
     ] {
         assert_eq!(read("a.CSV", &text, &by_id()).unwrap(), expected, "{text}");
     }
-    let wide: Vec<u8> = format!("\u{feff}{CLEAN}")
-        .encode_utf16()
-        .flat_map(u16::to_le_bytes)
-        .collect();
+    let wide: Vec<u8> =
+        format!("\u{feff}{CLEAN}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(read("a.tsv", wide, &by_id()).unwrap(), expected);
 }
 
@@ -66,11 +54,7 @@ fn saved_forms_of_a_table_give_the_same_records() {
 fn errors_name_the_line_and_the_cause() {
     for (name, content, expected) in [
         ("a.csv", &b"no,name\n1,a"[..], "--key-field"),
-        (
-            "a.csv",
-            b"id,a\r\n1,x\r\n2,\"y\r\n3,z",
-            "line 3: a quote is not closed",
-        ),
+        ("a.csv", b"id,a\r\n1,x\r\n2,\"y\r\n3,z", "line 3: a quote is not closed"),
         ("a.csv", b"id,a\n1,\"x\n2,\"y\"", "line 2: text follows"),
         ("a.csv", b"id,a\n1,x,y", "cell 3 has no column name"),
         ("a.csv", b"id,a\n1", "1 cell(s)"),
@@ -106,27 +90,16 @@ fn options_resolve_ambiguous_numbers() {
 
 #[test]
 fn values_are_stored_as_written() {
-    let (record, none) = (
-        r#"{"z": 1.10, "id": 18446744073709551615}"#,
-        RecordOptions::default(),
-    );
+    let (record, none) = (r#"{"z": 1.10, "id": 18446744073709551615}"#, RecordOptions::default());
     assert_eq!(
         read("a.ndjson", format!("\u{feff}{record}\r\n\r\n"), &by_id()).unwrap(),
         [pair("18446744073709551615", record)]
     );
     assert_eq!(
-        read(
-            "a.jsonl",
-            format!(r#"{{"key":"k","value":{record}}}"#),
-            &none
-        )
-        .unwrap(),
+        read("a.jsonl", format!(r#"{{"key":"k","value":{record}}}"#), &none).unwrap(),
         [pair("k", record)]
     );
-    assert_eq!(
-        read("a.csv", "Value;Key\n1,5;k", &none).unwrap(),
-        [pair("k", "1,5")]
-    );
+    assert_eq!(read("a.csv", "Value;Key\n1,5;k", &none).unwrap(), [pair("k", "1,5")]);
 }
 
 #[test]
@@ -141,10 +114,7 @@ fn titles_totals_and_amounts_are_reported() {
 
 #[test]
 fn stray_quotes_do_not_merge_rows() {
-    let quoting = |is_on| RecordOptions {
-        quoting: Some(is_on),
-        ..by_id()
-    };
+    let quoting = |is_on| RecordOptions { quoting: Some(is_on), ..by_id() };
     for text in [
         "id\ta\n1\t\"x\n2\t24\"\n",
         "id\ta\tb\r\n1\t\"x\ty\r\n2\t24\"\tz",

@@ -17,11 +17,7 @@ pub fn narrow_contexts(planned: &mut [PlannedDelta], view: &KeyState) -> bool {
     if live.is_subset(&union_all(planned.iter().map(|it| &it.context))) {
         return false;
     }
-    for delta in planned
-        .iter_mut()
-        .take(FULL_CONTEXTS_MAX)
-        .filter(|it| !it.folds)
-    {
+    for delta in planned.iter_mut().take(FULL_CONTEXTS_MAX).filter(|it| !it.folds) {
         delta.context = delta.context.intersection(&live);
     }
     true
@@ -30,9 +26,7 @@ pub fn narrow_contexts(planned: &mut [PlannedDelta], view: &KeyState) -> bool {
 impl KeyState {
     /// The approximate size of the live values when they are encoded, in bytes.
     pub fn live_bytes(&self) -> usize {
-        self.live()
-            .map(|(_, value)| stored_bytes(&value.payload))
-            .sum()
+        self.live().map(|(_, value)| stored_bytes(&value.payload)).sum()
     }
 
     /// What this state adds to `known`: the values that it lacks, and the dots that it does not know to be dead.

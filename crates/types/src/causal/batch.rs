@@ -70,10 +70,7 @@ pub(super) fn accept_with_author(
     for delta in deltas {
         let mut before_basis = None;
         if let Some(basis) = &delta.basis {
-            let before = Record {
-                live: live.finish(),
-                beyond,
-            };
+            let before = Record { live: live.finish(), beyond };
             let joined = join_key(clock, &before, basis);
             clock_grew |= joined.clock_grew;
             before_basis = Some(before.live.clone());
@@ -92,10 +89,7 @@ pub(super) fn accept_with_author(
         add_context(clock, &mut beyond, &delta.context);
     }
     let changed = author.is_some() || beyond != record.beyond;
-    let record = changed.then(|| Record {
-        live: live.finish(),
-        beyond,
-    });
+    let record = changed.then(|| Record { live: live.finish(), beyond });
     (JoinOutcome { record, clock_grew }, author)
 }
 

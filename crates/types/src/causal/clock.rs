@@ -52,12 +52,7 @@ impl Clock {
     /// Whether all incarnations of `disk` below `incarnation` are closed.
     pub fn has_closed(&self, disk: u64, incarnation: u32) -> bool {
         let last = incarnation.checked_sub(1);
-        last.is_none_or(|incarnation| {
-            self.dots.is_closed(Actor {
-                disk,
-                start: incarnation,
-            })
-        })
+        last.is_none_or(|incarnation| self.dots.is_closed(Actor { disk, start: incarnation }))
     }
 
     /// The gapless prefix of each actor, and the closed incarnations.
@@ -114,9 +109,7 @@ impl Clock {
 
     /// The incarnations that still have gaps. `status` shows them until they are closed.
     pub fn gaps(&self) -> impl Iterator<Item = (Actor, &Intervals)> {
-        self.dots
-            .actors()
-            .filter(|(_, counters)| counters.gapless() != counters.top())
+        self.dots.actors().filter(|(_, counters)| counters.gapless() != counters.top())
     }
 
     /// Encodes the clock: version byte, dots.

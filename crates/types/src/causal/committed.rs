@@ -45,9 +45,7 @@ pub struct StoredValue {
 impl StoredValue {
     /// Packs the live values as of `revision`. Returns `None` if there are none: the key is deleted.
     pub fn pack(live: &[(Dot, Value)], revision: Revision) -> Option<Self> {
-        let latest = live
-            .iter()
-            .max_by_key(|(dot, value)| (value.timestamp, *dot))?;
+        let latest = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot))?;
         let plain = live.len() == 1
             && latest.0 == log_dot(revision)
             && latest.1.timestamp == Timestamp(revision.0);
@@ -59,15 +57,8 @@ impl StoredValue {
             for (dot, value) in live {
                 writer.dot(*dot);
                 // The latest payload is already stored in `value`.
-                let payload = if *dot == latest.0 {
-                    Bytes::new()
-                } else {
-                    value.payload.clone()
-                };
-                let value = Value {
-                    payload,
-                    ..value.clone()
-                };
+                let payload = if *dot == latest.0 { Bytes::new() } else { value.payload.clone() };
+                let value = Value { payload, ..value.clone() };
                 value.encode(&mut writer);
             }
             writer.finish()
@@ -105,9 +96,7 @@ impl StoredValue {
             live.push((dot, Value::decode(&mut reader)?));
         }
         reader.finish()?;
-        let latest = live
-            .iter_mut()
-            .max_by_key(|(dot, value)| (value.timestamp, *dot));
+        let latest = live.iter_mut().max_by_key(|(dot, value)| (value.timestamp, *dot));
         let (_, latest) = latest.ok_or(DecodeError::Number("live value"))?;
         latest.payload = self.value.clone();
         Ok(live)
@@ -139,10 +128,7 @@ type LogPosition = Revision;
 impl CommittedState {
     /// Restores the state from the stored output of [`CommittedState::take_changes`].
     pub fn restore(clock: Clock, beyond: impl IntoIterator<Item = (Bytes, Dots)>) -> Self {
-        let mut restored = Self {
-            clock,
-            ..Self::default()
-        };
+        let mut restored = Self { clock, ..Self::default() };
         for (key, dots) in beyond {
             restored.put_beyond(&key, dots);
         }
@@ -177,10 +163,7 @@ impl CommittedState {
 
     /// The state of a key with these live values.
     pub fn state(&self, at: LogPosition, key: &[u8], live: Vec<(Dot, Value)>) -> KeyState {
-        KeyState {
-            live: live.into_iter().collect(),
-            context: self.seen(at, key),
-        }
+        KeyState { live: live.into_iter().collect(), context: self.seen(at, key) }
     }
 
     /// The key's context: all its dots that the log knows, and that a reader has therefore seen.
@@ -386,10 +369,7 @@ impl CommittedState {
 fn cap_state(view: &KeyState, at: LogPosition) -> KeyState {
     let values = view.live().map(|(dot, value)| {
         let timestamp = value.timestamp.min(Timestamp(at.0));
-        let value = Value {
-            timestamp,
-            ..value.clone()
-        };
+        let value = Value { timestamp, ..value.clone() };
         (*dot, value)
     });
     KeyState::new(values, cap_context(view.context(), at))

@@ -136,9 +136,7 @@ impl Context {
     pub fn open(&self, binding: &Binding<'_>) -> Result<Dots, ContextError> {
         let mut reader = self.unsealed()?;
         let mut field_matches = |length, expected: &[u8]| {
-            let found = reader
-                .raw("context", length)
-                .map_err(ContextError::Malformed)?;
+            let found = reader.raw("context", length).map_err(ContextError::Malformed)?;
             Ok(found == expected)
         };
         if !field_matches(SHORT_HASH_BYTES, &short_hash(binding.cluster))? {
@@ -162,9 +160,7 @@ impl Context {
         if reader.raw("context", SHORT_HASH_BYTES).ok()? != short_hash(cluster)[..] {
             return None;
         }
-        reader
-            .raw("context", SHORT_HASH_BYTES + KEY_HASH_BYTES)
-            .ok()?;
+        reader.raw("context", SHORT_HASH_BYTES + KEY_HASH_BYTES).ok()?;
         Dots::decode(&mut reader).ok()?;
         decode_source(reader).ok()?
     }
@@ -175,10 +171,7 @@ impl Context {
         if found > CONTEXT_MAX_BYTES {
             return Err(ContextError::TooLong { found });
         }
-        let truncated = |_| ContextError::Truncated {
-            found,
-            expected: found + 1,
-        };
+        let truncated = |_| ContextError::Truncated { found, expected: found + 1 };
         let mut reader = Reader::new(&self.0);
         match reader.byte("context").map_err(truncated)? {
             VERSION => {}

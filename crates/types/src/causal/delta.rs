@@ -78,11 +78,7 @@ impl Delta {
     /// the encoded basis, with its length, before the dot.
     pub fn encode(&self) -> Bytes {
         let payload = self.value.as_ref().map_or(0, Bytes::len);
-        let version = if self.basis.is_some() {
-            BASIS_VERSION
-        } else {
-            VERSION
-        };
+        let version = if self.basis.is_some() { BASIS_VERSION } else { VERSION };
         let mut writer = Writer::with_capacity(version, 2 * LIVE_OVERHEAD_BYTES + payload);
         if let Some(basis) = &self.basis {
             writer.bytes(&basis.encode());

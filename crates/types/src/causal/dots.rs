@@ -31,10 +31,7 @@ pub struct Dots {
 impl Dots {
     /// Creates an empty set.
     pub const fn new() -> Self {
-        Self {
-            actors: Vec::new(),
-            closed: Vec::new(),
-        }
+        Self { actors: Vec::new(), closed: Vec::new() }
     }
 
     /// The dots of an actor up to a counter.
@@ -51,17 +48,13 @@ impl Dots {
 
     /// The number of dots, excluding those of closed incarnations.
     pub fn len(&self) -> u64 {
-        self.actors
-            .iter()
-            .fold(0, |sum, (_, counters)| sum.saturating_add(counters.len()))
+        self.actors.iter().fold(0, |sum, (_, counters)| sum.saturating_add(counters.len()))
     }
 
     /// Whether `dot` is in the set.
     pub fn contains(&self, dot: Dot) -> bool {
         self.is_closed(dot.actor)
-            || self
-                .counters(dot.actor)
-                .is_some_and(|counters| counters.contains(dot.counter))
+            || self.counters(dot.actor).is_some_and(|counters| counters.contains(dot.counter))
     }
 
     /// The counters of `actor`; `None` if it has none or is closed.
@@ -72,9 +65,7 @@ impl Dots {
 
     /// The actors that are not closed, with their counters, sorted.
     pub fn actors(&self) -> impl Iterator<Item = (Actor, &Intervals)> {
-        self.actors
-            .iter()
-            .map(|(actor, counters)| (*actor, counters))
+        self.actors.iter().map(|(actor, counters)| (*actor, counters))
     }
 
     /// Each disk that has closed incarnations, with its lowest open incarnation.
@@ -89,14 +80,11 @@ impl Dots {
 
     /// The lowest open incarnation of `disk`.
     fn closed_below(&self, disk: u64) -> u32 {
-        self.closed
-            .binary_search_by_key(&disk, |(disk, _)| *disk)
-            .map_or(0, |at| self.closed[at].1)
+        self.closed.binary_search_by_key(&disk, |(disk, _)| *disk).map_or(0, |at| self.closed[at].1)
     }
 
     fn position(&self, actor: Actor) -> Result<usize, usize> {
-        self.actors
-            .binary_search_by_key(&actor, |(actor, _)| *actor)
+        self.actors.binary_search_by_key(&actor, |(actor, _)| *actor)
     }
 
     /// Adds a dot and returns whether it is new.
@@ -145,8 +133,7 @@ impl Dots {
             Ok(at) => self.closed[at].1 = incarnation,
             Err(at) => self.closed.insert(at, (disk, incarnation)),
         }
-        self.actors
-            .retain(|(actor, _)| actor.disk != disk || actor.start >= incarnation);
+        self.actors.retain(|(actor, _)| actor.disk != disk || actor.start >= incarnation);
         true
     }
 
@@ -171,17 +158,13 @@ impl Dots {
             Some(theirs) => (actor, mine.without(theirs)),
             None => (actor, mine.clone()),
         });
-        Self {
-            actors: actors.filter(|(_, left)| !left.is_empty()).collect(),
-            closed: Vec::new(),
-        }
+        Self { actors: actors.filter(|(_, left)| !left.is_empty()).collect(), closed: Vec::new() }
     }
 
     /// Whether this set is a subset of `other`.
     pub fn is_subset(&self, other: &Self) -> bool {
-        let closed = self
-            .closed()
-            .all(|(disk, incarnation)| incarnation <= other.closed_below(disk));
+        let closed =
+            self.closed().all(|(disk, incarnation)| incarnation <= other.closed_below(disk));
         closed && self.without(other).is_empty()
     }
 
@@ -189,20 +172,14 @@ impl Dots {
     #[must_use]
     pub fn without_actor(&self, actor: Actor) -> Self {
         let others = self.actors.iter().filter(|(other, _)| *other != actor);
-        Self {
-            actors: others.cloned().collect(),
-            closed: Vec::new(),
-        }
+        Self { actors: others.cloned().collect(), closed: Vec::new() }
     }
 
     /// The dots of `actor`. Closed incarnations are omitted, as in [`Dots::without`].
     #[must_use]
     pub fn for_actor(&self, actor: Actor) -> Self {
         let own = self.actors.iter().filter(|(one, _)| *one == actor);
-        Self {
-            actors: own.cloned().collect(),
-            closed: Vec::new(),
-        }
+        Self { actors: own.cloned().collect(), closed: Vec::new() }
     }
 
     /// The total number of intervals.
@@ -221,10 +198,7 @@ impl Dots {
             }
             (*actor, Intervals::up_to(counters.top()))
         };
-        Self {
-            actors: self.actors.iter().map(fill).collect(),
-            closed: self.closed.clone(),
-        }
+        Self { actors: self.actors.iter().map(fill).collect(), closed: self.closed.clone() }
     }
 
     /// The intersection of both sets.
@@ -259,10 +233,7 @@ impl Dots {
             let top = counters.gapless();
             (top > 0).then(|| (*actor, Intervals::up_to(top)))
         });
-        Self {
-            actors: gapless.collect(),
-            closed: self.closed.clone(),
-        }
+        Self { actors: gapless.collect(), closed: self.closed.clone() }
     }
 
     /// Normalizes a record's `beyond` against the base of `clock` and returns whether it changed (see
@@ -270,8 +241,7 @@ impl Dots {
     pub(super) fn settle(&mut self, clock: &Clock) -> bool {
         let closed_before = self.closed.len();
         let clock_closed_below = |disk| clock.dots().closed_below(disk);
-        self.closed
-            .retain(|(disk, incarnation)| clock_closed_below(*disk) < *incarnation);
+        self.closed.retain(|(disk, incarnation)| clock_closed_below(*disk) < *incarnation);
         let mut changed = self.closed.len() != closed_before;
         self.actors.retain_mut(|(actor, counters)| {
             changed |= counters.settle(clock.base_of(*actor));
@@ -380,13 +350,7 @@ impl Dots {
             if counters.is_empty() {
                 return Err(DecodeError::Number("counter"));
             }
-            self.actors.push((
-                Actor {
-                    disk,
-                    start: incarnation,
-                },
-                counters,
-            ));
+            self.actors.push((Actor { disk, start: incarnation }, counters));
             incarnation_min = incarnation.checked_add(1);
         }
         Ok(())

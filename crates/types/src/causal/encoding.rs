@@ -129,9 +129,7 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) fn new(input: &Bytes) -> Self {
-        Self {
-            rest: input.clone(),
-        }
+        Self { rest: input.clone() }
     }
 
     /// Checks the leading version byte.
@@ -142,11 +140,7 @@ impl Reader {
     ) -> Result<Self, DecodeError> {
         let mut reader = Self::new(input);
         let found = reader.byte(what)?;
-        if found == version {
-            Ok(reader)
-        } else {
-            Err(DecodeError::Version { what, found })
-        }
+        if found == version { Ok(reader) } else { Err(DecodeError::Version { what, found }) }
     }
 
     pub(super) fn byte(&mut self, what: &'static str) -> Result<u8, DecodeError> {

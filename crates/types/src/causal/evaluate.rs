@@ -158,16 +158,13 @@ pub fn evaluate(
         return Ok(Reading::Absent);
     }
     match policy {
-        ConflictPolicy::Siblings => Ok(Reading::Siblings(
-            visible.into_iter().map(to_visible).collect(),
-        )),
+        ConflictPolicy::Siblings => {
+            Ok(Reading::Siblings(visible.into_iter().map(to_visible).collect()))
+        }
         ConflictPolicy::LastWriteWins => {
             let mut values = latest_first(visible.into_iter().map(to_visible).collect());
             let shown = values.remove(0);
-            Ok(Reading::Latest {
-                shown,
-                others: values,
-            })
+            Ok(Reading::Latest { shown, others: values })
         }
         ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map => {
             let mut sum = Accumulator::default();
@@ -184,12 +181,7 @@ fn to_visible((dot, value): &(Dot, Value)) -> VisibleValue {
 }
 
 fn to_visible_with(dot: Dot, value: &Value, bytes: &Bytes) -> VisibleValue {
-    VisibleValue {
-        dot,
-        value: bytes.clone(),
-        timestamp: value.timestamp,
-        expiry: value.expiry,
-    }
+    VisibleValue { dot, value: bytes.clone(), timestamp: value.timestamp, expiry: value.expiry }
 }
 
 /// Moves the value with the highest timestamp to the front. The higher dot breaks ties, so that all replicas

@@ -39,10 +39,7 @@ pub(super) struct Window {
 
 impl Window {
     fn lifetime(&self) -> Lifetime {
-        Lifetime {
-            timestamp: self.start,
-            expiry: self.end,
-        }
+        Lifetime { timestamp: self.start, expiry: self.end }
     }
 
     pub(super) fn is_open(&self, now: impl Into<ExpiryClock>) -> bool {
@@ -90,9 +87,7 @@ pub(super) fn inherited_lifetime(
     }
     let (current, earlier) = open.split_last()?;
     // The amount must expire by the same clock as its window.
-    let now = current
-        .end
-        .map_or(clock.now, |_| clock.time_for(current.lifetime()));
+    let now = current.end.map_or(clock.now, |_| clock.time_for(current.lifetime()));
     let expiries = current.members.iter().filter_map(|at| amounts[*at].expiry);
     let latest = expiries.min().map(|at| Timestamp(at.0.saturating_sub(1)));
     let earliest = earlier.last().and_then(|window| window.end);
@@ -116,9 +111,7 @@ pub fn effective_expiries<'a>(
 pub fn effective_lifetimes<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<Lifetime> {
     let values: Vec<&Value> = live.into_iter().map(|(_, value)| value).collect();
     let mut lifetimes: Vec<_> = values.iter().map(|value| value.lifetime()).collect();
-    if lifetimes
-        .windows(2)
-        .all(|pair| pair[0].expiry == pair[1].expiry)
+    if lifetimes.windows(2).all(|pair| pair[0].expiry == pair[1].expiry)
         && let Some(first) = lifetimes.iter().copied().min_by_key(|it| it.timestamp)
     {
         lifetimes.fill(first);

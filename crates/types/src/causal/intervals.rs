@@ -20,10 +20,7 @@ pub struct Intervals {
 impl Intervals {
     /// All of `1..=top`; empty for 0.
     pub const fn up_to(top: u64) -> Self {
-        Self {
-            gapless: top,
-            islands: Vec::new(),
-        }
+        Self { gapless: top, islands: Vec::new() }
     }
 
     /// The highest number with no gap below it; 0 if 1 is missing.
@@ -48,11 +45,7 @@ impl Intervals {
 
     /// How many numbers it holds.
     pub fn len(&self) -> u64 {
-        let above: u64 = self
-            .islands
-            .iter()
-            .map(|(first, last)| last - first + 1)
-            .sum();
+        let above: u64 = self.islands.iter().map(|(first, last)| last - first + 1).sum();
         self.gapless + above
     }
 
@@ -72,10 +65,7 @@ impl Intervals {
         }
         let after = self.islands.partition_point(|(first, _)| *first <= number);
         let joins_left = after > 0 && self.islands[after - 1].1 + 1 == number;
-        let joins_right = self
-            .islands
-            .get(after)
-            .is_some_and(|(first, _)| number + 1 == *first);
+        let joins_right = self.islands.get(after).is_some_and(|(first, _)| number + 1 == *first);
         match (joins_left, joins_right) {
             (true, true) => {
                 self.islands[after - 1].1 = self.islands[after].1;
@@ -100,9 +90,7 @@ impl Intervals {
 
     /// Whether the first island, if any, is separate from the gapless prefix.
     fn has_gap_after_prefix(&self) -> bool {
-        self.islands
-            .first()
-            .is_none_or(|(first, _)| first - 1 > self.gapless)
+        self.islands.first().is_none_or(|(first, _)| first - 1 > self.gapless)
     }
 
     /// Merges the first island into the gapless prefix if they now touch.

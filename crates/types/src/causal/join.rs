@@ -34,11 +34,8 @@ pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> JoinOutcome 
         return accept_with_author(clock, record, std::slice::from_ref(delta)).0;
     }
     let known = record.knows(clock, delta.dot);
-    let mut live: LiveValues = record
-        .live()
-        .filter(|(dot, _)| !delta.context.contains(*dot))
-        .cloned()
-        .collect();
+    let mut live: LiveValues =
+        record.live().filter(|(dot, _)| !delta.context.contains(*dot)).cloned().collect();
     let mut live_changed = live.iter().len() != record.live().len();
     if !known && let Some(value) = delta.live_value() {
         live.insert(delta.dot, value);
@@ -47,15 +44,7 @@ pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> JoinOutcome 
     let clock_grew = clock.add(delta.dot);
     let mut beyond = record.beyond.clone();
     beyond.insert(delta.dot);
-    finish(
-        clock,
-        record,
-        live,
-        live_changed,
-        beyond,
-        &delta.context,
-        clock_grew,
-    )
+    finish(clock, record, live, live_changed, beyond, &delta.context, clock_grew)
 }
 
 /// Joins the key's state from one or more other replicas: the repair of one key.
@@ -63,9 +52,8 @@ pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> JoinOutcome 
 /// A dot that either side knows but does not have live is dead. The clock gains only the dots of new values,
 /// excluding those of the log.
 pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> JoinOutcome {
-    let kept = record
-        .live()
-        .filter(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot));
+    let kept =
+        record.live().filter(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot));
     let fresh = peer.live().filter(|(dot, _)| !record.knows(clock, *dot));
     let fresh: Vec<_> = fresh.cloned().collect();
     let mut live: LiveValues = kept.cloned().collect();
@@ -80,25 +68,15 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> JoinOutc
         live.insert(dot, value);
     }
     debug_assert!(
-        live.iter()
-            .all(|(dot, _)| record.live.contains(*dot) || !record.beyond.contains(*dot)),
+        live.iter().all(|(dot, _)| record.live.contains(*dot) || !record.beyond.contains(*dot)),
         "a dead dot stays dead: a join must not revive a dot that the record knows"
     );
     debug_assert!(
-        live.iter()
-            .all(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot)),
+        live.iter().all(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot)),
         "a dead dot stays dead: a join must drop the values that the peer has replaced"
     );
     let beyond = record.beyond.clone();
-    finish(
-        clock,
-        record,
-        live,
-        live_changed,
-        beyond,
-        &peer.context,
-        clock_grew,
-    )
+    finish(clock, record, live, live_changed, beyond, &peer.context, clock_grew)
 }
 
 /// Joins a whole replica of the range: first each key that either side holds, given as the local record and
@@ -131,10 +109,7 @@ pub fn join_range<K>(
 /// than necessary.
 pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
     let mut beyond = record.beyond.clone();
-    beyond.settle(clock).then(|| Record {
-        live: record.live.clone(),
-        beyond,
-    })
+    beyond.settle(clock).then(|| Record { live: record.live.clone(), beyond })
 }
 
 /// Removes the values that expired at or before `deadline`, and returns the new record if there were any.
@@ -143,11 +118,8 @@ pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
 /// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
 /// bounds. Reads hide expired values earlier, independently of this function.
 pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
-    let left: LiveValues = record
-        .live()
-        .filter(|(_, value)| value.is_visible(deadline))
-        .cloned()
-        .collect();
+    let left: LiveValues =
+        record.live().filter(|(_, value)| value.is_visible(deadline)).cloned().collect();
     keep_only(clock, record, left)
 }
 
@@ -173,10 +145,7 @@ fn finish(
 ) -> JoinOutcome {
     add_context(clock, &mut beyond, context);
     let changed = live_changed || beyond != before.beyond;
-    JoinOutcome {
-        record: changed.then_some(Record { live, beyond }),
-        clock_grew,
-    }
+    JoinOutcome { record: changed.then_some(Record { live, beyond }), clock_grew }
 }
 
 /// Adds a context to `beyond`, and settles it.

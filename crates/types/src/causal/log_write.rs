@@ -72,42 +72,24 @@ impl CommittedState {
         mut live: Vec<(Dot, Value)>,
         write: LogWrite,
     ) -> Result<LogWriteResult, WriteError> {
-        let LogWrite {
-            policy,
-            update,
-            seen,
-            expiry,
-            lead,
-            ladder,
-        } = write;
+        let LogWrite { policy, update, seen, expiry, lead, ladder } = write;
         let state = self.state(Revision(at.0 - 1), key, live.clone());
         if let Some(first) = ladder.as_ref().and_then(|ladder| ladder.deltas.first())
             && state.context().contains(first.dot)
         {
             // The write was absorbed first, or a concurrent write has replaced it. This revision changes nothing.
-            return Ok(LogWriteResult {
-                live,
-                revision: at,
-                is_linearizable: false,
-            });
+            return Ok(LogWriteResult { live, revision: at, is_linearizable: false });
         }
         let now = Timestamp(at.0);
         let source = WriteSource {
-            seen: seen
-                .as_ref()
-                .map_or(WriteContext::Coordinator, WriteContext::Client),
+            seen: seen.as_ref().map_or(WriteContext::Coordinator, WriteContext::Client),
             actor: Actor::LOG,
             now,
             lead,
         };
         let mut planned = plan(policy, &Limits::default(), &state, source, &update)?;
         let mut is_linearizable = true;
-        if let Some(LadderDeltas {
-            mut prerequisites,
-            mut deltas,
-            is_retry,
-        }) = ladder
-        {
+        if let Some(LadderDeltas { mut prerequisites, mut deltas, is_retry }) = ladder {
             let is_amount = |value: &Bytes| policy.has_counters() && Part::is_amount(value);
             for delta in &mut deltas {
                 delta.value.take_if(|value| is_amount(value));
@@ -116,9 +98,8 @@ impl CommittedState {
             if let Some((accepted, _)) = self.accept_all(at, key, live.clone(), &prerequisites) {
                 live = accepted;
             }
-            let others: Vec<_> = planned
-                .extract_if(.., |it| !it.value.as_ref().is_some_and(is_amount))
-                .collect();
+            let others: Vec<_> =
+                planned.extract_if(.., |it| !it.value.as_ref().is_some_and(is_amount)).collect();
             let replaced = union_all(others.iter().map(|planned| &planned.context));
             if is_retry {
                 is_linearizable = !live.iter().any(|(dot, _)| replaced.contains(*dot));
@@ -139,10 +120,6 @@ impl CommittedState {
             }
         }
         live.sort_by_key(|(dot, _)| *dot);
-        Ok(LogWriteResult {
-            live,
-            revision,
-            is_linearizable,
-        })
+        Ok(LogWriteResult { live, revision, is_linearizable })
     }
 }

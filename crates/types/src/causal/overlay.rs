@@ -29,10 +29,7 @@ pub fn view(clock: &Clock, row: Option<&Record>, committed: KeyState) -> KeyStat
 pub fn seed(clock: &Clock, committed: &KeyState) -> Record {
     let mut beyond = committed.context.clone();
     beyond.settle(clock);
-    Record {
-        live: committed.live.clone(),
-        beyond,
-    }
+    Record { live: committed.live.clone(), beyond }
 }
 
 /// Whether a key's committed state knows everything that its row knows. If so, the row may be removed once

@@ -86,10 +86,7 @@ pub enum PartError {
 impl Part {
     /// Whether the payload of a typed key's value is an amount, of the key itself or of a field.
     pub fn is_amount(payload: &Bytes) -> bool {
-        matches!(
-            Self::decode(payload).map(Self::into_leaf),
-            Ok((_, Self::Amount(_)))
-        )
+        matches!(Self::decode(payload).map(Self::into_leaf), Ok((_, Self::Amount(_))))
     }
 
     /// The number of maps that contain the part.

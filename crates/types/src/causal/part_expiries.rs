@@ -33,10 +33,7 @@ pub fn part_expiries(
     let now: ExpiryClock = now.into();
     let visible = state.visible(policy, now);
     let mut expiries = Expiries::new();
-    for ((_, value), lifetime) in visible
-        .iter()
-        .zip(effective_lifetimes(visible.iter().copied()))
-    {
+    for ((_, value), lifetime) in visible.iter().zip(effective_lifetimes(visible.iter().copied())) {
         let (path, element) = match Part::decode(&value.payload).map(Part::into_leaf) {
             Ok((path, Part::Amount(_))) => (path, None),
             Ok((path, Part::Element(element))) => (path, Some(element)),
@@ -77,10 +74,7 @@ fn add_fields(
         path.push(name.clone());
         let values = field.registers.iter().chain(&field.latest);
         found.extend(values.map(|value| {
-            now.wall_expiry(Lifetime {
-                timestamp: value.timestamp,
-                expiry: value.expiry,
-            })
+            now.wall_expiry(Lifetime { timestamp: value.timestamp, expiry: value.expiry })
         }));
         add_counter_and_elements(expiries, path, found);
         add_fields(expiries, &field.map, now, path, found);

@@ -26,12 +26,7 @@ impl<'a> PartIndex<'a> {
     pub(super) fn from_state(view: &'a KeyState) -> Self {
         let parts = view.live().filter_map(|(dot, value)| {
             let (path, leaf) = Part::decode(&value.payload).ok()?.into_leaf();
-            Some(LivePart {
-                dot: *dot,
-                value,
-                path,
-                leaf,
-            })
+            Some(LivePart { dot: *dot, value, path, leaf })
         });
         let mut parts: Vec<_> = parts.collect();
         parts.sort_by(|a, b| (&a.path, &a.leaf).cmp(&(&b.path, &b.leaf)));

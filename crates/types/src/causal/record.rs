@@ -44,21 +44,14 @@ impl Value {
 
     /// Its timestamp and expiry.
     pub fn lifetime(&self) -> Lifetime {
-        Lifetime {
-            timestamp: self.timestamp,
-            expiry: self.expiry,
-        }
+        Lifetime { timestamp: self.timestamp, expiry: self.expiry }
     }
 
     /// Writes the timestamp, a flags byte, expiry and author if flagged, and the length-prefixed payload.
     pub(super) fn encode(&self, writer: &mut Writer) {
         writer.number(self.timestamp.0);
         let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
-        let has_author = if self.author.is_known() {
-            HAS_AUTHOR
-        } else {
-            0
-        };
+        let has_author = if self.author.is_known() { HAS_AUTHOR } else { 0 };
         writer.byte(has_expiry | has_author);
         if let Some(expiry) = self.expiry {
             writer.number(expiry.0);
@@ -77,12 +70,7 @@ impl Value {
         let expiry = expiry.transpose()?.map(Timestamp);
         let author = reader.author(flags & HAS_AUTHOR != 0)?;
         let payload = reader.bytes("payload")?;
-        Ok(Self {
-            payload,
-            timestamp,
-            expiry,
-            author,
-        })
+        Ok(Self { payload, timestamp, expiry, author })
     }
 }
 
@@ -170,10 +158,7 @@ impl Record {
     /// This record with all its values dead.
     #[must_use]
     pub fn without_values(&self) -> Self {
-        Self {
-            live: LiveValues::default(),
-            beyond: self.beyond.clone(),
-        }
+        Self { live: LiveValues::default(), beyond: self.beyond.clone() }
     }
 
     /// Whether the record adds nothing to the clock. Such a record is not stored.
@@ -195,10 +180,7 @@ impl Record {
 
     /// The key's self-contained state, which repair and reads send.
     pub fn state(&self, clock: &Clock) -> KeyState {
-        KeyState {
-            live: self.live.clone(),
-            context: self.context(clock),
-        }
+        KeyState { live: self.live.clone(), context: self.context(clock) }
     }
 
     /// Checks the invariant that every live dot is known. A stored record is also settled: [`super::settle`]

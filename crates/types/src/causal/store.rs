@@ -47,13 +47,7 @@ impl RangeStore {
         for (key, record) in &image.records {
             unsettled.update(key, &Record::default(), record);
         }
-        Self {
-            actor,
-            counter: 0,
-            clock: image.clock,
-            records: image.records,
-            unsettled,
-        }
+        Self { actor, counter: 0, clock: image.clock, records: image.records, unsettled }
     }
 
     /// The actor that issues this replica's dots.
@@ -83,10 +77,7 @@ impl RangeStore {
 
     /// A snapshot of the range.
     pub fn image(&self) -> RangeImage {
-        RangeImage {
-            records: self.records.clone(),
-            clock: self.clock.clone(),
-        }
+        RangeImage { records: self.records.clone(), clock: self.clock.clone() }
     }
 
     /// Issues a new, unique dot.
@@ -113,12 +104,8 @@ impl RangeStore {
 
     /// Joins a peer's whole replica; see [`join_range`]. Returns whether anything changed.
     pub fn join_range(&mut self, peer: &RangeImage) -> bool {
-        let keys: BTreeSet<Bytes> = self
-            .records
-            .keys()
-            .chain(peer.records.keys())
-            .cloned()
-            .collect();
+        let keys: BTreeSet<Bytes> =
+            self.records.keys().chain(peer.records.keys()).cloned().collect();
         let absent = Record::default();
         let both: Vec<_> = keys
             .into_iter()

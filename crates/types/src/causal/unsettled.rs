@@ -21,9 +21,7 @@ pub struct UnsettledKeys<K> {
 
 impl<K> Default for UnsettledKeys<K> {
     fn default() -> Self {
-        Self {
-            thresholds: BTreeMap::new(),
-        }
+        Self { thresholds: BTreeMap::new() }
     }
 }
 
@@ -57,9 +55,7 @@ impl<K: Ord + Clone> UnsettledKeys<K> {
     pub fn due(&self, clock: &Clock, keys_max: usize) -> BTreeSet<K> {
         let due = self.thresholds.iter().flat_map(|(actor, keys)| {
             let base = clock.base_of(*actor);
-            keys.iter()
-                .take_while(move |(at, _)| *at <= base)
-                .map(|(_, key)| key.clone())
+            keys.iter().take_while(move |(at, _)| *at <= base).map(|(_, key)| key.clone())
         });
         due.take(keys_max).collect()
     }
@@ -86,13 +82,7 @@ fn thresholds(beyond: &Dots) -> impl Iterator<Item = (Actor, u64)> {
         .filter_map(|(actor, counters)| Some((actor, counters.settles_at()?)));
     let closed = beyond.closed().filter_map(|(disk, incarnation)| {
         let incarnation = incarnation.checked_sub(1)?;
-        Some((
-            Actor {
-                disk,
-                start: incarnation,
-            },
-            u64::MAX,
-        ))
+        Some((Actor { disk, start: incarnation }, u64::MAX))
     });
     open.chain(closed)
 }

@@ -94,10 +94,9 @@ impl Update {
             Self::Delete | Self::Increment(_) => 0,
             Self::Assigned(deltas) => deltas.iter().flat_map(|it| &it.value).map(Bytes::len).sum(),
             Self::Add(elements) | Self::Remove(elements) => elements.iter().map(Bytes::len).sum(),
-            Self::Fields(fields) => fields
-                .iter()
-                .map(|(name, update)| name.len() + update.value_bytes())
-                .sum(),
+            Self::Fields(fields) => {
+                fields.iter().map(|(name, update)| name.len() + update.value_bytes()).sum()
+            }
         }
     }
 
@@ -466,9 +465,7 @@ impl Plan<'_> {
     ///
     /// The new amount inherits the counter's expiry, and replaces all amounts that have expired.
     fn increment(&mut self, path: &[Bytes], amount: i64) -> Result<(), WriteError> {
-        let WriteSource {
-            actor, now, lead, ..
-        } = self.source;
+        let WriteSource { actor, now, lead, .. } = self.source;
         let now = ExpiryClock { now, lead };
         let amounts = self.parts.at(path).iter().filter_map(|part| {
             let Part::Amount(amount) = part.leaf else {
@@ -477,9 +474,8 @@ impl Plan<'_> {
             Some((part.value, (part.dot, i128::from(amount))))
         });
         let (values, amounts): (Vec<&Value>, Vec<(Dot, i128)>) = amounts.unzip();
-        let (open, ended): (Vec<_>, Vec<_>) = windows(&values)
-            .into_iter()
-            .partition(|item| item.is_open(now));
+        let (open, ended): (Vec<_>, Vec<_>) =
+            windows(&values).into_iter().partition(|item| item.is_open(now));
         let visible = open.iter().flat_map(|window| &window.members);
         let total = i128::from(amount) + visible.map(|at| amounts[*at].1).sum::<i128>();
         if i64::try_from(total).is_err() {
@@ -569,10 +565,8 @@ impl Plan<'_> {
     }
 
     fn push_part(&mut self, context: Dots, path: &[Bytes], part: Part) -> Result<(), WriteError> {
-        let part = path
-            .iter()
-            .rev()
-            .fold(part, |part, name| Part::Field(name.clone(), Box::new(part)));
+        let part =
+            path.iter().rev().fold(part, |part, name| Part::Field(name.clone(), Box::new(part)));
         self.push(context, Some(part.encode()))
     }
 

@@ -54,11 +54,7 @@ impl<'a> Row<'a> {
     /// Creates a row from a user key and its value.
     pub fn new(key: &'a [u8], value: &'a [u8]) -> Row<'a> {
         let members = OnceCell::new();
-        Row {
-            key,
-            value,
-            members,
-        }
+        Row { key, value, members }
     }
 
     fn member(&self, wanted: &str) -> Option<&'a str> {
@@ -199,10 +195,7 @@ impl FromStr for Expression {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Expression, ParseError> {
-        let mut parser = Parser {
-            rest: text,
-            operands: 0,
-        };
+        let mut parser = Parser { rest: text, operands: 0 };
         let node = (text.len() <= EXPRESSION_MAX_BYTES).then(|| parser.concat());
         let is_valid = parser.rest.trim().is_empty() && parser.operands <= OPERANDS_MAX;
         let node = node.flatten().filter(|_| is_valid);
@@ -254,17 +247,11 @@ impl<'a> Parser<'a> {
             "split_part" => {
                 self.symbol(",")?;
                 let separator = self.quoted('\'')?;
-                Node::SplitPart(
-                    operand,
-                    separator,
-                    self.argument().filter(|item| *item != 0)?,
-                )
+                Node::SplitPart(operand, separator, self.argument().filter(|item| *item != 0)?)
             }
-            "substr" => Node::Substr(
-                operand,
-                self.argument::<usize>()?.checked_sub(1)?,
-                self.argument()?,
-            ),
+            "substr" => {
+                Node::Substr(operand, self.argument::<usize>()?.checked_sub(1)?, self.argument()?)
+            }
             _ => return None,
         };
         self.symbol(")")?;
@@ -365,24 +352,11 @@ mod tests {
     fn invalid_expressions_are_rejected() {
         let many = ["value"; 9].join("||");
         let deep = format!("{}key{}", "lower(".repeat(9999), ")".repeat(9999));
-        let bad = [
-            "",
-            "mail",
-            ".mail",
-            "$.",
-            "$.a b",
-            "$[*]",
-            "$[-1]",
-            "'a",
-            "upper(key)",
-        ];
+        let bad = ["", "mail", ".mail", "$.", "$.a b", "$[*]", "$[-1]", "'a", "upper(key)"];
         let calls = ["substr(key, 0, 1)", "split_part(key, '/', 0)", &many, &deep];
         for text in bad.into_iter().chain(calls) {
             assert!(text.parse::<Expression>().is_err(), "{text}");
         }
-        assert_eq!(
-            Expression::of_field("a\".b").unwrap().field(),
-            Some("a\".b")
-        );
+        assert_eq!(Expression::of_field("a\".b").unwrap().field(), Some("a\".b"));
     }
 }

@@ -42,9 +42,7 @@ impl IndexPlace {
     /// Encodes the position. The result is never empty.
     pub fn encode(&self) -> Bytes {
         let length = u16::try_from(self.term.len()).expect("stored terms are short");
-        [&length.to_be_bytes(), &self.term[..], &self.key]
-            .concat()
-            .into()
+        [&length.to_be_bytes(), &self.term[..], &self.key].concat().into()
     }
 
     /// Decodes the output of [`IndexPlace::encode`]; `None` if the input is malformed.

@@ -30,14 +30,7 @@ impl Summary {
             Some(Term::Real(real)) => (0, Some((real, 0.0))),
             Some(Term::Text(_)) | None => (0, (numbers > 0).then_some((f64::NAN, 0.0))),
         };
-        Summary {
-            count,
-            numbers,
-            min,
-            max,
-            whole,
-            real,
-        }
+        Summary { count, numbers, min, max, whole, real }
     }
 
     /// The sum of the numbers. It is an exact integer if all are integers that fit in 64 bits. `None` if
@@ -46,13 +39,8 @@ impl Summary {
         let Some((sum, compensation)) = self.real else {
             return (self.numbers > 0).then_some(Term::Integer(self.whole));
         };
-        let sum = sum
-            + self.whole as f64
-            + if compensation.is_finite() {
-                compensation
-            } else {
-                0.0
-            };
+        let sum =
+            sum + self.whole as f64 + if compensation.is_finite() { compensation } else { 0.0 };
         (!sum.is_nan()).then_some(Term::Real(sum))
     }
 
@@ -76,11 +64,7 @@ impl Summary {
         self.whole = self.whole.saturating_add(other.whole);
         if let Some((sum, compensation)) = other.real {
             self.add_real(sum);
-            self.add_real(if compensation.is_finite() {
-                compensation
-            } else {
-                0.0
-            });
+            self.add_real(if compensation.is_finite() { compensation } else { 0.0 });
         }
         for term in other.min.iter().chain(&other.max) {
             self.update_bounds(term);
@@ -96,27 +80,16 @@ impl Summary {
     fn add_real(&mut self, real: f64) {
         let (sum, compensation) = self.real.get_or_insert((0.0, 0.0));
         let next = *sum + real;
-        *compensation += if sum.abs() >= real.abs() {
-            (*sum - next) + real
-        } else {
-            (real - next) + *sum
-        };
+        *compensation +=
+            if sum.abs() >= real.abs() { (*sum - next) + real } else { (real - next) + *sum };
         *sum = next;
     }
 
     fn update_bounds(&mut self, term: &Term) {
-        if self
-            .min
-            .as_ref()
-            .is_none_or(|min| term.compare(min).is_lt())
-        {
+        if self.min.as_ref().is_none_or(|min| term.compare(min).is_lt()) {
             self.min = Some(term.clone());
         }
-        if self
-            .max
-            .as_ref()
-            .is_none_or(|max| term.compare(max).is_gt())
-        {
+        if self.max.as_ref().is_none_or(|max| term.compare(max).is_gt()) {
             self.max = Some(term.clone());
         }
     }

@@ -93,11 +93,7 @@ impl Term {
         };
         // Adding zero turns -0.0 into 0.0.
         let bits = (nearest + 0.0).to_bits();
-        let sorted = if bits >> 63 == 1 {
-            !bits
-        } else {
-            bits | 1 << 63
-        };
+        let sorted = if bits >> 63 == 1 { !bits } else { bits | 1 << 63 };
         let mut encoded = vec![NUMBER];
         encoded.extend(sorted.to_be_bytes());
         encoded.push(u8::from(rest >= 0) + u8::from(rest > 0));
@@ -146,10 +142,7 @@ pub struct TermSpan {
 impl TermSpan {
     /// The span that contains only `term`.
     pub fn equal(term: Term) -> TermSpan {
-        TermSpan {
-            from: Some(term.clone()),
-            to: Some(term),
-        }
+        TermSpan { from: Some(term.clone()), to: Some(term) }
     }
 
     /// The span as a half-open interval of encoded terms.
@@ -185,9 +178,7 @@ mod tests {
                       9007199254740992 9007199254740993 9007199254740994 18446744073709551614 \
                       18446744073709551615 1e30 1e999";
         let numbers = ascending.split(' ').map(|item| Term::number(item).unwrap());
-        let terms: Vec<Term> = numbers
-            .chain(["", "0", "a", "a\0"].map(Term::text))
-            .collect();
+        let terms: Vec<Term> = numbers.chain(["", "0", "a", "a\0"].map(Term::text)).collect();
         for pair in terms.windows(2) {
             assert!(pair[0].encode() < pair[1].encode(), "{pair:?}");
             assert_eq!(pair[0].compare(&pair[1]), Ordering::Less, "{pair:?}");
@@ -203,9 +194,7 @@ mod tests {
 
     #[test]
     fn only_json_numbers_parse() {
-        for text in [
-            "", "007", "+1", "1 ", "1.", "-", "inf", "true", "0x1", "1-2",
-        ] {
+        for text in ["", "007", "+1", "1 ", "1.", "-", "inf", "true", "0x1", "1-2"] {
             assert_eq!(Term::number(text), None, "{text}");
         }
     }
@@ -214,12 +203,7 @@ mod tests {
     fn open_span_contains_only_terms_of_one_type() {
         let has = |from: Option<Term>, to: Option<Term>| {
             let (start, end) = TermSpan { from, to }.encoded();
-            let terms = [
-                Term::Integer(1),
-                Term::Integer(9),
-                Term::text(""),
-                Term::text("z"),
-            ];
+            let terms = [Term::Integer(1), Term::Integer(9), Term::text(""), Term::text("z")];
             terms.map(|term| (start.clone()..end.clone()).contains(&term.encode()))
         };
         let (five, middle) = (Some(Term::Integer(5)), Some(Term::text("m")));

@@ -98,11 +98,7 @@ impl PlantedBug {
             }
             _ => ValueKind::Values,
         };
-        RunConfig {
-            planted_bug: Some(self),
-            closes,
-            kind,
-        }
+        RunConfig { planted_bug: Some(self), closes, kind }
     }
 }
 
@@ -173,11 +169,9 @@ impl ValueKind {
     /// The inverse of [`ValueKind::payload`].
     pub fn decode_value(self, payload: &Bytes) -> u64 {
         match self {
-            Self::Values | Self::Timed => u64::from_be_bytes(
-                payload[..]
-                    .try_into()
-                    .expect("model payloads are eight bytes"),
-            ),
+            Self::Values | Self::Timed => {
+                u64::from_be_bytes(payload[..].try_into().expect("model payloads are eight bytes"))
+            }
             Self::Counters => match Part::decode(payload) {
                 Ok(Part::Amount(amount)) => u64::try_from(amount).expect("no amount is negative"),
                 other => panic!("a counter holds {other:?}"),

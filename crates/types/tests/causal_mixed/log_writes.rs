@@ -24,15 +24,10 @@ fn schedules() -> impl Iterator<Item = Vec<Entry>> {
         Entry::Absorb(1),
         Entry::Absorb(2),
     ];
-    let all = (0..5_usize.pow(5)).map(move |n| {
-        (0..5)
-            .map(|digit| entries[n / 5_usize.pow(digit) % 5])
-            .collect::<Vec<_>>()
-    });
+    let all = (0..5_usize.pow(5))
+        .map(move |n| (0..5).map(|digit| entries[n / 5_usize.pow(digit) % 5]).collect::<Vec<_>>());
     all.filter(move |schedule| {
-        entries[..3]
-            .iter()
-            .all(|once| schedule.iter().filter(|it| *it == once).count() <= 1)
+        entries[..3].iter().all(|once| schedule.iter().filter(|it| *it == once).count() <= 1)
     })
 }
 
@@ -67,9 +62,7 @@ impl Log {
         let is_first = ladder.is_none_or(|ladder| !self.received.contains(&ladder));
         self.received.extend(ladder);
         if let Entry::Absorb(ladder) = entry {
-            if let Some(live) = self
-                .state
-                .join(at, &key, self.live.clone(), &delta(ladder).state())
+            if let Some(live) = self.state.join(at, &key, self.live.clone(), &delta(ladder).state())
             {
                 self.live = live;
             }
@@ -116,13 +109,7 @@ fn each_increment_counts_once() {
                 Ok(Reading::Counter(expected)),
                 "{schedule:?}"
             );
-            assert!(
-                log.live
-                    .iter()
-                    .filter(|(dot, _)| dot.actor == Actor::LOG)
-                    .count()
-                    <= 1
-            );
+            assert!(log.live.iter().filter(|(dot, _)| dot.actor == Actor::LOG).count() <= 1);
         }
     }
 }
@@ -132,12 +119,7 @@ fn only_the_first_copy_of_a_put_has_an_effect() {
     for schedule in schedules() {
         let (mut log, mut expected) = (Log::default(), Vec::new());
         for entry in &schedule {
-            if log.apply(
-                ConflictPolicy::Siblings,
-                &Update::Delete,
-                &"v".into(),
-                *entry,
-            ) {
+            if log.apply(ConflictPolicy::Siblings, &Update::Delete, &"v".into(), *entry) {
                 match *entry {
                     Entry::Attempt(ladder) => expected = vec![ladder],
                     Entry::Absorb(ladder) => expected.push(ladder),

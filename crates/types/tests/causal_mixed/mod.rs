@@ -36,11 +36,7 @@ fn assert_passes(kind: ValueKind) {
     let kinds = [ValueKind::Values, ValueKind::Timed, ValueKind::Counters];
     let matches_kind = |seed: &u64| kinds[(*seed % 3) as usize] == kind;
     for seed in seeds().filter(matches_kind) {
-        let config = RunConfig {
-            planted_bug: None,
-            closes: seed / 3 % 2 == 1,
-            kind,
-        };
+        let config = RunConfig { planted_bug: None, closes: seed / 3 % 2 == 1, kind };
         if let Err(error) = Simulation::new(seed, config).run() {
             panic!(
                 "{error}\nreplay: QUORATE_SEED={seed} cargo test --workspace --test integration causal_mixed::"
@@ -56,10 +52,7 @@ fn assert_detected(planted_bug: PlantedBug) {
 fn assert_detected_in(config: RunConfig) {
     let mut runs = (0..PLANTED_BUG_SEEDS).map(|seed| (seed, Simulation::new(seed, config).run()));
     let found = runs.find_map(|(seed, run)| Some((seed, run.err()?)));
-    assert!(
-        found.is_some(),
-        "{config:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds"
-    );
+    assert!(found.is_some(), "{config:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds");
 }
 
 #[test]
@@ -189,10 +182,7 @@ fn a_base_before_the_last_fresh_key_is_found() {
 
 /// Checks that a bug in plain values is also detected with counters.
 fn assert_detected_in_counters(planted_bug: PlantedBug) {
-    assert_detected_in(RunConfig {
-        kind: ValueKind::Counters,
-        ..planted_bug.run_config()
-    });
+    assert_detected_in(RunConfig { kind: ValueKind::Counters, ..planted_bug.run_config() });
 }
 
 #[test]

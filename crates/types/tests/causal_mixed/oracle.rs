@@ -34,10 +34,7 @@ pub struct Oracle {
 
 impl Oracle {
     pub fn new(kind: ValueKind) -> Self {
-        Self {
-            kind,
-            ..Self::default()
-        }
+        Self { kind, ..Self::default() }
     }
 
     pub fn add(&mut self, dot: Dot, write: Write) {
@@ -48,8 +45,7 @@ impl Oracle {
     /// These dots of the key, and all dots that they replace.
     pub fn replaced_dots(&self, key: usize, dots: &Dots) -> DotSet {
         let seen = self.writes_to(key).filter(|(dot, _)| dots.contains(**dot));
-        seen.flat_map(|(dot, write)| write.replaced_dots.iter().copied().chain([*dot]))
-            .collect()
+        seen.flat_map(|(dot, write)| write.replaced_dots.iter().copied().chain([*dot])).collect()
     }
 
     /// Records that the entry at this revision expired these dots.
@@ -122,9 +118,7 @@ impl Oracle {
             dead && write.value.is_some() && !self.removed.contains(*dot)
         });
         lost.map_or(Ok(()), |(dot, _)| {
-            Err(format!(
-                "{dot} of key {key} is dead, and nothing replaced it"
-            ))
+            Err(format!("{dot} of key {key} is dead, and nothing replaced it"))
         })
     }
 
@@ -153,19 +147,15 @@ impl Oracle {
             return self.check_all_counted(key, state);
         }
         let live: DotSet = state.live().map(|(dot, _)| *dot).collect();
-        let mut values: Vec<u64> = state
-            .live()
-            .map(|(_, value)| self.kind.decode_value(&value.payload))
-            .collect();
+        let mut values: Vec<u64> =
+            state.live().map(|(_, value)| self.kind.decode_value(&value.payload)).collect();
         for (dot, write) in self.writes_to(key) {
             let Some(value) = write.value else { continue };
             match (live.contains(dot), self.removed.contains(dot)) {
                 (true, true) => return Err(format!("resurrected: {dot}")),
                 (false, false) => return Err(format!("lost: {dot}")),
                 (false, true) if values.contains(&value) => {
-                    return Err(format!(
-                        "the value of {dot} was resurrected under another dot"
-                    ));
+                    return Err(format!("the value of {dot} was resurrected under another dot"));
                 }
                 (false, true) | (true, false) => {}
             }
@@ -184,12 +174,9 @@ impl Oracle {
     fn check_all_counted(&self, key: usize, state: &KeyState) -> Result<(), String> {
         let counted = |dot: &Dot| self.writes[dot].counted.iter().copied();
         let live: DotSet = state.live().map(|(dot, _)| *dot).collect();
-        let deletes = self
-            .writes_to(key)
-            .filter(|(_, write)| write.value.is_none());
-        let deleted: BTreeSet<u64> = deletes
-            .flat_map(|(_, write)| write.replaced_dots.iter().flat_map(counted))
-            .collect();
+        let deletes = self.writes_to(key).filter(|(_, write)| write.value.is_none());
+        let deleted: BTreeSet<u64> =
+            deletes.flat_map(|(_, write)| write.replaced_dots.iter().flat_map(counted)).collect();
         let in_sum: BTreeSet<u64> = live.iter().flat_map(counted).collect();
         for (dot, write) in self.writes_to(key) {
             if live.contains(dot) && self.removed.contains(dot) {

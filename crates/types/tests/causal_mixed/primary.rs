@@ -73,10 +73,11 @@ pub struct Primary {
 impl Primary {
     /// Creates a primary with this disk and an empty overlay.
     pub fn new(disk_id: u64, disk: Disk, config: RunConfig) -> Self {
-        let exact = disk.table().exact.as_ref().map(|_| ExactOverlay {
-            rows: ReferenceStore::new(KEYS),
-            present: [false; KEYS],
-        });
+        let exact = disk
+            .table()
+            .exact
+            .as_ref()
+            .map(|_| ExactOverlay { rows: ReferenceStore::new(KEYS), present: [false; KEYS] });
         Self {
             config,
             disk_id,
@@ -101,10 +102,7 @@ impl Primary {
     }
 
     pub const fn actor(&self) -> Actor {
-        Actor {
-            disk: self.disk_id,
-            start: self.incarnation,
-        }
+        Actor { disk: self.disk_id, start: self.incarnation }
     }
 
     pub const fn next_dot(&mut self) -> Dot {
@@ -145,10 +143,7 @@ impl Primary {
 
     /// The context that a reader of the view gets.
     pub fn seen(&self, key: usize) -> ClientContext {
-        ClientContext {
-            exact: self.exact_view(key).1,
-            real: self.view(key).context().clone(),
-        }
+        ClientContext { exact: self.exact_view(key).1, real: self.view(key).context().clone() }
     }
 
     /// The base, in both representations.
@@ -199,11 +194,7 @@ impl Primary {
         let outcome = real(&mut self.clock, &before);
         if let Some(exact) = &mut self.exact {
             if is_new && seeds {
-                let table = self
-                    .table
-                    .exact
-                    .as_ref()
-                    .expect("the table has a reference model too");
+                let table = self.table.exact.as_ref().expect("the table has a reference model too");
                 exact.rows.live[key] = table.live[key].clone();
                 exact.rows.beyond[key] = table.context(key);
             }
@@ -273,10 +264,8 @@ impl Primary {
     /// covers that state.
     pub fn merge(&mut self, peer: &ClientContext, rows_created: u64) {
         if !self.config.has(PlantedBug::StaleRowInRepair) {
-            let late = self
-                .row_sequence
-                .iter()
-                .filter(|(_, row_sequence)| **row_sequence > rows_created);
+            let late =
+                self.row_sequence.iter().filter(|(_, row_sequence)| **row_sequence > rows_created);
             let late: Vec<usize> = late.map(|(key, _)| *key).collect();
             for key in late {
                 self.join(key, &self.committed(key));
@@ -339,11 +328,9 @@ impl Primary {
         }
         if let (Some(exact), Some(table)) = (&mut self.exact, &self.table.exact) {
             let issued = table.clock.iter().copied();
-            exact.rows.merge_clock(
-                &issued
-                    .filter(|dot| committed_dots.is_closed(dot.actor))
-                    .collect(),
-            );
+            exact
+                .rows
+                .merge_clock(&issued.filter(|dot| committed_dots.is_closed(dot.actor)).collect());
         }
     }
 
@@ -363,10 +350,7 @@ impl Primary {
         self.dirty.retain(|key| !keys.contains(key));
         let items = keys.iter().map(|key| self.item(*key)).collect();
         self.proposals += 1;
-        self.proposed = Some(PendingProposal {
-            number: self.proposals,
-            keys,
-        });
+        self.proposed = Some(PendingProposal { number: self.proposals, keys });
         let from = (self.disk_id, self.proposals);
         let absorb = Absorb { from, items, base };
         if self.config.has(PlantedBug::Trim) {
@@ -390,18 +374,14 @@ impl Primary {
     pub fn abort_proposal(&mut self) {
         if let Some(proposed) = self.proposed.take() {
             let left = proposed.keys.into_iter();
-            self.dirty
-                .extend(left.filter(|key| self.rows.contains_key(key)));
+            self.dirty.extend(left.filter(|key| self.rows.contains_key(key)));
         }
     }
 
     pub fn apply(&mut self, at: Revision, entry: &Entry) {
         self.touched.set(true);
-        let overlay_dots = if self.config.has(PlantedBug::Unseen) {
-            self.overlay_dots()
-        } else {
-            Vec::new()
-        };
+        let overlay_dots =
+            if self.config.has(PlantedBug::Unseen) { self.overlay_dots() } else { Vec::new() };
         self.table.apply(at, entry, &self.config, &overlay_dots);
         match entry {
             Entry::Absorb(absorb) => {
@@ -418,8 +398,7 @@ impl Primary {
     fn overlay_dots(&self) -> Vec<Dots> {
         let rows = (0..KEYS).map(|key| self.rows.get(&key));
         let live = rows.map(|row| row.map(|row| row.live().map(|(dot, _)| *dot)));
-        live.map(|dots| dots.into_iter().flatten().collect())
-            .collect()
+        live.map(|dots| dots.into_iter().flatten().collect()).collect()
     }
 
     pub fn flush(&mut self) {
@@ -432,10 +411,9 @@ impl Primary {
 
     /// Finds the rows that are absorbed by now, and takes a new checkpoint.
     pub fn take_checkpoint(&mut self) {
-        let checkpoint = self.checkpoint.replace(Checkpoint {
-            base: self.clock.base(),
-            changed: BTreeSet::new(),
-        });
+        let checkpoint = self
+            .checkpoint
+            .replace(Checkpoint { base: self.clock.base(), changed: BTreeSet::new() });
         let Some(checkpoint) = checkpoint else { return };
         for (key, row) in &self.rows {
             let committed = self.table.state(*key);
@@ -456,10 +434,7 @@ impl Primary {
         } else {
             self.durable().index
         };
-        let due = self
-            .candidates
-            .iter()
-            .filter(|(_, index)| **index <= durable);
+        let due = self.candidates.iter().filter(|(_, index)| **index <= durable);
         let due: Vec<usize> = due.map(|(key, _)| *key).collect();
         for key in due {
             let durable = self.durable().state(key);
@@ -468,9 +443,7 @@ impl Primary {
                 let dots =
                     |state: &KeyState| -> Vec<Dot> { state.live().map(|(dot, _)| *dot).collect() };
                 if dots(&before) != dots(&durable) {
-                    return Err(format!(
-                        "dropping the row of key {key} would change its values"
-                    ));
+                    return Err(format!("dropping the row of key {key} would change its values"));
                 }
             }
             self.drop_row(key);
@@ -542,8 +515,7 @@ impl Primary {
                 return Err(format!("only one overlay has a row for key {key}"));
             }
             if let Some(row) = row {
-                row.validate(&self.clock)
-                    .map_err(|dot| format!("{dot} is not known"))?;
+                row.validate(&self.clock).map_err(|dot| format!("{dot} is not known"))?;
                 self.compare_states(&row.state(&self.clock), &exact.rows.state(key), issued)
                     .map_err(|part| format!("the row of key {key} has different {part}"))?;
             }
@@ -551,12 +523,7 @@ impl Primary {
                 .map_err(|part| format!("committed key {key} has different {part}"))?;
             self.compare_states(&self.view(key), &self.exact_view(key), issued)
                 .map_err(|part| format!("the view of key {key} has different {part}"))?;
-            if self
-                .table
-                .causal
-                .beyond(&key_name(key))
-                .is_some_and(Dots::is_empty)
-            {
+            if self.table.causal.beyond(&key_name(key)).is_some_and(Dots::is_empty) {
                 return Err(format!("key {key} stores no dots"));
             }
             self.compare_latest(key)?;
@@ -575,9 +542,7 @@ impl Primary {
         let visible = state.live().filter_map(|(dot, value)| {
             let expiry = kind.expiry_of(kind.decode_value(&value.payload));
             let time = self.table.times.get(dot)?;
-            expiry
-                .is_none_or(|expiry| now < expiry)
-                .then_some((*time, *dot))
+            expiry.is_none_or(|expiry| now < expiry).then_some((*time, *dot))
         });
         let latest = visible.max().map(|(_, dot)| dot);
         let shown = match evaluate(ConflictPolicy::LastWriteWins, &state, now) {
@@ -585,11 +550,7 @@ impl Primary {
             Ok(Reading::Latest { shown, .. }) => Some(shown.dot),
             other => return Err(format!("key {key} reads as {other:?}")),
         };
-        if shown == latest {
-            Ok(())
-        } else {
-            Err(format!("the latest value of key {key} differs"))
-        }
+        if shown == latest { Ok(()) } else { Err(format!("the latest value of key {key} differs")) }
     }
 
     /// Checks that both representations have the same values and context.
@@ -600,9 +561,7 @@ impl Primary {
         issued: &IssuedDots,
     ) -> Result<(), &'static str> {
         let kind = self.config.kind;
-        let shown = real
-            .live()
-            .map(|(dot, value)| (*dot, kind.decode_value(&value.payload)));
+        let shown = real.live().map(|(dot, value)| (*dot, kind.decode_value(&value.payload)));
         if !shown.eq(exact.0.iter().map(|(dot, value)| (*dot, *value))) {
             return Err("live values");
         }

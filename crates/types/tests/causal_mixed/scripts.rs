@@ -27,11 +27,7 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
     let context: Dots = seen.iter().copied().collect();
     Message {
         key: KEY,
-        exact: ExactDelta {
-            dot,
-            context: DotSet::new(),
-            value,
-        },
+        exact: ExactDelta { dot, context: DotSet::new(), value },
         real: Delta {
             dot,
             context,
@@ -46,15 +42,9 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
 
 impl Script {
     fn new(planted_bug: Option<PlantedBug>) -> Self {
-        let config = RunConfig {
-            planted_bug,
-            ..RunConfig::default()
-        };
+        let config = RunConfig { planted_bug, ..RunConfig::default() };
         let nodes = (1..=3).map(|identity| Primary::new(identity, Disk::new(false), config));
-        Self {
-            nodes: nodes.collect(),
-            log: Vec::new(),
-        }
+        Self { nodes: nodes.collect(), log: Vec::new() }
     }
 
     /// Absorbs all of a primary's rows into the log.
@@ -147,11 +137,7 @@ fn rows_left_after_merge(planted_bug: Option<PlantedBug>) -> usize {
         script.trim(at).expect("trimming changes no value");
         assert_eq!(
             script.live_dots(at),
-            if at == 2 && planted_bug.is_some() {
-                vec![dot(3, 1)]
-            } else {
-                vec![]
-            }
+            if at == 2 && planted_bug.is_some() { vec![dot(3, 1)] } else { vec![] }
         );
     }
     script.nodes.iter().map(|node| node.rows.len()).sum()
@@ -160,10 +146,7 @@ fn rows_left_after_merge(planted_bug: Option<PlantedBug>) -> usize {
 #[test]
 fn a_merged_clock_goes_into_the_log_with_its_rows() {
     assert_eq!(rows_left_after_merge(None), 0);
-    assert_eq!(
-        rows_left_after_merge(Some(PlantedBug::NoProposalAfterMerge)),
-        2
-    );
+    assert_eq!(rows_left_after_merge(Some(PlantedBug::NoProposalAfterMerge)), 2);
 }
 
 /// At the checkpoint, a row records a delete beyond a gap. Once the gap closes, the row no longer records it.
@@ -172,10 +155,7 @@ fn rows_left_after_settle(planted_bug: Option<PlantedBug>) -> usize {
     let node = &mut script.nodes[0];
     node.accept(&write(dot(2, 2), None, &[]));
     node.take_checkpoint();
-    node.accept(&Message {
-        key: KEY + 1,
-        ..write(dot(2, 1), None, &[])
-    });
+    node.accept(&Message { key: KEY + 1, ..write(dot(2, 1), None, &[]) });
     node.take_checkpoint();
     let _ = node.trim();
     node.rows.len()
@@ -184,10 +164,7 @@ fn rows_left_after_settle(planted_bug: Option<PlantedBug>) -> usize {
 #[test]
 fn settled_row_stays_until_absorbed() {
     assert_eq!(rows_left_after_settle(None), 2);
-    assert_eq!(
-        rows_left_after_settle(Some(PlantedBug::SettledAsUnchanged)),
-        1
-    );
+    assert_eq!(rows_left_after_settle(Some(PlantedBug::SettledAsUnchanged)), 1);
 }
 
 /// A repair skips equal rows, and the receiver drops its row before it merges the sender's clock.
@@ -218,11 +195,7 @@ fn dropped_in_repair(planted_bug: Option<PlantedBug>) -> Result<Vec<Dot>, String
 fn a_row_stays_while_it_is_compared() {
     assert_eq!(dropped_in_repair(None), Ok(vec![]));
     let resurrected = dropped_in_repair(Some(PlantedBug::TrimInRepair));
-    assert_eq!(
-        resurrected,
-        Ok(vec![dot(3, 1)]),
-        "the deleted value came back"
-    );
+    assert_eq!(resurrected, Ok(vec![dot(3, 1)]), "the deleted value came back");
 }
 
 /// The values of a key that has one value from a closed incarnation, and a later value whose row was created
@@ -242,10 +215,7 @@ fn absorbed_and_closed(planted_bug: Option<PlantedBug>) -> Script {
     script.absorb(0);
     let mut closed = Clock::default();
     closed.close(3, 2);
-    script.log.push(Entry::Close(ClosedIncarnations {
-        real: closed,
-        exact: DotSet::new(),
-    }));
+    script.log.push(Entry::Close(ClosedIncarnations { real: closed, exact: DotSet::new() }));
     script
 }
 
@@ -292,10 +262,7 @@ fn shown_after_a_crash_in_a_repair(continues_repair: bool) -> Vec<Dot> {
     }
     let (base, rows_created) = (script.nodes[0].base(), script.nodes[1].rows_created);
     script.exchange(0, 1);
-    assert!(
-        script.nodes[1].rows.is_empty(),
-        "the committed state covers it"
-    );
+    assert!(script.nodes[1].rows.is_empty(), "the committed state covers it");
     script.nodes[1].restart();
     // Neither disk has any log entry, so the merge would not wait.
     if continues_repair {

@@ -40,11 +40,7 @@ impl Range {
             node.absorb_keys = usize::MAX;
             node
         });
-        Self {
-            nodes: nodes.collect(),
-            at: 1_700_000_000_000_000,
-            requests: 0,
-        }
+        Self { nodes: nodes.collect(), at: 1_700_000_000_000_000, requests: 0 }
     }
 
     /// An eventual write by a client that read from the same primary. All primaries receive it.
@@ -62,11 +58,7 @@ impl Range {
         };
         let message = Message {
             key,
-            exact: ExactDelta {
-                dot,
-                context: DotSet::new(),
-                value: None,
-            },
+            exact: ExactDelta { dot, context: DotSet::new(), value: None },
             real: delta,
         };
         for node in &mut self.nodes {
@@ -122,14 +114,11 @@ impl Range {
         let values = |state: &KeyState| -> usize {
             state.live().map(|(_, value)| value.payload.len()).sum()
         };
-        let row = node.rows.get(&key).map_or(0, |row| {
-            row.encode().len() - values(&row.state(&node.clock))
-        });
-        let binding = Binding {
-            cluster: b"cluster",
-            keyspace: b"keyspace",
-            key: b"key",
-        };
+        let row = node
+            .rows
+            .get(&key)
+            .map_or(0, |row| row.encode().len() - values(&row.state(&node.clock)));
+        let binding = Binding { cluster: b"cluster", keyspace: b"keyspace", key: b"key" };
         let context = Context::seal(view.context(), &binding).0.len();
         (row + node.table.metadata_bytes(key), context)
     }
@@ -161,12 +150,7 @@ fn a_hot_key_stays_small_under_mixed_writes_while_a_primary_is_away() {
     assert!(largest_context <= MIXED_MAX_BYTES);
     assert!(clock <= MIXED_MAX_BYTES);
     assert!(range.nodes.iter().all(Primary::is_settled));
-    assert!(
-        range
-            .nodes
-            .iter()
-            .all(|node| node.table.causal.beyond_keys() == 0)
-    );
+    assert!(range.nodes.iter().all(|node| node.table.causal.beyond_keys() == 0));
 }
 
 #[test]
@@ -209,10 +193,7 @@ fn a_clock_stays_small_over_many_restarts() {
             for node in &range.nodes {
                 closed.close(node.disk_id, node.incarnation);
             }
-            range.commit(&Entry::Close(ClosedIncarnations {
-                real: closed,
-                exact: DotSet::new(),
-            }));
+            range.commit(&Entry::Close(ClosedIncarnations { real: closed, exact: DotSet::new() }));
             range.absorb();
         }
     }

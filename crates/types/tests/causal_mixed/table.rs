@@ -222,9 +222,7 @@ impl Table {
     fn keep_latest(&mut self) {
         for key in 0..KEYS {
             let live = self.live(key);
-            let latest = live
-                .iter()
-                .max_by_key(|(dot, value)| (value.timestamp, *dot));
+            let latest = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot));
             if let (Some(latest), true) = (latest.cloned(), live.len() > 1) {
                 self.store(key, &vec![latest]);
             }
@@ -248,14 +246,10 @@ impl Table {
             expiry: config.kind.expiry_of(value),
             author: Author::NONE,
         });
-        let live: Live = value
-            .into_iter()
-            .map(|value| (log_dot(self.at), value))
-            .collect();
+        let live: Live = value.into_iter().map(|value| (log_dot(self.at), value)).collect();
         self.store(put.key, &live);
         if !seen.is_empty() {
-            self.causal
-                .record_replaced(self.at, &key_name(put.key), &seen);
+            self.causal.record_replaced(self.at, &key_name(put.key), &seen);
         }
         let (dot, key) = (log_dot(self.at), put.key);
         if let Some(exact) = &mut self.exact {
@@ -323,15 +317,10 @@ impl Table {
 
     /// Planted bug: removes dead dots from the clock.
     fn forget(&mut self) {
-        let live: DotSet = (0..KEYS)
-            .flat_map(|key| self.live(key))
-            .map(|(dot, _)| dot)
-            .collect();
+        let live: DotSet = (0..KEYS).flat_map(|key| self.live(key)).map(|(dot, _)| dot).collect();
         let mut absorbed = self.causal.clock(self.at).dots().clone();
-        let log_dots: Dots = expand(&absorbed)
-            .into_iter()
-            .filter(|dot| dot.actor == Actor::LOG)
-            .collect();
+        let log_dots: Dots =
+            expand(&absorbed).into_iter().filter(|dot| dot.actor == Actor::LOG).collect();
         absorbed = absorbed.without(&log_dots);
         let left = expand(&absorbed).into_iter();
         let left: Dots = left.filter(|dot| live.contains(dot)).collect();
@@ -354,11 +343,7 @@ pub struct Disk {
 
 impl Disk {
     pub fn new(with_exact: bool) -> Self {
-        Self {
-            table: Table::new(with_exact),
-            clock: Clock::default(),
-            beyond: BTreeMap::new(),
-        }
+        Self { table: Table::new(with_exact), clock: Clock::default(), beyond: BTreeMap::new() }
     }
 
     /// The table that a restart recovers.
@@ -388,10 +373,7 @@ impl Disk {
             // These planted bugs do not report their changes.
             self.table.causal = memory.causal.clone();
         }
-        assert!(
-            self.table.has_same_state(memory),
-            "the stored state matches memory"
-        );
+        assert!(self.table.has_same_state(memory), "the stored state matches memory");
     }
 
     /// Planted bug: drops the causal metadata that a snapshot must contain.

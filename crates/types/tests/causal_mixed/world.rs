@@ -88,11 +88,7 @@ impl Simulation {
         let with_exact = config.planted_bug.is_none();
         // Disk IDs start at 1, because the log has ID 0.
         let disk_id = |index: usize| index as u64 + 1;
-        let stand_in = |at| StandIn {
-            disk_id: disk_id(at),
-            incarnation: 1,
-            counter: 0,
-        };
+        let stand_in = |at| StandIn { disk_id: disk_id(at), incarnation: 1, counter: 0 };
         let mut random = Random::new(seed);
         let mut head = Table::new(with_exact);
         // Revisions are timestamps, so none is as low as 1.
@@ -285,13 +281,11 @@ impl Simulation {
 
     fn commit_due(&mut self) -> Result<(), String> {
         let length = self.log.len();
-        let (due, later) = std::mem::take(&mut self.proposals)
-            .into_iter()
-            .partition(|(due, _)| *due <= length);
+        let (due, later) =
+            std::mem::take(&mut self.proposals).into_iter().partition(|(due, _)| *due <= length);
         self.proposals = later;
         let due: Vec<(usize, Entry)> = due;
-        due.into_iter()
-            .try_for_each(|(_, entry)| self.commit(entry))
+        due.into_iter().try_for_each(|(_, entry)| self.commit(entry))
     }
 
     /// The next revision: a timestamp from the leader's clock, strictly increasing.
@@ -330,9 +324,7 @@ impl Simulation {
                 replaced_dots: self.oracle.replaced_dots(put.key, &seen),
                 value: put.value,
                 counted: BTreeSet::new(),
-                expiry: put
-                    .value
-                    .and_then(|value| self.config.kind.expiry_of(value)),
+                expiry: put.value.and_then(|value| self.config.kind.expiry_of(value)),
             };
             self.oracle.add(log_dot(at), write);
         }
@@ -437,10 +429,7 @@ impl Simulation {
         let hint = &mut self.hints[index];
         self.nodes[to].accept(&hint.message);
         hint.held_by.insert(self.nodes[to].disk_id);
-        let present = self
-            .nodes
-            .iter()
-            .filter(|node| hint.held_by.contains(&node.disk_id));
+        let present = self.nodes.iter().filter(|node| hint.held_by.contains(&node.disk_id));
         if present.count() >= W {
             self.hints.swap_remove(index);
         }
@@ -524,12 +513,9 @@ impl Simulation {
                     .check(key, &node.view(key))
                     .map_err(|error| format!("node {at}: {error}"))?;
             }
-            self.oracle
-                .check_claims(node)
-                .map_err(|error| format!("node {at}: {error}"))?;
+            self.oracle.check_claims(node).map_err(|error| format!("node {at}: {error}"))?;
             if thoroughly {
-                node.compare(&self.issued)
-                    .map_err(|error| format!("node {at}: {error}"))?;
+                node.compare(&self.issued).map_err(|error| format!("node {at}: {error}"))?;
             }
         }
         Ok(())
@@ -591,14 +577,12 @@ impl Simulation {
 /// Picks an index at random, in proportion to the weights.
 fn pick(random: &mut Random, weights: &[u64]) -> usize {
     let mut left = random.0.next_u64() % weights.iter().sum::<u64>();
-    let at = weights
-        .iter()
-        .position(|weight| match left.checked_sub(*weight) {
-            Some(less) => {
-                left = less;
-                false
-            }
-            None => true,
-        });
+    let at = weights.iter().position(|weight| match left.checked_sub(*weight) {
+        Some(less) => {
+            left = less;
+            false
+        }
+        None => true,
+    });
     at.expect("the draw is below the sum of the weights")
 }

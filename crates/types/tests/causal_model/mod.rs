@@ -23,15 +23,9 @@ fn assert_passes(config: RunConfig) {
 }
 
 fn assert_detected(planted_bug: PlantedBug) {
-    let config = RunConfig {
-        planted_bug: Some(planted_bug),
-        ..RunConfig::default()
-    };
+    let config = RunConfig { planted_bug: Some(planted_bug), ..RunConfig::default() };
     let found = (0..PLANTED_BUG_SEEDS).any(|seed| Simulation::new(seed, config).run().is_err());
-    assert!(
-        found,
-        "{planted_bug:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds"
-    );
+    assert!(found, "{planted_bug:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds");
 }
 
 #[test]
@@ -41,10 +35,7 @@ fn no_write_is_lost_or_resurrected() {
 
 #[test]
 fn no_write_is_lost_or_resurrected_with_a_primary_offline() {
-    assert_passes(RunConfig {
-        one_offline: true,
-        ..RunConfig::default()
-    });
+    assert_passes(RunConfig { one_offline: true, ..RunConfig::default() });
 }
 
 #[test]

@@ -93,10 +93,7 @@ impl Node {
 
     fn next_dot(&mut self) -> Dot {
         self.counter += 1;
-        let actor = Actor {
-            disk: self.disk,
-            start: self.incarnation,
-        };
+        let actor = Actor { disk: self.disk, start: self.incarnation };
         Dot::new(actor, self.counter)
     }
 
@@ -106,10 +103,7 @@ impl Node {
     }
 
     fn image(&self) -> Image {
-        Image {
-            exact: self.exact.image(),
-            real: self.real.image(),
-        }
+        Image { exact: self.exact.image(), real: self.real.image() }
     }
 
     fn join_range(&mut self, image: &Image) {
@@ -165,9 +159,7 @@ impl Simulation {
             config,
             random: Random::new(seed),
             nodes: (0..PRIMARIES).map(|at| Node::new(disk(at))).collect(),
-            stand_ins: (PRIMARIES..PRIMARIES + STAND_INS)
-                .map(|at| Node::new(disk(at)))
-                .collect(),
+            stand_ins: (PRIMARIES..PRIMARIES + STAND_INS).map(|at| Node::new(disk(at))).collect(),
             hints: Vec::new(),
             network: Vec::new(),
             repairs: Vec::new(),
@@ -181,11 +173,9 @@ impl Simulation {
     /// Runs the whole schedule, and returns the first violation.
     pub fn run(mut self) -> Result<(), String> {
         for step in 1..=STEPS {
-            self.step(step)
-                .map_err(|error| format!("step {step}: {error}"))?;
+            self.step(step).map_err(|error| format!("step {step}: {error}"))?;
             if step % STEPS_PER_COMPARISON == 0 {
-                self.compare()
-                    .map_err(|error| format!("step {step}: {error}"))?;
+                self.compare().map_err(|error| format!("step {step}: {error}"))?;
             }
         }
         self.deliver_all();
@@ -264,14 +254,7 @@ impl Simulation {
         step: u64,
     ) -> Message {
         let replaced_dots = self.replaced_dots(key, &seen.real);
-        self.writes.insert(
-            dot,
-            Write {
-                key,
-                replaced_dots,
-                value,
-            },
-        );
+        self.writes.insert(dot, Write { key, replaced_dots, value });
         let mut exact = seen.exact;
         if value.is_none() {
             exact.insert(dot);
@@ -287,11 +270,7 @@ impl Simulation {
         }
         Message {
             key,
-            exact: ExactDelta {
-                dot,
-                context: exact,
-                value,
-            },
+            exact: ExactDelta { dot, context: exact, value },
             real: Delta {
                 dot,
                 context,
@@ -306,29 +285,19 @@ impl Simulation {
 
     /// These dots of the key, and all dots that they replace.
     fn replaced_dots(&self, key: usize, dots: &Dots) -> DotSet {
-        let seen = self
-            .writes
-            .iter()
-            .filter(|(dot, write)| write.key == key && dots.contains(**dot));
-        seen.flat_map(|(dot, write)| write.replaced_dots.iter().copied().chain([*dot]))
-            .collect()
+        let seen =
+            self.writes.iter().filter(|(dot, write)| write.key == key && dots.contains(**dot));
+        seen.flat_map(|(dot, write)| write.replaced_dots.iter().copied().chain([*dot])).collect()
     }
 
     fn read(&mut self, key: usize) -> Result<(), String> {
         let client = self.random.below(CLIENTS);
         let up = self.up();
         let at = up[self.random.below(up.len())];
-        let live: Vec<Dot> = self.nodes[at]
-            .real
-            .record(&key_name(key))
-            .live()
-            .map(|(dot, _)| *dot)
-            .collect();
+        let live: Vec<Dot> =
+            self.nodes[at].real.record(&key_name(key)).live().map(|(dot, _)| *dot).collect();
         for other in &live {
-            if live
-                .iter()
-                .any(|dot| self.writes[other].replaced_dots.contains(dot))
-            {
+            if live.iter().any(|dot| self.writes[other].replaced_dots.contains(dot)) {
                 return Err("a read returned a value together with one that replaced it".to_owned());
             }
         }
@@ -359,10 +328,7 @@ impl Simulation {
         } else {
             record.context(node.real.clock())
         };
-        ClientContext {
-            exact: node.exact.context(key),
-            real,
-        }
+        ClientContext { exact: node.exact.context(key), real }
     }
 
     /// Planted bug: removes dead dots from the clock.
@@ -394,9 +360,7 @@ impl Simulation {
         if self.network.is_empty() {
             return;
         }
-        let (disk, message) = self
-            .network
-            .swap_remove(self.random.below(self.network.len()));
+        let (disk, message) = self.network.swap_remove(self.random.below(self.network.len()));
         if let Some(at) = self.primary(disk)
             && !self.is_offline(at)
         {
@@ -422,16 +386,8 @@ impl Simulation {
         let (message, held_by) = &mut self.hints[index];
         self.nodes[to].accept(message);
         held_by.insert(self.nodes[to].disk);
-        let present = self
-            .nodes
-            .iter()
-            .filter(|node| held_by.contains(&node.disk))
-            .count();
-        let enough = if self.planted(PlantedBug::AnyPrimary) {
-            1
-        } else {
-            W
-        };
+        let present = self.nodes.iter().filter(|node| held_by.contains(&node.disk)).count();
+        let enough = if self.planted(PlantedBug::AnyPrimary) { 1 } else { W };
         if present >= enough {
             self.hints.swap_remove(index);
         }
@@ -461,9 +417,7 @@ impl Simulation {
         if self.repairs.is_empty() {
             return;
         }
-        let mut repair = self
-            .repairs
-            .swap_remove(self.random.below(self.repairs.len()));
+        let mut repair = self.repairs.swap_remove(self.random.below(self.repairs.len()));
         if let (Some(from), Some(to)) = (self.primary(repair.from), self.primary(repair.to)) {
             if self.planted(PlantedBug::ClockNewer) {
                 repair.image.real.clock = self.nodes[from].real.clock().clone();
@@ -529,10 +483,7 @@ impl Simulation {
             self.disks += 1;
             node.exact = self.nodes[peer].exact.clone();
             let image = if self.planted(PlantedBug::ClockFirst) {
-                RangeImage {
-                    clock: image.real.clock,
-                    ..RangeImage::default()
-                }
+                RangeImage { clock: image.real.clock, ..RangeImage::default() }
             } else {
                 image.real
             };
@@ -596,19 +547,14 @@ impl Simulation {
             }
             for key in 0..KEYS {
                 let record = node.real.record(&key_name(key));
-                let actual: Vec<_> = record
-                    .live()
-                    .map(|(dot, value)| (*dot, value.payload.clone()))
-                    .collect();
+                let actual: Vec<_> =
+                    record.live().map(|(dot, value)| (*dot, value.payload.clone())).collect();
                 let expected: Vec<_> = node.exact.live[key]
                     .iter()
                     .map(|(dot, value)| (*dot, payload(*value)))
                     .collect();
                 if actual != expected {
-                    return Err(format!(
-                        "node {}: live values of key {key} differ",
-                        node.disk
-                    ));
+                    return Err(format!("node {}: live values of key {key} differ", node.disk));
                 }
                 let base = node.real.clock().base();
                 if expand(&record.beyond().without(&base)) != node.exact.beyond[key] {
@@ -623,11 +569,8 @@ impl Simulation {
         let live_of = |node: &Node, key| -> Vec<_> {
             node.real.record(&key_name(key)).live().cloned().collect()
         };
-        let replaced: DotSet = self
-            .writes
-            .values()
-            .flat_map(|write| write.replaced_dots.iter().copied())
-            .collect();
+        let replaced: DotSet =
+            self.writes.values().flat_map(|write| write.replaced_dots.iter().copied()).collect();
         for key in 0..KEYS {
             let first = live_of(&self.nodes[0], key);
             if self.nodes.iter().any(|node| live_of(node, key) != first) {
@@ -636,9 +579,7 @@ impl Simulation {
         }
         self.check_nothing_is_left()?;
         for (dot, write) in &self.writes {
-            let live = live_of(&self.nodes[0], write.key)
-                .iter()
-                .any(|(other, _)| other == dot);
+            let live = live_of(&self.nodes[0], write.key).iter().any(|(other, _)| other == dot);
             if write.value.is_some() && !live && !replaced.contains(dot) {
                 return Err(format!("lost: {dot}"));
             }
@@ -653,11 +594,7 @@ impl Simulation {
     /// base.
     fn check_nothing_is_left(&self) -> Result<(), String> {
         for node in &self.nodes {
-            if !self
-                .writes
-                .keys()
-                .all(|dot| node.real.clock().contains(*dot))
-            {
+            if !self.writes.keys().all(|dot| node.real.clock().contains(*dot)) {
                 continue;
             }
             let more = |(_, record): (&Bytes, &quorate_types::causal::Record)| {

@@ -12,10 +12,7 @@ use crate::causal_policies::random::Random;
 use crate::causal_policies::{CASES_DEFAULT, NOW, source};
 
 fn random_dot(random: &mut Random) -> Dot {
-    let actor = Actor {
-        disk: 1 + random.below(2) as u64,
-        start: 1,
-    };
+    let actor = Actor { disk: 1 + random.below(2) as u64, start: 1 };
     Dot::new(actor, 1 + random.below(24) as u64)
 }
 
@@ -105,18 +102,13 @@ fn a_full_set_is_written_rewritten_and_emptied() {
         (Update::Remove(elements[1..].to_vec()), 1),
         (Update::Add(elements.clone()), elements.len()),
     ] {
-        let (view, write_source) = (
-            record.state(&clock),
-            source(&store, WriteContext::Coordinator),
-        );
+        let (view, write_source) =
+            (record.state(&clock), source(&store, WriteContext::Coordinator));
         let planned = plan(ConflictPolicy::Set, &limits, &view, write_source, &update);
         let planned = planned.expect("within the limits").into_iter();
-        let deltas: Vec<Delta> = planned
-            .map(|item| item.delta(store.next_dot(), NOW, None))
-            .collect();
-        record = accept_all(&mut clock, &record, &deltas)
-            .record
-            .expect("it changes");
+        let deltas: Vec<Delta> =
+            planned.map(|item| item.delta(store.next_dot(), NOW, None)).collect();
+        record = accept_all(&mut clock, &record, &deltas).record.expect("it changes");
         assert_eq!(record.live().len(), left);
     }
 }

@@ -32,13 +32,7 @@ fn planned(
     seen: WriteContext<'_>,
     update: &Update,
 ) -> Result<Vec<PlannedDelta>, WriteError> {
-    plan(
-        policy,
-        &LIMITS,
-        &store.state(&KEY),
-        source(store, seen),
-        update,
-    )
+    plan(policy, &LIMITS, &store.state(&KEY), source(store, seen), update)
 }
 
 fn store_of(payloads: impl IntoIterator<Item = Bytes>) -> RangeStore {
@@ -73,75 +67,43 @@ fn sibling_limit_rejects_blind_writes_but_not_joins() {
     assert_eq!(store.record(&KEY).live().len(), 5, "joins have no limit");
     let (blind, put) = (Dots::new(), Update::Put(bytes("new")));
     let full = WriteError::Siblings { found: 6, max: 3 };
-    assert_eq!(
-        plan_error(policy, &store, WriteContext::Client(&blind), &put),
-        full
-    );
+    assert_eq!(plan_error(policy, &store, WriteContext::Client(&blind), &put), full);
     assert!(
         planned(policy, &store, WriteContext::Coordinator, &put).is_ok(),
         "a write with the full context resolves the siblings"
     );
-    assert!(
-        planned(
-            policy,
-            &store,
-            WriteContext::Client(&blind),
-            &Update::Delete
-        )
-        .is_ok()
-    );
+    assert!(planned(policy, &store, WriteContext::Client(&blind), &Update::Delete).is_ok());
 }
 
 #[test]
 fn elements_and_fields_have_limits() {
     let set = ConflictPolicy::Set;
-    let parts = elements(4)
-        .into_iter()
-        .map(|element| Part::Element(element).encode());
+    let parts = elements(4).into_iter().map(|element| Part::Element(element).encode());
     let store = store_of(parts);
     let add = |element| Update::Add(vec![bytes(element)]);
     let full = WriteError::Parts { found: 5, max: 4 };
-    assert_eq!(
-        plan_error(set, &store, WriteContext::Coordinator, &add("new")),
-        full
-    );
+    assert_eq!(plan_error(set, &store, WriteContext::Coordinator, &add("new")), full);
     assert!(
         planned(set, &store, WriteContext::Coordinator, &add("0")).is_ok(),
         "the element is already present"
     );
     let long = WriteError::ElementBytes { found: 6, max: 5 };
-    assert_eq!(
-        plan_error(set, &store, WriteContext::Coordinator, &add("longer")),
-        long
-    );
+    assert_eq!(plan_error(set, &store, WriteContext::Coordinator, &add("longer")), long);
     let field = |name, update| Update::Fields(vec![(bytes(name), update)]);
     let put = Update::Put(bytes("value"));
     let map = ConflictPolicy::Map;
     assert_eq!(
-        plan_error(
-            map,
-            &store,
-            WriteContext::Coordinator,
-            &field("longer", put.clone())
-        ),
+        plan_error(map, &store, WriteContext::Coordinator, &field("longer", put.clone())),
         long
     );
     let deep = (0..9).fold(put.clone(), |update, _| field("in", update));
-    assert_eq!(
-        plan_error(map, &store, WriteContext::Coordinator, &deep),
-        WriteError::Depth
-    );
+    assert_eq!(plan_error(map, &store, WriteContext::Coordinator, &deep), WriteError::Depth);
     let twice = Update::Fields(vec![(bytes("a"), put.clone()), (bytes("a"), put)]);
     assert_eq!(
         plan_error(map, &store, WriteContext::Coordinator, &twice),
         WriteError::DuplicateField
     );
-    let empty = plan_error(
-        set,
-        &store,
-        WriteContext::Coordinator,
-        &Update::Add(Vec::new()),
-    );
+    let empty = plan_error(set, &store, WriteContext::Coordinator, &Update::Add(Vec::new()));
     assert_eq!(empty, WriteError::Empty("set add"));
 }
 
@@ -153,10 +115,7 @@ fn update_must_match_the_conflict_policy() {
         (ConflictPolicy::LastWriteWins, Update::Put(KEY)),
         (ConflictPolicy::Counter, Update::Increment(1)),
         (ConflictPolicy::Set, Update::Add(vec![KEY])),
-        (
-            ConflictPolicy::Map,
-            Update::Fields(vec![(KEY, Update::Increment(1))]),
-        ),
+        (ConflictPolicy::Map, Update::Fields(vec![(KEY, Update::Increment(1))])),
     ];
     for (policy, _) in &kinds {
         for (update_policy, update) in &kinds {
@@ -177,16 +136,8 @@ fn counters_neither_wrap_nor_stay_stuck() {
     let store = store_of([amount(i64::MAX), amount(i64::MAX)]);
     let sum = i128::from(i64::MAX) * 2;
     let state = store.state(&KEY);
-    assert_eq!(
-        evaluate(counter, &state, NOW),
-        Err(EvaluateError::Overflow(sum))
-    );
-    let more = plan_error(
-        counter,
-        &store,
-        WriteContext::Coordinator,
-        &Update::Increment(1),
-    );
+    assert_eq!(evaluate(counter, &state, NOW), Err(EvaluateError::Overflow(sum)));
+    let more = plan_error(counter, &store, WriteContext::Coordinator, &Update::Increment(1));
     assert_eq!(more, WriteError::Overflow(sum + 1));
     let less = Update::Increment(-i64::MAX);
     assert!(
@@ -195,13 +146,7 @@ fn counters_neither_wrap_nor_stay_stuck() {
     );
     let lowest = store_of([amount(i64::MIN)]);
     assert!(
-        planned(
-            counter,
-            &lowest,
-            WriteContext::Coordinator,
-            &Update::Increment(i64::MAX)
-        )
-        .is_ok()
+        planned(counter, &lowest, WriteContext::Coordinator, &Update::Increment(i64::MAX)).is_ok()
     );
 }
 
@@ -220,20 +165,10 @@ fn mismatched_payload_error_includes_its_dot() {
 #[test]
 fn context_with_too_many_gaps_is_rejected() {
     let store = store_of([bytes("value")]);
-    let gaps: Dots = (1..200)
-        .map(|at| Dot::new(Actor { disk: 3, start: 1 }, at * 1000))
-        .collect();
+    let gaps: Dots = (1..200).map(|at| Dot::new(Actor { disk: 3, start: 1 }, at * 1000)).collect();
     let put = Update::Put(bytes("new"));
-    let refusal = plan_error(
-        ConflictPolicy::Siblings,
-        &store,
-        WriteContext::Client(&gaps),
-        &put,
-    );
-    assert!(
-        matches!(refusal, WriteError::ContextBytes { max: 200, .. }),
-        "{refusal}"
-    );
+    let refusal = plan_error(ConflictPolicy::Siblings, &store, WriteContext::Client(&gaps), &put);
+    assert!(matches!(refusal, WriteError::ContextBytes { max: 200, .. }), "{refusal}");
 }
 
 /// With few other parts, a context lists everything that was seen. With many, it stays small and lists only
@@ -242,19 +177,12 @@ fn context_with_too_many_gaps_is_rejected() {
 fn writes_of_a_part_never_replace_other_parts() {
     let default_limits = Limits::default();
     for others in [10, 1000] {
-        let parts = elements(others)
-            .into_iter()
-            .map(|element| Part::Element(element).encode());
+        let parts = elements(others).into_iter().map(|element| Part::Element(element).encode());
         let mut store = store_of(parts);
         let remove = Update::Remove(vec![bytes("7")]);
         let write_source = source(&store, WriteContext::Coordinator);
-        let plans = plan(
-            ConflictPolicy::Set,
-            &default_limits,
-            &store.state(&KEY),
-            write_source,
-            &remove,
-        );
+        let plans =
+            plan(ConflictPolicy::Set, &default_limits, &store.state(&KEY), write_source, &remove);
         for planned in plans.expect("within the limits") {
             let delta = planned.delta(store.next_dot(), NOW, None);
             assert!(delta.encode().len() < 200);
@@ -270,14 +198,8 @@ fn siblings_are_bounded_by_bytes_and_a_key_over_the_limit_can_be_replaced() {
     let value = Bytes::from(vec![7; 600]);
     let (blind, put) = (Dots::new(), Update::Put(value.clone()));
     let store = store_of([value.clone()]);
-    let full = WriteError::KeyBytes {
-        found: 1_296,
-        max: 1_000,
-    };
-    assert_eq!(
-        plan_error(policy, &store, WriteContext::Client(&blind), &put),
-        full
-    );
+    let full = WriteError::KeyBytes { found: 1_296, max: 1_000 };
+    assert_eq!(plan_error(policy, &store, WriteContext::Client(&blind), &put), full);
     let linked = Update::Linked(value.clone());
     assert!(planned(policy, &store, WriteContext::Client(&blind), &linked).is_ok());
 

@@ -22,12 +22,7 @@ const CASES_DEFAULT: u64 = 1_000;
 const STEPS: usize = 60;
 
 fn source<'a>(store: &RangeStore, seen: WriteContext<'a>) -> WriteSource<'a> {
-    WriteSource {
-        seen,
-        actor: store.actor(),
-        now: NOW,
-        lead: std::time::Duration::ZERO,
-    }
+    WriteSource { seen, actor: store.actor(), now: NOW, lead: std::time::Duration::ZERO }
 }
 
 /// Three replicas, and the deltas in flight to each of them.
@@ -40,24 +35,15 @@ struct Range {
 impl Range {
     fn new(policy: ConflictPolicy) -> Self {
         let replica = |disk| RangeStore::new(Actor { disk, start: 1 });
-        Self {
-            policy,
-            replicas: [1, 2, 3].map(replica).into(),
-            network: Vec::new(),
-        }
+        Self { policy, replicas: [1, 2, 3].map(replica).into(), network: Vec::new() }
     }
 
     /// A client write without a context at one replica.
     fn write(&mut self, at: usize, update: &Update) -> Vec<Delta> {
         let store = &mut self.replicas[at];
         let write_source = source(store, WriteContext::Coordinator);
-        let planned = plan(
-            self.policy,
-            &Limits::default(),
-            &store.state(&KEY),
-            write_source,
-            update,
-        );
+        let planned =
+            plan(self.policy, &Limits::default(), &store.state(&KEY), write_source, update);
         let mut deltas = Vec::new();
         for planned in planned.expect("within the limits") {
             let delta = planned.delta(store.next_dot(), Timestamp(1), None);
@@ -85,10 +71,7 @@ impl Range {
             }
             2 => {
                 let actor = self.replicas[to].actor();
-                let next = Actor {
-                    start: actor.start + 1,
-                    ..actor
-                };
+                let next = Actor { start: actor.start + 1, ..actor };
                 self.replicas[to] = RangeStore::from_image(next, self.replicas[to].image());
             }
             _ if self.network.is_empty() => {}
@@ -123,9 +106,7 @@ impl Range {
 #[test]
 fn late_copy_of_an_old_sum_is_not_counted_twice() {
     let mut range = Range::new(ConflictPolicy::Counter);
-    let sums: Vec<Delta> = (0..3)
-        .flat_map(|_| range.write(0, &Update::Increment(1)))
-        .collect();
+    let sums: Vec<Delta> = (0..3).flat_map(|_| range.write(0, &Update::Increment(1))).collect();
     let _ = range.replicas[1].accept(&KEY, &sums[2]);
     let _ = range.replicas[1].accept(&KEY, &sums[0]);
     assert_eq!(range.reading(1), Reading::Counter(3));
@@ -174,11 +155,7 @@ fn increments_count_exactly_once() {
         };
         assert_eq!(shown, sum, "seed {seed}");
         // One dot per incarnation of each writer, regardless of the number of increments.
-        let incarnations: u32 = range
-            .replicas
-            .iter()
-            .map(|replica| replica.actor().start)
-            .sum();
+        let incarnations: u32 = range.replicas.iter().map(|replica| replica.actor().start).sum();
         assert!(range.replicas[0].record(&KEY).live().len() <= incarnations as usize);
     }
 }
@@ -198,10 +175,7 @@ fn sets_are_add_wins() {
         let mut range = Range::new(ConflictPolicy::Set);
         let mut expected = ObservedRemove::default();
         for _ in 0..STEPS {
-            let (at, element) = (
-                random.below(3),
-                Bytes::from(vec![b'a' + random.below(4) as u8]),
-            );
+            let (at, element) = (random.below(3), Bytes::from(vec![b'a' + random.below(4) as u8]));
             let action = random.unit();
             if action < 0.4 {
                 // Both operations replace the replica's adds of the element. An add also creates a new one.
@@ -221,10 +195,7 @@ fn sets_are_add_wins() {
                 range.random_event(&mut random);
             }
         }
-        let left = expected
-            .adds
-            .iter()
-            .filter(|(dot, _)| !expected.removed.contains(dot));
+        let left = expected.adds.iter().filter(|(dot, _)| !expected.removed.contains(dot));
         let left: BTreeSet<Bytes> = left.map(|(_, element)| element.clone()).collect();
         match range.end(&mut random) {
             Reading::Set(shown) => assert_eq!(shown, left, "seed {seed}"),
@@ -246,10 +217,7 @@ fn writes_to_different_fields_do_not_conflict() {
                 let at = random.below(3);
                 let value = Bytes::from(step.to_string());
                 let field = Bytes::from(at.to_string());
-                range.write(
-                    at,
-                    &Update::Fields(vec![(field, Update::Put(value.clone()))]),
-                );
+                range.write(at, &Update::Fields(vec![(field, Update::Put(value.clone()))]));
                 last.insert(at, value);
             } else {
                 range.random_event(&mut random);

@@ -22,13 +22,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
         now: Timestamp(now),
         lead: std::time::Duration::ZERO,
     };
-    let planned = plan(
-        policy,
-        &Limits::default(),
-        &store.state(&KEY),
-        source,
-        update,
-    );
+    let planned = plan(policy, &Limits::default(), &store.state(&KEY), source, update);
     let expiry = Some(Timestamp(now + TTL_MICROSECONDS));
     let deltas = planned.expect("within the limits").into_iter();
     let deltas: Vec<Delta> = deltas
@@ -39,12 +33,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
 }
 
 fn increment(store: &mut RangeStore, now: u64, amount: i64) -> Vec<Delta> {
-    write(
-        store,
-        ConflictPolicy::Counter,
-        now,
-        &Update::Increment(amount),
-    )
+    write(store, ConflictPolicy::Counter, now, &Update::Increment(amount))
 }
 
 fn deliver(store: &mut RangeStore, deltas: &[Delta]) {
@@ -132,12 +121,7 @@ fn each_counter_and_element_of_a_map_has_its_own_expiry() {
     let add = |element: &'static str| field("set", Update::Add(vec![element.into()]));
     let count = |name| field(name, Update::Increment(1));
     let map = ConflictPolicy::Map;
-    write(
-        &mut a,
-        map,
-        0,
-        &Update::Fields(vec![count("old"), add("old")]),
-    );
+    write(&mut a, map, 0, &Update::Fields(vec![count("old"), add("old")]));
     let later = vec![count("old"), count("new"), add("new")];
     write(&mut a, map, 50, &Update::Fields(later));
     assert_eq!(a.record(&KEY).live().len(), 4);

@@ -12,11 +12,7 @@ use crate::causal_properties::for_all;
 use crate::causal_properties::joins::{deltas, store_of};
 use crate::causal_properties::random::Random;
 
-const BINDING: Binding<'_> = Binding {
-    cluster: b"cluster",
-    keyspace: b"keyspace",
-    key: b"key",
-};
+const BINDING: Binding<'_> = Binding { cluster: b"cluster", keyspace: b"keyspace", key: b"key" };
 
 /// A random number of random bit length.
 fn wide(random: &mut Random) -> u64 {
@@ -30,16 +26,8 @@ fn wide_dots(random: &mut Random) -> Dots {
     }
     let mut dots = clock.dots().clone();
     for _ in 0..random.below(6) {
-        let disk = if random.below(2) == 0 {
-            random.below(3) as u64
-        } else {
-            wide(random)
-        };
-        let start = if random.below(2) == 0 {
-            random.below(3) as u32
-        } else {
-            wide(random) as u32
-        };
+        let disk = if random.below(2) == 0 { random.below(3) as u64 } else { wide(random) };
+        let start = if random.below(2) == 0 { random.below(3) as u32 } else { wide(random) as u32 };
         let first = wide(random).max(1);
         for counter in first..first.saturating_add(random.below(3) as u64) {
             dots.insert(Dot::new(Actor { disk, start }, counter));
@@ -104,12 +92,7 @@ fn records_and_states_round_trip() {
         for key in [b"a", b"b"] {
             let record = store.record(key);
             check_encoding(random, &record, Record::encode, Record::decode);
-            check_encoding(
-                random,
-                &store.state(key),
-                KeyState::encode,
-                KeyState::decode,
-            );
+            check_encoding(random, &store.state(key), KeyState::encode, KeyState::decode);
         }
     });
 }
@@ -117,9 +100,7 @@ fn records_and_states_round_trip() {
 #[test]
 fn random_bytes_are_rejected_or_round_trip() {
     for_all(|random| {
-        let mut noise: Vec<u8> = (0..random.below(40))
-            .map(|_| random.0.next_u64() as u8)
-            .collect();
+        let mut noise: Vec<u8> = (0..random.below(40)).map(|_| random.0.next_u64() as u8).collect();
         if let Some(first) = noise.first_mut() {
             *first = 1;
         }
@@ -163,10 +144,7 @@ fn contexts_round_trip() {
         assert_eq!(context.open(&BINDING), Ok(seen));
         let at = random.below(context.0.len());
         let truncated = Context(context.0.slice(..at)).open(&BINDING);
-        assert!(
-            matches!(truncated, Err(ContextError::Truncated { .. })),
-            "{truncated:?}"
-        );
+        assert!(matches!(truncated, Err(ContextError::Truncated { .. })), "{truncated:?}");
         let mut forged = context.0.to_vec();
         forged[at] ^= 1 << random.below(8);
         let refused = Context(Bytes::from(forged)).open(&BINDING);

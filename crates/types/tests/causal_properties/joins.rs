@@ -15,10 +15,7 @@ const fn actor(disk: u64) -> Actor {
 }
 
 fn random_dot(random: &mut Random) -> Dot {
-    Dot::new(
-        actor(1 + random.below(3) as u64),
-        1 + random.below(5) as u64,
-    )
+    Dot::new(actor(1 + random.below(3) as u64), 1 + random.below(5) as u64)
 }
 
 /// Writes with unique dots and arbitrary contexts, which include dots of other keys and dots that were never
@@ -36,9 +33,7 @@ pub fn deltas(random: &mut Random) -> Vec<(Bytes, Delta)> {
         let delta = Delta {
             dot,
             context,
-            expiry: value
-                .as_ref()
-                .and_then(|_| (random.below(4) == 0).then_some(Timestamp(9))),
+            expiry: value.as_ref().and_then(|_| (random.below(4) == 0).then_some(Timestamp(9))),
             value,
             timestamp: Timestamp(random.below(5) as u64),
             author: Author::NONE,
@@ -59,10 +54,7 @@ pub fn store_of<'a>(deltas: impl IntoIterator<Item = &'a (Bytes, Delta)>) -> Ran
 }
 
 fn random_subset<T: Clone>(random: &mut Random, all: &[T]) -> Vec<T> {
-    all.iter()
-        .filter(|_| random.unit() < 0.5)
-        .cloned()
-        .collect()
+    all.iter().filter(|_| random.unit() < 0.5).cloned().collect()
 }
 
 fn joined(mut to: RangeStore, from: &RangeStore) -> RangeStore {
@@ -102,10 +94,7 @@ fn joining_ranges_is_commutative_associative_and_idempotent() {
         let [a, b, c] = [0; 3].map(|_| store_of(&random_subset(random, &all)));
         let ab = joined(a.clone(), &b);
         assert_eq!(ab.image(), joined(b.clone(), &a).image());
-        assert_eq!(
-            joined(ab.clone(), &c).image(),
-            joined(a.clone(), &joined(b, &c)).image()
-        );
+        assert_eq!(joined(ab.clone(), &c).image(), joined(a.clone(), &joined(b, &c)).image());
         assert_eq!(joined(a.clone(), &a).image(), a.image());
         assert_eq!(joined(ab.clone(), &a).image(), ab.image());
     });
@@ -126,10 +115,8 @@ fn deltas_are_equivalent_to_full_states() {
 fn key_repair_matches_range_repair() {
     for_all(|random| {
         let all = deltas(random);
-        let (a, b) = (
-            store_of(&random_subset(random, &all)),
-            store_of(&random_subset(random, &all)),
-        );
+        let (a, b) =
+            (store_of(&random_subset(random, &all)), store_of(&random_subset(random, &all)));
         let whole = joined(a.clone(), &b);
         let mut pieces = a;
         for key in KEYS {

@@ -25,9 +25,7 @@ fn intervals(random: &mut Random, numbers: &BTreeSet<u64>) -> Intervals {
 }
 
 fn members(set: &Intervals) -> BTreeSet<u64> {
-    set.ranges()
-        .flat_map(|(first, last)| first..=last)
-        .collect()
+    set.ranges().flat_map(|(first, last)| first..=last).collect()
 }
 
 #[test]
@@ -50,16 +48,9 @@ fn intervals_are_sets() {
         // Equal sets have equal representations.
         assert_eq!(union, intervals(random, &(&left | &right)));
         assert_eq!(mine.without(&theirs), intervals(random, &(&left - &right)));
-        assert_eq!(
-            mine.intersection(&theirs),
-            intervals(random, &(&left & &right))
-        );
+        assert_eq!(mine.intersection(&theirs), intervals(random, &(&left & &right)));
         let floor = random.below(17) as u64;
-        let above: BTreeSet<u64> = left
-            .iter()
-            .copied()
-            .filter(|number| *number > floor)
-            .collect();
+        let above: BTreeSet<u64> = left.iter().copied().filter(|number| *number > floor).collect();
         assert_eq!(mine.above(floor), intervals(random, &above));
     });
 }
@@ -89,10 +80,8 @@ fn some_dots(random: &mut Random) -> BTreeSet<Dot> {
 fn sets_of_dots_are_sets() {
     for_all(|random| {
         let (left, right) = (some_dots(random), some_dots(random));
-        let (mine, theirs): (Dots, Dots) = (
-            left.iter().copied().collect(),
-            right.iter().copied().collect(),
-        );
+        let (mine, theirs): (Dots, Dots) =
+            (left.iter().copied().collect(), right.iter().copied().collect());
         assert_eq!(mine.len(), left.len() as u64);
         assert!(left.iter().all(|dot| mine.contains(*dot)));
         assert!((&right - &left).iter().all(|dot| !mine.contains(*dot)));

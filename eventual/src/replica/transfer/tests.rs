@@ -13,25 +13,14 @@ use crate::dependencies::{CommittedState, NoLogs};
 use crate::replica::OpenParams;
 
 const WRITER: Actor = Actor { disk: 2, start: 1 };
-const COPY: TransferTerms = TransferTerms {
-    copies: true,
-    passes_clock: true,
-    continues: true,
-    hands_off: false,
-};
-const JOIN: TransferTerms = TransferTerms {
-    copies: false,
-    continues: false,
-    ..COPY
-};
+const COPY: TransferTerms =
+    TransferTerms { copies: true, passes_clock: true, continues: true, hands_off: false };
+const JOIN: TransferTerms = TransferTerms { copies: false, continues: false, ..COPY };
 
 /// A filled parent and a blank successor.
 fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
     let disk = Arc::new(SimDisk::new());
-    let identity = LogIdentity {
-        cluster: [7; 16],
-        node: 1,
-    };
+    let identity = LogIdentity { cluster: [7; 16], node: 1 };
     let options = LogOptions::small(1 << 20);
     let log = NodeLog::open(disk.clone(), Path::new("/log"), identity, options).unwrap();
     let engine = Engine::open(disk, Path::new("/engine"), EngineOptions::default()).unwrap();
@@ -146,12 +135,8 @@ async fn a_join_keeps_newer_writes_and_applies_collected_deletes() {
     write(&parent, "b", 3, None);
     write(&parent, "d", 4, Some("1"));
     assert_eq!(contents(&parent), "c=1 d=1");
-    let value = Value {
-        payload: "2".into(),
-        timestamp: Timestamp(9),
-        expiry: None,
-        author: Author::NONE,
-    };
+    let value =
+        Value { payload: "2".into(), timestamp: Timestamp(9), expiry: None, author: Author::NONE };
     let dot = Dot::new(Actor { disk: 3, start: 1 }, 1);
     let state = KeyState::new([(dot, value)], Dots::up_to(WRITER, 2)).encode();
     let key = "c".into();
@@ -189,11 +174,7 @@ async fn a_copy_without_its_ancestor_ends_up_empty_and_filled() {
 }
 
 /// The terms for a `mixed` successor that has moved to other nodes.
-const HAND_OFF: TransferTerms = TransferTerms {
-    passes_clock: false,
-    hands_off: true,
-    ..JOIN
-};
+const HAND_OFF: TransferTerms = TransferTerms { passes_clock: false, hands_off: true, ..JOIN };
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_without_its_log_does_not_hand_off_trimmed_rows_as_deletes() {

@@ -45,9 +45,8 @@ impl Load<'_> {
             // Exclude space used by other programs: data cannot use it, and adding a node would not free it.
             (node.data_bytes + node.disk_free_bytes) as f64
         });
-        let (count, capacity) = capacities.fold((0_u32, 0.0), |(count, sum), capacity| {
-            (count + 1, sum + capacity)
-        });
+        let (count, capacity) =
+            capacities.fold((0_u32, 0.0), |(count, sum), capacity| (count + 1, sum + capacity));
         // Extrapolates to all nodes, and converts bytes to units of one node's disk space.
         let scale = nodes.len() as f64 / sized.len() as f64 / (capacity / f64::from(count));
         let data: f64 = sized.iter().map(|node| node.data_bytes as f64).sum();
@@ -57,9 +56,7 @@ impl Load<'_> {
             active_count: nodes.iter().filter(|node| !node.draining).count(),
             cpu_load: cpu_load.filter(|_| reachable().next().is_some()),
             disk_load: (count > 0).then_some(data * scale),
-            growth: growth
-                .filter(|_| count > 0)
-                .map(|per_day| per_day as f64 * scale),
+            growth: growth.filter(|_| count > 0).map(|per_day| per_day as f64 * scale),
             nodes,
         }
     }
@@ -69,9 +66,7 @@ impl Load<'_> {
         let disk_load = self.disk_load.unwrap_or(0.0);
         let projected = disk_load + self.growth.unwrap_or(0.0).max(0.0) * target.growth_days;
         let cpu_load = self.cpu_load.unwrap_or(0.0);
-        let nodes = (cpu_load / target.cpus)
-            .max(disk_load / target.disk)
-            .max(projected);
+        let nodes = (cpu_load / target.cpus).max(disk_load / target.disk).max(projected);
         // Allow for floating-point error just above a whole number.
         ((nodes - 1e-9).ceil() as usize).max(1)
     }
@@ -83,8 +78,7 @@ impl Load<'_> {
 
     /// Returns the used fraction of the disk space for data if the load were spread over `nodes` nodes.
     pub(super) fn disk_share(&self, nodes: usize) -> Option<f64> {
-        self.disk_load
-            .map(|disk_load| disk_load / nodes.max(1) as f64)
+        self.disk_load.map(|disk_load| disk_load / nodes.max(1) as f64)
     }
 
     /// Returns the days until the disks are full, or `None` if that is unknown or the data is not growing.
@@ -101,9 +95,7 @@ impl Load<'_> {
         let reachable = self.nodes.iter().filter(|node| node.reachable);
         let shares = reachable.map(|node| Some((node.id, cpus(node)?)));
         let shares: Vec<(u64, f64)> = shares.collect::<Option<_>>()?;
-        let (id, share) = *shares
-            .iter()
-            .max_by(|one, other| one.1.total_cmp(&other.1))?;
+        let (id, share) = *shares.iter().max_by(|one, other| one.1.total_cmp(&other.1))?;
         let others = shares.len().checked_sub(1).filter(|others| *others > 0)?;
         let sum: f64 = shares.iter().map(|(_, share)| share).sum();
         let average = (sum - share) / others as f64;
@@ -122,10 +114,7 @@ fn cpus(node: &NodeStatus) -> Option<f64> {
 pub(super) fn pools(nodes: &[NodeStatus], copies: usize) -> Vec<Load<'_>> {
     let mut zones: BTreeMap<(&str, &str), Vec<&NodeStatus>> = BTreeMap::new();
     for node in nodes {
-        zones
-            .entry((node.region.as_str(), node.zone.as_str()))
-            .or_default()
-            .push(node);
+        zones.entry((node.region.as_str(), node.zone.as_str())).or_default().push(node);
     }
     if zones.len() > copies {
         return vec![Load::measure(nodes.iter().collect())];

@@ -52,14 +52,10 @@ pub(super) fn explain(
 }
 
 fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], layout: &Layout) {
-    let overloaded = pools
-        .iter()
-        .filter(|pool| pool.nodes_needed(&SCALE_OUT) > pool.active_count);
+    let overloaded = pools.iter().filter(|pool| pool.nodes_needed(&SCALE_OUT) > pool.active_count);
     let overloaded: Vec<&Load<'_>> = overloaded.collect();
     let zones = Vec::from_iter(
-        overloaded
-            .iter()
-            .filter_map(|pool| pool.nodes.first().copied().map(zone_name)),
+        overloaded.iter().filter_map(|pool| pool.nodes.first().copied().map(zone_name)),
     );
     let (location, loaded) = match (&overloaded[..], &zones[..]) {
         // One pool covers all zones.
@@ -74,21 +70,14 @@ fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], layo
     let text = format!("Add {more}{location}: {}.", describe_usage(loaded));
     capacity.reasons.push(text);
     capacity.reasons.extend(describe_forecast(capacity, all));
-    let Layout {
-        free_id, cluster, ..
-    } = layout;
+    let Layout { free_id, cluster, .. } = layout;
     let mut command = format!(
         "quorate server --id {free_id} --cluster {cluster} --dir DIR --listen HOST:PORT --join"
     );
     if let Some(peer) = all.nodes.iter().find(|node| node.reachable) {
         command += &format!(" --peer {}={}", peer.id, peer.endpoint);
     }
-    let in_zone = |zone: String| {
-        all.nodes
-            .iter()
-            .filter(|node| zone_name(node) == zone)
-            .count()
-    };
+    let in_zone = |zone: String| all.nodes.iter().filter(|node| zone_name(node) == zone).count();
     let overloaded_nodes = overloaded.iter().flat_map(|pool| &pool.nodes);
     match overloaded_nodes.min_by_key(|node| in_zone(zone_name(node))) {
         Some(node) if !node.region.is_empty() => {
@@ -120,10 +109,7 @@ fn explain_remove(capacity: &mut Capacity, all: &Load<'_>, surplus: Option<u64>)
     capacity.reasons.extend(describe_forecast(capacity, all));
     if let Some(id) = surplus {
         let remedies = [
-            (
-                "Move its ranges to the other nodes:",
-                format!("quorate node drain {id}"),
-            ),
+            ("Move its ranges to the other nodes:", format!("quorate node drain {id}")),
             (
                 "Then remove and stop it. In Kubernetes, which reuses its ID, only scale down:",
                 format!("quorate node remove {id}"),
@@ -141,18 +127,12 @@ fn explain_spread(capacity: &mut Capacity, all: &Load<'_>) {
             percent(share),
             percent(others)
         ),
-        None => format!(
-            "{}, but there are too few ranges to give it any",
-            describe_usage(all)
-        ),
+        None => format!("{}, but there are too few ranges to give it any", describe_usage(all)),
     };
     let text = format!("Adding a node alone would not help: {reason}.");
     capacity.reasons.push(text);
     let remedies = [
-        (
-            "Check the placement and leaders of the ranges:",
-            "quorate ranges",
-        ),
+        ("Check the placement and leaders of the ranges:", "quorate ranges"),
         (
             "If the busiest or largest range is in an ordered keyspace, split it:",
             "quorate range split KEY --keyspace NAME",
@@ -173,15 +153,9 @@ fn describe_usage(load: &Load<'_>) -> String {
     let cpus = cpus.map(|share| format!("CPU usage is {}", percent(share)));
     let disk = load.disk_share(load.active_count).map(|share| {
         let lasts = load.full_in_days().map_or_else(String::new, |days| {
-            format!(
-                ", which lasts for {} at the current growth rate",
-                format_days(days)
-            )
+            format!(", which lasts for {} at the current growth rate", format_days(days))
         });
-        format!(
-            "data uses {} of the available disk space{lasts}",
-            percent(share)
-        )
+        format!("data uses {} of the available disk space{lasts}", percent(share))
     });
     let parts: Vec<String> = cpus.into_iter().chain(disk).collect();
     format_list(&parts)

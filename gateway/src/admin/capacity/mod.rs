@@ -18,18 +18,10 @@ use self::load::{Load, UtilizationTarget, pools};
 use super::advice::Remedy;
 
 /// Above this utilization, more nodes are recommended. The headroom is for bursts and for a node failure.
-const SCALE_OUT: UtilizationTarget = UtilizationTarget {
-    cpus: 0.6,
-    disk: 0.7,
-    growth_days: 14.0,
-};
+const SCALE_OUT: UtilizationTarget = UtilizationTarget { cpus: 0.6, disk: 0.7, growth_days: 14.0 };
 /// Removing nodes is recommended only if the rest stay below this utilization. It is well below `SCALE_OUT`,
 /// so that a removed node is not needed again soon.
-const SCALE_IN: UtilizationTarget = UtilizationTarget {
-    cpus: 0.45,
-    disk: 0.5,
-    growth_days: 60.0,
-};
+const SCALE_IN: UtilizationTarget = UtilizationTarget { cpus: 0.45, disk: 0.5, growth_days: 60.0 };
 
 /// The recommendation on the number of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,9 +124,8 @@ impl Capacity {
             // With one overloaded node, CPU load does not indicate how many nodes are needed.
             pools.iter_mut().for_each(|pool| pool.cpu_load = None);
         }
-        let needed_total = pools
-            .iter()
-            .map(|pool| pool.nodes_needed(&SCALE_OUT).max(pool.active_count));
+        let needed_total =
+            pools.iter().map(|pool| pool.nodes_needed(&SCALE_OUT).max(pool.active_count));
         let mut needed_total: usize = needed_total.sum();
         if layout.replication_grows
             && (all.active_count + 1..=needed_total).contains(&REPLICATION_DEFAULT.into())
@@ -144,15 +135,10 @@ impl Capacity {
             let for_data = all.disk_load.unwrap_or(0.0) * factor / SCALE_OUT.disk;
             needed_total = needed_total.max(for_data.ceil() as usize);
         }
-        let scale_out_count = needed_total
-            .min(layout.useful_nodes_max())
-            .max(all.active_count);
-        let scale_in_count = min_nodes(&pools)
-            .max(layout.replication)
-            .min(all.active_count);
-        let surplus = (scale_in_count < all.active_count)
-            .then(|| surplus_node(&pools, can_drain))
-            .flatten();
+        let scale_out_count = needed_total.min(layout.useful_nodes_max()).max(all.active_count);
+        let scale_in_count = min_nodes(&pools).max(layout.replication).min(all.active_count);
+        let surplus =
+            (scale_in_count < all.active_count).then(|| surplus_node(&pools, can_drain)).flatten();
         let (verdict, nodes_wanted) = if scale_out_count > all.active_count {
             (Verdict::Add, scale_out_count)
         } else if needed_total > all.active_count || hottest.is_some() {
@@ -182,9 +168,7 @@ impl Capacity {
 /// Returns the node to remove next. It has the highest possible ID, because deployments that number nodes by
 /// machine remove the last one first.
 fn surplus_node(pools: &[Load<'_>], can_drain: impl Fn(u64) -> bool) -> Option<u64> {
-    let idle = pools
-        .iter()
-        .filter(|pool| pool.nodes_needed(&SCALE_IN) < pool.active_count);
+    let idle = pools.iter().filter(|pool| pool.nodes_needed(&SCALE_IN) < pool.active_count);
     let mut ids = Vec::from_iter(idle.flat_map(|pool| &pool.nodes).map(|node| node.id));
     ids.sort_unstable();
     ids.into_iter().rfind(|id| can_drain(*id))

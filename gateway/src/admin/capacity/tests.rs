@@ -91,9 +91,7 @@ fn lightly_loaded_cluster_has_enough_nodes() {
         "3 nodes are enough: CPU usage is 12 % and data uses 30 % of the available disk space";
     cluster_with_cpu(&[0.12; 3]).check(Verdict::Enough, 3, &[idle]);
     let lasts = "lasts for 70 days at the current growth rate";
-    cluster_with_cpu(&[0.12; 3])
-        .with_all_nodes(with_growth(1))
-        .check(Verdict::Enough, 3, &[lasts]);
+    cluster_with_cpu(&[0.12; 3]).with_all_nodes(with_growth(1)).check(Verdict::Enough, 3, &[lasts]);
     cluster_with_cpu(&[0.6; 3]).check(Verdict::Enough, 3, &[]);
     cluster_with_cpu(&[0.1]).check(Verdict::Enough, 1, &["1 node is enough"]);
 }
@@ -114,22 +112,16 @@ fn filling_disks_need_more_nodes() {
         node.disk_free_bytes = 20 * GIB;
     };
     let takes = "data uses 80 % of the available disk space";
-    cluster_with_cpu(&[0.1; 3])
-        .with_all_nodes(full)
-        .check(Verdict::Add, 4, &[takes]);
+    cluster_with_cpu(&[0.1; 3]).with_all_nodes(full).check(Verdict::Add, 4, &[takes]);
     // 30 GiB now, and 6 more each day.
     let soon = "lasts for 12 days";
-    cluster_with_cpu(&[0.1; 3])
-        .with_all_nodes(with_growth(6))
-        .check(Verdict::Add, 4, &[soon]);
+    cluster_with_cpu(&[0.1; 3]).with_all_nodes(with_growth(6)).check(Verdict::Add, 4, &[soon]);
     // Other programs fill the disk, so another node would not help.
     let others = |node: &mut NodeStatus| {
         node.data_bytes = GIB;
         node.disk_free_bytes = 9 * GIB;
     };
-    cluster_with_cpu(&[0.1; 3])
-        .with_all_nodes(others)
-        .check(Verdict::Enough, 3, &["uses 10 %"]);
+    cluster_with_cpu(&[0.1; 3]).with_all_nodes(others).check(Verdict::Enough, 3, &["uses 10 %"]);
 }
 
 #[test]
@@ -162,9 +154,7 @@ fn uneven_load_must_be_spread_first() {
         3,
         &[with_node, "quorate range split"],
     );
-    cluster_with_cpu(&[0.75; 3])
-        .ranges(3)
-        .check(Verdict::Spread, 3, &["too few ranges"]);
+    cluster_with_cpu(&[0.75; 3]).ranges(3).check(Verdict::Spread, 3, &["too few ranges"]);
     // An uneven but low load is not worth spreading.
     cluster_with_cpu(&[0.1, 0.4, 0.1]).check(Verdict::Enough, 3, &[]);
 }
@@ -173,13 +163,9 @@ fn uneven_load_must_be_spread_first() {
 fn verdict_is_unknown_without_measurements() {
     let phrases = ["every node needs five minutes of CPU measurements"];
     let young = |node: &mut NodeStatus| node.uptime_seconds = 200;
-    cluster_with_cpu(&[0.9; 3])
-        .with_node(1, young)
-        .check(Verdict::Unknown, 3, &phrases);
+    cluster_with_cpu(&[0.9; 3]).with_node(1, young).check(Verdict::Unknown, 3, &phrases);
     let older = |node: &mut NodeStatus| node.processor_share = None;
-    cluster_with_cpu(&[0.9; 3])
-        .with_all_nodes(older)
-        .check(Verdict::Unknown, 3, &phrases);
+    cluster_with_cpu(&[0.9; 3]).with_all_nodes(older).check(Verdict::Unknown, 3, &phrases);
     cluster_with_cpu(&[]).check(Verdict::Unknown, 0, &[]);
 }
 

@@ -23,12 +23,7 @@ pub(super) fn access_metadata(refusal: &AccessError, mut put: impl FnMut(&str, S
         | AccessError::BadJwt { .. }
         | AccessError::BadPassword => {}
         AccessError::UnknownUser { user } => put("user", user.clone()),
-        AccessError::PermissionDenied {
-            user,
-            keyspace,
-            permission,
-            ..
-        } => {
+        AccessError::PermissionDenied { user, keyspace, permission, .. } => {
             put("user", user.clone());
             put("keyspace", keyspace.clone());
             put("permission", permission.to_string());

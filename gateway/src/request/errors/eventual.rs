@@ -63,12 +63,7 @@ fn write_code_and_reason(error: &WriteError) -> (Code, Reason) {
 /// Passes each metadata field of the error to `put`.
 pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str, String)) {
     match error {
-        EventualError::Unreachable {
-            range,
-            required: wanted,
-            reachable,
-            missing,
-        } => {
+        EventualError::Unreachable { range, required: wanted, reachable, missing } => {
             put("range", range.to_string());
             put("wanted", wanted.to_string());
             put("reachable", reachable.to_string());
@@ -77,19 +72,12 @@ pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str,
                 put("levels", format!("eventual:{reachable}"));
             }
         }
-        EventualError::SessionBehind {
-            range,
-            missing,
-            queried: asked,
-        } => {
+        EventualError::SessionBehind { range, missing, queried: asked } => {
             put("range", range.to_string());
             put("missing", truncate_message(&missing.to_string()));
             put("asked", format_ids(asked));
         }
-        EventualError::TooFewAcks {
-            required: wanted,
-            stored,
-        } => {
+        EventualError::TooFewAcks { required: wanted, stored } => {
             put("wanted", wanted.to_string());
             put("stored", stored.to_string());
         }

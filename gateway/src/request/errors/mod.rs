@@ -165,10 +165,7 @@ pub enum GatewayError {
         problem: &'static str,
     },
     /// The range has no known, reachable leader. No effect.
-    #[error(
-        "range {range} has no leader available; not reachable: {}",
-        format_ids(missing)
-    )]
+    #[error("range {range} has no leader available; not reachable: {}", format_ids(missing))]
     NoLeader {
         /// The range without a leader.
         range: RangeId,
@@ -382,16 +379,9 @@ pub struct MissingWrites {
 
 fn format_missing_writes(lacking: &[MissingWrites]) -> String {
     let format_entry = |entry: &MissingWrites| {
-        format!(
-            "node {} of range {}: {}",
-            entry.node, entry.range, entry.description
-        )
+        format!("node {} of range {}: {}", entry.node, entry.range, entry.description)
     };
-    let texts: Vec<_> = lacking
-        .iter()
-        .take(LISTED_IDS_MAX)
-        .map(format_entry)
-        .collect();
+    let texts: Vec<_> = lacking.iter().take(LISTED_IDS_MAX).map(format_entry).collect();
     texts.join("; ")
 }
 
@@ -413,19 +403,12 @@ impl GatewayError {
 
     /// An invalid field for which there is no more specific reason.
     pub fn field(field: impl Into<Cow<'static, str>>, problem: impl Into<String>) -> Self {
-        Self::Field {
-            field: field.into(),
-            problem: problem.into(),
-            reason: Reason::FieldInvalid,
-        }
+        Self::Field { field: field.into(), problem: problem.into(), reason: Reason::FieldInvalid }
     }
 
     /// An operation or level that the keyspace's mode does not serve.
     pub fn not_served(keyspace: &str, refusal: Refusal) -> Self {
-        Self::LevelNotServed {
-            keyspace: keyspace.to_owned(),
-            refusal,
-        }
+        Self::LevelNotServed { keyspace: keyspace.to_owned(), refusal }
     }
 
     /// An operation that the eventual store does not implement.
@@ -436,18 +419,12 @@ impl GatewayError {
             }
             Mode::Eventual => "use a keyspace in strong or mixed mode",
         };
-        Self::NotImplemented {
-            what: what.into(),
-            alternative,
-        }
+        Self::NotImplemented { what: what.into(), alternative }
     }
 
     /// An internal error that had no effect.
     pub fn internal(what: impl Into<String>) -> Self {
-        Self::Internal {
-            what: what.into(),
-            effect: Effect::None,
-        }
+        Self::Internal { what: what.into(), effect: Effect::None }
     }
 
     /// The gRPC code.
@@ -563,9 +540,7 @@ impl GatewayError {
             | Self::ChangeUnknown { .. }
             | Self::TopologyUnknown
             | Self::Interrupted { .. }
-            | Self::RangeEnded {
-                handle: Some(_), ..
-            } => Effect::Unknown,
+            | Self::RangeEnded { handle: Some(_), .. } => Effect::Unknown,
             Self::Internal { effect, .. }
             | Self::Overloaded { effect, .. }
             | Self::ResponseTooLarge { effect, .. } => *effect,
@@ -697,11 +672,7 @@ impl GatewayError {
                 put("range", range.to_string());
                 put("missing", truncate_message(&missing.to_string()));
             }
-            Self::StalenessExceeded {
-                range,
-                wanted,
-                best,
-            } => {
+            Self::StalenessExceeded { range, wanted, best } => {
                 put("range", range.to_string());
                 put("staleness_max", format_duration(*wanted));
                 if let Some(best) = best {

@@ -11,15 +11,10 @@ use crate::request::errors::GatewayError;
 pub fn prefix_quota_message(full: &PrefixFull) -> String {
     let prefix = String::from_utf8_lossy(&full.prefix);
     let mut exceeded = Vec::new();
-    let kinds = [
-        ("keys", full.keys, full.max_keys),
-        ("bytes", full.bytes, full.max_bytes),
-    ];
+    let kinds = [("keys", full.keys, full.max_keys), ("bytes", full.bytes, full.max_bytes)];
     for (kind, (current, projected), limit) in kinds {
         if limit > 0 && projected > current && projected > limit {
-            exceeded.push(format!(
-                "{current} of {limit} {kind}, {projected} with this write"
-            ));
+            exceeded.push(format!("{current} of {limit} {kind}, {projected} with this write"));
         }
     }
     if !full.history_of.is_empty() {
@@ -39,17 +34,14 @@ pub fn prefix_quota_message(full: &PrefixFull) -> String {
 /// Converts a storage engine error.
 pub fn from_engine_error(error: EngineError) -> GatewayError {
     match error {
-        EngineError::BelowFloor { asked, floor } => GatewayError::RevisionCollected {
-            at: Revision(asked),
-            floor: Revision(floor),
-        },
-        _ if error.is_corruption() => GatewayError::DataLoss {
-            what: error.to_string(),
-        },
+        EngineError::BelowFloor { asked, floor } => {
+            GatewayError::RevisionCollected { at: Revision(asked), floor: Revision(floor) }
+        }
+        _ if error.is_corruption() => GatewayError::DataLoss { what: error.to_string() },
         // The range was on this node when the request began.
-        EngineError::Ended { range } | EngineError::Dropped { range } => GatewayError::RangeMoved {
-            range: RangeId(range),
-        },
+        EngineError::Ended { range } | EngineError::Dropped { range } => {
+            GatewayError::RangeMoved { range: RangeId(range) }
+        }
         other => GatewayError::internal(other.to_string()),
     }
 }
@@ -57,10 +49,7 @@ pub fn from_engine_error(error: EngineError) -> GatewayError {
 /// An outcome that this kind of command cannot have.
 pub(crate) fn unexpected_outcome(proposed: &CommittedProposal) -> GatewayError {
     GatewayError::Internal {
-        what: format!(
-            "unexpected outcome from the range: {:?}",
-            proposed.applied.outcome
-        ),
+        what: format!("unexpected outcome from the range: {:?}", proposed.applied.outcome),
         effect: Effect::Applied,
     }
 }

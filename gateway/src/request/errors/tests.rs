@@ -10,10 +10,7 @@ use tonic_types::StatusExt;
 fn handle() -> RequestHandle {
     RequestHandle {
         range: RangeId(7),
-        request: RequestId {
-            client: ClientId(0xc0ffee),
-            sequence: 42,
-        },
+        request: RequestId { client: ClientId(0xc0ffee), sequence: 42 },
     }
 }
 
@@ -71,22 +68,15 @@ fn a_remote_error_passes_unchanged() {
 
 #[test]
 fn a_failed_precondition_names_what_failed() {
-    let status = Status::from(GatewayError::CompareFailed {
-        expected: Revision(5),
-        current: Revision(9),
-    });
+    let status =
+        Status::from(GatewayError::CompareFailed { expected: Revision(5), current: Revision(9) });
     let details = status.get_error_details();
     assert_eq!(details.error_info().unwrap().metadata["revision"], "9");
-    assert_eq!(
-        details.precondition_failure().unwrap().violations[0].r#type,
-        "COMPARE_FAILED"
-    );
+    assert_eq!(details.precondition_failure().unwrap().violations[0].r#type, "COMPARE_FAILED");
 }
 
 #[test]
 fn long_lists_are_truncated() {
-    let error = GatewayError::RangesSpanned {
-        ranges: (1..100).map(RangeId).collect(),
-    };
+    let error = GatewayError::RangesSpanned { ranges: (1..100).map(RangeId).collect() };
     assert!(error.to_string().ends_with("16, …"));
 }

@@ -7,12 +7,7 @@ pub(crate) fn format_ids<T: std::fmt::Display>(ids: &[T]) -> String {
     if ids.is_empty() {
         return "none".to_owned();
     }
-    let mut text = ids
-        .iter()
-        .take(LISTED_IDS_MAX)
-        .map(T::to_string)
-        .collect::<Vec<_>>()
-        .join(", ");
+    let mut text = ids.iter().take(LISTED_IDS_MAX).map(T::to_string).collect::<Vec<_>>().join(", ");
     if ids.len() > LISTED_IDS_MAX {
         text.push_str(", …");
     }

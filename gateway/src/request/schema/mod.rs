@@ -103,11 +103,7 @@ impl Schemas {
         }
         let run = |mode| {
             budget::start(mode);
-            work(&mut Checker {
-                schemas: self,
-                options,
-                compiled: HashMap::new(),
-            })
+            work(&mut Checker { schemas: self, options, compiled: HashMap::new() })
         };
         let quick = run(Mode::Quick);
         if !budget::was_exceeded() {
@@ -163,17 +159,13 @@ fn on_large_stack(
 ) -> Result<(), GatewayError> {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("schema-check".to_owned());
-        let thread = builder
-            .stack_size(budget::STACK_BYTES)
-            .spawn_scoped(scope, work);
+        let thread = builder.stack_size(budget::STACK_BYTES).spawn_scoped(scope, work);
         let failed = |problem: String| GatewayError::Internal {
             what: format!("failed to check a schema: {problem}"),
             effect: quorate_types::Effect::None,
         };
         let thread = thread.map_err(|error| failed(error.to_string()))?;
-        thread
-            .join()
-            .map_err(|_| failed("the validator panicked".to_owned()))?
+        thread.join().map_err(|_| failed("the validator panicked".to_owned()))?
     })
 }
 

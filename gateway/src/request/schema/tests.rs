@@ -25,10 +25,7 @@ fn check(options: &KeyspaceOptions, key: &str, value: &str, expected: Result<(),
         (Ok(()), Ok(())) => {}
         (Err(error), Err(fragment)) => {
             assert_eq!(error.reason(), Some(Reason::SchemaViolated));
-            assert!(
-                error.to_string().contains(fragment),
-                "`{error}` lacks `{fragment}`"
-            );
+            assert!(error.to_string().contains(fragment), "`{error}` lacks `{fragment}`");
         }
         (found, expected) => panic!("{key}={value}: {found:?}, not {expected:?}"),
     }
@@ -45,47 +42,17 @@ fn values_are_checked_against_all_schemas_of_their_key() {
         ("ports/", r#"{"type":"integer"}"#),
     ]);
     check(&options, "app/a", r#"{"port":80}"#, Ok(()));
-    check(
-        &options,
-        "app/a",
-        r#"{"port":70000}"#,
-        Err("`app/`: /port: 70000"),
-    );
-    check(
-        &options,
-        "app/a",
-        "{}",
-        Err("\"port\" is a required property"),
-    );
-    check(
-        &options,
-        "app/a",
-        "no json",
-        Err("/: \"no json\" is not of type"),
-    );
+    check(&options, "app/a", r#"{"port":70000}"#, Err("`app/`: /port: 70000"));
+    check(&options, "app/a", "{}", Err("\"port\" is a required property"));
+    check(&options, "app/a", "no json", Err("/: \"no json\" is not of type"));
     let two = r#"{"port":80,"x":1}"#;
     check(&options, "app/short/a", two, Err("`app/short/`"));
     check(&options, "ports/web", "80", Ok(()));
-    check(
-        &options,
-        "ports/web",
-        "eighty",
-        Err("is not of type \"integer\""),
-    );
+    check(&options, "ports/web", "eighty", Err("is not of type \"integer\""));
     check(&options, "other", "anything", Ok(()));
     check(&options, "app/a.yaml", "port: 80\n", Ok(()));
-    check(
-        &options,
-        "app/a.yml",
-        "port: x\n",
-        Err("/port: \"x\" is not of type"),
-    );
-    check(
-        &options,
-        "app/a.yaml",
-        "port: 1\nb: [\n",
-        Err("invalid YAML: line "),
-    );
+    check(&options, "app/a.yml", "port: x\n", Err("/port: \"x\" is not of type"));
+    check(&options, "app/a.yaml", "port: 1\nb: [\n", Err("invalid YAML: line "));
     check(&options, "app/a.yaml", "a: 1\na: 2\n", Err("line 2"));
     let twice = r#"{"port":80,"port":70000}"#;
     check(&options, "app/a", twice, Err("duplicate key \"port\""));
@@ -105,30 +72,10 @@ fn ambiguous_yaml_scalars_take_the_type_of_the_schema() {
     let options = options(&[("", schema)]);
     let yaml = "land: NO\nzip: 01234\nsha: 12e7\non: yes\nport: 0080\nrate: 1e3\neither: 007\n";
     check(&options, "a.yaml", yaml, Ok(()));
-    check(
-        &options,
-        "a.yaml",
-        "zip: 12345\n",
-        Err("/zip: 12345 is not of type"),
-    );
-    check(
-        &options,
-        "a.yaml",
-        "zip: 01234\nport: x\n",
-        Err("/port: \"x\" is not"),
-    );
-    check(
-        &options,
-        "a.yaml",
-        "land: OFF\nport: 0080\n",
-        Err("/land: \"OFF\" is longer"),
-    );
-    check(
-        &options,
-        "a.yaml",
-        "port: '0080'\n",
-        Err("/port: \"0080\" is not"),
-    );
+    check(&options, "a.yaml", "zip: 12345\n", Err("/zip: 12345 is not of type"));
+    check(&options, "a.yaml", "zip: 01234\nport: x\n", Err("/port: \"x\" is not"));
+    check(&options, "a.yaml", "land: OFF\nport: 0080\n", Err("/land: \"OFF\" is longer"));
+    check(&options, "a.yaml", "port: '0080'\n", Err("/port: \"0080\" is not"));
 }
 
 #[test]
@@ -157,11 +104,7 @@ fn unique_items_compares_by_value() {
     let distinct = r#"[1,1.5,"1",[],[[]],[[],[]],{},{"a":1},null,false,0,
         9007199254740992,9007199254740993,1e300,2e300]"#;
     check(&options, "a", distinct, Ok(()));
-    for equal in [
-        "[1,1.0]",
-        "[0,-0.0]",
-        r#"[{"a":1,"b":[2]},{"b":[2.0],"a":1}]"#,
-    ] {
+    for equal in ["[1,1.0]", "[0,-0.0]", r#"[{"a":1,"b":[2]},{"b":[2.0],"a":1}]"#] {
         check(&options, "a", equal, Err("non-unique"));
     }
 }
@@ -170,12 +113,7 @@ fn unique_items_compares_by_value() {
 fn patterns_match_long_strings_unless_that_is_too_expensive() {
     let check_pattern = |pattern: &str, length, expected| {
         let schema = serde_json::json!({ "pattern": pattern }).to_string();
-        check(
-            &options(&[("", &schema)]),
-            "a",
-            &"a".repeat(length),
-            expected,
-        );
+        check(&options(&[("", &schema)]), "a", &"a".repeat(length), expected);
     };
     check_pattern("^[a-z]+$", 500_000, Ok(()));
     check_pattern(r"^[\s\S]{1,100000}$", 100_000, Ok(()));

@@ -59,10 +59,7 @@ impl Key {
         let public = match (text("kty")?, text("crv")) {
             ("RSA", _) => {
                 // Some issuers prepend a zero byte, as for a signed integer.
-                let n: Vec<u8> = bytes("n")?
-                    .into_iter()
-                    .skip_while(|byte| *byte == 0)
-                    .collect();
+                let n: Vec<u8> = bytes("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
                 let e = bytes("e").filter(|_| n.len() >= RSA_MIN_BYTES)?;
                 PublicKey::Rsa(RsaPublicKeyComponents { n, e })
             }
@@ -79,11 +76,7 @@ impl Key {
     }
 
     fn verify(&self, algorithm: &str, message: &[u8], signature_bytes: &[u8]) -> bool {
-        if self
-            .algorithm
-            .as_ref()
-            .is_some_and(|allowed| allowed != algorithm)
-        {
+        if self.algorithm.as_ref().is_some_and(|allowed| allowed != algorithm) {
             return false;
         }
         match &self.public {
@@ -118,12 +111,8 @@ impl JwtKeys {
     /// See [`JwtKeysError`].
     pub fn parse(file: &[u8]) -> Result<JwtKeys, JwtKeysError> {
         let set: Value = serde_json::from_str(&text_of(file)?)?;
-        let keys: Vec<Key> = set["keys"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Key::parse)
-            .collect();
+        let keys: Vec<Key> =
+            set["keys"].as_array().into_iter().flatten().filter_map(Key::parse).collect();
         match keys.len() {
             1..=KEYS_MAX => Ok(JwtKeys(keys)),
             count => Err(JwtKeysError::Count(count)),
@@ -132,19 +121,9 @@ impl JwtKeys {
 
     /// Whether one of the keys verifies the signature, given the key ID and algorithm in the token's header.
     pub(super) fn verify(&self, header: &Value, message: &[u8], signature_bytes: &[u8]) -> bool {
-        let (id, algorithm) = (
-            header["kid"].as_str(),
-            header["alg"].as_str().unwrap_or_default(),
-        );
-        let matches_id = |key: &&Key| {
-            key.id
-                .as_deref()
-                .zip(id)
-                .is_none_or(|(key_id, id)| key_id == id)
-        };
-        self.0
-            .iter()
-            .filter(matches_id)
-            .any(|key| key.verify(algorithm, message, signature_bytes))
+        let (id, algorithm) = (header["kid"].as_str(), header["alg"].as_str().unwrap_or_default());
+        let matches_id =
+            |key: &&Key| key.id.as_deref().zip(id).is_none_or(|(key_id, id)| key_id == id);
+        self.0.iter().filter(matches_id).any(|key| key.verify(algorithm, message, signature_bytes))
     }
 }

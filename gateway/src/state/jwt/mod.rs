@@ -68,11 +68,7 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
 
 impl JwtVerifier {
     pub(crate) fn set_keys(&self, options: JwtOptions, keys: JwtKeys) {
-        *self.0.write() = Some(Issuer {
-            options,
-            keys,
-            verified: Mutex::default(),
-        });
+        *self.0.write() = Some(Issuer { options, keys, verified: Mutex::default() });
     }
 
     /// Verifies a token at time `now` and returns its user name.
@@ -125,9 +121,7 @@ impl Issuer {
         let object = |part| serde_json::from_slice::<Value>(&decode_base64(part)?).ok();
         let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
-        let (header, signature) = object(header)
-            .zip(decode_base64(signature))
-            .ok_or(MALFORMED)?;
+        let (header, signature) = object(header).zip(decode_base64(signature)).ok_or(MALFORMED)?;
         if !header["crit"].is_null() {
             return Err("it requires an unsupported extension (`crit`)");
         }
@@ -138,11 +132,7 @@ impl Issuer {
     }
 
     fn validate_claims(&self, claims: &Value) -> Result<VerifiedToken, &'static str> {
-        let JwtOptions {
-            issuer,
-            audience,
-            user_claim,
-        } = &self.options;
+        let JwtOptions { issuer, audience, user_claim } = &self.options;
         // A SPIFFE JWT-SVID need not have an issuer. The trust domain in its subject stands for one.
         let subject = claims["sub"].as_str().unwrap_or_default();
         let path = subject.strip_prefix(issuer.as_str());
@@ -151,25 +141,16 @@ impl Issuer {
         if claims["iss"] != *issuer && !(claims["iss"].is_null() && is_in_trust_domain) {
             return Err("its `iss` claim does not match --jwt-issuer");
         }
-        let mut audiences = claims["aud"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .chain([&claims["aud"]]);
+        let mut audiences = claims["aud"].as_array().into_iter().flatten().chain([&claims["aud"]]);
         if !audiences.any(|claimed| claimed == audience) {
             return Err("its `aud` claim does not include --jwt-audience");
         }
-        let time = |seconds: &Value| {
-            seconds
-                .as_f64()
-                .map(|seconds| Timestamp((seconds * 1e6) as u64))
-        };
+        let time =
+            |seconds: &Value| seconds.as_f64().map(|seconds| Timestamp((seconds * 1e6) as u64));
         let not_before = claims.get("nbf").map_or(Some(Timestamp(0)), time);
         let user = claims[user_claim].as_str();
         Ok(VerifiedToken {
-            user: user
-                .ok_or("it lacks the claim named by --jwt-user-claim")?
-                .into(),
+            user: user.ok_or("it lacks the claim named by --jwt-user-claim")?.into(),
             not_before: not_before.ok_or("its `nbf` claim is not a number")?,
             expires_at: time(&claims["exp"]).ok_or("its `exp` claim is missing or not a number")?,
         })

@@ -27,9 +27,7 @@ fn key_pair() -> Ed25519KeyPair {
 
 fn generated_key_set() -> Vec<u8> {
     let x = URL_SAFE_NO_PAD.encode(key_pair().public_key());
-    json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": x}]})
-        .to_string()
-        .into()
+    json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": x}]}).to_string().into()
 }
 
 /// Asserts the result for an otherwise valid token with one header field or claim replaced.
@@ -40,16 +38,11 @@ fn check(field: &str, value: Value, expected: &str) {
         "alg" | "crit" => header[field] = value,
         _ => claims[field] = value,
     }
-    let message = [header, claims]
-        .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
-        .join(".");
+    let message = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let signature = URL_SAFE_NO_PAD.encode(key_pair().sign(message.as_bytes()));
     let jwts = JwtVerifier::default();
     accept(&jwts, &generated_key_set());
-    let result = format!(
-        "{:?}",
-        jwts.authenticate(&format!("{message}.{signature}"), NOW)
-    );
+    let result = format!("{:?}", jwts.authenticate(&format!("{message}.{signature}"), NOW));
     assert!(result.contains(expected), "{field}: {result}");
 }
 
@@ -84,9 +77,8 @@ fn token_is_rejected_if_expired_tampered_or_key_removed() {
         assert_eq!(jwts.authenticate(token, NOW), Ok("app".into()));
         assert!(jwts.authenticate(token, Timestamp(u64::MAX)).is_err());
         let claims = token.split('.').nth(1).unwrap();
-        let other = String::from_utf8(decode_base64(claims).unwrap())
-            .unwrap()
-            .replace("app", "ann");
+        let other =
+            String::from_utf8(decode_base64(claims).unwrap()).unwrap().replace("app", "ann");
         let forged = token.replace(claims, &URL_SAFE_NO_PAD.encode(other));
         assert!(jwts.authenticate(&forged, NOW).is_err());
         accept(&jwts, &generated_key_set());
@@ -101,11 +93,7 @@ fn key_sets_parse_in_any_encoding_or_fail_with_a_reason() {
     for file in [with_bom.as_bytes(), &utf16] {
         let jwts = JwtVerifier::default();
         accept(&jwts, file);
-        assert!(
-            TOKENS
-                .lines()
-                .all(|token| jwts.authenticate(token, NOW).is_ok())
-        );
+        assert!(TOKENS.lines().all(|token| jwts.authenticate(token, NOW).is_ok()));
     }
     let parse_error = |file: &str| JwtKeys::parse(file.as_bytes()).unwrap_err().to_string();
     assert!(parse_error("-----BEGIN PUBLIC KEY-----").contains("JSON Web Key Set"));

@@ -38,10 +38,7 @@ pub(crate) struct CatchUp {
 
 impl Default for CatchUp {
     fn default() -> Self {
-        CatchUp {
-            reads: Semaphore::new(READS_MAX),
-            cache: Mutex::default(),
-        }
+        CatchUp { reads: Semaphore::new(READS_MAX), cache: Mutex::default() }
     }
 }
 
@@ -141,9 +138,7 @@ impl CatchUp {
         from: &EventPosition,
     ) -> Option<Arc<EventSpan>> {
         let mut cache = self.cache.lock();
-        let index = cache
-            .iter()
-            .position(|span| span.covers(range, interval, from))?;
+        let index = cache.iter().position(|span| span.covers(range, interval, from))?;
         let span = cache.remove(index)?;
         cache.push_back(span.clone());
         Some(span)
@@ -196,9 +191,7 @@ async fn read_history(
             }
         };
         let bounds = (&start, &interval.end);
-        next = changes
-            .walk(bounds, STEP_KEYS_MAX, &mut visit)
-            .map_err(from_engine_error)?;
+        next = changes.walk(bounds, STEP_KEYS_MAX, &mut visit).map_err(from_engine_error)?;
         tokio::task::yield_now().await;
     }
     Ok(earliest.finish(through))

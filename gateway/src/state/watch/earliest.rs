@@ -59,10 +59,7 @@ impl EarliestEvents {
     /// Returns the events in order, and the position after them. If none was dropped, that is the position
     /// after `through`, up to which all events were offered.
     pub(super) fn finish(self, through: Revision) -> (Vec<Event>, EventPosition) {
-        let last = self
-            .events
-            .last_key_value()
-            .map(|(_, event)| event.position());
+        let last = self.events.last_key_value().map(|(_, event)| event.position());
         let position = match last.filter(|_| self.is_truncated) {
             Some(last) => last,
             None => EventPosition::after(through),

@@ -28,11 +28,7 @@ const BUFFER_FREE_BYTES: usize = 4 << 20;
 const BUFFERED_MAX_BYTES: usize = 512 << 20;
 
 fn overloaded(resource: &'static str, limit: String) -> GatewayError {
-    GatewayError::Overloaded {
-        what: resource,
-        limit: limit.into(),
-        effect: Effect::None,
-    }
+    GatewayError::Overloaded { what: resource, limit: limit.into(), effect: Effect::None }
 }
 
 /// The state that all watches of a node share.
@@ -57,20 +53,12 @@ impl WatchLimits {
         let on_connection = open.by_connection.entry(connection).or_default();
         if *on_connection >= WATCHES_PER_CONNECTION_MAX {
             let limit = format!("{WATCHES_PER_CONNECTION_MAX} watches, open another connection");
-            return Err(overloaded(
-                "the number of watches on this connection",
-                limit,
-            ));
+            return Err(overloaded("the number of watches on this connection", limit));
         }
         *on_connection += 1;
         open.total += 1;
         metrics::gauge!("quorate_watches").set(open.total as f64);
-        Ok(WatchPermit {
-            open: Arc::clone(&self.open),
-            connection,
-            ranges: 0,
-            buffered_bytes: 0,
-        })
+        Ok(WatchPermit { open: Arc::clone(&self.open), connection, ranges: 0, buffered_bytes: 0 })
     }
 }
 
@@ -156,17 +144,13 @@ mod tests {
         let watches = WatchLimits::default();
         let (mut first, mut second) = (watches.open(None).unwrap(), watches.open(None).unwrap());
         first.add_ranges(WATCHED_RANGES_MAX).unwrap();
-        first
-            .set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
-            .unwrap();
+        first.set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES).unwrap();
         assert!(second.add_ranges(1).is_err());
         assert!(second.set_buffered_bytes(BUFFER_FREE_BYTES + 1).is_err());
         second.set_buffered_bytes(BUFFER_FREE_BYTES).unwrap();
         drop(first);
         second.add_ranges(WATCHED_RANGES_MAX).unwrap();
-        second
-            .set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
-            .unwrap();
+        second.set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES).unwrap();
         second.set_buffered_bytes(0).unwrap();
         assert_eq!(watches.open.lock().buffered_bytes, 0);
     }

@@ -60,14 +60,7 @@ impl Transactions {
         causality: Arc<Causality>,
         strong: Arc<StrongPath>,
     ) -> Transactions {
-        Transactions {
-            node,
-            admission,
-            attempts,
-            router,
-            causality,
-            strong,
-        }
+        Transactions { node, admission, attempts, router, causality, strong }
     }
 
     /// Runs a validated transaction.
@@ -85,13 +78,8 @@ impl Transactions {
             let problem = "a transaction must contain at least one key";
             return Err(GatewayError::field("then", problem));
         };
-        if let Some(forwarded) = context
-            .forwarded
-            .filter(|forwarded| forwarded.range != home.id)
-        {
-            return Err(GatewayError::RangeMoved {
-                range: forwarded.range,
-            });
+        if let Some(forwarded) = context.forwarded.filter(|forwarded| forwarded.range != home.id) {
+            return Err(GatewayError::RangeMoved { range: forwarded.range });
         }
         if !others.is_empty() && !self.supports_cross_range_txns(keyspace) {
             let ranges = ranges.iter().map(|range| range.id).collect();
@@ -100,18 +88,14 @@ impl Transactions {
         let mut write = Write {
             range: home,
             key: Bytes::new(),
-            write_id: self
-                .causality
-                .resolve_write_id(request.request_id.as_ref())?,
+            write_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             session,
             reads_state: true,
             leases: Vec::new(),
             context,
         };
         let operations = encoded.then.iter_mut().chain(&mut encoded.otherwise);
-        self.strong
-            .attach_all(keyspace, &mut write, others.is_empty(), operations)
-            .await?;
+        self.strong.attach_all(keyspace, &mut write, others.is_empty(), operations).await?;
         if !others.is_empty() {
             let two_phase = self.route_two_phase(keyspace, request, &write, &encoded);
             return Box::pin(two_phase).await;
@@ -119,9 +103,7 @@ impl Transactions {
         let operation = || command::Operation::Transaction(encoded.command(keyspace));
         let respond = |committed: CommittedWrite<'_>| txn_response(&encoded, committed);
         self.strong
-            .commit_write(&write, operation, respond, || {
-                forwarded_request(request, &write)
-            })
+            .commit_write(&write, operation, respond, || forwarded_request(request, &write))
             .await
     }
 
@@ -148,13 +130,7 @@ impl Transactions {
         let Some((home, others)) = all.split_last() else {
             return Err(GatewayError::internal("the transaction has no keys"));
         };
-        let txn = &CrossRangeTxn {
-            keyspace,
-            write,
-            encoded,
-            home,
-            others,
-        };
+        let txn = &CrossRangeTxn { keyspace, write, encoded, home, others };
         let route = RouteParams {
             range: home.range,
             prefer: Prefer::Leader,
@@ -188,9 +164,7 @@ impl Transactions {
             {
                 continue;
             }
-            let key = part
-                .key
-                .slice(keyspace.options.partitioning.prefix_bytes()..);
+            let key = part.key.slice(keyspace.options.partitioning.prefix_bytes()..);
             let operation = Some(v1::operation::Operation::Get(v1::operation::Get { key }));
             // Unlike a get, a batch waits for the writes of all keys of the range.
             let request = v1::BatchRequest {
@@ -199,11 +173,8 @@ impl Transactions {
                 consistency: Some(consistency_of(ReadLevel::Linearizable, &write.session)),
                 request_id: None,
             };
-            let receipt = self
-                .strong
-                .batch_on_current_ranges(request, write.context)
-                .await?
-                .receipt;
+            let receipt =
+                self.strong.batch_on_current_ranges(request, write.context).await?.receipt;
             if missing.is_empty() {
                 missing = receipt.unwrap_or_default().session_missing;
             }
@@ -216,14 +187,8 @@ impl EncodedTxn {
     /// The ranges of all keys, in key order.
     fn ranges<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<&'a RangeView> {
         let compared = self.compare.iter().map(|compare| &compare.key);
-        let operated = self
-            .then
-            .iter()
-            .chain(&self.otherwise)
-            .map(|operation| &operation.key);
-        let ranges = compared
-            .chain(operated)
-            .map(|key| keyspace.route_encoded(key));
+        let operated = self.then.iter().chain(&self.otherwise).map(|operation| &operation.key);
+        let ranges = compared.chain(operated).map(|key| keyspace.route_encoded(key));
         let mut ranges: Vec<&RangeView> = ranges.collect();
         ranges.sort_unstable_by_key(|range| &range.interval.start);
         ranges.dedup_by_key(|range| range.id);
@@ -232,10 +197,7 @@ impl EncodedTxn {
 
     fn command(&self, keyspace: &KeyspaceView) -> Transaction {
         let list = |operations: &[EncodedOperation]| {
-            operations
-                .iter()
-                .map(|operation| operation.command(keyspace))
-                .collect()
+            operations.iter().map(|operation| operation.command(keyspace)).collect()
         };
         Transaction {
             compare: self.compare.clone(),
@@ -248,18 +210,11 @@ impl EncodedTxn {
 fn encode_txn(keyspace: &KeyspaceView, request: &v1::TxnRequest) -> EncodedTxn {
     let prepare = |operation: &v1::Operation| {
         let (_, key) = keyspace.route(&validate::operation_key(operation));
-        EncodedOperation {
-            key,
-            operation: operation.clone(),
-            attach: LeaseAttachment::default(),
-        }
+        EncodedOperation { key, operation: operation.clone(), attach: LeaseAttachment::default() }
     };
     let compare = request.compare.iter().map(|compare| {
         let (_, key) = keyspace.route(&compare.key);
-        v1::Compare {
-            key,
-            expect: compare.expect.clone(),
-        }
+        v1::Compare { key, expect: compare.expect.clone() }
     });
     EncodedTxn {
         compare: compare.collect(),
@@ -283,11 +238,7 @@ fn txn_response(
         | ApplyOutcome::Refused(_)
         | ApplyOutcome::Nothing => return Err(unexpected_outcome(&committed.proposed)),
     };
-    let executed = if succeeded {
-        &encoded.then
-    } else {
-        &encoded.otherwise
-    };
+    let executed = if succeeded { &encoded.then } else { &encoded.otherwise };
     let revision = Revision(committed.receipt.revision);
     let outcome = committed.proposed.applied.outcome;
     let response = v1::TxnResponse {
@@ -314,11 +265,7 @@ fn check_complete(
         return Ok(response);
     }
     let (effect, advice) = if executed.iter().any(EncodedOperation::is_write) {
-        let list = if response.succeeded {
-            "then"
-        } else {
-            "otherwise"
-        };
+        let list = if response.succeeded { "then" } else { "otherwise" };
         let advice = format!(
             "the writes of `{list}` were applied at revision {}; read the keys in smaller requests",
             response.revision

@@ -74,19 +74,13 @@ pub(super) fn parts<'a>(keyspace: &'a KeyspaceView, encoded: &EncodedTxn) -> Vec
         add(&mut part.transaction);
     };
     for item in &encoded.compare {
-        part(&item.key, &|transaction| {
-            transaction.compare.push(item.clone())
-        });
+        part(&item.key, &|transaction| transaction.compare.push(item.clone()));
     }
     for item in &encoded.then {
-        part(&item.key, &|transaction| {
-            transaction.then.push(item.command(keyspace))
-        });
+        part(&item.key, &|transaction| transaction.then.push(item.command(keyspace)));
     }
     for item in &encoded.otherwise {
-        part(&item.key, &|transaction| {
-            transaction.otherwise.push(item.command(keyspace))
-        });
+        part(&item.key, &|transaction| transaction.otherwise.push(item.command(keyspace)));
     }
     parts.into_values().collect()
 }
@@ -140,9 +134,7 @@ type Budgets = [ResponseBudget; 2];
 impl Transactions {
     fn new_attempt(&self, tries: u32) -> Attempt {
         let write_id = self.causality.request_ids().next(self.node.clock());
-        let duration = ATTEMPT_MIN
-            .saturating_mul(1 << tries.min(4))
-            .min(ATTEMPT_MAX);
+        let duration = ATTEMPT_MIN.saturating_mul(1 << tries.min(4)).min(ATTEMPT_MAX);
         Attempt {
             until: Revision(self.node.now().saturating_add(duration).0),
             gateway: write_id.id.client.0,
@@ -184,16 +176,10 @@ impl Transactions {
             ApplyOutcome::Transacted { succeeded, results } => (*succeeded, Some(results)),
             ApplyOutcome::Deduplicated { succeeded, .. } => (*succeeded, None),
             _ => {
-                return Err(AttemptError::Rejected(unexpected_outcome(
-                    &committed.proposed,
-                )));
+                return Err(AttemptError::Rejected(unexpected_outcome(&committed.proposed)));
             }
         };
-        let executed = if succeeded {
-            &txn.encoded.then
-        } else {
-            &txn.encoded.otherwise
-        };
+        let executed = if succeeded { &txn.encoded.then } else { &txn.encoded.otherwise };
         let tokens = match write.session.has_token() {
             true if txn.is_mixed() => {
                 let written = self.mixed_session_tokens(txn, executed).await?;
@@ -213,12 +199,8 @@ impl Transactions {
             let tokens = tokens.iter().chain([&receipt.session_token]);
             receipt.session_token = write.session.merge_tokens(tokens);
         }
-        let response = v1::TxnResponse {
-            succeeded,
-            results,
-            revision: revision.0,
-            receipt: Some(receipt),
-        };
+        let response =
+            v1::TxnResponse { succeeded, results, revision: revision.0, receipt: Some(receipt) };
         check_complete(response, executed).map_err(AttemptError::Rejected)
     }
 
@@ -240,9 +222,7 @@ impl Transactions {
             self.read_operation_key(txn, item, newest, 0)
         });
         // The transaction is committed, but its session token cannot be built now.
-        let response = try_join_all(gets)
-            .await
-            .map_err(|_| AttemptError::Unknown)?;
+        let response = try_join_all(gets).await.map_err(|_| AttemptError::Unknown)?;
         let receipts = response.into_iter().filter_map(|response| response.receipt);
         Ok(receipts.map(|receipt| receipt.session_token).collect())
     }
@@ -256,16 +236,11 @@ impl Transactions {
         consistency: Option<v1::Consistency>,
         at_revision: u64,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let context = Context {
-            forwarded: None,
-            ..txn.write.context
-        };
+        let context = Context { forwarded: None, ..txn.write.context };
         let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &txn.keyspace.name)?;
         let (key, at) = (&operation.user_key(), Revision(at_revision));
-        let read = self
-            .strong
-            .read_params(keyspace, key, at, consistency.as_ref(), &context)?;
+        let read = self.strong.read_params(keyspace, key, at, consistency.as_ref(), &context)?;
         run_ladder(&read.plan, &context, |rung, context| {
             self.strong.get(keyspace, key, &read, rung.level, context)
         })
@@ -282,10 +257,7 @@ impl Transactions {
     ) -> Result<Option<Decision>, AttemptError> {
         let deadline = txn.write.context.deadline;
         let mut budgets = [(); 2].map(|()| ResponseBudget::new(&self.admission));
-        let prepared = match self
-            .prepare_all(txn, attempt, tries > 0, &mut budgets)
-            .await
-        {
+        let prepared = match self.prepare_all(txn, attempt, tries > 0, &mut budgets).await {
             Ok(prepared) => prepared,
             Err(failure) => {
                 self.finish_in_background(txn.others, attempt, None);
@@ -311,9 +283,7 @@ impl Transactions {
         } else {
             let whole = command::Operation::Transaction(txn.encoded.command(txn.keyspace));
             let lists = BranchWrites::from_operation(Some(&whole));
-            self.strong
-                .try_checked(group, command, (&lists, Some(attempt)), deadline)
-                .await
+            self.strong.try_checked(group, command, (&lists, Some(attempt)), deadline).await
         };
         let proposed = match proposed {
             // The decision may still commit, so the reservations must stay.
@@ -359,11 +329,7 @@ impl Transactions {
                 author: txn.write.context.author.0,
                 needs_room: txn.keyspace.options.quota_bytes.is_some(),
             };
-            if should_queue {
-                Step::Queue(prepare)
-            } else {
-                Step::Prepare(prepare)
-            }
+            if should_queue { Step::Queue(prepare) } else { Step::Prepare(prepare) }
         };
         let started = txn.write.context.arrived;
         let mut steps: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
@@ -371,11 +337,7 @@ impl Transactions {
             let step = prepare(part);
             steps.push(Box::pin(async move {
                 loop {
-                    match self
-                        .strong
-                        .run_step_since(part.range, &step, started, deadline)
-                        .await
-                    {
+                    match self.strong.run_step_since(part.range, &step, started, deadline).await {
                         // The transaction keeps its other reservations, and waits for its turn.
                         Ok(Answer::Reserved(_)) if should_queue && Instant::now() < deadline => {}
                         result => return result,
@@ -387,14 +349,8 @@ impl Transactions {
         let operations = lists.map(|part| part.then.len() + part.otherwise.len());
         let value_bytes = txn.keyspace.options.value_max_bytes as usize;
         let part_bytes = operations.max().unwrap_or(0).saturating_mul(value_bytes);
-        let concurrency = part_concurrency(
-            if should_queue {
-                1
-            } else {
-                STEP_CONCURRENCY_MAX
-            },
-            part_bytes,
-        );
+        let concurrency =
+            part_concurrency(if should_queue { 1 } else { STEP_CONCURRENCY_MAX }, part_bytes);
         let mut responses = stream::iter(steps).buffered(concurrency);
         let mut prepared = Vec::with_capacity(txn.others.len());
         while let Some(response) = responses.next().await {
@@ -443,10 +399,9 @@ impl Transactions {
         let deadline = txn.write.context.deadline;
         let proposed = group.propose(txn.write.command(close), deadline).await?;
         match proposed.applied.outcome {
-            ApplyOutcome::Deduplicated { closed: false, .. } => Ok(Some(Decision {
-                proposed,
-                prepared: Vec::new(),
-            })),
+            ApplyOutcome::Deduplicated { closed: false, .. } => {
+                Ok(Some(Decision { proposed, prepared: Vec::new() }))
+            }
             _ => Err(AttemptError::Rejected(error)),
         }
     }
@@ -492,11 +447,7 @@ impl Transactions {
                 results.push(omitted_result());
                 break;
             }
-            let read_at = if was_written {
-                revision.0
-            } else {
-                revision.0 - 1
-            };
+            let read_at = if was_written { revision.0 } else { revision.0 - 1 };
             let mut result = v1::OperationResult::default();
             match self.read_operation_key(txn, operation, None, read_at).await {
                 Ok(response) => {

@@ -41,10 +41,7 @@ fn int_field(
 ) -> Result<i64, ModelMismatch> {
     let found = map.field(name).and_then(|value| value.as_int());
     found.ok_or_else(|| {
-        ModelMismatch::new(
-            operation,
-            format!("expected a numeric field `{name}` in `{map}`"),
-        )
+        ModelMismatch::new(operation, format!("expected a numeric field `{name}` in `{map}`"))
     })
 }
 
@@ -61,11 +58,7 @@ impl Checker for Bounded {
             return Ok(());
         }
         let version = int_field(operation, &operation.output, "version")?;
-        let moment = if is_read {
-            Some(operation.invoked)
-        } else {
-            operation.completed
-        };
+        let moment = if is_read { Some(operation.invoked) } else { operation.completed };
         let Some(time) = moment.and_then(|moment| moment.time_nanoseconds) else {
             self.untimed += 1;
             return Ok(());

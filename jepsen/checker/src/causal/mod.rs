@@ -27,10 +27,7 @@ fn parse_write(operation: &Operation) -> Result<(Value, Vec<Value>), ModelMismat
     let Some(value) = input.field("value") else {
         return match input.as_map() {
             None => Ok((input.clone(), Vec::new())),
-            Some(_) => Err(ModelMismatch::new(
-                operation,
-                format!("`{input}` has no `value`"),
-            )),
+            Some(_) => Err(ModelMismatch::new(operation, format!("`{input}` has no `value`"))),
         };
     };
     Ok((value.clone(), context(operation)?))
@@ -57,10 +54,7 @@ fn read_values(operation: &Operation) -> Result<&[Value], ModelMismatch> {
         output => output.as_elements().ok_or_else(|| {
             ModelMismatch::new(
                 operation,
-                format!(
-                    "a read must return a list of values, not `{}`",
-                    output.shortened()
-                ),
+                format!("a read must return a list of values, not `{}`", output.shortened()),
             )
         }),
     }

@@ -63,12 +63,7 @@ impl Checker for Sessions {
             let message = format!("expected a result {{value, version}}, found `{output}`");
             ModelMismatch::new(operation, message)
         })?;
-        let act = Access {
-            key,
-            is_read,
-            version,
-            location: Location::from_operation(operation),
-        };
+        let act = Access { key, is_read, version, location: Location::from_operation(operation) };
         let session = self.sessions.entry(operation.process.clone()).or_default();
         session.insert(operation.invoked.position, act);
         Ok(())
@@ -89,15 +84,9 @@ impl Checker for Sessions {
 impl Sessions {
     fn act(&self, known: &mut SeenVersions, act: &Access, report: &mut Report) {
         let rules = if act.is_read {
-            [
-                ("read-your-writes", known.written),
-                ("monotonic-reads", known.read),
-            ]
+            [("read-your-writes", known.written), ("monotonic-reads", known.read)]
         } else {
-            [
-                ("monotonic-writes", known.written),
-                ("writes-follow-reads", known.read),
-            ]
+            [("monotonic-writes", known.written), ("writes-follow-reads", known.read)]
         };
         for (name, before) in rules {
             let Some((version, location)) = before else {
@@ -116,11 +105,7 @@ impl Sessions {
                 report.invalid(Finding::new(name, summary).citing([location, act.location]));
             }
         }
-        let known = if act.is_read {
-            &mut known.read
-        } else {
-            &mut known.written
-        };
+        let known = if act.is_read { &mut known.read } else { &mut known.written };
         if known.is_none_or(|(version, _)| version < act.version) {
             *known = Some((act.version, act.location));
         }

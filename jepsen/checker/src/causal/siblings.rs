@@ -59,9 +59,7 @@ impl Checker for Siblings {
             }
             ("delete", _) => key.write(operation, None, &context(operation)?),
             ("read" | "final-read", Outcome::Ok) => {
-                let ids = read_values(operation)?
-                    .iter()
-                    .map(|value| key.values.id(value));
+                let ids = read_values(operation)?.iter().map(|value| key.values.id(value));
                 let mut ids: Vec<u32> = ids.collect();
                 ids.sort_unstable();
                 ids.dedup();
@@ -73,10 +71,7 @@ impl Checker for Siblings {
                 Ok(())
             }
             ("read" | "final-read", Outcome::Fail | Outcome::Unknown) => Ok(()),
-            _ => Err(ModelMismatch::unknown_function(
-                operation,
-                "read, write, delete, final-read",
-            )),
+            _ => Err(ModelMismatch::unknown_function(operation, "read, write, delete, final-read")),
         }
     }
 
@@ -137,9 +132,7 @@ impl Key {
         }
         let mut final_reads = self.final_reads.iter();
         let Some((end, location)) = final_reads.next() else {
-            report
-                .remarks
-                .push("no final-read: lost writes cannot be detected".to_owned());
+            report.remarks.push("no final-read: lost writes cannot be detected".to_owned());
             return report;
         };
         for (other, other_location) in final_reads.filter(|(other, _)| other != end) {
@@ -159,10 +152,7 @@ impl Key {
 
     fn check_unwritten(&self, read: &[u32], location: Location, report: &mut Report) {
         for value in read {
-            let reason = match self
-                .writer(*value)
-                .map(|write| (write.outcome, write.location))
-            {
+            let reason = match self.writer(*value).map(|write| (write.outcome, write.location)) {
                 None => "was never written".to_owned(),
                 Some((Outcome::Fail, location)) => {
                     format!("was written by a failed write ({location})")
@@ -211,11 +201,7 @@ impl Key {
     fn check_final_read(&self, end: &[u32], location: Location, report: &mut Report) {
         let mut maybe_replaced: FastSet<u32> = FastSet::default();
         let mut surely_replaced: FastMap<u32, Location> = FastMap::default();
-        for write in self
-            .writes
-            .iter()
-            .filter(|write| write.outcome != Outcome::Fail)
-        {
+        for write in self.writes.iter().filter(|write| write.outcome != Outcome::Fail) {
             let seen = write.value.is_some_and(|value| end.contains(&value));
             let direct = write.replaces.iter();
             let replaced: Vec<u32> = direct
@@ -230,14 +216,9 @@ impl Key {
                 maybe_replaced.extend(replaced);
             }
         }
-        for write in self
-            .writes
-            .iter()
-            .filter(|write| write.outcome == Outcome::Ok)
-        {
-            let lost = write
-                .value
-                .filter(|value| !end.contains(value) && !maybe_replaced.contains(value));
+        for write in self.writes.iter().filter(|write| write.outcome == Outcome::Ok) {
+            let lost =
+                write.value.filter(|value| !end.contains(value) && !maybe_replaced.contains(value));
             if let Some(value) = lost {
                 let value = self.values.value(value);
                 let summary = format!(

@@ -18,13 +18,7 @@ pub(super) struct Cursor<R> {
 
 impl<R: Read> Cursor<R> {
     pub(super) fn new(source: R, line: u64) -> Self {
-        Self {
-            source,
-            buffer: vec![0; BUFFER_BYTES],
-            offset: 0,
-            end: 0,
-            line,
-        }
+        Self { source, buffer: vec![0; BUFFER_BYTES], offset: 0, end: 0, line }
     }
 
     /// The 1-based line number of the next byte.

@@ -118,8 +118,7 @@ fn parse_dispatch<R: Read>(
             let set = Value::set(collection(cursor, b'}', levels)?);
             let duplicate =
                 |value: Value| format!("duplicate element `{}` in a set", value.shortened());
-            set.map(Some)
-                .map_err(|value| ReadError::syntax(line, duplicate(value)))
+            set.map(Some).map_err(|value| ReadError::syntax(line, duplicate(value)))
         }
         Some(b'_') => {
             cursor.skip();
@@ -182,9 +181,7 @@ fn in_namespace(namespace: &str, value: Value) -> Value {
         },
         _ => key,
     };
-    let entries = entries
-        .into_iter()
-        .map(|(key, value)| (qualify(key), value));
+    let entries = entries.into_iter().map(|(key, value)| (qualify(key), value));
     let mut entries: Vec<(Value, Value)> = entries.collect();
     entries.sort_unstable();
     Value::Map(entries.into())
@@ -295,9 +292,8 @@ fn atom<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
         ":" => return Err(ReadError::syntax(line, "`:` without a name")),
         _ => match numeric(&token) {
             Some(digits) => {
-                let number = decimal(digits)
-                    .or_else(|| ratio(digits))
-                    .or_else(|| hexadecimal(digits));
+                let number =
+                    decimal(digits).or_else(|| ratio(digits)).or_else(|| hexadecimal(digits));
                 let message = || format!("`{token}` is not a valid EDN number");
                 number.ok_or_else(|| ReadError::syntax(line, message()))?
             }
@@ -311,7 +307,5 @@ fn numeric(token: &str) -> Option<&str> {
     let positive = token.strip_prefix('+').unwrap_or(token);
     let digits = positive.strip_prefix('-').unwrap_or(positive);
     let exact = positive.strip_suffix(['N', 'M']);
-    digits
-        .starts_with(|first: char| first.is_ascii_digit())
-        .then(|| exact.unwrap_or(positive))
+    digits.starts_with(|first: char| first.is_ascii_digit()).then(|| exact.unwrap_or(positive))
 }

@@ -30,10 +30,7 @@ impl ReadError {
 
     /// A map with a duplicate key.
     pub(super) fn duplicate_key(line: u64, key: &Value) -> Self {
-        Self::syntax(
-            line,
-            format!("key `{}` appears twice in one map", key.label()),
-        )
+        Self::syntax(line, format!("key `{}` appears twice in one map", key.label()))
     }
 
     /// A line that is well-formed but is not a valid event.

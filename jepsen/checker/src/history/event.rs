@@ -20,15 +20,8 @@ enum Field {
 }
 
 impl Field {
-    const ALL: [Self; 7] = [
-        Self::Type,
-        Self::F,
-        Self::Process,
-        Self::Value,
-        Self::Key,
-        Self::Index,
-        Self::Time,
-    ];
+    const ALL: [Self; 7] =
+        [Self::Type, Self::F, Self::Process, Self::Value, Self::Key, Self::Index, Self::Time];
 
     const fn name(self) -> &'static str {
         match self {
@@ -208,12 +201,7 @@ impl Builder {
 /// Rejects a client's `invoke` or `ok` event if its key or value cannot be compared for equality.
 fn ensure_comparable(event: Event) -> Result<Event, ReadError> {
     let is_checked = matches!(event.kind, Kind::Invoke | Kind::Ok) && !event.process.is_nemesis();
-    for value in event
-        .key
-        .iter()
-        .chain([&event.value])
-        .filter(|_| is_checked)
-    {
+    for value in event.key.iter().chain([&event.value]).filter(|_| is_checked) {
         if let Some(reason) = value.incomparable() {
             let message = format!("`{}` cannot be compared: {reason}", value.shortened());
             return Err(ReadError::event(event.line, message));
@@ -224,12 +212,8 @@ fn ensure_comparable(event: Event) -> Result<Event, ReadError> {
 
 /// Parses an event's `type`, ignoring case.
 pub(super) fn parse_kind(value: &Value, line: u64) -> Result<Kind, ReadError> {
-    let kinds = [
-        ("invoke", Kind::Invoke),
-        ("ok", Kind::Ok),
-        ("fail", Kind::Fail),
-        ("info", Kind::Info),
-    ];
+    let kinds =
+        [("invoke", Kind::Invoke), ("ok", Kind::Ok), ("fail", Kind::Fail), ("info", Kind::Info)];
     let text = value.as_text().unwrap_or_default();
     let mut kinds = kinds.into_iter();
     let found = kinds.find(|(name, _)| name.eq_ignore_ascii_case(text));

@@ -17,30 +17,12 @@ pub enum Format {
 
 /// Magic bytes of unsupported binary formats, each with advice for the user.
 const BINARY_FORMATS: [(&[u8], &str); 6] = [
-    (
-        b"\x1f\x8b",
-        "the file is compressed with gzip: decompress it first (gunzip)",
-    ),
-    (
-        b"PK\x03\x04",
-        "the file is a zip archive: extract it first (unzip)",
-    ),
-    (
-        b"\x28\xb5\x2f\xfd",
-        "the file is compressed with zstd: decompress it first (unzstd)",
-    ),
-    (
-        b"\xfd7zXZ",
-        "the file is compressed with xz: decompress it first (unxz)",
-    ),
-    (
-        b"BZh",
-        "the file is compressed with bzip2: decompress it first (bunzip2)",
-    ),
-    (
-        b"JEPSEN",
-        "the file is in Jepsen's binary format: use the history.edn in the same directory",
-    ),
+    (b"\x1f\x8b", "the file is compressed with gzip: decompress it first (gunzip)"),
+    (b"PK\x03\x04", "the file is a zip archive: extract it first (unzip)"),
+    (b"\x28\xb5\x2f\xfd", "the file is compressed with zstd: decompress it first (unzstd)"),
+    (b"\xfd7zXZ", "the file is compressed with xz: decompress it first (unxz)"),
+    (b"BZh", "the file is compressed with bzip2: decompress it first (bunzip2)"),
+    (b"JEPSEN", "the file is in Jepsen's binary format: use the history.edn in the same directory"),
 ];
 
 /// Returns advice if the file is in a known binary format.

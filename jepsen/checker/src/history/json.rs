@@ -119,10 +119,7 @@ fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
             b'"' => return decode_utf8(bytes, line),
             b'\\' => escape(cursor, &mut bytes, line)?,
             b'\n' => {
-                return Err(ReadError::syntax(
-                    line,
-                    "unterminated string at end of line",
-                ));
+                return Err(ReadError::syntax(line, "unterminated string at end of line"));
             }
             byte => bytes.push(byte),
         }
@@ -174,9 +171,7 @@ fn unicode<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<char, ReadError
 fn hexadecimal<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<u32, ReadError> {
     let mut code = 0;
     for _ in 0..4 {
-        let digit = cursor
-            .next()?
-            .and_then(|byte| char::from(byte).to_digit(16));
+        let digit = cursor.next()?.and_then(|byte| char::from(byte).to_digit(16));
         let digit = digit
             .ok_or_else(|| ReadError::syntax(line, "`\\u` must be followed by four hex digits"))?;
         code = code * 16 + digit;

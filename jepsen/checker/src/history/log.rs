@@ -45,12 +45,7 @@ pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
             value
         }
     };
-    Ok(Some(Line {
-        process,
-        kind,
-        f,
-        value,
-    }))
+    Ok(Some(Line { process, kind, f, value }))
 }
 
 /// Finds the keyword that gives the event's type, and its byte offset.
@@ -90,19 +85,13 @@ fn is_number(word: &str) -> bool {
 
 /// Whether the text before an event contains a logger prefix.
 fn has_logger_prefix(prefix: &str) -> bool {
-    SEPARATORS
-        .iter()
-        .any(|separator| prefix.contains(separator))
+    SEPARATORS.iter().any(|separator| prefix.contains(separator))
 }
 
 /// Parses the process: the last word of `prefix`, or all of it if there is no logger prefix.
 fn process(prefix: &str) -> Value {
     let last = prefix.split_whitespace().next_back().unwrap_or_default();
-    let name = if has_logger_prefix(prefix) {
-        last
-    } else {
-        prefix.trim_start()
-    };
+    let name = if has_logger_prefix(prefix) { last } else { prefix.trim_start() };
     let name = name.trim_matches('"');
     name.parse().map_or_else(|_| Value::text(name), Value::Int)
 }

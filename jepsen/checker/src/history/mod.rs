@@ -141,11 +141,7 @@ impl Operation {
     /// The result if the operation succeeded and has one, otherwise the argument.
     pub fn result_or_input(&self) -> &Value {
         let has_result = self.outcome == Outcome::Ok && !self.output.is_nil();
-        if has_result {
-            &self.output
-        } else {
-            &self.input
-        }
+        if has_result { &self.output } else { &self.input }
     }
 
     /// The latest position at which the operation can take effect; `u64::MAX` if its outcome is unknown.

@@ -30,11 +30,7 @@ pub struct Pairing {
 #[derive(Debug)]
 enum ProcessState {
     PendingOperations(Box<PendingOperation>),
-    Done {
-        invoked: u64,
-        completed: u64,
-        time: Option<i64>,
-    },
+    Done { invoked: u64, completed: u64, time: Option<i64> },
 }
 
 /// A pending operation.
@@ -70,11 +66,7 @@ impl Pairing {
         let mut open = BTreeMap::new();
         for state in self.processes.into_values() {
             if let ProcessState::PendingOperations(pending) = state {
-                let PendingOperation {
-                    invocation,
-                    position,
-                    ..
-                } = *pending;
+                let PendingOperation { invocation, position, .. } = *pending;
                 open.insert(position, operation(invocation, position, None));
             }
         }
@@ -113,19 +105,14 @@ impl Pairing {
                 };
                 return Err(ReadError::new(event.line, problem));
             }
-            Some(ProcessState::Done {
-                completed, time, ..
-            }) => check_not_before(&event, *time, *completed)?,
+            Some(ProcessState::Done { completed, time, .. }) => {
+                check_not_before(&event, *time, *completed)?
+            }
             None => {}
         }
         let process = event.process.clone();
-        let pending = PendingOperation {
-            invocation: event,
-            position,
-            after: self.last_invoked,
-        };
-        self.processes
-            .insert(process, ProcessState::PendingOperations(Box::new(pending)));
+        let pending = PendingOperation { invocation: event, position, after: self.last_invoked };
+        self.processes.insert(process, ProcessState::PendingOperations(Box::new(pending)));
         Ok(())
     }
 
@@ -133,9 +120,7 @@ impl Pairing {
         let state = self.processes.remove(&event.process);
         let pending = match state {
             Some(ProcessState::PendingOperations(pending)) => pending,
-            Some(ProcessState::Done {
-                invoked, completed, ..
-            }) => {
+            Some(ProcessState::Done { invoked, completed, .. }) => {
                 let problem = Problem::CompletedTwice {
                     process: event.process.to_string(),
                     f: event.f.to_string(),
@@ -158,11 +143,7 @@ impl Pairing {
                 return Err(ReadError::new(event.line, problem));
             }
         };
-        let PendingOperation {
-            invocation,
-            position: invoked_at,
-            after,
-        } = *pending;
+        let PendingOperation { invocation, position: invoked_at, after } = *pending;
         check_same_operation(&invocation, &event)?;
         // However late lines are written, an operation invoked after another one completed cannot end
         // before that one started. If it does, the file is a concatenation of several clients'
@@ -173,9 +154,7 @@ impl Pairing {
             return Err(time_backwards(event.line, time, invoked_time, line));
         }
         if let Some(invoked_time) = invocation.time_nanoseconds
-            && self
-                .last_invoked
-                .is_none_or(|(last, _)| last < invoked_time)
+            && self.last_invoked.is_none_or(|(last, _)| last < invoked_time)
         {
             self.last_invoked = Some((invoked_time, invocation.line));
         }
@@ -191,11 +170,7 @@ impl Pairing {
 }
 
 fn time_backwards(line: u64, time: i64, before: i64, before_line: u64) -> ReadError {
-    let problem = Problem::TimeBackwards {
-        time,
-        before,
-        line: before_line,
-    };
+    let problem = Problem::TimeBackwards { time, before, line: before_line };
     ReadError::new(line, problem)
 }
 
@@ -233,11 +208,8 @@ fn check_same_operation(invocation: &Event, completion: &Event) -> Result<(), Re
 }
 
 fn operation(invocation: Event, position: u64, completion: Option<(Event, u64)>) -> Operation {
-    let invoked = Moment {
-        position,
-        line: invocation.line,
-        time_nanoseconds: invocation.time_nanoseconds,
-    };
+    let invoked =
+        Moment { position, line: invocation.line, time_nanoseconds: invocation.time_nanoseconds };
     let (outcome, completed, output, key) = match completion {
         None => (Outcome::Unknown, None, Value::Nil, None),
         Some((event, position)) => {
@@ -246,11 +218,8 @@ fn operation(invocation: Event, position: u64, completion: Option<(Event, u64)>)
                 Kind::Fail => Outcome::Fail,
                 Kind::Info | Kind::Invoke => Outcome::Unknown,
             };
-            let moment = Moment {
-                position,
-                line: event.line,
-                time_nanoseconds: event.time_nanoseconds,
-            };
+            let moment =
+                Moment { position, line: event.line, time_nanoseconds: event.time_nanoseconds };
             (outcome, Some(moment), event.value, event.key)
         }
     };

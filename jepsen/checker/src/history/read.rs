@@ -254,10 +254,7 @@ pub struct Operations<R> {
 /// The iterator yields I/O errors, syntax errors and errors for invalid events. It ends after the first one.
 pub fn operations<R: Read>(mut source: R, path: &Path) -> Operations<R> {
     let mut prefix = Vec::new();
-    let read = source
-        .by_ref()
-        .take(DETECTION_BYTES)
-        .read_to_end(&mut prefix);
+    let read = source.by_ref().take(DETECTION_BYTES).read_to_end(&mut prefix);
     let initial_error = match read {
         Ok(_) => binary_format_advice(&prefix).map(|text| ReadError::syntax(1, text)),
         Err(error) => Some(ReadError::new(1, Problem::Io(error))),
@@ -276,10 +273,7 @@ pub fn operations<R: Read>(mut source: R, path: &Path) -> Operations<R> {
 impl<R: Read> Operations<R> {
     /// The counts so far.
     pub fn stats(&self) -> ReadStats {
-        ReadStats {
-            other_lines: self.events.other_lines,
-            ..self.stats
-        }
+        ReadStats { other_lines: self.events.other_lines, ..self.stats }
     }
 
     fn count(&mut self, event: &Event) {

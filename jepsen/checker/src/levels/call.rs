@@ -203,10 +203,8 @@ impl Call {
 
     /// The call's position in the log, if the log alone served it.
     pub(super) fn log_revision(&self) -> Option<u64> {
-        let is_from_log = matches!(
-            self.level?,
-            Level::Linearizable | Level::Bounded { .. } | Level::Stale
-        );
+        let is_from_log =
+            matches!(self.level?, Level::Linearizable | Level::Bounded { .. } | Level::Stale);
         (is_from_log && self.revision > 0 && self.applies_once()).then_some(self.revision)
     }
 }
@@ -215,17 +213,8 @@ impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = |ns: u64| ns as f64 / 1e9;
         let (start, end) = (seconds(self.start_ns), seconds(self.end_ns));
-        write!(
-            f,
-            "{start:.3}–{end:.3} s, {:?}: {}",
-            self.period.health, self.operation
-        )?;
-        for Write {
-            key,
-            value,
-            replaces,
-        } in &self.writes
-        {
+        write!(f, "{start:.3}–{end:.3} s, {:?}: {}", self.period.health, self.operation)?;
+        for Write { key, value, replaces } in &self.writes {
             write!(f, " {key}")?;
             value.iter().try_for_each(|value| write!(f, "={value}"))?;
             if *replaces != Replaces::All {
@@ -237,24 +226,15 @@ impl fmt::Display for Call {
             self.fence.then(|| "fenced".to_owned()),
             self.session.map(|it| format!("session {it}")),
             self.pinned_to.map(|it| format!("through node {it}")),
-            self.lost_ns
-                .map(|it| format!("response lost at {:.3} s", seconds(it))),
+            self.lost_ns.map(|it| format!("response lost at {:.3} s", seconds(it))),
             self.retried.then(|| "retried".to_owned()),
-            self.level
-                .map(|it| format!("served as {it:?} by node {}", self.node)),
+            self.level.map(|it| format!("served as {it:?} by node {}", self.node)),
             (!self.fallback.is_empty()).then(|| format!("fallback `{}`", self.fallback)),
             (self.revision > 0).then(|| format!("revision {}", self.revision)),
-            self.feed
-                .as_ref()
-                .map(|it| format!("from revision {}", it.from)),
-            self.failure
-                .as_ref()
-                .map(|it| format!("failed: {}", it.message)),
+            self.feed.as_ref().map(|it| format!("from revision {}", it.from)),
+            self.failure.as_ref().map(|it| format!("failed: {}", it.message)),
         ];
-        notes
-            .iter()
-            .flatten()
-            .try_for_each(|note| write!(f, ", {note}"))?;
+        notes.iter().flatten().try_for_each(|note| write!(f, ", {note}"))?;
         for read in &self.reads {
             let more = if read.has_more { " and more" } else { "" };
             write!(f, "; {} is {:?}{more}", read.key, read.values)?;

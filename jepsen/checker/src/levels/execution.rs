@@ -34,12 +34,7 @@ impl Execution {
     fn replace(&mut self, old: usize, new: usize) -> bool {
         let (mut later, mut open) = (Versions::from([new]), vec![new]);
         while let Some(version) = open.pop() {
-            open.extend(
-                self.replaced_by[version]
-                    .iter()
-                    .copied()
-                    .filter(|it| later.insert(*it)),
-            );
+            open.extend(self.replaced_by[version].iter().copied().filter(|it| later.insert(*it)));
         }
         self.replaced_by[old].insert(new);
         !later.contains(&old)
@@ -70,11 +65,7 @@ pub(super) fn is_found(
     let mut reads = history.reads.clone();
     reads.retain(|(call, _)| call.is_atomic());
     let mut order = Vec::from_iter(0..reads.len());
-    let search = Search {
-        versions,
-        repeated,
-        reads,
-    };
+    let search = Search { versions, repeated, reads };
     budget.check_deadline()?;
     let Some(required) = search.required() else {
         return Ok(false);
@@ -138,9 +129,7 @@ impl Search<'_> {
     fn keeps_returned_values(&self, execution: &Execution) -> bool {
         let mut reads = execution.seen.iter().enumerate();
         reads.all(|(read, seen)| {
-            !seen
-                .iter()
-                .any(|it| self.shows(read, *it) && execution.hides(read, *it))
+            !seen.iter().any(|it| self.shows(read, *it) && execution.hides(read, *it))
         })
     }
 

@@ -71,11 +71,7 @@ impl<'a> Violation<'a> {
         summary: impl Into<String>,
         calls: &[&'a Call],
     ) -> Self {
-        Self {
-            guarantee,
-            summary: summary.into(),
-            calls: calls.to_vec(),
-        }
+        Self { guarantee, summary: summary.into(), calls: calls.to_vec() }
     }
 }
 

@@ -32,10 +32,7 @@ fn by_key(calls: &[Call]) -> BTreeMap<&str, KeyHistory<'_>> {
     let mut keys: BTreeMap<&str, KeyHistory<'_>> = BTreeMap::new();
     for call in calls {
         for write in &call.writes {
-            keys.entry(&write.key)
-                .or_default()
-                .writes
-                .push((call, write));
+            keys.entry(&write.key).or_default().writes.push((call, write));
         }
         for read in &call.reads {
             keys.entry(&read.key).or_default().reads.push((call, read));
@@ -57,11 +54,7 @@ pub fn violations<'a>(
     for call in calls {
         budget.check_deadline()?;
         found.extend(service::check(call, calls));
-        found.extend(
-            call.feed
-                .as_ref()
-                .and_then(|feed| watches::check(call, feed, calls)),
-        );
+        found.extend(call.feed.as_ref().and_then(|feed| watches::check(call, feed, calls)));
     }
     for history in by_key(calls).values() {
         budget.check_deadline()?;
@@ -82,11 +75,7 @@ pub struct Levels {
 impl Checker for Levels {
     fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let is_pending = operation.completed.is_none();
-        let value = if is_pending {
-            &operation.input
-        } else {
-            &operation.output
-        };
+        let value = if is_pending { &operation.input } else { &operation.output };
         let mut call: Call = serde_json::from_value(to_json(value))
             .map_err(|error| ModelMismatch::new(operation, error.to_string()))?;
         if is_pending {
@@ -98,8 +87,7 @@ impl Checker for Levels {
                 is_snapshot_expired: false,
             });
         }
-        self.locations
-            .insert(call.start_ns, Location::from_operation(operation));
+        self.locations.insert(call.start_ns, Location::from_operation(operation));
         self.calls.push(call);
         Ok(())
     }
@@ -110,12 +98,7 @@ impl Checker for Levels {
             report.unknown(limit);
             Vec::new()
         });
-        for Violation {
-            guarantee,
-            summary,
-            calls,
-        } in found
-        {
+        for Violation { guarantee, summary, calls } in found {
             let finding = Finding::new(guarantee.name(), summary)
                 .steps(calls.iter().map(ToString::to_string).collect())
                 .citing(calls.iter().map(|call| self.locations[&call.start_ns]));
@@ -145,10 +128,9 @@ fn to_json(value: &Value) -> Json {
         Value::Bool(flag) => Json::from(*flag),
         Value::Int(number) => Json::from(*number),
         Value::List(items) | Value::Set(items) => items.iter().map(to_json).collect(),
-        Value::Map(fields) => fields
-            .iter()
-            .map(|(name, value)| (name.label(), to_json(value)))
-            .collect(),
+        Value::Map(fields) => {
+            fields.iter().map(|(name, value)| (name.label(), to_json(value))).collect()
+        }
         Value::Number(_) | Value::Text(_) | Value::Name(_) | Value::Tagged(_) => {
             Json::from(value.label())
         }

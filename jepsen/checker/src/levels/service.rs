@@ -5,17 +5,10 @@ use super::guarantee::{Guarantee, Violation};
 
 /// Checks one call of the history `calls`.
 pub(super) fn check<'a>(call: &'a Call, calls: &[Call]) -> Option<Violation<'a>> {
-    if let Some(Level::Bounded {
-        bound_ms,
-        staleness_ms,
-    }) = call.level
+    if let Some(Level::Bounded { bound_ms, staleness_ms }) = call.level
         && staleness_ms > bound_ms
     {
-        return Some(Violation::new(
-            Guarantee::Bounded,
-            "a receipt exceeds its bound",
-            &[call],
-        ));
+        return Some(Violation::new(Guarantee::Bounded, "a receipt exceeds its bound", &[call]));
     }
     let failure = call.failure.as_ref()?;
     // A replica that was partitioned for longer than the history has a snapshot that no other can continue.
@@ -30,18 +23,12 @@ pub(super) fn check<'a>(call: &'a Call, calls: &[Call]) -> Option<Violation<'a>>
         None if call.ladder.ends_with("stale") => Guarantee::WeakRead,
         None => Guarantee::Availability,
     };
-    Some(Violation::new(
-        guarantee,
-        "a request failed that had to be served",
-        &[call],
-    ))
+    Some(Violation::new(guarantee, "a request failed that had to be served", &[call]))
 }
 
 fn must_be_served(call: &Call, calls: &[Call]) -> bool {
     // A session may depend on a write that an earlier fault has delayed.
-    let mut session = calls
-        .iter()
-        .filter(|it| it.shares_session(call) && it.precedes(call));
+    let mut session = calls.iter().filter(|it| it.shares_session(call) && it.precedes(call));
     if session.any(|it| it.period != call.period) {
         return false;
     }

@@ -18,19 +18,12 @@ fn call(second: u64, operation: &str, level: Level) -> Call {
 }
 
 fn during(health: Health, call: Call) -> Call {
-    Call {
-        period: Period { number: 0, health },
-        ..call
-    }
+    Call { period: Period { number: 0, health }, ..call }
 }
 
 fn write(second: u64, level: Level, value: Option<i64>, replaces: Replaces) -> Call {
     Call {
-        writes: vec![Write {
-            key: "k".to_owned(),
-            value,
-            replaces,
-        }],
+        writes: vec![Write { key: "k".to_owned(), value, replaces }],
         ..call(second, "put", level)
     }
 }
@@ -40,38 +33,19 @@ fn put(second: u64, level: Level, value: i64) -> Call {
 }
 
 fn get(second: u64, level: Level, values: &[i64]) -> Call {
-    let read = Read {
-        key: "k".to_owned(),
-        values: values.to_vec(),
-        has_more: false,
-    };
-    Call {
-        reads: vec![read],
-        ..call(second, "get", level)
-    }
+    let read = Read { key: "k".to_owned(), values: values.to_vec(), has_more: false };
+    Call { reads: vec![read], ..call(second, "get", level) }
 }
 
 fn failed(call: Call, may_apply: bool) -> Call {
-    let failure = Failure {
-        may_apply,
-        is_transient: true,
-        ..Failure::default()
-    };
-    Call {
-        failure: Some(failure),
-        level: None,
-        ..call
-    }
+    let failure = Failure { may_apply, is_transient: true, ..Failure::default() };
+    Call { failure: Some(failure), level: None, ..call }
 }
 
 /// The names of the broken guarantees.
 fn broken(calls: &[Call]) -> String {
     let found = violations(calls, &mut Budget::unbounded()).unwrap();
-    found
-        .iter()
-        .map(|it| it.guarantee.name())
-        .collect::<Vec<_>>()
-        .join(" ")
+    found.iter().map(|it| it.guarantee.name()).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -92,39 +66,20 @@ fn eleven_pairs_of_levels_overlap() {
 
 #[test]
 fn quorums_and_fences_overlap_under_faults() {
-    let strict = |call| Call {
-        strict: true,
-        fallback: "leader".to_owned(),
-        ..call
-    };
+    let strict = |call| Call { strict: true, fallback: "leader".to_owned(), ..call };
     let check = |read| broken(&[strict(put(1, Quorum, 1)), during(Health::Faulty, read)]);
-    assert_eq!(
-        check(Call {
-            fallback: "primaries".to_owned(),
-            ..get(2, Quorum, &[])
-        }),
-        ""
-    );
+    assert_eq!(check(Call { fallback: "primaries".to_owned(), ..get(2, Quorum, &[]) }), "");
     assert_eq!(check(get(2, Quorum, &[])), "one-copy");
     assert_eq!(check(get(2, Linearizable, &[])), "");
     assert_eq!(check(strict(get(2, Quorum, &[]))), "one-copy");
-    assert_eq!(
-        check(Call {
-            fence: true,
-            ..get(2, Linearizable, &[])
-        }),
-        "one-copy"
-    );
+    assert_eq!(check(Call { fence: true, ..get(2, Linearizable, &[]) }), "one-copy");
 }
 
 #[test]
 fn concurrent_puts_do_not_erase_each_other() {
     let check =
         |values: &[i64]| broken(&[put(1, Quorum, 1), put(1, Quorum, 2), get(2, All, values)]);
-    assert_eq!(
-        [check(&[1]), check(&[2]), check(&[1, 2]), check(&[])],
-        ["", "", "", "one-copy"]
-    );
+    assert_eq!([check(&[1]), check(&[2]), check(&[1, 2]), check(&[])], ["", "", "", "one-copy"]);
 }
 
 #[test]
@@ -140,10 +95,7 @@ fn a_context_replaces_exactly_its_values() {
         broken(&[put(1, All, 1), second, get(3, All, values)])
     };
     assert_eq!([check(&[1], &[2]), check(&[], &[2, 1])], ["", ""]);
-    assert_eq!(
-        [check(&[1], &[2, 1]), check(&[], &[2])],
-        ["causality", "one-copy"]
-    );
+    assert_eq!([check(&[1], &[2, 1]), check(&[], &[2])], ["causality", "one-copy"]);
 }
 
 #[test]
@@ -179,31 +131,16 @@ fn a_bounded_read_is_as_fresh_as_it_states() {
     let check = |staleness_ms| {
         broken(&[
             put(1, Linearizable, 1),
-            get(
-                2,
-                Level::Bounded {
-                    bound_ms: 900,
-                    staleness_ms,
-                },
-                &[],
-            ),
+            get(2, Level::Bounded { bound_ms: 900, staleness_ms }, &[]),
         ])
     };
-    assert_eq!(
-        [check(400), check(800), check(901)],
-        ["bounded", "", "bounded"]
-    );
+    assert_eq!([check(400), check(800), check(901)], ["bounded", "", "bounded"]);
 }
 
 #[test]
 fn a_retry_keeps_a_later_write() {
     let check = |lost_ns, values: &[i64]| {
-        let slow = Call {
-            retried: true,
-            lost_ns,
-            end_ns: 4 * SECOND_NS,
-            ..put(1, Quorum, 1)
-        };
+        let slow = Call { retried: true, lost_ns, end_ns: 4 * SECOND_NS, ..put(1, Quorum, 1) };
         broken(&[slow, put(3, Quorum, 2), get(5, All, values)])
     };
     let lost = Some(2 * SECOND_NS);
@@ -215,15 +152,8 @@ fn a_retry_keeps_a_later_write() {
 
 #[test]
 fn a_weak_read_finds_a_key_that_all_replicas_had() {
-    let check = |awaited| {
-        broken(&[
-            Call {
-                awaited,
-                ..put(1, Linearizable, 1)
-            },
-            get(2, Stale, &[]),
-        ])
-    };
+    let check =
+        |awaited| broken(&[Call { awaited, ..put(1, Linearizable, 1) }, get(2, Stale, &[])]);
     assert_eq!([check(false), check(true)], ["", "weak-read"]);
 }
 
@@ -232,14 +162,8 @@ fn session_reads_are_monotonic() {
     let check = |session| {
         broken(&[
             put(1, One, 1),
-            Call {
-                session,
-                ..get(2, One, &[1])
-            },
-            Call {
-                session,
-                ..get(3, One, &[])
-            },
+            Call { session, ..get(2, One, &[1]) },
+            Call { session, ..get(3, One, &[]) },
         ])
     };
     assert_eq!([check(None), check(Some(1))], ["", "session"]);
@@ -251,23 +175,15 @@ fn a_revocation_deletes_its_keys() {
         operation: "revoke".to_owned(),
         ..write(second, Linearizable, None, Replaces::Only(vec![1]))
     };
-    let check = |second| {
-        broken(&[
-            put(1, Linearizable, 1),
-            revoke(second),
-            get(3, Linearizable, &[1]),
-        ])
-    };
+    let check =
+        |second| broken(&[put(1, Linearizable, 1), revoke(second), get(3, Linearizable, &[1])]);
     assert_eq!([check(3), check(2)], ["", "revocation"]);
 }
 
 #[test]
 fn failures_need_a_fault_and_state_their_effect() {
     let check = |health, may_apply| {
-        broken(&[
-            during(health, failed(put(1, All, 1), may_apply)),
-            get(2, All, &[1]),
-        ])
+        broken(&[during(health, failed(put(1, All, 1), may_apply)), get(2, All, &[1])])
     };
     assert_eq!(check(Health::Faulty, true), "");
     assert_eq!(check(Health::Faulty, false), "durability");
@@ -277,50 +193,23 @@ fn failures_need_a_fault_and_state_their_effect() {
 #[test]
 fn a_watch_is_ordered_complete_and_live() {
     let check = |revisions: &[u64], end_second: u64| {
-        let batches = revisions.iter().map(|&revision| {
-            vec![Change {
-                revision,
-                key: "k".to_owned(),
-            }]
-        });
-        let feed = Some(Feed {
-            batches: batches.collect(),
-            ..Feed::default()
-        });
+        let batches =
+            revisions.iter().map(|&revision| vec![Change { revision, key: "k".to_owned() }]);
+        let feed = Some(Feed { batches: batches.collect(), ..Feed::default() });
         broken(&[
-            Call {
-                revision: 1,
-                ..put(1, Linearizable, 1)
-            },
-            Call {
-                revision: 2,
-                ..put(2, Linearizable, 2)
-            },
-            Call {
-                feed,
-                end_ns: end_second * SECOND_NS,
-                ..call(0, "watch", Stale)
-            },
+            Call { revision: 1, ..put(1, Linearizable, 1) },
+            Call { revision: 2, ..put(2, Linearizable, 2) },
+            Call { feed, end_ns: end_second * SECOND_NS, ..call(0, "watch", Stale) },
         ])
     };
-    assert_eq!(
-        [check(&[1, 2], 20), check(&[1], 5), check(&[1], 20)],
-        ["", "", "watch-progress"]
-    );
-    assert_eq!(
-        [check(&[2, 1], 5), check(&[2], 5), check(&[1, 1], 5)],
-        ["watch-order"; 3]
-    );
+    assert_eq!([check(&[1, 2], 20), check(&[1], 5), check(&[1], 20)], ["", "", "watch-progress"]);
+    assert_eq!([check(&[2, 1], 5), check(&[2], 5), check(&[1, 1], 5)], ["watch-order"; 3]);
 }
 
 #[test]
 fn a_retry_restores_no_deleted_value() {
     let check = |health, values: &[i64]| {
-        let slow = Call {
-            retried: true,
-            end_ns: 4 * SECOND_NS,
-            ..put(1, One, 1)
-        };
+        let slow = Call { retried: true, end_ns: 4 * SECOND_NS, ..put(1, One, 1) };
         let delete = write(3, One, None, Replaces::Context(vec![1]));
         let last = during(Health::Converged, get(5, All, values));
         broken(&[during(health, slow), get(2, One, &[1]), delete, last])

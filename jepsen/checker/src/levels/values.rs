@@ -38,11 +38,7 @@ impl Version<'_> {
     fn applied_by_ns(&self) -> u64 {
         let acknowledged = self.call.failure.is_none().then_some(self.call.end_ns);
         let times = self.readers.iter().map(|it| it.end_ns);
-        times
-            .chain(acknowledged)
-            .chain(self.call.lost_ns)
-            .min()
-            .unwrap_or(u64::MAX)
+        times.chain(acknowledged).chain(self.call.lost_ns).min().unwrap_or(u64::MAX)
     }
 
     /// The guarantee by which this write replaces `old`, if there is one.
@@ -94,9 +90,7 @@ impl Version<'_> {
             |call: &Call| (call.failure.is_none() && !call.retried).then_some(call.node == node);
         let mut witnesses = old.readers.iter().chain([&old.call]);
         self.call.period == old.call.period
-            && side(self.call)
-                .zip(side(old.call))
-                .is_some_and(|(new, old)| new != old)
+            && side(self.call).zip(side(old.call)).is_some_and(|(new, old)| new != old)
             && !witnesses.any(|it| it.shares_session(self.call))
     }
 }
@@ -114,15 +108,8 @@ impl<'a> KeyHistory<'a> {
         let versions = self.versions();
         let mut violations: Vec<Violation<'a>> = Vec::new();
         for &(call, read) in &self.reads {
-            let versions = versions
-                .iter()
-                .filter(|it| it.call.start_ns < call.end_ns)
-                .collect();
-            let response = Response {
-                call,
-                read,
-                versions,
-            };
+            let versions = versions.iter().filter(|it| it.call.start_ns < call.end_ns).collect();
+            let response = Response { call, read, versions };
             let found = [
                 response.unwritten_value(),
                 response.replaced_value(),
@@ -130,10 +117,7 @@ impl<'a> KeyHistory<'a> {
                 response.older_value_first(),
             ];
             for mut violation in found.into_iter().flatten() {
-                if violations
-                    .iter()
-                    .all(|it| it.guarantee != violation.guarantee)
-                {
+                if violations.iter().all(|it| it.guarantee != violation.guarantee) {
                     violation.summary = format!("{}: {}", read.key, violation.summary);
                     violations.push(violation);
                 }
@@ -144,19 +128,13 @@ impl<'a> KeyHistory<'a> {
 
     pub(super) fn versions(&self) -> Vec<Version<'a>> {
         let writes = self.writes.iter().filter(|(call, _)| call.may_apply());
-        writes
-            .map(|(call, write)| self.version(call, write))
-            .collect()
+        writes.map(|(call, write)| self.version(call, write)).collect()
     }
 
     fn version(&self, call: &'a Call, write: &'a Write) -> Version<'a> {
         let has_value = |read: &Read| write.value.is_some_and(|it| read.values.contains(&it));
         let readers = self.reads.iter().filter(|(_, read)| has_value(read));
-        Version {
-            call,
-            write,
-            readers: readers.map(|(call, _)| *call).collect(),
-        }
+        Version { call, write, readers: readers.map(|(call, _)| *call).collect() }
     }
 }
 
@@ -185,11 +163,7 @@ impl<'a> Response<'a, '_> {
                 } else {
                     Guarantee::SafeRetry
                 };
-                Violation::new(
-                    guarantee,
-                    "a write was applied twice",
-                    &[version.call, self.call],
-                )
+                Violation::new(guarantee, "a write was applied twice", &[version.call, self.call])
             })
         })
     }
@@ -216,11 +190,7 @@ impl<'a> Response<'a, '_> {
                 }
             };
             let summary = "a read returned a value that had been replaced";
-            Some(Violation::new(
-                guarantee,
-                summary,
-                &[old.call, new.call, self.call],
-            ))
+            Some(Violation::new(guarantee, summary, &[old.call, new.call, self.call]))
         })
     }
 
@@ -228,11 +198,7 @@ impl<'a> Response<'a, '_> {
     /// in a delete or in a returned value, so two puts cannot erase each other.
     fn unexplained(&self) -> Vec<&Version<'a>> {
         // A condition is evaluated before its own write.
-        let others = self
-            .versions
-            .iter()
-            .copied()
-            .filter(|it| !ptr::eq(it.call, self.call));
+        let others = self.versions.iter().copied().filter(|it| !ptr::eq(it.call, self.call));
         let (mut explained, mut rest): (Vec<_>, Vec<_>) =
             others.partition(|it| it.write.value.is_none() || self.shows(it));
         if self.read.has_more || !self.call.is_atomic() {
@@ -257,8 +223,7 @@ impl<'a> Response<'a, '_> {
             } else if it.call.retried && retry.contains(&lost.call.start_ns) {
                 Some((Guarantee::SafeRetry, it.call))
             } else {
-                it.is_partitioned_from(lost)
-                    .then_some((Guarantee::Causality, it.call))
+                it.is_partitioned_from(lost).then_some((Guarantee::Causality, it.call))
             }
         });
         let summary = "a read lacks a value that no write was allowed to replace";
@@ -275,15 +240,8 @@ impl<'a> Response<'a, '_> {
             return None;
         }
         let first = self.read.values.get(..1)?;
-        let first = self
-            .versions
-            .iter()
-            .find(|it| it.is_in(first) && it.call.applies_once())?;
-        let mut siblings = if self.read.has_more {
-            self.unexplained()
-        } else {
-            Vec::new()
-        };
+        let first = self.versions.iter().find(|it| it.is_in(first) && it.call.applies_once())?;
+        let mut siblings = if self.read.has_more { self.unexplained() } else { Vec::new() };
         siblings.retain(|it| it.visible_to(self.call).is_some());
         siblings.extend(self.versions.iter().copied().filter(|it| self.shows(it)));
         let is_newer = |call: &Call| {
@@ -291,10 +249,6 @@ impl<'a> Response<'a, '_> {
         };
         let newer = siblings.iter().find(|it| is_newer(it.call))?;
         let summary = "a read shows an older sibling first";
-        Some(Violation::new(
-            Guarantee::NewestValue,
-            summary,
-            &[first.call, newer.call, self.call],
-        ))
+        Some(Violation::new(Guarantee::NewestValue, summary, &[first.call, newer.call, self.call]))
     }
 }

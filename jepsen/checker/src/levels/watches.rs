@@ -24,25 +24,15 @@ pub(super) fn check<'a>(watch: &'a Call, feed: &Feed, calls: &'a [Call]) -> Opti
         }
     }
     // A reader that resumes after the last revision never receives an earlier one.
-    let passed = feed
-        .complete
-        .max(changes.last().map_or(0, |it| it.revision));
+    let passed = feed.complete.max(changes.last().map_or(0, |it| it.revision));
     calls.iter().find_map(|call| {
         let revision = call.log_revision().filter(|it| *it >= feed.from)?;
         // A delete of an absent key has no event.
-        let puts = call
-            .writes
-            .iter()
-            .filter(|it| it.value.is_some() && it.key.starts_with(&feed.prefix));
-        let mut expected = puts.map(|it| Change {
-            revision,
-            key: it.key.clone(),
-        });
+        let puts =
+            call.writes.iter().filter(|it| it.value.is_some() && it.key.starts_with(&feed.prefix));
+        let mut expected = puts.map(|it| Change { revision, key: it.key.clone() });
         let missing = expected.find(|it| changes.binary_search(it).is_err())?;
-        let due_ns = call
-            .end_ns
-            .max(watch.start_ns)
-            .saturating_add(DELAY_MAX_NANOSECONDS);
+        let due_ns = call.end_ns.max(watch.start_ns).saturating_add(DELAY_MAX_NANOSECONDS);
         let (guarantee, problem) = if revision <= passed {
             (Guarantee::WatchOrder, "skipped")
         } else if due_ns < watch.end_ns {
@@ -50,10 +40,6 @@ pub(super) fn check<'a>(watch: &'a Call, feed: &Feed, calls: &'a [Call]) -> Opti
         } else {
             return None;
         };
-        Some(Violation::new(
-            guarantee,
-            format!("a watch {problem} {missing:?}"),
-            &[call, watch],
-        ))
+        Some(Violation::new(guarantee, format!("a watch {problem} {missing:?}"), &[call, watch]))
     })
 }

@@ -64,9 +64,7 @@ impl<A: Copy> Explainer<'_, A> {
             };
             format!("{label}: {}", self.call(*number))
         });
-        let bars = shown
-            .iter()
-            .map(|number| self.bar(*number, *number == stuck.call));
+        let bars = shown.iter().map(|number| self.bar(*number, *number == stuck.call));
         Finding::new(ANOMALY, summary)
             .citing(shown.iter().map(|number| self.location(*number)))
             .steps(steps.collect())
@@ -103,10 +101,7 @@ impl<A: Copy> Explainer<'_, A> {
             }
             UniqueResult::Unwritten(read) => Finding::new(
                 ANOMALY,
-                format!(
-                    "{} returned a value that was never written",
-                    self.call(*read)
-                ),
+                format!("{} returned a value that was never written", self.call(*read)),
             )
             .citing([self.location(*read)]),
             UniqueResult::FutureRead(read, write) => Finding::new(
@@ -141,9 +136,6 @@ impl<A: Copy> Explainer<'_, A> {
             }
         }
         bars.dedup();
-        Finding::new(ANOMALY, summary)
-            .citing(cited)
-            .steps(steps)
-            .picture(Picture::Timeline(bars))
+        Finding::new(ANOMALY, summary).citing(cited).steps(steps).picture(Picture::Timeline(bars))
     }
 }

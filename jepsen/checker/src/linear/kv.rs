@@ -34,11 +34,8 @@ struct Strings {
 
 impl Default for Strings {
     fn default() -> Self {
-        let mut strings = Self {
-            ids: FastMap::default(),
-            strings: Vec::new(),
-            appended: FastMap::default(),
-        };
+        let mut strings =
+            Self { ids: FastMap::default(), strings: Vec::new(), appended: FastMap::default() };
         let empty = strings.id("");
         debug_assert_eq!(empty, EMPTY, "the empty string is interned first");
         strings
@@ -130,21 +127,14 @@ impl AppendKv {
 
     fn action(&mut self, operation: &Operation) -> Result<Option<Action>, ModelMismatch> {
         Ok(match &*operation.f {
-            "get" if operation.outcome == Outcome::Ok => Some(Action::Get(
-                self.string(operation, read_result(operation)?)?,
-            )),
+            "get" if operation.outcome == Outcome::Ok => {
+                Some(Action::Get(self.string(operation, read_result(operation)?)?))
+            }
             "get" => None,
-            "put" => Some(Action::Put(
-                self.string(operation, write_value(operation)?)?,
-            )),
-            "append" => Some(Action::Append(
-                self.string(operation, write_value(operation)?)?,
-            )),
+            "put" => Some(Action::Put(self.string(operation, write_value(operation)?)?)),
+            "append" => Some(Action::Append(self.string(operation, write_value(operation)?)?)),
             _ => {
-                return Err(ModelMismatch::unknown_function(
-                    operation,
-                    "get, put, append",
-                ));
+                return Err(ModelMismatch::unknown_function(operation, "get, put, append"));
             }
         })
     }

@@ -76,10 +76,7 @@ impl Checker for Mutex {
             "acquire" => Action::Acquire,
             "release" => Action::Release,
             _ => {
-                return Err(ModelMismatch::unknown_function(
-                    operation,
-                    "acquire, release",
-                ));
+                return Err(ModelMismatch::unknown_function(operation, "acquire, release"));
             }
         };
         if operation.outcome == Outcome::Fail {

@@ -63,9 +63,7 @@ fn cas_arguments(operation: &Operation) -> Result<(&Value, &Value), ModelMismatc
     let mismatch = |message: &str| {
         ModelMismatch::new(operation, format!("{message}, not `{}`", input.shortened()))
     };
-    let (seen, value) = input
-        .as_pair()
-        .ok_or_else(|| mismatch("`cas` takes [OLD NEW]"))?;
+    let (seen, value) = input.as_pair().ok_or_else(|| mismatch("`cas` takes [OLD NEW]"))?;
     if !seen.is_nil() && seen.as_list().is_none() && value.as_pair().is_some() {
         let message =
             "`cas` takes [OLD NEW] of the same type (for [KEY [OLD NEW]], use --independent)";
@@ -87,12 +85,7 @@ impl Default for CasRegister {
         let mut values = Interner::default();
         let initial = values.id(&Value::Nil);
         debug_assert_eq!(initial, INITIAL, "nil is the first value");
-        Self {
-            values,
-            calls: Vec::new(),
-            locations: Vec::new(),
-            operations: 0,
-        }
+        Self { values, calls: Vec::new(), locations: Vec::new(), operations: 0 }
     }
 }
 
@@ -111,10 +104,7 @@ impl CasRegister {
                 Some(Action::Cas(seen, value))
             }
             _ => {
-                return Err(ModelMismatch::unknown_function(
-                    operation,
-                    "read, write, cas",
-                ));
+                return Err(ModelMismatch::unknown_function(operation, "read, write, cas"));
             }
         })
     }

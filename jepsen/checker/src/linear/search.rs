@@ -97,19 +97,14 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
         let returns = self.returns.len();
         let indeterminate = self.indeterminate.iter();
         let indeterminate = indeterminate.filter(|(action, _)| model.overwrites(*action));
-        let indeterminate_from = indeterminate
-            .filter_map(|(_, from)| from.first())
-            .min()
-            .copied();
+        let indeterminate_from = indeterminate.filter_map(|(_, from)| from.first()).min().copied();
         let indeterminate_from = indeterminate_from.unwrap_or(NO_CALL);
         // Invocation positions of overwriting calls, ascending, each with the first return it is pending at.
         let mut from: Vec<(u64, u32)> = Vec::new();
         for step in 0..returns as u32 {
             for number in self.open_at(step) {
                 let call = &self.calls[*number as usize];
-                let known = from
-                    .last()
-                    .is_some_and(|(invoked, _)| *invoked >= call.invoked);
+                let known = from.last().is_some_and(|(invoked, _)| *invoked >= call.invoked);
                 if !known && model.overwrites(call.action) {
                     from.push((call.invoked, step));
                 }
@@ -172,9 +167,7 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
 
     /// How many indeterminate calls of a kind were invoked before a return.
     fn available(&self, kind: usize, step: u32) -> u32 {
-        self.indeterminate[kind]
-            .1
-            .partition_point(|from| *from <= step) as u32
+        self.indeterminate[kind].1.partition_point(|from| *from <= step) as u32
     }
 }
 
@@ -233,11 +226,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
     }
 
     fn run(&mut self, budget: &mut Budget<'_>) -> Result<SearchResult, LimitExceeded> {
-        let start = Configuration {
-            step: 0,
-            state: self.model.initial(),
-            linearized: Bits::EMPTY,
-        };
+        let start = Configuration { step: 0, state: self.model.initial(), linearized: Bits::EMPTY };
         if self.enter(start, 0) {
             return Ok(SearchResult::Valid);
         }
@@ -367,11 +356,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         {
             self.states.push(configuration.state);
         }
-        self.stack.push(Frame {
-            configuration,
-            used,
-            candidate: 0,
-        });
+        self.stack.push(Frame { configuration, used, candidate: 0 });
         false
     }
 
@@ -384,9 +369,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
                 if self.model.is_read_only(action)
                     && self.model.step(configuration.state, action).is_some()
                 {
-                    configuration
-                        .linearized
-                        .insert(self.plan.slot[*call as usize]);
+                    configuration.linearized.insert(self.plan.slot[*call as usize]);
                 }
             }
             let slot = self.plan.slot[*target as usize];
@@ -407,9 +390,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
             return false;
         }
         let mut open = plan.open_at(configuration.step).iter().filter(|call| {
-            let linearized = configuration
-                .linearized
-                .contains(plan.slot[**call as usize]);
+            let linearized = configuration.linearized.contains(plan.slot[**call as usize]);
             !linearized
         });
         let overwrites = |call: &u32| self.model.overwrites(plan.calls[*call as usize].action);
@@ -438,10 +419,7 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
             return false;
         }
         let others = self.more.entry(configuration).or_default();
-        if others
-            .iter()
-            .any(|other| uses_no_more_than(&self.used[*other as usize], now))
-        {
+        if others.iter().any(|other| uses_no_more_than(&self.used[*other as usize], now)) {
             return false;
         }
         others.retain(|other| !uses_no_more_than(now, &self.used[*other as usize]));

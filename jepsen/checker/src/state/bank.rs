@@ -22,11 +22,7 @@ type Balances = Vec<(String, Option<i64>)>;
 impl Bank {
     /// Accounts may go below zero if `negative_balances`.
     pub fn new(negative_balances: bool) -> Self {
-        Self {
-            negative_balances,
-            reads: Vec::new(),
-            operations: 0,
-        }
+        Self { negative_balances, reads: Vec::new(), operations: 0 }
     }
 }
 

@@ -35,9 +35,7 @@ impl Checker for Counter {
         let parse_integer = |value: &Value| {
             let found = value.shortened();
             let message = || format!("expected an integer of up to 63 bits, found `{found}`");
-            value
-                .as_int()
-                .ok_or_else(|| ModelMismatch::new(operation, message()))
+            value.as_int().ok_or_else(|| ModelMismatch::new(operation, message()))
         };
         match (&*operation.f, operation.outcome) {
             ("add" | "read", Outcome::Fail) | ("read", Outcome::Unknown) => {}
@@ -97,9 +95,8 @@ struct PrefixSums(Vec<(u64, i128)>);
 
 impl PrefixSums {
     fn new(amounts: impl Iterator<Item = (u64, i64)>) -> Self {
-        let mut sums: Vec<(u64, i128)> = amounts
-            .map(|(position, amount)| (position, i128::from(amount)))
-            .collect();
+        let mut sums: Vec<(u64, i128)> =
+            amounts.map(|(position, amount)| (position, i128::from(amount))).collect();
         sums.sort_unstable();
         let mut sum = 0;
         for (_, amount) in &mut sums {

@@ -31,12 +31,7 @@ type WrittenFlags = Vec<bool>;
 impl LongFork {
     /// Creates a checker for reads of `group_size` keys.
     pub fn new(group_size: usize) -> Self {
-        Self {
-            group_size,
-            groups: BTreeMap::new(),
-            values: BTreeMap::new(),
-            operations: 0,
-        }
+        Self { group_size, groups: BTreeMap::new(), values: BTreeMap::new(), operations: 0 }
     }
 
     fn read(&mut self, operation: &Operation, parts: &[Value]) -> Result<(), ModelMismatch> {
@@ -55,10 +50,7 @@ impl LongFork {
             };
             let key = key.to_string();
             if !value.is_nil() {
-                let known = self
-                    .values
-                    .entry(key.clone())
-                    .or_insert_with(|| value.clone());
+                let known = self.values.entry(key.clone()).or_insert_with(|| value.clone());
                 if known != value {
                     let message = format!("key {key} has two values, {known} and {value}");
                     return Err(ModelMismatch::new(operation, message));

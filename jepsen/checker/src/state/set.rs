@@ -108,11 +108,7 @@ impl Checker for Set {
                 (Outcome::Ok | Outcome::Unknown, _) => Origin::Added,
             };
         }
-        for (element, _) in present
-            .iter()
-            .enumerate()
-            .filter(|(_, is_present)| **is_present)
-        {
+        for (element, _) in present.iter().enumerate().filter(|(_, is_present)| **is_present) {
             let value = self.elements.value(element as u32);
             let summary = match origins[element] {
                 Origin::Added => continue,

@@ -55,10 +55,7 @@ struct ElementHistory {
 impl SetFull {
     /// Creates a checker. If `linearizable`, stale reads are violations too.
     pub fn new(linearizable: bool) -> Self {
-        Self {
-            linearizable,
-            ..Self::default()
-        }
+        Self { linearizable, ..Self::default() }
     }
 
     fn read(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
@@ -69,8 +66,7 @@ impl SetFull {
             let value = self.elements.value(pair[0]);
             let location = Location::from_operation(operation);
             let summary = format!("a read ({location}) contains {value} more than once");
-            self.duplicates
-                .push(Finding::new("duplicated", summary).citing([location]));
+            self.duplicates.push(Finding::new("duplicated", summary).citing([location]));
         }
         seen.dedup();
         self.reads.push(Read {
@@ -89,9 +85,7 @@ impl SetFull {
             let history = &mut histories[add.element as usize];
             history.location = Some(add.location);
             if add.outcome != Outcome::Fail {
-                let first = history
-                    .attempted
-                    .map_or(add.invoked, |first| first.min(add.invoked));
+                let first = history.attempted.map_or(add.invoked, |first| first.min(add.invoked));
                 history.attempted = Some(first);
             }
             history.failed |= add.outcome == Outcome::Fail;
@@ -118,11 +112,8 @@ impl SetFull {
     ) -> ElementStatus {
         let value = self.elements.value(element);
         let mut seen = history.seen.iter().map(|read| &self.reads[*read as usize]);
-        let early = seen.find(|read| {
-            history
-                .attempted
-                .is_none_or(|invoked| read.returned < invoked)
-        });
+        let early =
+            seen.find(|read| history.attempted.is_none_or(|invoked| read.returned < invoked));
         if let Some(read) = early {
             let reason = match (history.attempted, history.failed) {
                 (Some(_), _) => "its add was invoked later",
@@ -148,15 +139,11 @@ impl SetFull {
             if read.invoked < known {
                 break;
             }
-            let location = history
-                .location
-                .map(|location| format!(" ({location})"))
-                .unwrap_or_default();
+            let location =
+                history.location.map(|location| format!(" ({location})")).unwrap_or_default();
             // Without an acknowledgement, only a read proves that the add took effect.
             let witnesses = history.seen.iter().map(|read| &self.reads[*read as usize]);
-            let witness = witnesses
-                .filter(|seen| seen.returned < read.invoked)
-                .take(1);
+            let witness = witnesses.filter(|seen| seen.returned < read.invoked).take(1);
             let cited = history
                 .location
                 .into_iter()
@@ -184,11 +171,7 @@ impl SetFull {
             }
             return ElementStatus::Stale(read.time);
         }
-        if history.seen.is_empty() {
-            ElementStatus::Unread
-        } else {
-            ElementStatus::Stable
-        }
+        if history.seen.is_empty() { ElementStatus::Unread } else { ElementStatus::Stable }
     }
 }
 
@@ -243,9 +226,7 @@ impl Checker for SetFull {
                 ElementStatus::Stale(missing) => {
                     stable += 1;
                     let known = history.known.and_then(|(_, time)| time);
-                    let late = missing
-                        .zip(known)
-                        .map_or(0, |(missing, known)| missing - known);
+                    let late = missing.zip(known).map_or(0, |(missing, known)| missing - known);
                     slowest = slowest.max(late);
                 }
                 ElementStatus::Lost => {}

@@ -109,10 +109,7 @@ impl Watch {
             Some("now") => false,
             Some("beginning") => true,
             _ => {
-                return Err(ModelMismatch::new(
-                    operation,
-                    "`from` must be now or beginning",
-                ));
+                return Err(ModelMismatch::new(operation, "`from` must be now or beginning"));
             }
         };
         let begin = WatchStart {
@@ -122,10 +119,7 @@ impl Watch {
         };
         let watcher = self.watcher(operation)?;
         if watcher.begin.replace(begin).is_some() {
-            return Err(ModelMismatch::new(
-                operation,
-                "this watcher has already started",
-            ));
+            return Err(ModelMismatch::new(operation, "this watcher has already started"));
         }
         Ok(())
     }
@@ -152,10 +146,7 @@ impl Watch {
         let watcher = self.watcher(operation)?;
         watcher.events.extend(received);
         if is_last {
-            watcher.end = Some((
-                operation.invoked.position,
-                Location::from_operation(operation),
-            ));
+            watcher.end = Some((operation.invoked.position, Location::from_operation(operation)));
         }
         Ok(())
     }
@@ -314,12 +305,7 @@ impl<'a> WriteMatcher<'a> {
             };
             found.push(at);
         }
-        Self {
-            writes,
-            puts,
-            deletes,
-            taken: BTreeSet::new(),
-        }
+        Self { writes, puts, deletes, taken: BTreeSet::new() }
     }
 
     /// Returns the write that matches an event, or an anomaly's name and explanation.
@@ -345,9 +331,7 @@ impl<'a> WriteMatcher<'a> {
             return Ok(*at);
         }
         // A write without a response may have taken effect at any revision.
-        let left = possible()
-            .filter(is_open)
-            .find(|at| !self.taken.contains(at));
+        let left = possible().filter(is_open).find(|at| !self.taken.contains(at));
         if let Some(at) = left {
             self.taken.insert(*at);
             return Ok(*at);
@@ -355,10 +339,9 @@ impl<'a> WriteMatcher<'a> {
         Err(match possible().next() {
             Some(_) => ("repeated", "its write took effect at another revision"),
             None if candidates.is_empty() => ("invented", "it was never written"),
-            None => (
-                "invented",
-                "it matches no write to this key that could have taken effect by then",
-            ),
+            None => {
+                ("invented", "it matches no write to this key that could have taken effect by then")
+            }
         })
     }
 }
@@ -409,15 +392,10 @@ impl Checker for Watch {
             self.check_order(*number, &changes, &mut report);
             self.check_losses(*number, &changes, &mut report);
         }
-        let deliveries: usize = self
-            .watchers
-            .values()
-            .map(|watcher| watcher.events.len())
-            .sum();
+        let deliveries: usize = self.watchers.values().map(|watcher| watcher.events.len()).sum();
         let watchers = self.watchers.values();
-        let ended = watchers
-            .filter(|watcher| watcher.begin.is_some() && watcher.end.is_some())
-            .count();
+        let ended =
+            watchers.filter(|watcher| watcher.begin.is_some() && watcher.end.is_some()).count();
         report.remarks.push(format!(
             "{} changes, {deliveries} deliveries to {} watchers, {ended} of which ran to the end",
             changes.len(),

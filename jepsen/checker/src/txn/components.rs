@@ -18,9 +18,7 @@ pub fn components(graph: &Graph, allowed: EdgeFilter, within: Option<&[u32]>) ->
     let inside = |node: u32| within.is_none() || local[node as usize];
     let mut tarjan = Tarjan::new(graph.nodes());
     match within {
-        Some(nodes) => nodes
-            .iter()
-            .for_each(|node| tarjan.visit(graph, allowed, &inside, *node)),
+        Some(nodes) => nodes.iter().for_each(|node| tarjan.visit(graph, allowed, &inside, *node)),
         None => (0..graph.nodes()).for_each(|node| tarjan.visit(graph, allowed, &inside, node)),
     }
     tarjan.found

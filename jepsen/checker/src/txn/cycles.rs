@@ -36,9 +36,7 @@ pub fn name(cycle: &Cycle) -> String {
     let is_rw = |at: usize| cycle[at % cycle.len()].1.dependency == Dependency::ReadWrite;
     let rw = (0..cycle.len()).filter(|at| is_rw(*at)).count();
     let adjacent = (0..cycle.len()).any(|at| is_rw(at) && is_rw(at + 1));
-    let has_wr = cycle
-        .iter()
-        .any(|(_, kind)| kind.dependency == Dependency::WriteRead);
+    let has_wr = cycle.iter().any(|(_, kind)| kind.dependency == Dependency::WriteRead);
     let base = match (rw, has_wr) {
         (0, false) => "G0",
         (0, true) => "G1c",
@@ -70,29 +68,13 @@ const PATTERNS: [CyclePattern; 5] = [
         nonadjacent: false,
     },
     // G1c
-    CyclePattern {
-        start: Dependency::WriteRead,
-        rest: Dependency::WriteRead,
-        nonadjacent: false,
-    },
+    CyclePattern { start: Dependency::WriteRead, rest: Dependency::WriteRead, nonadjacent: false },
     // G-single
-    CyclePattern {
-        start: Dependency::ReadWrite,
-        rest: Dependency::WriteRead,
-        nonadjacent: false,
-    },
+    CyclePattern { start: Dependency::ReadWrite, rest: Dependency::WriteRead, nonadjacent: false },
     // G-nonadjacent
-    CyclePattern {
-        start: Dependency::ReadWrite,
-        rest: Dependency::ReadWrite,
-        nonadjacent: true,
-    },
+    CyclePattern { start: Dependency::ReadWrite, rest: Dependency::ReadWrite, nonadjacent: true },
     // G2-item
-    CyclePattern {
-        start: Dependency::ReadWrite,
-        rest: Dependency::ReadWrite,
-        nonadjacent: false,
-    },
+    CyclePattern { start: Dependency::ReadWrite, rest: Dependency::ReadWrite, nonadjacent: false },
 ];
 
 /// Searches a graph for cycles, using ordering assumptions up to `assumption`.
@@ -105,10 +87,7 @@ pub fn cycles(
     assumption: Assumption,
     budget: &mut Budget<'_>,
 ) -> Result<Cycles, LimitExceeded> {
-    let all = EdgeFilter {
-        dependency: Dependency::ReadWrite,
-        assumption,
-    };
+    let all = EdgeFilter { dependency: Dependency::ReadWrite, assumption };
     let mut cycles = Cycles::default();
     let sccs = components(graph, all, None);
     budget.check_deadline()?;
@@ -116,12 +95,7 @@ pub fn cycles(
     let mut searched = Ok(());
     for assumption in Assumption::ALL.into_iter().filter(|at| *at <= assumption) {
         for pattern in &PATTERNS {
-            let mut search = Search {
-                graph,
-                assumption,
-                pattern,
-                cycles: &mut cycles,
-            };
+            let mut search = Search { graph, assumption, pattern, cycles: &mut cycles };
             searched = searched.and_then(|()| search.search_all(&cyclic_nodes, budget));
         }
     }
@@ -137,12 +111,8 @@ pub fn cycles(
 
 /// Returns any cycle in a component. Used when the bounded searches found none.
 fn any_cycle(graph: &Graph, allowed: EdgeFilter, scc: &[u32]) -> Cycle {
-    let finder = PathFinder {
-        graph,
-        allowed,
-        members: &scc.iter().copied().collect(),
-        nonadjacent: false,
-    };
+    let finder =
+        PathFinder { graph, allowed, members: &scc.iter().copied().collect(), nonadjacent: false };
     let mut starts = scc.iter().filter(|node| graph.is_transaction(**node));
     let found = starts.find_map(|start| {
         let mut first = graph.edges_from(*start).iter();
@@ -170,10 +140,7 @@ impl Search<'_> {
         budget: &mut Budget<'_>,
     ) -> Result<(), LimitExceeded> {
         let dependency = self.pattern.rest.max(self.pattern.start);
-        let allowed = EdgeFilter {
-            dependency,
-            assumption: self.assumption,
-        };
+        let allowed = EdgeFilter { dependency, assumption: self.assumption };
         for part in components(self.graph, allowed, Some(cyclic_nodes)) {
             if self.search_component(&part, budget)? {
                 break;
@@ -192,10 +159,7 @@ impl Search<'_> {
         let members: FastSet<u32> = part.iter().copied().collect();
         let finder = PathFinder {
             graph,
-            allowed: EdgeFilter {
-                dependency: pattern.rest,
-                assumption: self.assumption,
-            },
+            allowed: EdgeFilter { dependency: pattern.rest, assumption: self.assumption },
             members: &members,
             nonadjacent: pattern.nonadjacent,
         };
@@ -239,10 +203,7 @@ impl Search<'_> {
             members
         };
         let members = sorted(cycle);
-        self.cycles
-            .found
-            .iter()
-            .any(|(_, other)| sorted(other) == members)
+        self.cycles.found.iter().any(|(_, other)| sorted(other) == members)
     }
 }
 

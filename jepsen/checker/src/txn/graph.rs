@@ -46,18 +46,12 @@ pub struct EdgeKind {
 impl EdgeKind {
     /// An edge kind that follows from values alone.
     pub const fn new(dependency: Dependency) -> Self {
-        Self {
-            dependency,
-            assumption: Assumption::Values,
-        }
+        Self { dependency, assumption: Assumption::Values }
     }
 
     /// An edge kind that relies on the assumption `assumption`.
     pub const fn assuming(dependency: Dependency, assumption: Assumption) -> Self {
-        Self {
-            dependency,
-            assumption,
-        }
+        Self { dependency, assumption }
     }
 }
 
@@ -94,11 +88,7 @@ pub struct Edges {
 impl Edges {
     /// Creates an empty edge list for the given number of transactions.
     pub fn new(transactions: u32) -> Self {
-        Self {
-            transactions,
-            nodes: transactions,
-            list: Vec::new(),
-        }
+        Self { transactions, nodes: transactions, list: Vec::new() }
     }
 
     /// Adds an edge. Self-loops are ignored.
@@ -168,11 +158,7 @@ impl Edges {
             edges[*cursor as usize] = (*to, *kind);
             *cursor += 1;
         }
-        Graph {
-            transactions: self.transactions,
-            starts,
-            edges,
-        }
+        Graph { transactions: self.transactions, starts, edges }
     }
 }
 

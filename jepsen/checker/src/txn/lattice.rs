@@ -17,48 +17,20 @@ const fn model(
     assumption: Assumption,
     implies: &'static [&'static str],
 ) -> Consistency {
-    Consistency {
-        name,
-        assumption,
-        implies,
-    }
+    Consistency { name, assumption, implies }
 }
 
 const MODELS: [Consistency; 17] = [
     model("read-uncommitted", Assumption::Values, &[]),
     model("read-committed", Assumption::Values, &["read-uncommitted"]),
-    model(
-        "read-atomic",
-        Assumption::Values,
-        &["monotonic-atomic-view"],
-    ),
-    model(
-        "monotonic-atomic-view",
-        Assumption::Values,
-        &["read-committed"],
-    ),
+    model("read-atomic", Assumption::Values, &["monotonic-atomic-view"]),
+    model("monotonic-atomic-view", Assumption::Values, &["read-committed"]),
     model("cursor-stability", Assumption::Values, &["read-committed"]),
-    model(
-        "consistent-view",
-        Assumption::Values,
-        &["cursor-stability", "read-atomic"],
-    ),
+    model("consistent-view", Assumption::Values, &["cursor-stability", "read-atomic"]),
     model("repeatable-read", Assumption::Values, &["cursor-stability"]),
-    model(
-        "snapshot-isolation",
-        Assumption::Values,
-        &["consistent-view"],
-    ),
-    model(
-        "serializable",
-        Assumption::Values,
-        &["snapshot-isolation", "repeatable-read"],
-    ),
-    model(
-        "strong-session-read-uncommitted",
-        Assumption::Session,
-        &["read-uncommitted"],
-    ),
+    model("snapshot-isolation", Assumption::Values, &["consistent-view"]),
+    model("serializable", Assumption::Values, &["snapshot-isolation", "repeatable-read"]),
+    model("strong-session-read-uncommitted", Assumption::Session, &["read-uncommitted"]),
     model(
         "strong-session-read-committed",
         Assumption::Session,
@@ -74,11 +46,7 @@ const MODELS: [Consistency; 17] = [
         Assumption::Session,
         &["serializable", "strong-session-snapshot-isolation"],
     ),
-    model(
-        "strong-read-uncommitted",
-        Assumption::Realtime,
-        &["strong-session-read-uncommitted"],
-    ),
+    model("strong-read-uncommitted", Assumption::Realtime, &["strong-session-read-uncommitted"]),
     model(
         "strong-read-committed",
         Assumption::Realtime,
@@ -128,10 +96,7 @@ const RULED_OUT: [(&str, &[&str]); 25] = [
     ("G0-process", &["strong-session-read-uncommitted"]),
     ("G1c-process", &["strong-session-read-committed"]),
     ("G-single-process", &["strong-session-snapshot-isolation"]),
-    (
-        "G-nonadjacent-process",
-        &["strong-session-snapshot-isolation"],
-    ),
+    ("G-nonadjacent-process", &["strong-session-snapshot-isolation"]),
     ("G2-item-process", &["strong-session-serializable"]),
     ("G0-realtime", &["strong-read-uncommitted"]),
     ("G1c-realtime", &["strong-read-committed"]),
@@ -142,10 +107,7 @@ const RULED_OUT: [(&str, &[&str]); 25] = [
 
 /// More anomalies that depend on process or real-time order, with the models that they rule out.
 const RULED_OUT_BY_ORDER: [(&str, &[&str]); 2] = [
-    (
-        "cyclic-versions-process",
-        &["strong-session-read-uncommitted"],
-    ),
+    ("cyclic-versions-process", &["strong-session-read-uncommitted"]),
     ("cyclic-versions-realtime", &["strong-read-uncommitted"]),
 ];
 
@@ -163,10 +125,7 @@ pub fn parse(name: &str) -> Result<&'static str, String> {
     let name = alias.map_or(name, |(_, name)| name);
     find(name).map(|model| model.name).ok_or_else(|| {
         let names: Vec<&str> = MODELS.iter().map(|model| model.name).collect();
-        format!(
-            "unknown consistency model `{name}`; expected one of: {}",
-            names.join(", ")
-        )
+        format!("unknown consistency model `{name}`; expected one of: {}", names.join(", "))
     })
 }
 

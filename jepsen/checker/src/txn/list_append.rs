@@ -15,10 +15,7 @@ use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Report};
 
-const STEP_SYNTAX: StepSyntax = StepSyntax {
-    write: "append",
-    lists: true,
-};
+const STEP_SYNTAX: StepSyntax = StepSyntax { write: "append", lists: true };
 
 /// Checks list-append transactions.
 pub struct ListAppend {
@@ -33,12 +30,7 @@ impl ListAppend {
     /// `closed`, only the history's clients write, so reading an element that was never appended is an
     /// anomaly.
     pub fn new(consistency: &'static str, closed: bool) -> Self {
-        Self {
-            consistency,
-            closed,
-            store: Store::default(),
-            appends: Appends::default(),
-        }
+        Self { consistency, closed, store: Store::default(), appends: Appends::default() }
     }
 
     fn run(
@@ -73,8 +65,7 @@ impl ListAppend {
         self.add_unobserved_edges(&versions, &mut reads, &mut edges);
         let assumption = lattice::assumption(self.consistency);
         let committed = |number: u32| versions.is_committed(&self.store, number);
-        self.store
-            .add_order_edges(&mut edges, assumption, &committed);
+        self.store.add_order_edges(&mut edges, assumption, &committed);
         self.report_garbage(&versions, report);
         budget.check_deadline()?;
         cycles(&edges.into_graph(), assumption, budget)
@@ -127,9 +118,7 @@ impl ListAppend {
 
 impl Checker for ListAppend {
     fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
-        let number = self
-            .store
-            .add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
+        let number = self.store.add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
         let steps = self.store.steps(number);
         for (at, step) in steps.iter().enumerate() {
             let StepAction::Write(element) = step.action else {
@@ -144,10 +133,8 @@ impl Checker for ListAppend {
                 position: NONE,
             };
             if self.appends.insert((step.key, element), append).is_some() {
-                let (key, value) = (
-                    self.store.keys.value(step.key),
-                    self.store.values.value(element),
-                );
+                let (key, value) =
+                    (self.store.keys.value(step.key), self.store.values.value(element));
                 let message =
                     format!("{value} is appended to key {key} twice: elements must be unique");
                 return Err(ModelMismatch::new(operation, message));
@@ -226,8 +213,7 @@ impl TransactionPass<'_> {
     }
 
     fn describe(&self, number: u32) -> String {
-        self.store
-            .describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
+        self.store.describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
     }
 
     /// Reports a lost update if another transaction also read this version and appended to it.
@@ -284,18 +270,14 @@ impl TransactionPass<'_> {
         let writers = self.versions.writers(key);
         let (before, after) = writers.split_at(length as usize);
         if let Some(writer) = before.iter().rev().find(|writer| **writer != NONE) {
-            self.edges
-                .add(*writer, number, EdgeKind::new(Dependency::WriteRead));
+            self.edges.add(*writer, number, EdgeKind::new(Dependency::WriteRead));
         }
         match after.iter().find(|writer| **writer != NONE) {
-            Some(writer) => self
-                .edges
-                .add(number, *writer, EdgeKind::new(Dependency::ReadWrite)),
+            Some(writer) => self.edges.add(number, *writer, EdgeKind::new(Dependency::ReadWrite)),
             None => self.reads.full_readers.entry(key).or_default().push(number),
         }
-        let last = length
-            .checked_sub(1)
-            .map(|at| self.versions.order(self.store, key)[at as usize]);
+        let last =
+            length.checked_sub(1).map(|at| self.versions.order(self.store, key)[at as usize]);
         let append = last.and_then(|element| self.appends.get(&(key, element)));
         let Some(append) = append else {
             return;
@@ -319,36 +301,27 @@ impl TransactionPass<'_> {
 
     fn report_internal(&mut self, number: u32, view: &KeyView, list: &[u32]) {
         let key = self.store.keys.value(view.key);
-        let list: Vec<String> = list
-            .iter()
-            .map(|id| self.store.values.value(*id).to_string())
-            .collect();
+        let list: Vec<String> =
+            list.iter().map(|id| self.store.values.value(*id).to_string()).collect();
         let summary = format!(
             "a transaction's read of key {key}, [{}], contradicts its earlier reads and appends",
             list.join(" ")
         );
         let steps = vec![self.describe(number)];
         self.report.add_finding(
-            Finding::new("internal", summary)
-                .citing(self.store.locations([number]))
-                .steps(steps),
+            Finding::new("internal", summary).citing(self.store.locations([number])).steps(steps),
         );
     }
 
     fn report_incompatible(&mut self, number: u32, key: u32, list: &[u32]) {
-        self.versions
-            .mark_observed(self.store, self.appends, key, list);
+        self.versions.mark_observed(self.store, self.appends, key, list);
         let reader = self.versions.reader(key);
         let longest = self.versions.order(self.store, key).iter();
-        let longest: Vec<String> = longest
-            .map(|id| self.store.values.value(*id).to_string())
-            .collect();
+        let longest: Vec<String> =
+            longest.map(|id| self.store.values.value(*id).to_string()).collect();
         let key = self.store.keys.value(key);
         let summary = format!("two reads of key {key} imply incompatible append orders");
-        let steps = vec![
-            self.describe(number),
-            format!("another read: [{}]", longest.join(" ")),
-        ];
+        let steps = vec![self.describe(number), format!("another read: [{}]", longest.join(" "))];
         self.report.add_finding(
             Finding::new("incompatible-order", summary)
                 .citing(self.store.locations([reader, number]))

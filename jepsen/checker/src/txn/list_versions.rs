@@ -198,12 +198,10 @@ fn duplicate(store: &Store, key: u32, element: u32, reader: u32) -> Finding {
 fn aborted_read(store: &Store, key: u32, element: u32, writer: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
     let summary = format!("a read of key {key} contains {element}, whose transaction failed");
-    Finding::new("G1a", summary)
-        .citing(store.locations([writer, reader]))
-        .steps(vec![
-            format!("failed: {}", describe(store, writer)),
-            format!("reader: {}", describe(store, reader)),
-        ])
+    Finding::new("G1a", summary).citing(store.locations([writer, reader])).steps(vec![
+        format!("failed: {}", describe(store, writer)),
+        format!("reader: {}", describe(store, reader)),
+    ])
 }
 
 fn dirty_update(

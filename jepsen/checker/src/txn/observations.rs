@@ -41,21 +41,16 @@ impl ReadAnomaly {
     pub(super) const fn describe(self) -> [&'static str; 2] {
         match self {
             Self::Aborted => ["G1a", "returned a write of a failed transaction"],
-            Self::Intermediate => [
-                "G1b",
-                "returned an intermediate state of another transaction",
-            ],
+            Self::Intermediate => ["G1b", "returned an intermediate state of another transaction"],
             Self::Future => ["future-read", "returned a value that it writes later"],
             Self::MissedOwnWrite => ["internal", "contradicts its own earlier writes"],
             Self::Garbage => ["garbage-read", "returned a value that was never written"],
-            Self::Disordered => [
-                "incompatible-order",
-                "fits no order of the transactions' appends",
-            ],
-            Self::Fractured => [
-                "fractured-read",
-                "missed a write of a transaction whose effects it saw",
-            ],
+            Self::Disordered => {
+                ["incompatible-order", "fits no order of the transactions' appends"]
+            }
+            Self::Fractured => {
+                ["fractured-read", "missed a write of a transaction whose effects it saw"]
+            }
         }
     }
 }
@@ -130,10 +125,7 @@ impl Observations {
         allows_dirty_reads: bool,
     ) -> Result<Self, BadRead> {
         let transactions = 0..store.rows.len() as u32;
-        let initial = KeyVersions {
-            versions: vec![Version::default()],
-            last_ordered: 0,
-        };
+        let initial = KeyVersions { versions: vec![Version::default()], last_ordered: 0 };
         let mut attribution = Attribution {
             store,
             unwritten,
@@ -173,10 +165,7 @@ impl Observations {
         self.committed[writer as usize] = true;
         let versions = &mut self.keys[key as usize].versions;
         *self.indexes.entry((key, writer)).or_insert_with(|| {
-            versions.push(Version {
-                writer: Some(writer),
-                readers: Vec::new(),
-            });
+            versions.push(Version { writer: Some(writer), readers: Vec::new() });
             versions.len() - 1
         })
     }
@@ -199,14 +188,7 @@ fn index_writes(store: &Store) -> FastMap<(u32, u32), Write> {
             if let Some(write) = previous.and_then(|it| writes.get_mut(&(step.key, it))) {
                 write.next = Some(value);
             }
-            writes.insert(
-                (step.key, value),
-                Write {
-                    transaction,
-                    previous,
-                    next: None,
-                },
-            );
+            writes.insert((step.key, value), Write { transaction, previous, next: None });
         }
     }
     writes
@@ -250,22 +232,14 @@ impl Attribution<'_> {
                 Some(last) if *last == values[0] => continue,
                 Some(_) => Err(ReadAnomaly::MissedOwnWrite),
             };
-            let version = version.map_err(|anomaly| BadRead {
-                anomaly,
-                transaction,
-                key,
-                writer: None,
-            })?;
+            let version =
+                version.map_err(|anomaly| BadRead { anomaly, transaction, key, writer: None })?;
             if !self.allows_dirty_reads {
                 let readers = &mut self.found.keys[key as usize].versions[version].readers;
                 if readers.last() != Some(&transaction) {
                     readers.push(transaction);
                 }
-                self.found.reads.push(Read {
-                    transaction,
-                    key,
-                    version,
-                });
+                self.found.reads.push(Read { transaction, key, version });
             }
         }
         Ok(())
@@ -308,35 +282,25 @@ impl Attribution<'_> {
         list: &[u32],
         own: &[u32],
     ) -> Result<usize, ReadAnomaly> {
-        let acknowledged = self
-            .allows_dirty_reads
-            .then(|| self.acknowledged(key, list))
-            .transpose()?;
+        let acknowledged =
+            self.allows_dirty_reads.then(|| self.acknowledged(key, list)).transpose()?;
         let list = acknowledged.as_deref().unwrap_or(list);
         let known = &self.lists[key as usize].elements;
         let (old, new) = list.split_at(list.len().min(known.len()));
         if !known.starts_with(old) {
             return Err(ReadAnomaly::Disordered);
         }
-        new.iter()
-            .try_for_each(|element| self.extend_list(key, *element))?;
+        new.iter().try_for_each(|element| self.extend_list(key, *element))?;
         let others = list.strip_suffix(own).ok_or(ReadAnomaly::MissedOwnWrite)?;
         let Some(last) = others.last() else {
             return Ok(0);
         };
         let version = self.lists[key as usize].versions[others.len() - 1];
-        if self
-            .found
-            .indexes
-            .get(&(key, reader))
-            .is_some_and(|own| *own <= version)
-        {
+        if self.found.indexes.get(&(key, reader)).is_some_and(|own| *own <= version) {
             return Err(ReadAnomaly::Future);
         }
         if !self.allows_dirty_reads
-            && self
-                .origin(key, *last)?
-                .is_some_and(|write| write.next.is_some())
+            && self.origin(key, *last)?.is_some_and(|write| write.next.is_some())
         {
             return Err(ReadAnomaly::Intermediate);
         }
@@ -360,10 +324,7 @@ impl Attribution<'_> {
     fn extend_list(&mut self, key: u32, element: u32) -> Result<(), ReadAnomaly> {
         let write = self.origin(key, element)?;
         let list = &mut self.lists[key as usize];
-        let expected = list
-            .elements
-            .last()
-            .and_then(|last| self.writes.get(&(key, *last))?.next);
+        let expected = list.elements.last().and_then(|last| self.writes.get(&(key, *last))?.next);
         let is_first = |write: Write| {
             write.previous.is_none() && !self.found.indexes.contains_key(&(key, write.transaction))
         };

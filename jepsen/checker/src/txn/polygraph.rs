@@ -52,10 +52,7 @@ pub(super) struct Polygraph {
 
 impl Polygraph {
     pub(super) fn new(nodes: u32) -> Self {
-        Self {
-            predecessors: vec![Vec::new(); nodes as usize],
-            ..Self::default()
-        }
+        Self { predecessors: vec![Vec::new(); nodes as usize], ..Self::default() }
     }
 
     pub(super) fn add_node(&mut self) -> u32 {
@@ -65,10 +62,7 @@ impl Polygraph {
 
     /// Adds a fixed edge. After [`Polygraph::sort`], it must agree with the order.
     pub(super) fn add(&mut self, from: u32, to: u32) {
-        self.predecessors[to as usize].push(Neighbor {
-            node: from,
-            depth: 0,
-        });
+        self.predecessors[to as usize].push(Neighbor { node: from, depth: 0 });
     }
 
     /// Computes a topological order close to that of the node IDs. Returns false if there is a cycle.
@@ -107,9 +101,7 @@ impl Polygraph {
     /// Whether all edges agree with the current order.
     pub(super) fn satisfies(&mut self, edges: &[Edge]) -> bool {
         self.visits += edges.len();
-        edges
-            .iter()
-            .all(|edge| self.position(edge.from) < self.position(edge.to))
+        edges.iter().all(|edge| self.position(edge.from) < self.position(edge.to))
     }
 
     /// Fails if the search has taken too long.
@@ -169,10 +161,7 @@ impl Polygraph {
             }
         }
         let depth = self.decisions.len() as u32;
-        self.predecessors[edge.to as usize].push(Neighbor {
-            node: edge.from,
-            depth,
-        });
+        self.predecessors[edge.to as usize].push(Neighbor { node: edge.from, depth });
         if let Some(decision) = self.decisions.last_mut() {
             decision.added.push(edge);
         }

@@ -19,10 +19,7 @@ use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Report};
 use crate::value::Value;
 
-const STEP_SYNTAX: StepSyntax = StepSyntax {
-    write: "w",
-    lists: false,
-};
+const STEP_SYNTAX: StepSyntax = StepSyntax { write: "w", lists: false };
 
 /// Marks a version that has no writer.
 const NONE: u32 = u32::MAX;
@@ -84,8 +81,7 @@ impl RwRegister {
     }
 
     fn describe(&self, number: u32) -> String {
-        self.store
-            .describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
+        self.store.describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
     }
 
     fn run(
@@ -108,8 +104,7 @@ impl RwRegister {
         self.report_cyclic_versions(&order, assumption, report);
         let mut edges = Edges::new(self.store.rows.len() as u32);
         self.edges(&order, &committed, &mut edges);
-        self.store
-            .add_order_edges(&mut edges, assumption, &|number| committed[number as usize]);
+        self.store.add_order_edges(&mut edges, assumption, &|number| committed[number as usize]);
         budget.check_deadline()?;
         cycles(&edges.into_graph(), assumption, budget)
     }
@@ -138,9 +133,7 @@ impl RwRegister {
         let steps = self.store.steps(number).to_vec();
         let begin = accesses.len();
         for step in steps {
-            let at = accesses[begin..]
-                .iter()
-                .position(|access| access.key == step.key);
+            let at = accesses[begin..].iter().position(|access| access.key == step.key);
             let at = at.map_or_else(
                 || {
                     accesses.push(KeyAccess::new(&self.store, number, step.key));
@@ -181,13 +174,7 @@ impl RwRegister {
     /// Records and checks an external read: one that precedes the transaction's own writes of the key.
     fn external_read(&mut self, number: u32, version: u32, garbage: &mut u64, report: &mut Report) {
         self.versions[version as usize].readers.push(number);
-        let Version {
-            key,
-            value,
-            writer,
-            last,
-            ..
-        } = self.versions[version as usize];
+        let Version { key, value, writer, last, .. } = self.versions[version as usize];
         if writer == NONE {
             *garbage += u64::from(!self.is_nil(version));
             return;
@@ -282,23 +269,14 @@ impl RwRegister {
     ) {
         let mut edges = Edges::new(self.versions.len() as u32);
         for (before, after, assumption) in order {
-            edges.add(
-                *before,
-                *after,
-                EdgeKind::assuming(Dependency::WriteWrite, *assumption),
-            );
+            edges.add(*before, *after, EdgeKind::assuming(Dependency::WriteWrite, *assumption));
         }
         let graph = edges.into_graph();
         for assumption in Assumption::ALL.into_iter().filter(|at| *at <= assumption) {
-            let allowed = EdgeFilter {
-                dependency: Dependency::WriteWrite,
-                assumption,
-            };
+            let allowed = EdgeFilter { dependency: Dependency::WriteWrite, assumption };
             for component in components(&graph, allowed, None) {
                 let key = self.versions[component[0] as usize].key;
-                let values = component
-                    .iter()
-                    .map(|version| self.versions[*version as usize].value);
+                let values = component.iter().map(|version| self.versions[*version as usize].value);
                 let values = values.map(|value| self.store.values.value(value).to_string());
                 let values = values.collect::<Vec<_>>().join(", ");
                 let suffix = match assumption {
@@ -317,24 +295,14 @@ impl RwRegister {
     }
 
     fn edges(&self, order: &[(u32, u32, Assumption)], committed: &[bool], edges: &mut Edges) {
-        for version in self
-            .versions
-            .iter()
-            .filter(|version| version.writer != NONE)
-        {
+        for version in self.versions.iter().filter(|version| version.writer != NONE) {
             for reader in &version.readers {
-                edges.add(
-                    version.writer,
-                    *reader,
-                    EdgeKind::new(Dependency::WriteRead),
-                );
+                edges.add(version.writer, *reader, EdgeKind::new(Dependency::WriteRead));
             }
         }
         for (before, after, assumption) in order {
-            let (before, after) = (
-                &self.versions[*before as usize],
-                &self.versions[*after as usize],
-            );
+            let (before, after) =
+                (&self.versions[*before as usize], &self.versions[*after as usize]);
             if !committed[after.writer as usize] {
                 continue;
             }
@@ -363,11 +331,7 @@ impl RwRegister {
             };
             if self.is_nil(number as u32) {
                 writers.sort_unstable();
-                edges.add_all(
-                    &version.readers,
-                    writers,
-                    EdgeKind::new(Dependency::ReadWrite),
-                );
+                edges.add_all(&version.readers, writers, EdgeKind::new(Dependency::ReadWrite));
             }
         }
     }
@@ -375,9 +339,7 @@ impl RwRegister {
 
 impl Checker for RwRegister {
     fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
-        let number = self
-            .store
-            .add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
+        let number = self.store.add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
         let steps = self.store.steps(number).to_vec();
         for (at, step) in steps.iter().enumerate() {
             let StepAction::Write(value) = step.action else {
@@ -392,10 +354,8 @@ impl Checker for RwRegister {
             let version = self.version(step.key, value);
             let version = &mut self.versions[version as usize];
             if version.writer != NONE {
-                let (key, value) = (
-                    self.store.keys.value(step.key),
-                    self.store.values.value(value),
-                );
+                let (key, value) =
+                    (self.store.keys.value(step.key), self.store.values.value(value));
                 let message =
                     format!("{value} is written to key {key} twice: values must be unique");
                 return Err(ModelMismatch::new(operation, message));

@@ -51,10 +51,8 @@ pub(super) fn order_by_access(
     assumption: Assumption,
     order: &mut Vec<(u32, u32, Assumption)>,
 ) {
-    let mut sorted: Vec<&KeyAccess> = accesses
-        .iter()
-        .filter(|access| access.initial_version().is_some())
-        .collect();
+    let mut sorted: Vec<&KeyAccess> =
+        accesses.iter().filter(|access| access.initial_version().is_some()).collect();
     sorted.sort_unstable_by_key(|access| (access.key, access.invoked));
     for group in sorted.chunk_by(|one, other| one.key == other.key) {
         if assumption >= Assumption::Session {

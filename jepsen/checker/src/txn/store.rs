@@ -61,11 +61,8 @@ fn check_completion(operation: &Operation, parts: &[Value]) -> Result<(), ModelM
     if operation.outcome != Outcome::Ok {
         return Ok(());
     }
-    let is_step_read = |part: &Value| {
-        part.as_list()
-            .and_then(<[Value]>::first)
-            .is_some_and(is_read)
-    };
+    let is_step_read =
+        |part: &Value| part.as_list().and_then(<[Value]>::first).is_some_and(is_read);
     if operation.output.is_nil() && parts.iter().any(is_step_read) {
         let message = "the completion has no value, so the read results are unknown";
         return Err(ModelMismatch::new(operation, message));
@@ -121,10 +118,7 @@ impl Store {
             self.steps.push(step);
         }
         let next = self.processes.len() as u32;
-        let process = *self
-            .processes
-            .entry(operation.process.clone())
-            .or_insert(next);
+        let process = *self.processes.entry(operation.process.clone()).or_insert(next);
         self.rows.push(Row {
             outcome: operation.outcome,
             process,
@@ -167,11 +161,7 @@ impl Store {
 
     fn read(&mut self, key: u32, value: &Value, lists: bool) -> Option<StepAction> {
         if lists {
-            let list = if value.is_nil() {
-                &[]
-            } else {
-                value.as_list()?
-            };
+            let list = if value.is_nil() { &[] } else { value.as_list()? };
             return Some(self.read_list(key, list));
         }
         let begin = self.read_values.len() as u32;
@@ -196,8 +186,7 @@ impl Store {
             return StepAction::Read(begin, common as u32);
         }
         let fresh = self.read_values.len() as u32;
-        self.read_values
-            .extend_from_within(begin as usize..begin as usize + common);
+        self.read_values.extend_from_within(begin as usize..begin as usize + common);
         for value in &list[common..] {
             let id = self.values.id(value);
             self.read_values.push(id);
@@ -212,9 +201,7 @@ impl Store {
     /// The steps of a transaction.
     pub(super) fn steps(&self, number: u32) -> &[Step] {
         let number = number as usize;
-        let begin = number
-            .checked_sub(1)
-            .map_or(0, |before| self.rows[before].steps);
+        let begin = number.checked_sub(1).map_or(0, |before| self.rows[before].steps);
         &self.steps[begin as usize..self.rows[number].steps as usize]
     }
 
@@ -304,9 +291,8 @@ impl Store {
                 StepAction::Read(UNREAD, _) => format!("r {key} ?"),
                 StepAction::Read(begin, length) => {
                     let list = self.list(begin, length).iter();
-                    let mut shown: Vec<String> = list
-                        .map(|value| self.values.value(*value).to_string())
-                        .collect();
+                    let mut shown: Vec<String> =
+                        list.map(|value| self.values.value(*value).to_string()).collect();
                     if shown.len() > ELEMENTS_SHOWN_MAX {
                         let omitted = shown.len() - ELEMENTS_SHOWN_MAX;
                         shown.splice(..omitted, [format!("…{omitted} more")]);

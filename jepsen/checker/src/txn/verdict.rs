@@ -40,11 +40,7 @@ impl Claim<'_> {
             report.add_finding(finding(name, cycle, self.store, self.syntax));
         }
         report.ruled_out = lattice::ruled_out(report.counts.iter().map(|(name, _)| name.as_str()));
-        if report
-            .ruled_out
-            .iter()
-            .any(|model| lattice::implies(consistency, model))
-        {
+        if report.ruled_out.iter().any(|model| lattice::implies(consistency, model)) {
             report.verdict = Verdict::Invalid;
         }
         if let Err(limit) = cycles {
@@ -53,24 +49,18 @@ impl Claim<'_> {
         if report.verdict != Verdict::Valid {
             return report;
         }
-        let unwritten = if self.closed {
-            Unwritten::Forbidden
-        } else {
-            Unwritten::Preloaded
-        };
+        let unwritten = if self.closed { Unwritten::Forbidden } else { Unwritten::Preloaded };
         match self.find_witness(unwritten, budget) {
             Ok(()) if report.ruled_out.is_empty() => {}
-            Ok(()) => report.remarks.push(format!(
-                "none of the anomalies found rules out {consistency}"
-            )),
+            Ok(()) => {
+                report.remarks.push(format!("none of the anomalies found rules out {consistency}"))
+            }
             Err(NoWitness::Undecided(reason)) => return report.inconclusive(&reason),
             Err(NoWitness::BadRead(read)) => report.invalid(self.bad_read(&read)),
             Err(NoWitness::Impossible) => report.invalid(self.no_order()),
         }
         if report.verdict == Verdict::Invalid {
-            report
-                .ruled_out
-                .retain(|model| !lattice::implies(model, consistency));
+            report.ruled_out.retain(|model| !lattice::implies(model, consistency));
             report.ruled_out.push(consistency);
         }
         report
@@ -96,20 +86,11 @@ impl Claim<'_> {
         let (store, syntax) = (self.store, self.syntax);
         let [anomaly, problem] = read.anomaly.describe();
         let key = store.keys.value(read.key);
-        let writer = read
-            .writer
-            .filter(|writer| (*writer as usize) < store.rows.len());
+        let writer = read.writer.filter(|writer| (*writer as usize) < store.rows.len());
         let cited = writer.into_iter().chain([read.transaction]);
-        Finding::new(
-            anomaly,
-            format!("a transaction's read of key {key} {problem}"),
-        )
-        .citing(cited.clone().flat_map(|it| store.locations([it])))
-        .steps(
-            cited
-                .map(|it| store.describe(it, syntax.write, syntax.lists))
-                .collect(),
-        )
+        Finding::new(anomaly, format!("a transaction's read of key {key} {problem}"))
+            .citing(cited.clone().flat_map(|it| store.locations([it])))
+            .steps(cited.map(|it| store.describe(it, syntax.write, syntax.lists)).collect())
     }
 
     fn no_order(&self) -> Finding {
@@ -151,15 +132,9 @@ fn finding(name: &str, cycle: &Cycle, store: &Store, syntax: &StepSyntax) -> Fin
     }
     let nodes = steps[..count].iter().cloned();
     let picture = Picture::Cycle(nodes.zip(steps[count..].iter().cloned()).collect());
-    let mut cited: Vec<_> = cycle
-        .iter()
-        .flat_map(|(node, _)| store.locations([*node]))
-        .collect();
+    let mut cited: Vec<_> = cycle.iter().flat_map(|(node, _)| store.locations([*node])).collect();
     cited.sort_by_key(|location| location.lines());
-    Finding::new(name, summary)
-        .citing(cited)
-        .steps(steps)
-        .picture(picture)
+    Finding::new(name, summary).citing(cited).steps(steps).picture(picture)
 }
 
 /// Explains why one transaction precedes another.

@@ -24,9 +24,7 @@ pub(super) enum NoWitness {
 
 impl From<LimitExceeded> for NoWitness {
     fn from(limit: LimitExceeded) -> Self {
-        Self::Undecided(format!(
-            "the search for an order of the writes was incomplete: {limit}"
-        ))
+        Self::Undecided(format!("the search for an order of the writes was incomplete: {limit}"))
     }
 }
 
@@ -58,10 +56,7 @@ pub(super) fn find(
     budget: &mut Budget<'_>,
 ) -> Result<(), NoWitness> {
     let has_choices = lattice::implies(model, "cursor-stability")
-        && observations
-            .keys
-            .iter()
-            .any(|key| key.versions.len() > key.last_ordered + 2);
+        && observations.keys.iter().any(|key| key.versions.len() > key.last_ordered + 2);
     let mut attempt = |guess| find_with(store, observations, model, guess, budget);
     if has_choices
         && lattice::assumption(model) != Assumption::Realtime
@@ -91,19 +86,10 @@ fn find_with(
     } else {
         FreshReads::None
     };
-    let mut search = Search {
-        observations,
-        fresh_reads,
-        graph: Polygraph::default(),
-    };
+    let mut search = Search { observations, fresh_reads, graph: Polygraph::default() };
     search.add_transactions();
     let is_committed = |it: u32| observations.committed[it as usize];
-    search.add_order(
-        store,
-        lattice::assumption(model),
-        &is_committed,
-        Search::snapshot,
-    );
+    search.add_order(store, lattice::assumption(model), &is_committed, Search::snapshot);
     match guess {
         None => {}
         Some(Guess::RealTime) => {
@@ -127,10 +113,7 @@ fn find_with(
         return Err(NoWitness::Impossible);
     }
     if implies("monotonic-atomic-view") && !implies("snapshot-isolation") {
-        for reads in observations
-            .reads
-            .chunk_by(|one, next| one.transaction == next.transaction)
-        {
+        for reads in observations.reads.chunk_by(|one, next| one.transaction == next.transaction) {
             search.graph.check_limits(budget)?;
             search.require_atomic_view(reads, implies("read-atomic"))?;
         }
@@ -165,8 +148,7 @@ impl Search<'_> {
         self.graph = Polygraph::new(self.snapshot(count));
         if self.fresh_reads == FreshReads::AtSnapshot {
             for transaction in 0..count {
-                self.graph
-                    .add(self.snapshot(transaction), self.commit(transaction));
+                self.graph.add(self.snapshot(transaction), self.commit(transaction));
             }
         }
     }
@@ -183,9 +165,7 @@ impl Search<'_> {
         let mut edges = Edges::new(count);
         store.add_order_edges(&mut edges, assumption, is_included);
         let order = edges.into_graph();
-        let joints: Vec<u32> = (count..order.nodes())
-            .map(|_| self.graph.add_node())
-            .collect();
+        let joints: Vec<u32> = (count..order.nodes()).map(|_| self.graph.add_node()).collect();
         let joint = |node: u32| Some(joints[node.checked_sub(count)? as usize]);
         for node in 0..order.nodes() {
             for &(next, _) in order.edges_from(node) {
@@ -204,31 +184,22 @@ impl Search<'_> {
 
     /// The readers of a version that must precede the next version.
     fn fresh_readers(&self, key: u32, version: &Version) -> impl Iterator<Item = u32> {
-        version
-            .readers
-            .iter()
-            .copied()
-            .filter(move |reader| match self.fresh_reads {
-                FreshReads::None => false,
-                FreshReads::OfWrittenKeys => self.writes(*reader, key),
-                FreshReads::AtSnapshot | FreshReads::AtCommit => true,
-            })
+        version.readers.iter().copied().filter(move |reader| match self.fresh_reads {
+            FreshReads::None => false,
+            FreshReads::OfWrittenKeys => self.writes(*reader, key),
+            FreshReads::AtSnapshot | FreshReads::AtCommit => true,
+        })
     }
 
     /// The edges that follow if `earlier` precedes `later`.
     fn precedence(&self, key: u32, earlier: &Version, later: &Version) -> Vec<Edge> {
         let next = later.writer.expect("nothing precedes the initial state");
-        let overwrite = earlier.writer.map(|writer| Edge {
-            from: self.commit(writer),
-            to: self.snapshot(next),
-        });
-        let readers = self
-            .fresh_readers(key, earlier)
-            .filter(|reader| *reader != next);
-        let missed = readers.map(|reader| Edge {
-            from: self.snapshot(reader),
-            to: self.commit(next),
-        });
+        let overwrite = earlier
+            .writer
+            .map(|writer| Edge { from: self.commit(writer), to: self.snapshot(next) });
+        let readers = self.fresh_readers(key, earlier).filter(|reader| *reader != next);
+        let missed =
+            readers.map(|reader| Edge { from: self.snapshot(reader), to: self.commit(next) });
         overwrite.into_iter().chain(missed).collect()
     }
 
@@ -263,14 +234,10 @@ impl Search<'_> {
         // The last ordered version precedes all others. A joint keeps the number of edges linear. Readers that
         // write the key cannot use it, but two of those already form a cycle.
         let last = &ordered[known.last_ordered];
-        let (mut updaters, readers): (Vec<u32>, Vec<u32>) = self
-            .fresh_readers(key, last)
-            .partition(|it| self.writes(*it, key));
+        let (mut updaters, readers): (Vec<u32>, Vec<u32>) =
+            self.fresh_readers(key, last).partition(|it| self.writes(*it, key));
         updaters.truncate(2);
-        let last = Version {
-            writer: last.writer,
-            readers: updaters,
-        };
+        let last = Version { writer: last.writer, readers: updaters };
         let joint = self.graph.add_node();
         for reader in readers {
             self.graph.add(self.snapshot(reader), joint);
@@ -290,20 +257,11 @@ impl Search<'_> {
         let writers_of = |read: &Read| {
             let key = &keys[read.key as usize];
             // A list also shows the writers of all earlier versions.
-            let first = if read.version <= key.last_ordered {
-                0
-            } else {
-                read.version
-            };
-            key.versions[first..=read.version]
-                .iter()
-                .filter_map(|version| version.writer)
+            let first = if read.version <= key.last_ordered { 0 } else { read.version };
+            key.versions[first..=read.version].iter().filter_map(|version| version.writer)
         };
-        let mut observed: BTreeSet<u32> = reads
-            .iter()
-            .filter(|_| in_any_read)
-            .flat_map(writers_of)
-            .collect();
+        let mut observed: BTreeSet<u32> =
+            reads.iter().filter(|_| in_any_read).flat_map(writers_of).collect();
         for read in reads {
             let key = &keys[read.key as usize];
             for &writer in &observed {
@@ -312,10 +270,7 @@ impl Search<'_> {
                 };
                 let is_included = match key.versions[read.version].writer {
                     Some(returned) if read.version > key.last_ordered && returned != writer => {
-                        let edge = Edge {
-                            from: self.commit(writer),
-                            to: self.snapshot(returned),
-                        };
+                        let edge = Edge { from: self.commit(writer), to: self.snapshot(returned) };
                         self.graph.insert(edge).is_ok()
                     }
                     _ => index <= read.version,
@@ -337,9 +292,7 @@ impl Search<'_> {
     fn in_current_order<'v>(&self, versions: &'v [Version]) -> Vec<&'v Version> {
         let mut sorted = Vec::from_iter(versions);
         sorted.sort_by_key(|version| {
-            version
-                .writer
-                .map(|writer| self.graph.position(self.commit(writer)))
+            version.writer.map(|writer| self.graph.position(self.commit(writer)))
         });
         sorted
     }
@@ -350,9 +303,8 @@ impl Search<'_> {
         loop {
             let mut violated = Vec::new();
             for (key, known) in (0..).zip(&observations.keys) {
-                for pair in self
-                    .in_current_order(&known.versions[known.last_ordered + 1..])
-                    .windows(2)
+                for pair in
+                    self.in_current_order(&known.versions[known.last_ordered + 1..]).windows(2)
                 {
                     let forward = self.precedence(key, pair[0], pair[1]);
                     if !self.graph.satisfies(&forward) {
@@ -388,20 +340,13 @@ impl Search<'_> {
             for pair in self.in_current_order(&known.versions).windows(2) {
                 self.add_precedence(key, pair[0], pair[1]);
                 missed.extend(
-                    pair[0]
-                        .readers
-                        .iter()
-                        .filter_map(|reader| Some((pair[1].writer?, *reader))),
+                    pair[0].readers.iter().filter_map(|reader| Some((pair[1].writer?, *reader))),
                 );
             }
         }
         for (writer, reader) in missed {
             self.graph.check_limits(budget)?;
-            if writer != reader
-                && self
-                    .graph
-                    .has_path(self.commit(writer), self.snapshot(reader))
-            {
+            if writer != reader && self.graph.has_path(self.commit(writer), self.snapshot(reader)) {
                 return Ok(true);
             }
         }

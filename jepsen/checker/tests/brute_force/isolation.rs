@@ -30,48 +30,20 @@ pub enum Order {
 pub const MODELS: [(&str, Isolation, Order); 17] = [
     ("read-uncommitted", Isolation::Uncommitted, Order::Any),
     ("read-committed", Isolation::Committed, Order::Any),
-    (
-        "monotonic-atomic-view",
-        Isolation::MonotonicView,
-        Order::Any,
-    ),
+    ("monotonic-atomic-view", Isolation::MonotonicView, Order::Any),
     ("read-atomic", Isolation::Atomic, Order::Any),
     ("cursor-stability", Isolation::Cursor, Order::Any),
     ("consistent-view", Isolation::ConsistentView, Order::Any),
     ("snapshot-isolation", Isolation::Snapshot, Order::Any),
     ("repeatable-read", Isolation::Serial, Order::Any),
     ("serializable", Isolation::Serial, Order::Any),
-    (
-        "strong-session-read-uncommitted",
-        Isolation::Uncommitted,
-        Order::Session,
-    ),
-    (
-        "strong-session-read-committed",
-        Isolation::Committed,
-        Order::Session,
-    ),
-    (
-        "strong-session-snapshot-isolation",
-        Isolation::Snapshot,
-        Order::Session,
-    ),
-    (
-        "strong-session-serializable",
-        Isolation::Serial,
-        Order::Session,
-    ),
-    (
-        "strong-read-uncommitted",
-        Isolation::Uncommitted,
-        Order::Time,
-    ),
+    ("strong-session-read-uncommitted", Isolation::Uncommitted, Order::Session),
+    ("strong-session-read-committed", Isolation::Committed, Order::Session),
+    ("strong-session-snapshot-isolation", Isolation::Snapshot, Order::Session),
+    ("strong-session-serializable", Isolation::Serial, Order::Session),
+    ("strong-read-uncommitted", Isolation::Uncommitted, Order::Time),
     ("strong-read-committed", Isolation::Committed, Order::Time),
-    (
-        "strong-snapshot-isolation",
-        Isolation::Snapshot,
-        Order::Time,
-    ),
+    ("strong-snapshot-isolation", Isolation::Snapshot, Order::Time),
     ("strict-serializable", Isolation::Serial, Order::Time),
 ];
 
@@ -109,9 +81,7 @@ impl Definition<'_> {
         let required = || open().filter(|it| self.slots[*it].outcome == Outcome::Ok);
         if required().next().is_none() {
             return self.isolation != Isolation::Uncommitted
-                || done
-                    .iter()
-                    .all(|it| self.has_possible_dirty_reads(done, *it));
+                || done.iter().all(|it| self.has_possible_dirty_reads(done, *it));
         }
         open().any(|next| {
             !required().any(|other| self.precedes(other, next))
@@ -130,37 +100,25 @@ impl Definition<'_> {
     }
 
     fn visible<'v>(&self, values: &'v [i64]) -> &'v [i64] {
-        if self.lists {
-            values
-        } else {
-            &values[values.len().saturating_sub(1)..]
-        }
+        if self.lists { values } else { &values[values.len().saturating_sub(1)..] }
     }
 
     fn reads(&self, transaction: usize) -> Vec<Read<'_>> {
         let steps = &self.transactions[transaction];
-        let reads = steps
-            .iter()
-            .enumerate()
-            .filter_map(|(index, step)| match step {
-                Step::Read(key, seen) if self.slots[transaction].outcome == Outcome::Ok => {
-                    Some(Read {
-                        key: *key,
-                        seen: self.visible(seen),
-                        own: written(&steps[..index], *key),
-                    })
-                }
-                _ => None,
-            });
+        let reads = steps.iter().enumerate().filter_map(|(index, step)| match step {
+            Step::Read(key, seen) if self.slots[transaction].outcome == Outcome::Ok => Some(Read {
+                key: *key,
+                seen: self.visible(seen),
+                own: written(&steps[..index], *key),
+            }),
+            _ => None,
+        });
         reads.collect()
     }
 
     /// All values that these transactions write to a key.
     fn state(&self, commits: &[usize], key: u64) -> Vec<i64> {
-        commits
-            .iter()
-            .flat_map(|it| written(&self.transactions[*it], key))
-            .collect()
+        commits.iter().flat_map(|it| written(&self.transactions[*it], key)).collect()
     }
 
     fn writes(&self, transaction: usize, key: u64) -> bool {
@@ -175,9 +133,7 @@ impl Definition<'_> {
 
     fn observes(&self, reads: &[Read<'_>], writer: usize) -> bool {
         reads.iter().any(|read| {
-            self.state(&[writer], read.key)
-                .iter()
-                .any(|value| read.seen.contains(value))
+            self.state(&[writer], read.key).iter().any(|value| read.seen.contains(value))
         })
     }
 
@@ -230,12 +186,7 @@ impl Definition<'_> {
     fn has_possible_dirty_reads(&self, done: &[usize], reader: usize) -> bool {
         self.reads(reader).iter().all(|read| {
             let last = self.state(done, read.key);
-            let kept: Vec<i64> = read
-                .seen
-                .iter()
-                .copied()
-                .filter(|it| last.contains(it))
-                .collect();
+            let kept: Vec<i64> = read.seen.iter().copied().filter(|it| last.contains(it)).collect();
             let future = &self.state(&[reader], read.key)[read.own.len()..];
             kept.ends_with(self.visible(&read.own))
                 && !future.iter().any(|it| kept.contains(it))

@@ -47,10 +47,7 @@ fn draw_call(rng: &mut SeededRng, slot: &Slot, health: Health, is_write: bool) -
         });
         return Call { failure, ..call };
     }
-    let bounded = Bounded {
-        bound_ms: 50,
-        staleness_ms: rng.below(50),
-    };
+    let bounded = Bounded { bound_ms: 50, staleness_ms: rng.below(50) };
     let levels = [Linearizable, Linearizable, Quorum, All, One, Stale, bounded];
     let node = rng.below(3);
     let level = if health == Health::Isolated(node) {
@@ -64,12 +61,8 @@ fn draw_call(rng: &mut SeededRng, slot: &Slot, health: Health, is_write: bool) -
         node,
         period: Period { number: 0, health },
         session: rng.percent(30).then_some(1),
-        fallback: if falls_back {
-            ["leader", "primaries"][rng.below(2) as usize]
-        } else {
-            ""
-        }
-        .to_owned(),
+        fallback: if falls_back { ["leader", "primaries"][rng.below(2) as usize] } else { "" }
+            .to_owned(),
         revision: if is_write && level == Linearizable {
             slot.effect * 100 + slot.invoked + 1
         } else {
@@ -84,11 +77,8 @@ fn draw(rng: &mut SeededRng) -> History {
     let count = 4 + rng.below(4) as usize;
     let mut slots = schedule(rng, count);
     slots.sort_by_key(|slot| slot.effect);
-    let health = [
-        Health::Healthy,
-        Health::Faulty,
-        Health::Isolated(ISOLATED_NODE),
-    ][rng.below(3) as usize];
+    let health =
+        [Health::Healthy, Health::Faulty, Health::Isolated(ISOLATED_NODE)][rng.below(3) as usize];
     let (mut writes, mut reads) = (Vec::<Call>::new(), Vec::new());
     for slot in &slots {
         let (key, next) = ("k".to_owned(), writes.len() as i64);
@@ -96,33 +86,20 @@ fn draw(rng: &mut SeededRng) -> History {
         let mut call = draw_call(rng, slot, health, is_write);
         if is_write {
             let replaces = if call.level != Some(Linearizable) && rng.percent(25) {
-                let earlier = writes
-                    .iter()
-                    .filter(|it| precedes(it, &call) && rng.percent(60));
+                let earlier = writes.iter().filter(|it| precedes(it, &call) && rng.percent(60));
                 Replaces::Context(earlier.filter_map(|it| it.writes[0].value).collect())
             } else {
                 Replaces::All
             };
             let value = rng.percent(80).then_some(next);
-            call.writes.push(Write {
-                key,
-                value,
-                replaces,
-            });
+            call.writes.push(Write { key, value, replaces });
             writes.push(call);
         } else if call.failure.is_none() {
-            let mut values: Vec<i64> = writes
-                .iter()
-                .rev()
-                .filter_map(|it| it.writes[0].value)
-                .collect();
+            let mut values: Vec<i64> =
+                writes.iter().rev().filter_map(|it| it.writes[0].value).collect();
             values.retain(|value| (value + 1 == next) != rng.percent(20));
             values.extend(rng.percent(5).then_some(next));
-            call.reads.push(Read {
-                key,
-                values,
-                has_more: false,
-            });
+            call.reads.push(Read { key, values, has_more: false });
             reads.push(call);
         }
     }
@@ -166,10 +143,7 @@ fn is_logged_before(first: &Call, then: &Call) -> bool {
 
 impl History {
     fn writes_where(&self, condition: impl Fn(usize) -> bool) -> Set {
-        (0..self.writes.len())
-            .filter(|it| condition(*it))
-            .map(|it| 1_usize << it)
-            .sum()
+        (0..self.writes.len()).filter(|it| condition(*it)).map(|it| 1_usize << it).sum()
     }
 
     /// Every set of writes from `min` to `max`.
@@ -184,18 +158,13 @@ impl History {
     }
 
     fn may_apply(&self, write: usize) -> bool {
-        self.writes[write]
-            .failure
-            .as_ref()
-            .is_none_or(|it| it.may_apply)
+        self.writes[write].failure.as_ref().is_none_or(|it| it.may_apply)
     }
 
     /// A write, and the reads that returned it.
     fn witnesses(&self, write: usize) -> impl Iterator<Item = &Call> {
-        let readers = self
-            .reads
-            .iter()
-            .filter(move |it| it.reads[0].values.contains(&(write as i64)));
+        let readers =
+            self.reads.iter().filter(move |it| it.reads[0].values.contains(&(write as i64)));
         readers.chain([&self.writes[write]])
     }
 
@@ -233,9 +202,9 @@ impl History {
             let mut choices = self.replacements(replaced.len()).into_iter();
             return choices.any(|set| self.has_execution(&[replaced, &[set]].concat()));
         }
-        let cyclic = replaced.iter().fold(Set::MAX, |rest, _| {
-            self.writes_where(|it| replaced[it] & rest != 0)
-        });
+        let cyclic = replaced
+            .iter()
+            .fold(Set::MAX, |rest, _| self.writes_where(|it| replaced[it] & rest != 0));
         cyclic == 0 && self.explains_reads(replaced, &[])
     }
 
@@ -245,11 +214,7 @@ impl History {
             return true;
         };
         let returned: Set = read.reads[0].values.iter().map(|it| 1_usize << *it).sum();
-        let earlier = self
-            .reads
-            .iter()
-            .zip(seen)
-            .filter(|(it, _)| continues(it, read));
+        let earlier = self.reads.iter().zip(seen).filter(|(it, _)| continues(it, read));
         let required = earlier.fold(self.must_see(read), |set, (_, seen)| set | seen);
         let begun = self.writes_where(|it| self.may_apply(it) && !precedes(read, &self.writes[it]));
         self.sets(required, begun).into_iter().any(|set| {
@@ -275,11 +240,7 @@ impl History {
     fn json_lines(&self) -> String {
         let mut events = Vec::new();
         for (process, call) in self.writes.iter().chain(&self.reads).enumerate() {
-            let f = if call.writes.is_empty() {
-                "read"
-            } else {
-                "put"
-            };
+            let f = if call.writes.is_empty() { "read" } else { "put" };
             let end = match &call.failure {
                 None => "ok",
                 Some(failure) if failure.may_apply => "info",
@@ -304,12 +265,7 @@ fn agree(histories: u64) {
             .expect("the draws never end");
         let text = history.json_lines();
         let stream = operations(text.as_bytes(), Path::new("history.jsonl"));
-        let report = check(
-            stream,
-            Model::Levels,
-            &Options::default(),
-            &mut Budget::unbounded(),
-        );
+        let report = check(stream, Model::Levels, &Options::default(), &mut Budget::unbounded());
         agreement.record(seed, &report.expect(&text), history.is_valid(), || {
             let calls = history.writes.iter().chain(&history.reads);
             Vec::from_iter(calls.map(ToString::to_string)).join("\n")

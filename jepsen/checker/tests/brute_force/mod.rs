@@ -32,10 +32,7 @@ struct Agreement {
 
 impl Agreement {
     fn new(model: &str, consistency: &str) -> Self {
-        Self {
-            name: format!("{model} {consistency}"),
-            ..Self::default()
-        }
+        Self { name: format!("{model} {consistency}"), ..Self::default() }
     }
 
     fn record(&mut self, seed: u64, report: &Report, is_valid: bool, history: impl Fn() -> String) {
@@ -55,14 +52,7 @@ impl Agreement {
     #[allow(clippy::print_stdout)]
     fn assert_all(all: &[Self]) {
         let mut problems = Vec::new();
-        for Self {
-            name,
-            valid,
-            invalid,
-            unknown,
-            disagreements,
-        } in all
-        {
+        for Self { name, valid, invalid, unknown, disagreements } in all {
             let counts = format!("{name}: {valid} valid, {invalid} invalid, {unknown} unknown");
             println!("{counts}");
             let total = valid + invalid + unknown;

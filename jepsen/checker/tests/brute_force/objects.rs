@@ -45,9 +45,7 @@ type Case = (Vec<Json>, bool);
 fn draw(rng: &mut SeededRng) -> Vec<Call> {
     let count = 4 + rng.below(4) as usize;
     let slots = schedule(rng, count);
-    let writes: Ids = (0..count - 1)
-        .filter(|id| *id == 0 || rng.percent(50))
-        .collect();
+    let writes: Ids = (0..count - 1).filter(|id| *id == 0 || rng.percent(50)).collect();
     let call = |(id, slot): (usize, &Slot)| {
         let is_applied =
             |it: usize| slots[it].outcome != Outcome::Fail && slots[it].effect < slot.effect;
@@ -56,11 +54,7 @@ fn draw(rng: &mut SeededRng) -> Vec<Call> {
             slot: slot.clone(),
             is_read: !writes.contains(&id),
             number: rng.below(3) as i64,
-            seen: writes
-                .iter()
-                .copied()
-                .filter(|it| is_applied(*it) != rng.percent(15))
-                .collect(),
+            seen: writes.iter().copied().filter(|it| is_applied(*it) != rng.percent(15)).collect(),
             context: writes
                 .range(..id)
                 .copied()
@@ -76,9 +70,7 @@ fn reads(calls: &[Call]) -> impl Iterator<Item = &Call> {
 }
 
 fn writes(calls: &[Call]) -> impl Iterator<Item = &Call> {
-    calls
-        .iter()
-        .filter(|call| !call.is_read && call.slot.outcome != Outcome::Fail)
+    calls.iter().filter(|call| !call.is_read && call.slot.outcome != Outcome::Fail)
 }
 
 fn render(
@@ -86,24 +78,13 @@ fn render(
     read: impl Fn(&Call) -> Json,
     write: impl Fn(&Call) -> Json,
 ) -> Vec<Json> {
-    calls
-        .iter()
-        .map(|call| {
-            if call.is_read {
-                read(call)
-            } else {
-                write(call)
-            }
-        })
-        .collect()
+    calls.iter().map(|call| if call.is_read { read(call) } else { write(call) }).collect()
 }
 
 /// Every set of writes that may have taken effect.
 fn subsets(calls: &[Call]) -> Vec<Ids> {
     writes(calls).fold(vec![Ids::new()], |sets, write| {
-        sets.into_iter()
-            .flat_map(|set| [&set | &Ids::from([write.id]), set])
-            .collect()
+        sets.into_iter().flat_map(|set| [&set | &Ids::from([write.id]), set]).collect()
     })
 }
 
@@ -111,13 +92,8 @@ fn subsets(calls: &[Call]) -> Vec<Ids> {
 fn visible_sets(calls: &[Call], read: &Call) -> Vec<Ids> {
     let mut sets = subsets(calls);
     sets.retain(|set| {
-        writes(calls).all(|it| {
-            if set.contains(&it.id) {
-                !read.precedes(it)
-            } else {
-                !it.precedes(read)
-            }
-        })
+        writes(calls)
+            .all(|it| if set.contains(&it.id) { !read.precedes(it) } else { !it.precedes(read) })
     });
     sets
 }
@@ -144,17 +120,10 @@ fn mutex(calls: &[Call]) -> Case {
 fn append_kv(calls: &[Call]) -> Case {
     let text = |call: &Call| (call.id % 3).to_string();
     let apply = |state: &str, call: &Call| {
-        if call.number == 0 {
-            text(call)
-        } else {
-            format!("{state}{}", text(call))
-        }
+        if call.number == 0 { text(call) } else { format!("{state}{}", text(call)) }
     };
-    let result = |read: &Call| {
-        read.seen
-            .iter()
-            .fold(String::new(), |state, it| apply(&state, &calls[*it]))
-    };
+    let result =
+        |read: &Call| read.seen.iter().fold(String::new(), |state, it| apply(&state, &calls[*it]));
     let step = |state: &String, call: &Call| {
         if call.is_read {
             Some(result(call)).filter(|it| it == state)
@@ -170,28 +139,19 @@ fn append_kv(calls: &[Call]) -> Case {
 }
 
 fn set_calls(calls: &[Call]) -> Vec<Json> {
-    render(
-        calls,
-        |it| json!(["read", null, it.seen]),
-        |it| json!(["add", it.id]),
-    )
+    render(calls, |it| json!(["read", null, it.seen]), |it| json!(["add", it.id]))
 }
 
 fn set(calls: &[Call]) -> Case {
     (
         set_calls(calls),
-        reads(calls)
-            .last()
-            .is_none_or(|last| visible_sets(calls, last).contains(&last.seen)),
+        reads(calls).last().is_none_or(|last| visible_sets(calls, last).contains(&last.seen)),
     )
 }
 
 fn set_full(calls: &[Call]) -> Case {
-    let is_explained = |read: &Call| {
-        visible_sets(calls, read)
-            .iter()
-            .any(|set| set.is_superset(&read.seen))
-    };
+    let is_explained =
+        |read: &Call| visible_sets(calls, read).iter().any(|set| set.is_superset(&read.seen));
     let is_complete = |last: &Call| {
         visible_sets(calls, last).contains(&last.seen)
             && reads(calls).all(|it| !it.precedes(last) || it.seen.is_subset(&last.seen))
@@ -205,11 +165,8 @@ fn set_full(calls: &[Call]) -> Case {
 /// Each element by itself is linearizable.
 fn linearizable_set(calls: &[Call]) -> Case {
     let holds = |element: usize| {
-        let relevant: Vec<Call> = calls
-            .iter()
-            .filter(|it| it.is_read || it.id == element)
-            .cloned()
-            .collect();
+        let relevant: Vec<Call> =
+            calls.iter().filter(|it| it.is_read || it.id == element).cloned().collect();
         is_linearizable(&relevant, &false, &|is_present: &bool, call: &Call| {
             if call.is_read {
                 Some(call.seen.contains(&element)).filter(|it| it == is_present)
@@ -230,11 +187,7 @@ fn counter(calls: &[Call]) -> Case {
             && sets.iter().any(|it| sum(it) >= sum(&read.seen))
     });
     (
-        render(
-            calls,
-            |it| json!(["read", null, sum(&it.seen)]),
-            |it| json!(["add", amount(it)]),
-        ),
+        render(calls, |it| json!(["read", null, sum(&it.seen)]), |it| json!(["add", amount(it)])),
         is_valid,
     )
 }
@@ -263,10 +216,7 @@ fn long_fork(calls: &[Call]) -> Case {
         let steps = [0, 1].map(|key| json!(["r", key, sees(it, key).then_some(1)]));
         json!(["txn", [["r", 0, null], ["r", 1, null]], steps])
     };
-    (
-        render(calls, read, |it| json!(["txn", [["w", it.id, 1]]])),
-        is_valid,
-    )
+    (render(calls, read, |it| json!(["txn", [["w", it.id, 1]]])), is_valid)
 }
 
 fn version(call: &Call) -> usize {
@@ -284,9 +234,8 @@ fn versioned_calls(calls: &[Call]) -> Vec<Json> {
 
 fn sessions(calls: &[Call]) -> Case {
     let is_valid = calls.iter().filter(|it| it.is_ok()).all(|later| {
-        let mut earlier = calls
-            .iter()
-            .filter(|it| it.slot.process == later.slot.process && it.precedes(later));
+        let mut earlier =
+            calls.iter().filter(|it| it.slot.process == later.slot.process && it.precedes(later));
         earlier.all(|it| version(it) + usize::from(!later.is_read) <= version(later))
     });
     (versioned_calls(calls), is_valid)
@@ -302,26 +251,16 @@ fn bounded(calls: &[Call]) -> Case {
 
 /// The values in a write's context. Writes with the number 0 are deletes, which have no value.
 fn context(calls: &[Call], write: &Call) -> Ids {
-    write
-        .context
-        .iter()
-        .copied()
-        .filter(|it| calls[*it].number > 0)
-        .collect()
+    write.context.iter().copied().filter(|it| calls[*it].number > 0).collect()
 }
 
 fn replaces(calls: &[Call], write: &Call, value: usize) -> bool {
-    context(calls, write)
-        .iter()
-        .any(|it| *it == value || replaces(calls, &calls[*it], value))
+    context(calls, write).iter().any(|it| *it == value || replaces(calls, &calls[*it], value))
 }
 
 fn siblings(calls: &[Call], applied: &Ids) -> Ids {
     let is_live = |value: &usize| {
-        calls[*value].number > 0
-            && !applied
-                .iter()
-                .any(|it| replaces(calls, &calls[*it], *value))
+        calls[*value].number > 0 && !applied.iter().any(|it| replaces(calls, &calls[*it], *value))
     };
     applied.iter().copied().filter(is_live).collect()
 }
@@ -334,9 +273,7 @@ fn causal(calls: &[Call]) -> Case {
     let is_final = |read: &Call| read.id + 2 >= calls.len();
     // Some reads lose or resurrect a value.
     let result = |read: &Call| {
-        let error = context(calls, read)
-            .into_iter()
-            .take(usize::from(read.number == 0));
+        let error = context(calls, read).into_iter().take(usize::from(read.number == 0));
         &siblings(calls, &read.seen) ^ &error.collect::<Ids>()
     };
     let sets = subsets(calls);
@@ -346,19 +283,9 @@ fn causal(calls: &[Call]) -> Case {
     });
     let is_valid = has_converged
         && reads(calls).all(|it| sets.iter().any(|set| siblings(calls, set) == result(it)));
-    let read = |it: &Call| {
-        json!([
-            if is_final(it) { "final-read" } else { "read" },
-            null,
-            result(it)
-        ])
-    };
-    (
-        render(calls, read, |it| {
-            causal_write(calls, it, ["delete", "write", "write"])
-        }),
-        is_valid,
-    )
+    let read =
+        |it: &Call| json!([if is_final(it) { "final-read" } else { "read" }, null, result(it)]);
+    (render(calls, read, |it| causal_write(calls, it, ["delete", "write", "write"])), is_valid)
 }
 
 fn mixed(calls: &[Call]) -> Case {
@@ -370,11 +297,8 @@ fn mixed(calls: &[Call]) -> Case {
             .filter(|it| write.number != STRONG && !replaces(calls, write, *it));
         kept.chain((write.number > 0).then_some(write.id)).collect()
     };
-    let result = |read: &Call| {
-        read.seen
-            .iter()
-            .fold(Ids::new(), |state, it| apply(&state, &calls[*it]))
-    };
+    let result =
+        |read: &Call| read.seen.iter().fold(Ids::new(), |state, it| apply(&state, &calls[*it]));
     let step = |state: &Ids, call: &Call| {
         if call.is_read {
             Some(result(call)).filter(|it| it == state)
@@ -399,11 +323,8 @@ fn watch(calls: &[Call]) -> Case {
     let start = reads(calls).next().unwrap_or(&calls[0]);
     let end = &calls[calls.len() - 1];
     let is_from_now = start.number == 0;
-    let mut events = Vec::from_iter(if is_from_now {
-        &end.seen - &start.seen
-    } else {
-        end.seen.clone()
-    });
+    let mut events =
+        Vec::from_iter(if is_from_now { &end.seen - &start.seen } else { end.seen.clone() });
     events.extend(end.context.first().filter(|_| end.number == 0));
     let is_valid = subsets(calls).iter().any(|set| {
         set.iter().eq(&events)
@@ -423,10 +344,7 @@ fn watch(calls: &[Call]) -> Case {
         id if id == end.id => json!(["last-events", {"watcher": 1}, {"events": events}]),
         _ => json!(["events", {"watcher": 1}, {"events": []}]),
     };
-    (
-        render(calls, read, |it| json!(["put", it.id, {"revision": it.id}])),
-        is_valid,
-    )
+    (render(calls, read, |it| json!(["put", it.id, {"revision": it.id}])), is_valid)
 }
 
 /// A history in JSON lines, with one event per millisecond.
@@ -452,10 +370,7 @@ fn history(calls: &[Call], records: &[Json]) -> String {
 
 fn all_agree(histories: u64) {
     let compare = |model: &str, consistency: Option<&str>, define: fn(&[Call]) -> Case| {
-        let options = Options {
-            consistency: consistency.map(str::to_owned),
-            ..Options::default()
-        };
+        let options = Options { consistency: consistency.map(str::to_owned), ..Options::default() };
         let mut agreement = Agreement::new(model, consistency.unwrap_or_default());
         for seed in seeds(histories) {
             let mut rng = SeededRng::new(seed);
@@ -468,12 +383,8 @@ fn all_agree(histories: u64) {
             let (records, is_valid) = define(&calls);
             let text = history(&calls, &records);
             let stream = operations(text.as_bytes(), Path::new("history.jsonl"));
-            let report = check(
-                stream,
-                model.parse().expect("a model"),
-                &options,
-                &mut Budget::unbounded(),
-            );
+            let report =
+                check(stream, model.parse().expect("a model"), &options, &mut Budget::unbounded());
             agreement.record(seed, &report.expect(&text), is_valid, || text.clone());
         }
         agreement

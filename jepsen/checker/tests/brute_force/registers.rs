@@ -83,11 +83,7 @@ fn is_linearizable(
         }
         // A read without a result constrains nothing.
         let has_no_result = matches!(calls[slot], Call::Read(_)) && !is_required(slot);
-        let Some(next) = (if has_no_result {
-            None
-        } else {
-            step(state, calls[slot])
-        }) else {
+        let Some(next) = (if has_no_result { None } else { step(state, calls[slot]) }) else {
             return false;
         };
         done[slot] = true;
@@ -137,11 +133,6 @@ fn compare_with_brute_force(seed: u64, unique: bool) -> bool {
 fn registers_agree_with_all_linearizations() {
     let seeds = crate::brute_force::seeds(super::FULL_HISTORIES);
     let count = seeds.end - seeds.start;
-    let valid = seeds
-        .filter(|seed| compare_with_brute_force(*seed, seed % 3 == 0))
-        .count() as u64;
-    assert!(
-        count < 100 || (valid > count / 10 && valid < count * 9 / 10),
-        "{valid} of {count}"
-    );
+    let valid = seeds.filter(|seed| compare_with_brute_force(*seed, seed % 3 == 0)).count() as u64;
+    assert!(count < 100 || (valid > count / 10 && valid < count * 9 / 10), "{valid} of {count}");
 }

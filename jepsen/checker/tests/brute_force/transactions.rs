@@ -35,9 +35,7 @@ fn plan(rng: &mut SeededRng, count: usize) -> Vec<Vec<Step>> {
         next += 1;
         Step::Write(key, next)
     };
-    (0..count)
-        .map(|_| (0..1 + rng.below(4)).map(|_| steps(rng)).collect())
-        .collect()
+    (0..count).map(|_| (0..1 + rng.below(4)).map(|_| steps(rng)).collect()).collect()
 }
 
 fn apply(state: &mut State, steps: &[Step]) {
@@ -112,11 +110,7 @@ fn values(steps: &[Step], lists: bool, with_results: bool, initial: Option<i64>)
         .map(|step| match step {
             Step::Write(key, value) => {
                 let name = if lists { "append" } else { "w" };
-                Value::list([
-                    Value::text(name),
-                    Value::Int(*key as i64),
-                    Value::Int(*value),
-                ])
+                Value::list([Value::text(name), Value::Int(*key as i64), Value::Int(*value)])
             }
             Step::Read(key, seen) => {
                 let mut ints = initial.iter().chain(seen).copied().map(Value::Int);
@@ -143,29 +137,17 @@ fn compare_with_brute_force(seed: u64, model: Model, agreements: &mut [Agreement
     let records: Vec<(&str, Value, Value)> = transactions
         .iter()
         .map(|steps| {
-            (
-                "txn",
-                values(steps, lists, false, initial),
-                values(steps, lists, true, initial),
-            )
+            ("txn", values(steps, lists, false, initial), values(steps, lists, true, initial))
         })
         .collect();
     let operations = operations(&slots, &records);
     for ((name, isolation, order), agreement) in MODELS.into_iter().zip(agreements) {
-        let options = Options {
-            consistency: Some(name.to_owned()),
-            ..Options::default()
-        };
+        let options = Options { consistency: Some(name.to_owned()), ..Options::default() };
         let stream = operations.iter().cloned().map(Ok);
         let report = check(stream, model, &options, &mut Budget::unbounded())
             .expect("a valid transaction history");
-        let definition = Definition {
-            slots: &slots,
-            transactions: &transactions,
-            lists,
-            isolation,
-            order,
-        };
+        let definition =
+            Definition { slots: &slots, transactions: &transactions, lists, isolation, order };
         agreement.record(seed, &report, definition.holds(&[]), || {
             format!("{initial:?}\n{slots:?}\n{transactions:?}")
         });

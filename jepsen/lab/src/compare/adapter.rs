@@ -29,36 +29,26 @@ const POOL_SIZE: usize = 2;
 
 /// Each declared level, with the store as its clients call it. The strongest read comes first.
 fn levels(store: &ForeignStore) -> impl Iterator<Item = (Probe, ForeignStore)> {
-    let reads = store
-        .manifest
-        .reads
-        .iter()
-        .enumerate()
-        .map(move |(index, level)| {
-            let guarantee = match level.promise {
-                ReadPromise::Linearizable => StalenessGuarantee::Fresh,
-                ReadPromise::Bounded(age) => StalenessGuarantee::Bounded {
-                    age_ms: age.as_millis() as u64,
-                },
-                ReadPromise::None => StalenessGuarantee::None,
-            };
-            (Probe::read(&level.name, guarantee), store.at(index, 0))
-        });
-    let writes = store
-        .manifest
-        .writes
-        .iter()
-        .enumerate()
-        .map(move |(index, level)| {
-            let is_linearizable = level.promise == WritePromise::Linearizable;
-            let reference = (index == 0 || is_linearizable).then_some(StoreKind::Strong);
-            let probe = Probe {
-                is_linearizable,
-                may_lose_writes: level.promise == WritePromise::None,
-                ..Probe::write(&level.name, reference)
-            };
-            (probe, store.at(0, index))
-        });
+    let reads = store.manifest.reads.iter().enumerate().map(move |(index, level)| {
+        let guarantee = match level.promise {
+            ReadPromise::Linearizable => StalenessGuarantee::Fresh,
+            ReadPromise::Bounded(age) => {
+                StalenessGuarantee::Bounded { age_ms: age.as_millis() as u64 }
+            }
+            ReadPromise::None => StalenessGuarantee::None,
+        };
+        (Probe::read(&level.name, guarantee), store.at(index, 0))
+    });
+    let writes = store.manifest.writes.iter().enumerate().map(move |(index, level)| {
+        let is_linearizable = level.promise == WritePromise::Linearizable;
+        let reference = (index == 0 || is_linearizable).then_some(StoreKind::Strong);
+        let probe = Probe {
+            is_linearizable,
+            may_lose_writes: level.promise == WritePromise::None,
+            ..Probe::write(&level.name, reference)
+        };
+        (probe, store.at(0, index))
+    });
     reads.chain(writes)
 }
 
@@ -88,9 +78,7 @@ impl Adapter {
             let configs = levels(store).map(|(_, store)| {
                 store.client_config(WorkloadKind::Register, home, &endpoints, &options.dir)
             });
-            configs
-                .map(|config| ClientPool::new(config, POOL_SIZE))
-                .collect()
+            configs.map(|config| ClientPool::new(config, POOL_SIZE)).collect()
         };
         let adapter = Self {
             name: store.manifest.name.clone(),
@@ -209,9 +197,7 @@ impl Target for Adapter {
     async fn recover(&self) -> Result<Duration, Vec<String>> {
         let begin = Instant::now();
         let connected = self.monitor().wait_until_connected().await;
-        connected
-            .map(|()| begin.elapsed())
-            .map_err(|problem| vec![problem])
+        connected.map(|()| begin.elapsed()).map_err(|problem| vec![problem])
     }
 
     async fn process(&self, node: usize) -> Option<MutexGuard<'_, Node>> {

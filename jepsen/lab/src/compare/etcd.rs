@@ -65,10 +65,7 @@ impl Etcd {
         let ids = 1..=options.nodes;
         let log = |id| options.dir.join(format!("node-{id}.log"));
         let mut etcd = Self {
-            nodes: ids
-                .clone()
-                .map(|id| Mutex::new(Node::new(id, log(id))))
-                .collect(),
+            nodes: ids.clone().map(|id| Mutex::new(Node::new(id, log(id)))).collect(),
             clients: ids.map(|id| Http::new(hosts.http(id))).collect(),
             probes: vec![
                 Probe::read("linearizable", StalenessGuarantee::Fresh),
@@ -79,10 +76,7 @@ impl Etcd {
             timeout: options.timeout,
             version: String::new(),
         };
-        match etcd
-            .start_all(&plan.program, &options.dir.join("data"))
-            .await
-        {
+        match etcd.start_all(&plan.program, &options.dir.join("data")).await {
             Ok(version) => {
                 etcd.version = version;
                 Ok(etcd)
@@ -103,10 +97,7 @@ impl Etcd {
         self.wait_until_ready().await?;
         let version = self.clients[0].get("/version").await.unwrap_or_default();
         let version: Json = serde_json::from_str(&version).unwrap_or_default();
-        Ok(version["etcdserver"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned())
+        Ok(version["etcdserver"].as_str().unwrap_or_default().to_owned())
     }
 
     fn ids(&self) -> Vec<usize> {
@@ -132,10 +123,7 @@ impl Etcd {
         command.arg(format!("--listen-client-urls={client}"));
         command.arg(format!("--advertise-client-urls={client}"));
         command.arg(format!("--initial-cluster={}", members.join(",")));
-        command.args([
-            "--initial-cluster-state=new",
-            "--initial-cluster-token=quorate-lab",
-        ]);
+        command.args(["--initial-cluster-state=new", "--initial-cluster-token=quorate-lab"]);
         command
     }
 
@@ -164,11 +152,7 @@ impl Etcd {
         });
         let served = futures::future::join_all(waiting).await;
         let problems: Vec<String> = served.into_iter().filter_map(Result::err).collect();
-        if problems.is_empty() {
-            Ok(())
-        } else {
-            Err(problems)
-        }
+        if problems.is_empty() { Ok(()) } else { Err(problems) }
     }
 
     /// Sends a request to a member. Errors are returned as text.
@@ -193,16 +177,12 @@ impl Etcd {
         value: &str,
         timeout: Duration,
     ) -> Result<Json, String> {
-        self.request(id, "/v3/kv/put", put_request(key, value), timeout)
-            .await
+        self.request(id, "/v3/kv/put", put_request(key, value), timeout).await
     }
 
     async fn status(&self, id: usize) -> Option<Status> {
         let path = "/v3/maintenance/status";
-        let status = self
-            .request(id, path, json!({}), REQUEST_TIMEOUT)
-            .await
-            .ok()?;
+        let status = self.request(id, path, json!({}), REQUEST_TIMEOUT).await.ok()?;
         let text = |value: &Json| Some(value.as_str()?.to_owned());
         Some(Status {
             member: text(&status["header"]["member_id"])?,
@@ -249,8 +229,7 @@ fn range_request(key: &str, serializable: bool) -> Json {
 fn values(response: &Json) -> Vec<i64> {
     let rows = response["kvs"].as_array().into_iter().flatten();
     let value = |row: &Json| STANDARD.decode(row["value"].as_str().unwrap_or_default());
-    rows.map(|row| number(&value(row).unwrap_or_default()))
-        .collect()
+    rows.map(|row| number(&value(row).unwrap_or_default())).collect()
 }
 
 /// Classifies a failed call. A rejected write may already have been proposed.
@@ -258,16 +237,10 @@ fn classify_error(error: &HttpError) -> CallResult {
     let (outcome, problem) = match error {
         HttpError::Status { body, .. } => {
             let body: Json = serde_json::from_str(body).unwrap_or_default();
-            let message = body["message"]
-                .as_str()
-                .unwrap_or("error without a message");
+            let message = body["message"].as_str().unwrap_or("error without a message");
             let timed_out = message.contains("timed out") || message.contains("deadline");
             (
-                if timed_out {
-                    CallOutcome::NoResponse
-                } else {
-                    CallOutcome::Refused
-                },
+                if timed_out { CallOutcome::NoResponse } else { CallOutcome::Refused },
                 message.to_owned(),
             )
         }
@@ -312,11 +285,7 @@ impl Target for Etcd {
                 leader = Some(id);
             }
         }
-        Ok(Topology {
-            nodes: self.ids(),
-            primaries: self.ids(),
-            leader,
-        })
+        Ok(Topology { nodes: self.ids(), primaries: self.ids(), leader })
     }
 
     async fn perform(&self, call: &Call) -> CallResult {
@@ -333,11 +302,9 @@ impl Target for Etcd {
         match tokio::time::timeout(self.timeout, client.post(path, &body)).await {
             Ok(Ok(response)) => CallResult::done(0, values(&response)),
             Ok(Err(error)) => classify_error(&error),
-            Err(_) => CallResult::failed(
-                CallOutcome::NoResponse,
-                true,
-                "no answer in time".to_owned(),
-            ),
+            Err(_) => {
+                CallResult::failed(CallOutcome::NoResponse, true, "no answer in time".to_owned())
+            }
         }
     }
 
@@ -349,9 +316,7 @@ impl Target for Etcd {
     ) -> Result<Vec<i64>, String> {
         let serializable = level == FinalReadLevel::Local;
         let body = range_request(key, serializable);
-        let response = self
-            .request(node, "/v3/kv/range", body, RECOVERY_TIMEOUT)
-            .await?;
+        let response = self.request(node, "/v3/kv/range", body, RECOVERY_TIMEOUT).await?;
         Ok(values(&response))
     }
 
@@ -394,10 +359,7 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_base64_encoded() {
-        assert_eq!(
-            put_request("own/2", "17"),
-            json!({"key": "b3duLzI=", "value": "MTc="})
-        );
+        assert_eq!(put_request("own/2", "17"), json!({"key": "b3duLzI=", "value": "MTc="}));
         assert_eq!(range_request("a", true)["serializable"], true);
         let response =
             json!({"header": {}, "kvs": [{"key": "YQ==", "value": "MTc="}], "count": "1"});

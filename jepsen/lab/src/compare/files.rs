@@ -23,13 +23,10 @@ pub fn write_report(
         ("availability.csv", table(&stores, PHASE_HEADER, phases)),
         ("calls.csv", table(&stores, SLICE_HEADER, slices)),
     ];
-    texts
-        .into_iter()
-        .chain(svg_files(&stores))
-        .try_for_each(|(name, text)| {
-            let path = dir.join(name);
-            std::fs::write(&path, text).map_err(|error| LabError::file(&path, error))
-        })
+    texts.into_iter().chain(svg_files(&stores)).try_for_each(|(name, text)| {
+        let path = dir.join(name);
+        std::fs::write(&path, text).map_err(|error| LabError::file(&path, error))
+    })
 }
 
 /// Builds a CSV table with rows for each store, level and side.
@@ -37,12 +34,8 @@ fn table(stores: &[&Comparison], header: &str, lines: fn(&SideStats) -> Vec<Stri
     let mut text = format!("store,cut,operation,level,side,{header}\n");
     for store in stores {
         for row in &store.rows {
-            let names = [
-                &store.setup.target,
-                &store.partition_name(),
-                &row.act.to_string(),
-                &row.level,
-            ];
+            let names =
+                [&store.setup.target, &store.partition_name(), &row.act.to_string(), &row.level];
             let names = names.map(|name| quoted(name)).join(",");
             for side in Side::BOTH {
                 let lines = lines(&row.sides[side.index()]).into_iter();
@@ -69,19 +62,9 @@ fn phases(part: &SideStats) -> Vec<String> {
     named
         .map(|(name, phase)| {
             let (first, lower) = phase.done.split_first().unwrap_or((&0, &[]));
-            let counts = [
-                phase.calls,
-                *first,
-                lower.iter().sum(),
-                phase.refused,
-                phase.silent,
-            ];
+            let counts = [phase.calls, *first, lower.iter().sum(), phase.refused, phase.silent];
             let counts = counts.map(|count| count.to_string()).join(",");
-            format!(
-                "{name},{counts},{},{}",
-                or_empty(phase.p50_ms),
-                or_empty(phase.p99_ms)
-            )
+            format!("{name},{counts},{},{}", or_empty(phase.p50_ms), or_empty(phase.p99_ms))
         })
         .collect()
 }
@@ -95,12 +78,7 @@ fn slices(part: &SideStats) -> Vec<String> {
             .map(|all| or_empty(all.get(at)));
         let times =
             [&series.p50_ms, &series.max_ms].map(|all| or_empty(all.get(at).copied().flatten()));
-        format!(
-            "{},{},{}",
-            at as u64 * series.slice_ms,
-            counts.join(","),
-            times.join(",")
-        )
+        format!("{},{},{}", at as u64 * series.slice_ms, counts.join(","), times.join(","))
     };
     (0..series.done.len()).map(line).collect()
 }

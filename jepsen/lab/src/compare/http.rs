@@ -76,16 +76,13 @@ impl Http {
         let response = response.map_err(HttpError::NoResponse)?;
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect();
-        let body = body
-            .await
-            .map_err(|error| HttpError::Body(error.to_string()))?;
+        let body = body.await.map_err(|error| HttpError::Body(error.to_string()))?;
         let body = body.to_bytes();
         match status {
             200 => Ok(body),
-            status => Err(HttpError::Status {
-                status,
-                body: String::from_utf8_lossy(&body).into_owned(),
-            }),
+            status => {
+                Err(HttpError::Status { status, body: String::from_utf8_lossy(&body).into_owned() })
+            }
         }
     }
 }
@@ -126,10 +123,7 @@ mod tests {
         assert_eq!(error.to_string(), "status 503: no");
         assert_eq!(http.get("/metrics").await.unwrap(), "x 1\n");
         let requests = serving.await.unwrap();
-        assert!(
-            requests[0].starts_with("POST /v3/kv/put HTTP/1.1\r\n"),
-            "{requests:?}"
-        );
+        assert!(requests[0].starts_with("POST /v3/kv/put HTTP/1.1\r\n"), "{requests:?}");
         assert!(requests[0].ends_with("{\"k\":1}"), "{requests:?}");
     }
 }

@@ -199,13 +199,8 @@ impl Stream {
                 (self.key_to_write(), Some(value))
             }
         };
-        let call = Call {
-            probe: self.probe,
-            side: Some(self.side),
-            node,
-            key: key.to_string(),
-            value,
-        };
+        let call =
+            Call { probe: self.probe, side: Some(self.side), node, key: key.to_string(), value };
         (call, key)
     }
 
@@ -226,10 +221,6 @@ impl Stream {
             let round = usize::try_from(self.load.now().0.div_euclid(rounds) + 1).unwrap_or(0);
             return Key::Shared { probe, round };
         }
-        Key::Own {
-            probe,
-            side: self.side,
-            number: self.random.below(OWN_KEYS),
-        }
+        Key::Own { probe, side: self.side, number: self.random.below(OWN_KEYS) }
     }
 }

@@ -57,9 +57,7 @@ pub enum LeaderSide {
 fn parse_choice<T: Copy, const N: usize>(text: &str, choices: [(&str, T); N]) -> Result<T, String> {
     let found = choices.iter().find(|(name, _)| *name == text);
     let names = choices.map(|(name, _)| name).join(", ");
-    found
-        .map(|(_, kind)| *kind)
-        .ok_or(format!("valid values are {names}"))
+    found.map(|(_, kind)| *kind).ok_or(format!("valid values are {names}"))
 }
 
 impl TargetKind {
@@ -108,10 +106,7 @@ impl FromStr for PartitionShape {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_choice(
-            text,
-            [Self::Halves, Self::Leader].map(|kind| (kind.name(), kind)),
-        )
+        parse_choice(text, [Self::Halves, Self::Leader].map(|kind| (kind.name(), kind)))
     }
 }
 
@@ -119,10 +114,7 @@ impl FromStr for LeaderSide {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_choice(
-            text,
-            [Self::Majority, Self::Minority].map(|kind| (kind.name(), kind)),
-        )
+        parse_choice(text, [Self::Majority, Self::Minority].map(|kind| (kind.name(), kind)))
     }
 }
 
@@ -180,11 +172,7 @@ impl CompareOptions {
     ) -> Result<Vec<Self>, LabError> {
         let mut stores: Vec<Self> = Vec::new();
         for &target in targets {
-            let with = |adapter| Self {
-                target,
-                adapter,
-                ..self.clone()
-            };
+            let with = |adapter| Self { target, adapter, ..self.clone() };
             match target {
                 _ if stores.iter().any(|store| store.target == target) => {}
                 TargetKind::Adapter if !adapters.is_empty() => {
@@ -212,20 +200,16 @@ impl CompareOptions {
     /// The store's name in the names of directories.
     pub fn label(&self) -> String {
         match &self.adapter {
-            Some(store) if store.file.is_some() => store
-                .manifest
-                .name
-                .to_lowercase()
-                .replace(|c: char| !c.is_alphanumeric(), "-"),
+            Some(store) if store.file.is_some() => {
+                store.manifest.name.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "-")
+            }
             _ => self.target.name().to_owned(),
         }
     }
 
     /// The failover time that the store's adapter declares, or zero.
     pub(crate) fn failover_time(&self) -> Duration {
-        self.adapter
-            .as_ref()
-            .map_or(Duration::ZERO, |store| store.manifest.failover)
+        self.adapter.as_ref().map_or(Duration::ZERO, |store| store.manifest.failover)
     }
 }
 
@@ -269,12 +253,7 @@ impl ComparePlan {
         for (flag, time) in phases {
             check_range(flag, time, PHASE_MIN, PHASE_MAX)?;
         }
-        check_range(
-            "--call-timeout",
-            options.timeout,
-            TIMEOUT_RANGE.0,
-            TIMEOUT_RANGE.1,
-        )?;
+        check_range("--call-timeout", options.timeout, TIMEOUT_RANGE.0, TIMEOUT_RANGE.1)?;
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= RATE_MAX) {
             let message = format!("--rate {} is out of range", options.rate_per_second);
             return Err(LabError::refused(
@@ -314,13 +293,7 @@ impl ComparePlan {
                 find_etcd(options.etcd_binary.as_deref())?
             }
         };
-        Ok(Self {
-            options,
-            hosts,
-            replication,
-            program,
-            baselines,
-        })
+        Ok(Self { options, hosts, replication, program, baselines })
     }
 
     /// The total duration of the three phases.
@@ -354,11 +327,9 @@ impl ComparePlan {
     pub(crate) fn adapter_flags(&self) -> String {
         match &self.options.adapter {
             Some(store) if store.file.is_some() => store.flags(),
-            Some(store) => format!(
-                "{} --name {}",
-                store.flags(),
-                shell_quote(&store.manifest.name)
-            ),
+            Some(store) => {
+                format!("{} --name {}", store.flags(), shell_quote(&store.manifest.name))
+            }
             None => String::new(),
         }
     }
@@ -377,10 +348,7 @@ fn check_range(flag: &str, time: Duration, min: Duration, max: Duration) -> Resu
 fn load_comparison(path: &Path) -> Result<Comparison, LabError> {
     let text = std::fs::read_to_string(path).map_err(|error| LabError::file(path, error))?;
     Comparison::parse(&text).map_err(|problem| {
-        let message = format!(
-            "{} is not a comparison results file: {problem}",
-            path.display()
-        );
+        let message = format!("{} is not a comparison results file: {problem}", path.display());
         LabError::refused(message, "pass the results.json of an earlier comparison")
     })
 }
@@ -463,10 +431,7 @@ mod tests {
         assert!(message.contains("--replication 6"), "{message}");
         let message =
             error_message(|options| options.baselines = vec![PathBuf::from("Cargo.toml")]).await;
-        assert!(
-            message.contains("Cargo.toml is not a comparison results file"),
-            "{message}"
-        );
+        assert!(message.contains("Cargo.toml is not a comparison results file"), "{message}");
         let message = error_message(|options| options.target = TargetKind::Etcd).await;
         assert!(message.contains("netns"), "{message}");
     }

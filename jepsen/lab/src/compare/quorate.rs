@@ -41,19 +41,13 @@ const REPAIR_METRICS: [(&str, &str); 2] = [
 /// The read levels and their staleness guarantees.
 const READS: [(&str, StalenessGuarantee); 8] = [
     ("linearizable", StalenessGuarantee::Fresh),
-    (
-        "bounded:5s",
-        StalenessGuarantee::Bounded { age_ms: BOUND_MS },
-    ),
+    ("bounded:5s", StalenessGuarantee::Bounded { age_ms: BOUND_MS }),
     ("session", StalenessGuarantee::None),
     ("stale", StalenessGuarantee::None),
     ("eventual:one", StalenessGuarantee::None),
     ("eventual:quorum", StalenessGuarantee::None),
     ("eventual:all", StalenessGuarantee::None),
-    (
-        "linearizable@200ms > eventual:one",
-        StalenessGuarantee::None,
-    ),
+    ("linearizable@200ms > eventual:one", StalenessGuarantee::None),
 ];
 
 /// The write levels, and the store that each represents if reads use its keys.
@@ -96,11 +90,7 @@ impl Quorate {
             Cluster::start_on(plan.hosts, options.nodes, &options.dir, &plan.program).await?;
         let built = Self::build(plan, &cluster).await;
         match built {
-            Ok(NodeClients {
-                clients,
-                readers,
-                metrics,
-            }) => {
+            Ok(NodeClients { clients, readers, metrics }) => {
                 let reads = READS.map(|(level, guarantee)| Probe::read(level, guarantee));
                 let writes =
                     WRITES.map(|(level, reference_store)| Probe::write(level, reference_store));
@@ -158,27 +148,17 @@ impl Quorate {
 
     async fn read(&self, call: &Call, client: &Client) -> Result<CallResult, ClientError> {
         let ladder = self.ladders[call.probe].clone();
-        let session = ladder
-            .rungs()
-            .iter()
-            .any(|rung| rung.level == Level::Session);
+        let session = ladder.rungs().iter().any(|rung| rung.level == Level::Session);
         let token = if session {
-            call.side
-                .map_or(SESSION_BEGIN, |side| self.take_session(side))
+            call.side.map_or(SESSION_BEGIN, |side| self.take_session(side))
         } else {
             Bytes::new()
         };
-        let options = ReadOptions {
-            ladder: Some(ladder),
-            token: token.clone(),
-            ..ReadOptions::default()
-        };
+        let options =
+            ReadOptions { ladder: Some(ladder), token: token.clone(), ..ReadOptions::default() };
         let response = client.get_with(call.key.clone(), options).await;
         if session && let Some(side) = call.side {
-            let next = response
-                .as_ref()
-                .ok()
-                .map(|response| &response.receipt.session_token);
+            let next = response.as_ref().ok().map(|response| &response.receipt.session_token);
             let next = next.filter(|token| !token.is_empty()).unwrap_or(&token);
             self.free_sessions(side).push(next.clone());
         }
@@ -272,9 +252,7 @@ impl Target for Quorate {
 
     async fn standing(&self) -> Result<Topology, LabError> {
         let endpoints = self.cluster.endpoints();
-        let client = self
-            .cluster
-            .client(&endpoints, KEYSPACE, FINAL_READ_TIMEOUT)?;
+        let client = self.cluster.client(&endpoints, KEYSPACE, FINAL_READ_TIMEOUT)?;
         let ranges = client.admin().ranges(KEYSPACE, false).await;
         let ranges = ranges.map_err(LabError::Prepare)?;
         let range = ranges.first();
@@ -283,9 +261,7 @@ impl Target for Quorate {
         Ok(Topology {
             nodes: self.cluster.ids(),
             primaries: replicas.map(|replica| number(replica.node)).collect(),
-            leader: range
-                .filter(|range| range.leader > 0)
-                .map(|range| number(range.leader)),
+            leader: range.filter(|range| range.leader > 0).map(|range| number(range.leader)),
         })
     }
 
@@ -310,15 +286,10 @@ impl Target for Quorate {
             FinalReadLevel::Local => Level::eventual(Copies::One),
             FinalReadLevel::Committed => Level::Linearizable,
         };
-        let options = ReadOptions {
-            ladder: Some(level.into()),
-            ..ReadOptions::default()
-        };
+        let options = ReadOptions { ladder: Some(level.into()), ..ReadOptions::default() };
         let client = &self.readers[node - 1];
         let response = client.get_with(key.to_owned(), options).await;
-        response
-            .map(|response| numbers(&response))
-            .map_err(|error| error.to_string())
+        response.map(|response| numbers(&response)).map_err(|error| error.to_string())
     }
 
     async fn repaired(&self) -> BTreeMap<String, u64> {
@@ -352,11 +323,7 @@ impl Target for Quorate {
 
     fn service(&self, probe: usize) -> Option<Service> {
         let weakest = self.ladders[probe].rungs().last()?.level;
-        Some(self_report::service(
-            self.probes[probe].act,
-            weakest,
-            self.replication,
-        ))
+        Some(self_report::service(self.probes[probe].act, weakest, self.replication))
     }
 
     async fn self_report(&self, node: usize) -> Option<SelfReport> {
@@ -366,19 +333,13 @@ impl Target for Quorate {
             self_report::readiness(http, READINESS_PATHS[0]),
             self_report::readiness(http, READINESS_PATHS[1]),
         );
-        Some(SelfReport {
-            node,
-            levels,
-            readiness: [ready, linearizable],
-        })
+        Some(SelfReport { node, levels, readiness: [ready, linearizable] })
     }
 
     async fn replica_sets(&self) -> Result<Vec<Vec<usize>>, LabError> {
         let ranges = self.readers[0].admin().ranges("", false).await;
         let ranges = ranges.map_err(LabError::Prepare)?.into_iter();
-        Ok(ranges
-            .map(|range| range.replicas.iter().map(|it| it.node as usize).collect())
-            .collect())
+        Ok(ranges.map(|range| range.replicas.iter().map(|it| it.node as usize).collect()).collect())
     }
 
     async fn close(&self) {

@@ -229,9 +229,7 @@ impl Comparison {
         let comparison: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         match comparison.format {
             FORMAT => Ok(comparison),
-            other => Err(format!(
-                "unsupported format version {other}, expected {FORMAT}"
-            )),
+            other => Err(format!("unsupported format version {other}, expected {FORMAT}")),
         }
     }
 }

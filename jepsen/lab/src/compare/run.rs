@@ -116,10 +116,7 @@ async fn run_phases(
         topology,
         sides,
         samples: Vec::new(),
-        partition: Span {
-            begin: Moment::NEVER,
-            end: Moment::NEVER,
-        },
+        partition: Span { begin: Moment::NEVER, end: Moment::NEVER },
         load_end: Moment::NEVER,
         blocked: 0,
         has_failed_over: None,
@@ -184,10 +181,7 @@ async fn run_partition(
     data.repair.bytes = target.repaired().await;
     let before = target.hosts().held().await?;
     target.cut(&data.sides).await?;
-    data.partition = Span {
-        begin: load.now(),
-        end: Moment::NEVER,
-    };
+    data.partition = Span { begin: load.now(), end: Moment::NEVER };
     on_stage(Stage::Partitioned);
     tokio::time::sleep(plan.options.partition_time).await;
     data.blocked = target.hosts().held().await?.saturating_sub(before);
@@ -231,16 +225,11 @@ fn build_comparison(
     let ledger = Ledger::from_samples(&data.samples);
     let run = Run {
         probes: target.probes(),
-        rungs: (0..target.probes().len())
-            .map(|probe| target.rungs(probe))
-            .collect(),
+        rungs: (0..target.probes().len()).map(|probe| target.rungs(probe)).collect(),
         samples: &data.samples,
         ledger: &ledger,
         partition: data.partition,
-        measured: Span {
-            begin: Moment(0),
-            end: data.load_end,
-        },
+        measured: Span { begin: Moment(0), end: data.load_end },
         final_reads: &data.final_reads,
     };
     let rows = run.rows();
@@ -306,13 +295,8 @@ fn partition_report(data: &RunData) -> PartitionReport {
 /// Lists the guarantees that the store violated.
 fn violations(run: &Run<'_>, rows: &[Row], ledger: &WriteTotals, data: &RunData) -> Vec<String> {
     let mut violations = Vec::new();
-    let durable = rows
-        .iter()
-        .zip(run.probes)
-        .filter(|(_, probe)| !probe.may_lose_writes);
-    let lost: usize = durable
-        .filter_map(|(row, _)| Some(row.written.as_ref()?.lost))
-        .sum();
+    let durable = rows.iter().zip(run.probes).filter(|(_, probe)| !probe.may_lose_writes);
+    let lost: usize = durable.filter_map(|(row, _)| Some(row.written.as_ref()?.lost)).sum();
     if lost > 0 {
         violations.push(format!("{lost} acknowledged writes were lost"));
     }

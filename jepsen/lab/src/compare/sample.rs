@@ -56,11 +56,7 @@ impl Side {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     /// Written by a single stream on one side. Used to measure staleness.
-    Own {
-        probe: usize,
-        side: Side,
-        number: usize,
-    },
+    Own { probe: usize, side: Side, number: usize },
     /// Written by one level's streams on both sides during one round. Used to create conflicts.
     Shared { probe: usize, round: usize },
 }
@@ -77,11 +73,7 @@ impl Key {
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Own {
-                probe,
-                side,
-                number,
-            } => write!(f, "own/{probe}/{}/{number}", side.name()),
+            Self::Own { probe, side, number } => write!(f, "own/{probe}/{}/{number}", side.name()),
             Self::Shared { probe, round } => write!(f, "shared/{probe}/{round}"),
         }
     }

@@ -27,13 +27,12 @@ pub(super) fn service(operation: OperationKind, level: Level, replicas: usize) -
         (Level::Linearizable, OperationKind::Write) => Service::LinearizableWrite,
         (Level::Bounded(_), _) => Service::BoundedRead,
         (Level::Session | Level::Stale, _) => Service::StaleRead,
-        (Level::Eventual { copies, .. }, OperationKind::Read) => Service::EventualRead {
-            copies: count(copies),
-        },
-        (Level::Eventual { copies, strict, .. }, OperationKind::Write) => Service::EventualWrite {
-            copies: count(copies),
-            strict,
-        },
+        (Level::Eventual { copies, .. }, OperationKind::Read) => {
+            Service::EventualRead { copies: count(copies) }
+        }
+        (Level::Eventual { copies, strict, .. }, OperationKind::Write) => {
+            Service::EventualWrite { copies: count(copies), strict }
+        }
     }
 }
 
@@ -47,9 +46,7 @@ pub(super) async fn explain(
         Ok(response) => response,
         Err(error) => {
             let probes = (0..probes.len()).filter(|probe| probes[*probe].level == "linearizable");
-            return probes
-                .map(|probe| (probe, Err(error.to_string())))
-                .collect();
+            return probes.map(|probe| (probe, Err(error.to_string()))).collect();
         }
     };
     let claims = response.levels.into_iter().filter_map(|outlook| {
@@ -58,14 +55,7 @@ pub(super) async fn explain(
         let probe = (0..probes.len()).find(|&probe| {
             ladders[probe] == ladder && (probes[probe].act == OperationKind::Write) == is_write
         })?;
-        Some((
-            probe,
-            if outlook.servable {
-                Ok(())
-            } else {
-                Err(outlook.problem)
-            },
-        ))
+        Some((probe, if outlook.servable { Ok(()) } else { Err(outlook.problem) }))
     });
     claims.collect()
 }

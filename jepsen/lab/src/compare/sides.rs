@@ -69,17 +69,11 @@ pub(crate) fn choose(
     // The first nodes in this order go to the minority side.
     order.sort_by_key(|node| (Some(*node) == topology.leader) != wants_leader);
     let non_primaries = topology.nodes.iter().copied();
-    let non_primaries: Vec<usize> = non_primaries
-        .filter(|node| !primaries.contains(node))
-        .collect();
+    let non_primaries: Vec<usize> =
+        non_primaries.filter(|node| !primaries.contains(node)).collect();
     let (few, rest) = order.split_at(minority_primaries_max.min(minority_size));
     let mut minority = few.to_vec();
-    minority.extend(
-        random
-            .shuffled(non_primaries)
-            .into_iter()
-            .chain(rest.iter().copied()),
-    );
+    minority.extend(random.shuffled(non_primaries).into_iter().chain(rest.iter().copied()));
     minority.truncate(minority_size);
     minority.sort_unstable();
     let others = topology.nodes.iter().copied();
@@ -91,10 +85,7 @@ pub(crate) fn choose(
             topology.nodes.len(),
             primaries.len()
         );
-        return Err(LabError::refused(
-            message,
-            "use an odd number of nodes, such as --nodes 5",
-        ));
+        return Err(LabError::refused(message, "use an odd number of nodes, such as --nodes 5"));
     }
     Ok(Sides { majority, minority })
 }
@@ -142,13 +133,8 @@ mod tests {
             assert_eq!(with_many.minority.len(), 2);
         }
         let random = &mut Random::new(1, 0);
-        let alone = choose(
-            &topology,
-            PartitionShape::Leader,
-            LeaderSide::Majority,
-            random,
-        )
-        .unwrap();
+        let alone =
+            choose(&topology, PartitionShape::Leader, LeaderSide::Majority, random).unwrap();
         assert_eq!(alone.minority, [2]);
     }
 

@@ -76,11 +76,7 @@ impl Ledger {
 
     /// Counts values that were never written, or whose write was rejected without effect.
     pub(crate) fn count_unwritten(&self, key: Key, values: &[i64]) -> usize {
-        let known: BTreeSet<i64> = self
-            .writes_to(key)
-            .iter()
-            .map(|record| record.value)
-            .collect();
+        let known: BTreeSet<i64> = self.writes_to(key).iter().map(|record| record.value).collect();
         let unknown = values.iter().filter(|value| !known.contains(value));
         unknown.count()
     }
@@ -95,19 +91,14 @@ impl Ledger {
         let ends: Vec<Moment> = missed.map(|written| written.end).collect();
         Staleness {
             versions: ends.len(),
-            age: ends
-                .iter()
-                .min()
-                .map_or(Duration::ZERO, |end| begin.since(*end)),
+            age: ends.iter().min().map_or(Duration::ZERO, |end| begin.since(*end)),
         }
     }
 
     /// How many writes of a key were acknowledged.
     pub(crate) fn acknowledged(&self, key: Key) -> usize {
         let acknowledged = self.writes_to(key).iter();
-        acknowledged
-            .filter(|record| record.end < Moment::NEVER)
-            .count()
+        acknowledged.filter(|record| record.end < Moment::NEVER).count()
     }
 
     /// The acknowledged writes of a key that are not among the final values and cannot have been
@@ -117,11 +108,8 @@ impl Ledger {
         let surviving: Vec<&WriteRecord> = self.observed_writes(key, final_values).collect();
         let acknowledged = self.writes_to(key).iter();
         let acknowledged = acknowledged.filter(|record| record.end < Moment::NEVER);
-        let lost = acknowledged.filter(|record| {
-            !surviving
-                .iter()
-                .any(|by| accounts_for(by, record, partition))
-        });
+        let lost = acknowledged
+            .filter(|record| !surviving.iter().any(|by| accounts_for(by, record, partition)));
         lost.map(|record| record.value).collect()
     }
 
@@ -150,10 +138,7 @@ mod tests {
     use crate::compare::staleness::*;
 
     const KEY: Key = Key::Shared { probe: 0, round: 0 };
-    const PARTITION: Span = Span {
-        begin: Moment(100),
-        end: Moment(200),
-    };
+    const PARTITION: Span = Span { begin: Moment(100), end: Moment(200) };
 
     fn write(value: i64, side: Side, begin: i64, end: Option<i64>) -> Sample {
         Sample {
@@ -181,10 +166,7 @@ mod tests {
             write(4, Side::Majority, 5, None),
         ]);
         let check = |values: &[i64], begin, versions, micros| {
-            let expected = Staleness {
-                versions,
-                age: Duration::from_micros(micros),
-            };
+            let expected = Staleness { versions, age: Duration::from_micros(micros) };
             assert_eq!(ledger.staleness(KEY, values, Moment(begin)), expected);
         };
         check(&[3], 100, 0, 0);

@@ -97,10 +97,7 @@ impl Run<'_> {
         let samples: Vec<&Sample> = counted.iter().collect();
         let aged = self.aged(&samples);
         let first = |from: Moment, until: Moment| {
-            let span = Span {
-                begin: from,
-                end: until,
-            };
+            let span = Span { begin: from, end: until };
             let done = samples.iter().filter(|sample| sample.is_done());
             let ends = done.filter(|sample| span.contains(sample.begin) && sample.end <= until);
             let first = ends.map(|sample| sample.end).min();
@@ -127,19 +124,11 @@ impl Run<'_> {
     }
 
     fn aged<'a>(&self, samples: &[&'a Sample]) -> Vec<ReadStaleness<'a>> {
-        let reads = samples
-            .iter()
-            .filter(|item| item.is_done() && item.written.is_none());
+        let reads = samples.iter().filter(|item| item.is_done() && item.written.is_none());
         let aged = |sample: &&'a Sample| {
             let store = self.probes[sample.key.probe()].reference_store?;
-            let staleness = self
-                .ledger
-                .staleness(sample.key, &sample.read, sample.begin);
-            Some(ReadStaleness {
-                sample,
-                store,
-                staleness,
-            })
+            let staleness = self.ledger.staleness(sample.key, &sample.read, sample.begin);
+            Some(ReadStaleness { sample, store, staleness })
         };
         reads.filter_map(aged).collect()
     }
@@ -151,10 +140,7 @@ impl Run<'_> {
             let after = sample.begin.since(self.measured.begin).as_millis();
             usize::try_from(after / u128::from(SLICE_MS)).unwrap_or(usize::MAX)
         };
-        let mut time_series = TimeSeries {
-            slice_ms: SLICE_MS,
-            ..TimeSeries::default()
-        };
+        let mut time_series = TimeSeries { slice_ms: SLICE_MS, ..TimeSeries::default() };
         for counts in [
             &mut time_series.done,
             &mut time_series.lower,
@@ -177,9 +163,7 @@ impl Run<'_> {
             }
         }
         for latencies in latencies {
-            time_series
-                .max_ms
-                .push(latencies.iter().max().copied().map(ms));
+            time_series.max_ms.push(latencies.iter().max().copied().map(ms));
             time_series.p50_ms.push(per_mille(latencies, 500).map(ms));
         }
         time_series.behind_ms = [StoreKind::Strong, StoreKind::Eventual].map(|store| {
@@ -215,11 +199,8 @@ impl Run<'_> {
     /// The most acknowledged writes of a key that any one final read has lost.
     fn lost(&self, key: Key) -> usize {
         let reads = self.final_reads.iter().filter(|read| read.key == key);
-        let lost = reads.map(|read| {
-            self.ledger
-                .lost(key, &read.values, Some(self.partition))
-                .len()
-        });
+        let lost =
+            reads.map(|read| self.ledger.lost(key, &read.values, Some(self.partition)).len());
         lost.max().unwrap_or(0)
     }
 
@@ -242,11 +223,8 @@ impl Run<'_> {
                 StalenessGuarantee::Fresh => Duration::ZERO,
                 StalenessGuarantee::Bounded { age_ms } => Duration::from_millis(age_ms) + AGE_SLACK,
             };
-            let reads: Vec<&Sample> = self
-                .samples
-                .iter()
-                .filter(|item| item.probe == index)
-                .collect();
+            let reads: Vec<&Sample> =
+                self.samples.iter().filter(|item| item.probe == index).collect();
             let strong = self.aged(&reads).into_iter();
             let strong = strong.filter(|aged| aged.store == StoreKind::Strong);
             let ages = strong.map(|aged| aged.staleness.age);
@@ -263,10 +241,7 @@ impl Run<'_> {
 }
 
 fn phase<'a>(samples: impl Iterator<Item = &'a Sample>, rungs: usize) -> Phase {
-    let mut phase = Phase {
-        done: vec![0; rungs],
-        ..Phase::default()
-    };
+    let mut phase = Phase { done: vec![0; rungs], ..Phase::default() };
     let mut latencies = Vec::new();
     for sample in samples {
         phase.calls += 1;
@@ -315,16 +290,9 @@ mod tests {
 
     use crate::compare::statistics::*;
 
-    const OWN: Key = Key::Own {
-        probe: 1,
-        side: Side::Majority,
-        number: 0,
-    };
+    const OWN: Key = Key::Own { probe: 1, side: Side::Majority, number: 0 };
     const SHARED: Key = Key::Shared { probe: 1, round: 0 };
-    const PARTITION: Span = Span {
-        begin: Moment(1_000_000),
-        end: Moment(2_000_000),
-    };
+    const PARTITION: Span = Span { begin: Moment(1_000_000), end: Moment(2_000_000) };
 
     fn probes() -> Vec<Probe> {
         vec![
@@ -361,10 +329,7 @@ mod tests {
             samples,
             ledger: &ledger,
             partition: PARTITION,
-            measured: Span {
-                begin: Moment(0),
-                end: Moment(3_000_000),
-            },
+            measured: Span { begin: Moment(0), end: Moment(3_000_000) },
             final_reads,
         };
         (run.rows(), run.staleness_violations())
@@ -375,10 +340,7 @@ mod tests {
         let calls =
             [(1_400, 700), (1_995, 10)].map(|(at, took)| call(0, Side::Minority, at, took, DONE));
         let part = &rows(&calls, &[]).0[0].sides[Side::Minority.index()];
-        assert_eq!(
-            part.phases.each_ref().map(Phase::served),
-            [None, Some(0.0), Some(1.0)]
-        );
+        assert_eq!(part.phases.each_ref().map(Phase::served), [None, Some(0.0), Some(1.0)]);
         assert_eq!(part.first_after_cut_ms, None);
         assert_eq!(part.course.silent, [0, 0, 1, 0, 0, 0]);
     }
@@ -401,10 +363,7 @@ mod tests {
         );
         let part = &rows[0].sides[Side::Minority.index()];
         let counts = |phase: &Phase| (phase.calls, phase.done[0], phase.refused, phase.silent);
-        assert_eq!(
-            part.phases.each_ref().map(counts),
-            [(1, 1, 0, 0), (4, 1, 2, 1), (1, 1, 0, 0)]
-        );
+        assert_eq!(part.phases.each_ref().map(counts), [(1, 1, 0, 0), (4, 1, 2, 1), (1, 1, 0, 0)]);
         assert_eq!(part.phases[1].served(), Some(0.25));
         assert_eq!(part.phases[1].p99_ms, Some(20.0));
         assert_eq!(part.first_after_cut_ms, Some(420.0));
@@ -427,27 +386,16 @@ mod tests {
             read: values.to_vec(),
             ..call(0, Side::Minority, begin_ms, 5, DONE)
         };
-        let samples = [
-            write(1, 100),
-            write(2, 1_100),
-            write(3, 1_200),
-            read(200, &[1]),
-            read(1_500, &[1]),
-        ];
+        let samples =
+            [write(1, 100), write(2, 1_100), write(3, 1_200), read(200, &[1]), read(1_500, &[1])];
         let (rows, violations) = rows(&samples, &[]);
         let staleness = rows[0].sides[1].behind[0].clone().unwrap();
-        assert_eq!(
-            (staleness.reads, staleness.stale, staleness.max_versions),
-            (2, 1, 2)
-        );
+        assert_eq!((staleness.reads, staleness.stale, staleness.max_versions), (2, 1, 2));
         assert_eq!(staleness.max_ms, 390.0);
         assert_eq!(rows[0].sides[1].behind[1], None);
         let time_series = &rows[0].sides[1].course;
         assert_eq!(time_series.behind_ms[0][3], Some(390.0));
-        assert_eq!(
-            violations,
-            ["1 reads at linearizable were too stale, by up to 390.0ms"]
-        );
+        assert_eq!(violations, ["1 reads at linearizable were too stale, by up to 390.0ms"]);
     }
 
     #[test]
@@ -458,10 +406,7 @@ mod tests {
             ..call(1, side, 1_100 + value, 10, DONE)
         };
         let samples = [write(1, Side::Majority), write(2, Side::Minority)];
-        let final_reads = |values: &[i64]| FinalRead {
-            key: SHARED,
-            values: values.to_vec(),
-        };
+        let final_reads = |values: &[i64]| FinalRead { key: SHARED, values: values.to_vec() };
         let stats =
             |final_reads: &[FinalRead]| rows(&samples, final_reads).0[1].written.clone().unwrap();
         let both = stats(&[final_reads(&[1, 2]), final_reads(&[1, 2])]);

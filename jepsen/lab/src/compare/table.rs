@@ -71,8 +71,7 @@ impl Comparison {
     /// A row of cells for each level and side.
     pub fn table(&self) -> Vec<Vec<String>> {
         let rows = self.rows.iter();
-        rows.flat_map(|row| Side::BOTH.map(|side| cells(row, side)))
-            .collect()
+        rows.flat_map(|row| Side::BOTH.map(|side| cells(row, side))).collect()
     }
 
     /// The summary printed below the table.
@@ -93,8 +92,7 @@ impl Comparison {
             nodes(Side::Majority),
             nodes(Side::Minority),
             time(cut.end_ms - cut.begin_ms),
-            cut.leader
-                .map_or("unknown".to_owned(), |leader| leader.to_string()),
+            cut.leader.map_or("unknown".to_owned(), |leader| leader.to_string()),
             cut.proof.as_deref().unwrap_or("not confirmed"),
         );
         text += &format!(

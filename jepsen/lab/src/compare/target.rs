@@ -87,21 +87,11 @@ impl CallResult {
     }
 
     pub(crate) fn done(rung: u32, values: Vec<i64>) -> Self {
-        Self {
-            outcome: CallOutcome::Done { rung },
-            may_apply: true,
-            values,
-            problem: None,
-        }
+        Self { outcome: CallOutcome::Done { rung }, may_apply: true, values, problem: None }
     }
 
     pub(crate) fn failed(outcome: CallOutcome, may_apply: bool, problem: String) -> Self {
-        Self {
-            outcome,
-            may_apply,
-            values: Vec::new(),
-            problem: Some(problem),
-        }
+        Self { outcome, may_apply, values: Vec::new(), problem: Some(problem) }
     }
 }
 

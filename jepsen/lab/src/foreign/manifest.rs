@@ -68,10 +68,7 @@ impl TryFrom<String> for ReadPromise {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        match (
-            text.as_str(),
-            text.strip_prefix("bounded:").map(parse_duration),
-        ) {
+        match (text.as_str(), text.strip_prefix("bounded:").map(parse_duration)) {
             ("linearizable", _) => Ok(Self::Linearizable),
             ("none", _) => Ok(Self::None),
             (_, Some(Ok(age))) => Ok(Self::Bounded(age)),
@@ -87,10 +84,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::E
 }
 
 fn default_levels<P: Default>() -> Vec<Level<P>> {
-    vec![Level {
-        name: DEFAULT_LEVEL.to_owned(),
-        promise: P::default(),
-    }]
+    vec![Level { name: DEFAULT_LEVEL.to_owned(), promise: P::default() }]
 }
 
 fn check_name(name: &str) -> Result<(), String> {
@@ -105,9 +99,7 @@ fn check_name(name: &str) -> Result<(), String> {
 fn check_levels<P: Ord>(field: &str, levels: &[Level<P>]) -> Result<(), String> {
     let names: BTreeSet<&str> = levels.iter().map(|level| level.name.as_str()).collect();
     if names.len() != levels.len() || !(1..=LEVELS_MAX).contains(&names.len()) {
-        return Err(format!(
-            "`{field}` must have 1 to {LEVELS_MAX} distinct levels"
-        ));
+        return Err(format!("`{field}` must have 1 to {LEVELS_MAX} distinct levels"));
     }
     if !levels.is_sorted_by_key(|level| &level.promise) {
         return Err(format!("`{field}` must list the strongest promise first"));

@@ -86,9 +86,7 @@ pub(crate) struct ClientConfig {
 impl ClientConfig {
     fn start(&self) -> Result<Program, LabError> {
         let mut command = Command::new("sh");
-        command
-            .args(shell(&self.command))
-            .envs(self.environment.clone());
+        command.args(shell(&self.command)).envs(self.environment.clone());
         let log = File::options().append(true).create(true).open(&self.log);
         command.stderr(log.map_err(|error| LabError::file(&self.log, error))?);
         Program::start(command, &self.command)
@@ -131,12 +129,7 @@ impl ForeignStore {
         for command in [&mut manifest.node, &mut manifest.client] {
             *command = command.replace("{dir}", &shell_quote(&dir.to_string_lossy()));
         }
-        Ok(Self {
-            manifest,
-            file: Some(file.to_owned()),
-            read_level: 0,
-            write_level: 0,
-        })
+        Ok(Self { manifest, file: Some(file.to_owned()), read_level: 0, write_level: 0 })
     }
 
     /// Selects levels by name. `None` selects the strongest.
@@ -145,27 +138,18 @@ impl ForeignStore {
     ///
     /// [`LabError::Refused`] if the adapter does not declare a level.
     pub fn with_levels(self, read: Option<&str>, write: Option<&str>) -> Result<Self, LabError> {
-        Ok(self.at(
-            find_level(&self.manifest.reads, read)?,
-            find_level(&self.manifest.writes, write)?,
-        ))
+        Ok(self
+            .at(find_level(&self.manifest.reads, read)?, find_level(&self.manifest.writes, write)?))
     }
 
     /// Selects levels by index.
     pub(crate) fn at(&self, read_level: usize, write_level: usize) -> Self {
-        Self {
-            read_level,
-            write_level,
-            ..self.clone()
-        }
+        Self { read_level, write_level, ..self.clone() }
     }
 
     /// The names of the selected read level and write level.
     pub(crate) fn level_names(&self) -> [&str; 2] {
-        [
-            &self.manifest.reads[self.read_level].name,
-            &self.manifest.writes[self.write_level].name,
-        ]
+        [&self.manifest.reads[self.read_level].name, &self.manifest.writes[self.write_level].name]
     }
 
     /// Configures a client that calls the node at `home` and is given all endpoints. It logs to `dir`.

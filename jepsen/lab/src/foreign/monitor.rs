@@ -47,9 +47,7 @@ impl Monitor {
 
     /// Checks that a node serves a read.
     pub(crate) async fn probe(&self, node: usize) -> Result<(), String> {
-        let response = self.clients[node - 1]
-            .call("read", UNWRITTEN_KEY, Json::Null)
-            .await;
+        let response = self.clients[node - 1].call("read", UNWRITTEN_KEY, Json::Null).await;
         response.into_result().map(drop)
     }
 
@@ -61,18 +59,14 @@ impl Monitor {
 
     /// The node that most nodes report as the leader.
     pub(crate) async fn leader(&self) -> Option<usize> {
-        self.leader_at(&Vec::from_iter(1..=self.clients.len()))
-            .await
+        self.leader_at(&Vec::from_iter(1..=self.clients.len())).await
     }
 
     /// The node that most of `nodes` report as the leader.
     pub(crate) async fn leader_at(&self, nodes: &[usize]) -> Option<usize> {
         let requests = nodes.iter().map(|node| {
             let pool = &self.clients[node - 1];
-            tokio::time::timeout(
-                REQUEST_TIMEOUT,
-                pool.call("leader", UNWRITTEN_KEY, Json::Null),
-            )
+            tokio::time::timeout(REQUEST_TIMEOUT, pool.call("leader", UNWRITTEN_KEY, Json::Null))
         });
         let responses = join_all(requests).await.into_iter();
         let votes: Vec<usize> = responses
@@ -108,20 +102,14 @@ impl Monitor {
         while begin.elapsed() < timeout {
             // Not every node may accept writes.
             for pool in &self.clients {
-                let result = pool
-                    .call("write", MARKER_KEY, marker.clone())
-                    .await
-                    .into_result();
+                let result = pool.call("write", MARKER_KEY, marker.clone()).await.into_result();
                 written = written.or(result.clone());
                 if result.is_ok() {
                     break;
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            let reads = self
-                .clients
-                .iter()
-                .map(|pool| pool.call("read", MARKER_KEY, Json::Null));
+            let reads = self.clients.iter().map(|pool| pool.call("read", MARKER_KEY, Json::Null));
             let mut reads = join_all(reads).await.into_iter();
             if written.is_ok() && reads.all(|read| read.into_result().as_ref() == Ok(&marker)) {
                 return Ok(());

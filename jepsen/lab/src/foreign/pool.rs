@@ -53,11 +53,8 @@ impl ClientPool {
             .expect("lock is not poisoned")
             .entry(id)
             .or_insert_with(|| ProcessGroup::of(&program.child));
-        let (idle, failures, groups) = (
-            self.idle.clone(),
-            self.failures.clone(),
-            Arc::downgrade(&self.groups),
-        );
+        let (idle, failures, groups) =
+            (self.idle.clone(), self.failures.clone(), Arc::downgrade(&self.groups));
         let call = tokio::spawn(async move {
             let _permit = permit;
             let (response, is_usable) = program.call(f, key, &value).await;
@@ -69,7 +66,6 @@ impl ClientPool {
             }
             response
         });
-        call.await
-            .unwrap_or_else(|error| Response::Info(error.to_string()))
+        call.await.unwrap_or_else(|error| Response::Info(error.to_string()))
     }
 }

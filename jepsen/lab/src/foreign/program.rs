@@ -52,10 +52,8 @@ pub(crate) struct Program {
 
 impl Program {
     pub(super) fn start(mut command: Command, command_line: &str) -> Result<Self, LabError> {
-        let failed = |problem: String| LabError::Command {
-            command: command_line.to_owned(),
-            problem,
-        };
+        let failed =
+            |problem: String| LabError::Command { command: command_line.to_owned(), problem };
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -66,12 +64,7 @@ impl Program {
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
         let stdin = stdin.expect("stdin is piped");
         let stdout = stdout.expect("stdout is piped");
-        Ok(Self {
-            child,
-            stdin,
-            stdout: BufReader::new(stdout),
-            has_responded: false,
-        })
+        Ok(Self { child, stdin, stdout: BufReader::new(stdout), has_responded: false })
     }
 
     /// Makes one call. The returned flag is false if the process can no longer be used.
@@ -86,26 +79,19 @@ impl Program {
             limited.read_line(&mut response).await.map(|_| response)
         };
         let lost = |message: String| (Response::Info(message), false);
-        let timeout = if self.has_responded {
-            RESPONSE_TIMEOUT
-        } else {
-            FIRST_RESPONSE_TIMEOUT
-        };
+        let timeout = if self.has_responded { RESPONSE_TIMEOUT } else { FIRST_RESPONSE_TIMEOUT };
         let result = tokio::time::timeout(timeout, exchange).await;
         self.has_responded = true;
         match result {
             Err(_) => lost("the client timed out".to_owned()),
             Ok(Err(error)) => lost(format!("client I/O error: {error}")),
-            Ok(Ok(line)) if line.len() >= RESPONSE_MAX_BYTES => lost(format!(
-                "the client's response exceeds {RESPONSE_MAX_BYTES} bytes"
-            )),
+            Ok(Ok(line)) if line.len() >= RESPONSE_MAX_BYTES => {
+                lost(format!("the client's response exceeds {RESPONSE_MAX_BYTES} bytes"))
+            }
             Ok(Ok(line)) if line.is_empty() => lost("the client exited".to_owned()),
             Ok(Ok(line)) => match parse_response(&line) {
                 Some(response) => (response, true),
-                None => lost(format!(
-                    "invalid client response: {}",
-                    printable(line.trim_end())
-                )),
+                None => lost(format!("invalid client response: {}", printable(line.trim_end()))),
             },
         }
     }
@@ -142,10 +128,7 @@ mod tests {
     fn parses_response_lines() {
         let ok = Response::Ok(json!(4));
         assert_eq!(parse_response(r#"{"type":"ok","value":4}"#), Some(ok));
-        assert_eq!(
-            parse_response(r#"{"type":"fail"}"#),
-            Some(Response::Fail(None))
-        );
+        assert_eq!(parse_response(r#"{"type":"fail"}"#), Some(Response::Fail(None)));
         let info = Response::Info("timed out".to_owned());
         let message = r#"{"type":"info","error":"timed out"}"#;
         assert_eq!(parse_response(message), Some(info));
@@ -172,10 +155,7 @@ mod tests {
     async fn outcome_is_unknown_if_the_program_exits() {
         for script in ["exit 0", "read line; echo nonsense", "exec cat /dev/zero"] {
             let (parse_response, is_usable) = program(script).call("write", 1, &json!(2)).await;
-            assert!(
-                matches!(parse_response, Response::Info(_)),
-                "{script}: {parse_response:?}"
-            );
+            assert!(matches!(parse_response, Response::Info(_)), "{script}: {parse_response:?}");
             assert!(!is_usable);
         }
     }

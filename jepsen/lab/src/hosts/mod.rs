@@ -157,9 +157,7 @@ impl HostsKind {
             return Ok(());
         };
         let (name, nemesis_name) = (self.name(), impossible.name());
-        let others = Self::ALL
-            .into_iter()
-            .find(|kind| kind.supports(*impossible));
+        let others = Self::ALL.into_iter().find(|kind| kind.supports(*impossible));
         let hint = others.map(|kind| format!("--hosts {}: {}", kind.name(), kind.description()));
         Err(LabError::refused(
             format!(
@@ -228,23 +226,11 @@ mod tests {
     #[tokio::test]
     async fn unsupported_nemesis_is_rejected_by_name() {
         let check = async |requested, nemesis, expected: &str| {
-            let error = HostsKind::choose(Some(requested), &[nemesis])
-                .await
-                .unwrap_err();
+            let error = HostsKind::choose(Some(requested), &[nemesis]).await.unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
         };
-        check(
-            HostsKind::Netns,
-            Nemesis::Delay,
-            "delay is not supported on netns",
-        )
-        .await;
-        check(
-            HostsKind::Proxy,
-            Nemesis::Loss,
-            "loss is not supported on proxy",
-        )
-        .await;
+        check(HostsKind::Netns, Nemesis::Delay, "delay is not supported on netns").await;
+        check(HostsKind::Proxy, Nemesis::Loss, "loss is not supported on proxy").await;
         let chosen = HostsKind::choose(None, &[Nemesis::Delay]).await.unwrap();
         assert_eq!(chosen, HostsKind::Proxy, "only proxies support delays");
         let both = [Nemesis::Delay, Nemesis::Loss];

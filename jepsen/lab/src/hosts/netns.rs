@@ -161,10 +161,7 @@ impl Netns {
         let remove = |kind: &str, name| [kind.to_owned(), "del".to_owned(), name];
         // Delete the link explicitly, because a namespace and its link outlive the namespace's name.
         let nodes = (1..=self.nodes).flat_map(|node| {
-            [
-                remove("link", self.link(node)),
-                remove("netns", self.namespace(node)),
-            ]
+            [remove("link", self.link(node)), remove("netns", self.namespace(node))]
         });
         nodes.chain([remove("link", self.bridge())]).collect()
     }
@@ -179,10 +176,8 @@ impl Netns {
             let (name, link) = (self.namespace(node), self.link(node));
             let address = format!("{}/24", self.node_address(node));
             ip(&["netns", "add", &name]).await?;
-            ip(&[
-                "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &name,
-            ])
-            .await?;
+            ip(&["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &name])
+                .await?;
             ip(&["link", "set", &link, "master", &bridge, "up"]).await?;
             ip(&["-n", &name, "addr", "add", &address, "dev", "eth0"]).await?;
             ip(&["-n", &name, "link", "set", "eth0", "up"]).await?;
@@ -236,9 +231,7 @@ impl Netns {
             let address = self.node_address(*from);
             rules += &format!("add rule {TABLE} {name} ip saddr {address} {verdict}\n");
         }
-        in_namespace(&self.namespace(to), &["nft", "-f", "-"], &rules)
-            .await
-            .map(|_| ())
+        in_namespace(&self.namespace(to), &["nft", "-f", "-"], &rules).await.map(|_| ())
     }
 }
 
@@ -254,14 +247,10 @@ fn verdicts(from: usize, strain: &LinkFault) -> Vec<(usize, String)> {
     }
     if let Some(rate) = strain.bytes_per_second {
         let burst = (rate * BURST_MS / 1000).max(BURST_MIN_BYTES);
-        verdicts.push(format!(
-            "limit rate over {rate} bytes/second burst {burst} bytes counter drop"
-        ));
+        verdicts
+            .push(format!("limit rate over {rate} bytes/second burst {burst} bytes counter drop"));
     }
-    verdicts
-        .into_iter()
-        .map(|verdict| (from, verdict))
-        .collect()
+    verdicts.into_iter().map(|verdict| (from, verdict)).collect()
 }
 
 fn faults_towards(link_faults: &LinkFaults, to: usize) -> Vec<(Link, LinkFault)> {
@@ -299,10 +288,8 @@ impl Hosts for Netns {
     async fn cut(&self, wanted: &BTreeSet<Link>) -> Result<(), LabError> {
         let mut blocked_links = self.blocked_links.lock().await;
         for to in 1..=self.nodes {
-            let (before, after) = (
-                blocked_senders(&blocked_links, to),
-                blocked_senders(wanted, to),
-            );
+            let (before, after) =
+                (blocked_senders(&blocked_links, to), blocked_senders(wanted, to));
             if before == after {
                 continue;
             }
@@ -312,8 +299,7 @@ impl Hosts for Netns {
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
             let drops = after.iter().map(|from| (*from, "counter drop".to_owned()));
-            self.set_rules(to, Chain::Cut, &drops.collect::<Vec<_>>())
-                .await?;
+            self.set_rules(to, Chain::Cut, &drops.collect::<Vec<_>>()).await?;
             blocked_links.retain(|cut| cut.to != to);
             blocked_links.extend(wanted.iter().filter(|cut| cut.to == to));
         }
@@ -341,11 +327,8 @@ impl Hosts for Netns {
                 let strained = self.matched_packets(to, Chain::Strain).await?;
                 self.degraded.fetch_add(strained, Ordering::Relaxed);
             }
-            let verdicts = after
-                .iter()
-                .flat_map(|(link, strain)| verdicts(link.from, strain));
-            self.set_rules(to, Chain::Strain, &verdicts.collect::<Vec<_>>())
-                .await?;
+            let verdicts = after.iter().flat_map(|(link, strain)| verdicts(link.from, strain));
+            self.set_rules(to, Chain::Strain, &verdicts.collect::<Vec<_>>()).await?;
             link_faults.retain(|link, _| link.to != to);
             link_faults.extend(after);
         }
@@ -367,11 +350,7 @@ impl Hosts for Netns {
         for node in 1..=self.nodes {
             let table = ["cat", "/proc/net/tcp"];
             let table = in_namespace(&self.namespace(node), &table, "").await?;
-            bytes += table
-                .lines()
-                .skip(1)
-                .filter_map(unacknowledged)
-                .sum::<u64>();
+            bytes += table.lines().skip(1).filter_map(unacknowledged).sum::<u64>();
         }
         Ok(bytes)
     }
@@ -389,11 +368,7 @@ impl Drop for Netns {
     fn drop(&mut self) {
         if !self.is_closed.load(Ordering::Relaxed) {
             for arguments in self.removals() {
-                let _ = Command::new("ip")
-                    .args(arguments)
-                    .process_group(0)
-                    .as_std_mut()
-                    .output();
+                let _ = Command::new("ip").args(arguments).process_group(0).as_std_mut().output();
             }
         }
     }

@@ -53,10 +53,8 @@ impl Proxies {
     /// Allocates ports for the nodes and starts the relays between them.
     pub(super) async fn open(nodes: usize, peer_port: PeerPort) -> Result<Self, LabError> {
         let addresses = free_addresses(2 * nodes).map_err(LabError::Listen)?;
-        let nodes: Vec<[SocketAddr; 2]> = addresses
-            .chunks_exact(2)
-            .map(|pair| [pair[0], pair[1]])
-            .collect();
+        let nodes: Vec<[SocketAddr; 2]> =
+            addresses.chunks_exact(2).map(|pair| [pair[0], pair[1]]).collect();
         let pairs = pairs(nodes.len());
         let gates = pairs.iter().map(|pair| (*pair, watch::channel(true).0));
         let strain = |pair: &(usize, usize)| (*pair, watch::channel(LinkFault::default()).0);
@@ -151,10 +149,7 @@ impl Hosts for Proxies {
     async fn strain(&self, link_faults: &LinkFaults) -> Result<(), LabError> {
         for ((from, to), strain) in &self.link_faults {
             let (from, to) = (*from, *to);
-            let wanted = link_faults
-                .get(&Link { from, to })
-                .copied()
-                .unwrap_or_default();
+            let wanted = link_faults.get(&Link { from, to }).copied().unwrap_or_default();
             strain.send_if_modified(|strain| std::mem::replace(strain, wanted) != wanted);
         }
         Ok(())
@@ -311,9 +306,7 @@ mod tests {
     async fn blocked_data_is_delivered_after_the_heal() {
         let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
         let node = TcpListener::bind(proxies.listen(2)).await.unwrap();
-        let mut dialled = TcpStream::connect(proxies.detour(1, 2).unwrap())
-            .await
-            .unwrap();
+        let mut dialled = TcpStream::connect(proxies.detour(1, 2).unwrap()).await.unwrap();
         let (mut accepted, _) = node.accept().await.unwrap();
         let mut byte = [0];
         dialled.write_all(b"a").await.unwrap();
@@ -349,11 +342,7 @@ mod tests {
     async fn delayed_data_arrives_in_order() {
         let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
         let (mut dialled, mut accepted) = connected(&proxies).await;
-        let strain = LinkFault {
-            delay: SHORT,
-            jitter: SHORT,
-            ..LinkFault::default()
-        };
+        let strain = LinkFault { delay: SHORT, jitter: SHORT, ..LinkFault::default() };
         proxies.strain(&strained(strain)).await.unwrap();
         let begin = Instant::now();
         for byte in 0..20 {
@@ -376,10 +365,7 @@ mod tests {
     async fn bandwidth_limit_slows_transfers() {
         let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
         let (mut dialled, mut accepted) = connected(&proxies).await;
-        let strain = LinkFault {
-            bytes_per_second: Some(10_000),
-            ..LinkFault::default()
-        };
+        let strain = LinkFault { bytes_per_second: Some(10_000), ..LinkFault::default() };
         proxies.strain(&strained(strain)).await.unwrap();
         let begin = Instant::now();
         dialled.write_all(&[7; 2000]).await.unwrap();
@@ -391,15 +377,10 @@ mod tests {
     async fn a_reset_is_seen_at_both_ends() {
         let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
         let (mut dialled, mut accepted) = connected(&proxies).await;
-        let strain = LinkFault {
-            resets: true,
-            ..LinkFault::default()
-        };
+        let strain = LinkFault { resets: true, ..LinkFault::default() };
         proxies.strain(&strained(strain)).await.unwrap();
         for end in [&mut dialled, &mut accepted] {
-            let ended = tokio::time::timeout(TIMEOUT, end.read(&mut [0]))
-                .await
-                .unwrap();
+            let ended = tokio::time::timeout(TIMEOUT, end.read(&mut [0])).await.unwrap();
             let kind = ended.unwrap_err().kind();
             assert_eq!(kind, io::ErrorKind::ConnectionReset);
         }

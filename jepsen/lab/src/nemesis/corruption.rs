@@ -39,9 +39,8 @@ impl NemesisRunner {
         cluster.node(victim).await.stop().await?;
         let flips = 1 + self.random.below(FLIPS_MAX);
         let dir = cluster.data_dir(victim);
-        let flipped: Vec<String> = (0..flips)
-            .filter_map(|_| flip(&dir, &mut self.random))
-            .collect();
+        let flipped: Vec<String> =
+            (0..flips).filter_map(|_| flip(&dir, &mut self.random)).collect();
         cluster.start_node(victim).await?;
         let served = cluster.wait_until_serving(victim, RESTART_TIMEOUT).await;
         let exit = cluster.exit_code(victim).await;

@@ -77,16 +77,10 @@ impl NemesisRunner {
         let slowed = |id: &usize| cluster.disk(*id).counters().slowed;
         let before: u64 = targets.iter().map(slowed).sum();
         for id in &targets {
-            cluster
-                .disk(*id)
-                .set_faults(&format!("sync-ms {delay_ms}\n"))?;
+            cluster.disk(*id).set_faults(&format!("sync-ms {delay_ms}\n"))?;
         }
         self.hold(FAULT_DURATION).await;
-        let count = targets
-            .iter()
-            .map(slowed)
-            .sum::<u64>()
-            .saturating_sub(before);
+        let count = targets.iter().map(slowed).sum::<u64>().saturating_sub(before);
         for id in &targets {
             cluster.disk(*id).set_faults("")?;
         }

@@ -27,17 +27,11 @@ pub(crate) struct Failover {
 impl NemesisContext {
     /// The node that leads the most ranges, if any leader is known.
     pub(super) async fn leadership(&self) -> Option<Leadership> {
-        let mut leaders = self
-            .cluster
-            .leaders(&self.keyspace, &self.cluster.ids())
-            .await;
+        let mut leaders = self.cluster.leaders(&self.keyspace, &self.cluster.ids()).await;
         let led = |node: &usize| leaders.values().filter(|it| *it == node).count();
         let node = leaders.values().copied().max_by_key(led)?;
         leaders.retain(|_, leader| *leader != node);
-        Some(Leadership {
-            node,
-            other_ranges: leaders.into_keys().collect(),
-        })
+        Some(Leadership { node, other_ranges: leaders.into_keys().collect() })
     }
 
     /// Whether a newly elected leader has taken over. In Raft, the election decides which writes survive. Other
@@ -55,11 +49,7 @@ impl NemesisContext {
         others.retain(|node| *node != old.node);
         loop {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            let mut leaders = self
-                .cluster
-                .leaders(&self.keyspace, &others)
-                .await
-                .into_iter();
+            let mut leaders = self.cluster.leaders(&self.keyspace, &others).await.into_iter();
             if let Some((_, leader)) = leaders
                 .find(|(range, leader)| *leader != old.node && !old.other_ranges.contains(range))
                 && self.has_taken_over(leader).await
@@ -86,9 +76,7 @@ impl NemesisContext {
                         .is_none_or(|replay| replay.faults.iter().any(|it| it.nemesis == number))
                     && !faults.iter().any(|it| {
                         it.nemesis == *nemesis
-                            && it
-                                .failover
-                                .is_some_and(|failover| it.end + failover.after <= now)
+                            && it.failover.is_some_and(|failover| it.end + failover.after <= now)
                     })
             })
         };
@@ -110,10 +98,7 @@ impl NemesisRunner {
         let requested = plan.options.timing.duration;
         let (min, max) = requested.map_or(usual, |range| range.bounds());
         let (begin, drawn) = (Instant::now(), self.random.between(min, max));
-        let leadership = self
-            .leadership
-            .take()
-            .filter(|_| plan.needs_failover(self.nemesis));
+        let leadership = self.leadership.take().filter(|_| plan.needs_failover(self.nemesis));
         let held = async {
             let mut length = drawn;
             if let Some(old) = leadership {

@@ -39,10 +39,7 @@ impl NemesisRunner {
 
     pub(super) async fn throttle_links(&mut self) -> Result<(), LabError> {
         let bytes = self.between(BANDWIDTH_MIN_BYTES, BANDWIDTH_MAX_BYTES);
-        let fault = LinkFault {
-            bytes_per_second: Some(bytes as u64),
-            ..LinkFault::default()
-        };
+        let fault = LinkFault { bytes_per_second: Some(bytes as u64), ..LinkFault::default() };
         self.degrade_links(fault, &format!("{bytes} bytes/s")).await
     }
 
@@ -52,17 +49,14 @@ impl NemesisRunner {
             loss_percent: u8::try_from(percent).expect("it is a percentage"),
             ..LinkFault::default()
         };
-        self.degrade_links(fault, &format!("{percent} % loss"))
-            .await
+        self.degrade_links(fault, &format!("{percent} % loss")).await
     }
 
     /// Picks the links to degrade: all links, all links of one node, or the links to one node.
     fn pick_links(&mut self) -> (Vec<Link>, String) {
         let ids = self.ids();
         let node = *self.random.pick(&ids);
-        let towards = ids
-            .iter()
-            .flat_map(|from| ids.iter().map(move |to| (*from, *to)));
+        let towards = ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to)));
         let links = towards.filter(|(from, to)| from != to);
         let links = links.map(|(from, to)| Link { from, to });
         match self.random.below(3) {
@@ -84,14 +78,10 @@ impl NemesisRunner {
         let cluster = self.context.cluster.clone();
         let before = cluster.hosts().strained().await?;
         let begin = self.begin(&description);
-        cluster
-            .degrade_links(self.number, faults_for(&links, fault))
-            .await?;
+        cluster.degrade_links(self.number, faults_for(&links, fault)).await?;
         self.hold(FAULT_DURATION).await;
         let count = cluster.hosts().strained().await?.saturating_sub(before);
-        cluster
-            .degrade_links(self.number, LinkFaults::new())
-            .await?;
+        cluster.degrade_links(self.number, LinkFaults::new()).await?;
         let proof = (count > 0).then(|| format!("{count} packets or chunks were affected"));
         self.end(begin, description, proof);
         Ok(())
@@ -99,21 +89,14 @@ impl NemesisRunner {
 
     pub(super) async fn reset_links(&mut self) -> Result<(), LabError> {
         let (links, scope) = self.pick_links();
-        let fault = LinkFault {
-            resets: true,
-            ..LinkFault::default()
-        };
+        let fault = LinkFault { resets: true, ..LinkFault::default() };
         let cluster = self.context.cluster.clone();
         let before = cluster.hosts().strained().await?;
         let begin = self.begin(&scope);
         for _ in 0..RESETS {
-            cluster
-                .degrade_links(self.number, faults_for(&links, fault))
-                .await?;
+            cluster.degrade_links(self.number, faults_for(&links, fault)).await?;
             let is_running = self.sleep_unless_stopped(RESET).await;
-            cluster
-                .degrade_links(self.number, LinkFaults::new())
-                .await?;
+            cluster.degrade_links(self.number, LinkFaults::new()).await?;
             if !is_running || !self.sleep_unless_stopped(BETWEEN_RESETS).await {
                 break;
             }

@@ -289,10 +289,8 @@ impl Nemesis {
         if nodes >= min_nodes {
             return Ok(());
         }
-        let message = format!(
-            "the nemesis {} needs at least {min_nodes} nodes, got {nodes}",
-            self.name()
-        );
+        let message =
+            format!("the nemesis {} needs at least {min_nodes} nodes, got {nodes}", self.name());
         Err(LabError::refused(message, ""))
     }
 }

@@ -14,15 +14,11 @@ impl NemesisRunner {
     pub(super) async fn drain(&mut self) -> Result<(), LabError> {
         let cluster = self.context.cluster.clone();
         let node = self.random.shuffled(cluster.ids())[0] as u64;
-        let admin = cluster
-            .client(&cluster.endpoints(), "default", REQUEST_TIMEOUT)?
-            .admin();
+        let admin = cluster.client(&cluster.endpoints(), "default", REQUEST_TIMEOUT)?.admin();
         let description = format!("node {node} is drained");
         let (begin, started, mut proof) = (self.begin(&description), Instant::now(), None);
         while started.elapsed() < CHANGE_TIMEOUT
-            && self
-                .sleep_unless_stopped((POLL_INTERVAL, 2 * POLL_INTERVAL))
-                .await
+            && self.sleep_unless_stopped((POLL_INTERVAL, 2 * POLL_INTERVAL)).await
         {
             if let Ok(response) = admin.drain_node(node, false).await {
                 proof = Some(format!(
@@ -53,11 +49,7 @@ impl NemesisRunner {
         let begin = self.begin(&description);
         cluster.start_node(node).await?;
         let served = cluster.wait_until_serving(node, CHANGE_TIMEOUT).await;
-        self.end(
-            begin,
-            description,
-            served.ok().map(|after| format!("serves after {after:.1?}")),
-        );
+        self.end(begin, description, served.ok().map(|after| format!("serves after {after:.1?}")));
         Ok(())
     }
 }

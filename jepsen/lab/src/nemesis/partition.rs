@@ -72,10 +72,7 @@ pub(super) fn majority_ring(nodes: Vec<usize>, random: &mut Random) -> Partition
     }
     let description = ring.iter().map(usize::to_string).collect::<Vec<_>>();
     let description = format!("ring {}", description.join("-"));
-    Partition {
-        blocked_links,
-        description,
-    }
+    Partition { blocked_links, description }
 }
 
 /// Two sides, with one node that reaches both.
@@ -117,11 +114,7 @@ mod tests {
 
     fn reachable_count(partition: &Partition, nodes: usize, node: usize) -> usize {
         let reachable = |from: &usize| {
-            *from == node
-                || !partition.blocked_links.contains(&Link {
-                    from: *from,
-                    to: node,
-                })
+            *from == node || !partition.blocked_links.contains(&Link { from: *from, to: node })
         };
         (1..=nodes).filter(reachable).count()
     }
@@ -134,10 +127,7 @@ mod tests {
                 let partition = majority_ring((1..=nodes).collect(), &mut random);
                 for node in 1..=nodes {
                     let reachable = reachable_count(&partition, nodes, node);
-                    assert!(
-                        reachable > nodes / 2 && reachable < nodes,
-                        "{nodes}: {reachable}"
-                    );
+                    assert!(reachable > nodes / 2 && reachable < nodes, "{nodes}: {reachable}");
                 }
             }
         }
@@ -162,10 +152,7 @@ mod tests {
         for seed in 0..10 {
             let partition = one_way(vec![1, 2, 3], &mut Random::new(seed, 0));
             let back = |cut: &&Link| {
-                partition.blocked_links.contains(&Link {
-                    from: cut.to,
-                    to: cut.from,
-                })
+                partition.blocked_links.contains(&Link { from: cut.to, to: cut.from })
             };
             assert_eq!(partition.blocked_links.len(), 2);
             assert_eq!(partition.blocked_links.iter().filter(back).count(), 0);

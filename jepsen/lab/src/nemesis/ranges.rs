@@ -72,9 +72,7 @@ impl Cluster {
         ranges_min: usize,
         choice: (bool, usize),
     ) -> Option<Change> {
-        let client = self
-            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
-            .ok()?;
+        let client = self.client(&self.endpoints(), keyspace, REQUEST_TIMEOUT).ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let (prefers_merge, choice) = choice;
         if ranges.len() > ranges_min && prefers_merge
@@ -88,11 +86,7 @@ impl Cluster {
             let boundary = boundaries.get(choice % boundaries.len().max(1))?;
             return Some(Change::Merge(boundary.clone()));
         }
-        let options = ScanOptions {
-            keys_only: true,
-            limit: KEYS_MAX,
-            ..ScanOptions::prefix("")
-        };
+        let options = ScanOptions { keys_only: true, limit: KEYS_MAX, ..ScanOptions::prefix("") };
         let page = client.scan(options).await.ok()?;
         let key = page.entries.get(choice % page.entries.len().max(1))?;
         Some(Change::Split(key.key.clone()))

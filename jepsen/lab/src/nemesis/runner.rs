@@ -109,23 +109,15 @@ impl NemesisRunner {
 
     /// Returns false if the run ends first.
     async fn wait_between_faults(&mut self) -> bool {
-        let usual = (
-            FAULT_INTERVAL.0 + self.extension,
-            FAULT_INTERVAL.1 + self.extension,
-        );
+        let usual = (FAULT_INTERVAL.0 + self.extension, FAULT_INTERVAL.1 + self.extension);
         let requested = self.context.plan.options.timing.interval;
-        self.sleep_unless_stopped(requested.map_or(usual, |range| range.bounds()))
-            .await
+        self.sleep_unless_stopped(requested.map_or(usual, |range| range.bounds())).await
     }
 
     /// Injects this nemesis's faults of an earlier run, at the same times and with the same random choices.
     async fn replay(&mut self, schedule: &Schedule) -> Result<(), LabError> {
         let (number, stream) = (self.number, self.random.clone());
-        for fault in schedule
-            .faults
-            .iter()
-            .filter(|fault| fault.nemesis == number)
-        {
+        for fault in schedule.faults.iter().filter(|fault| fault.nemesis == number) {
             let wait =
                 Duration::from_millis(fault.at_ms).saturating_sub(self.context.recorder.elapsed());
             if !self.sleep_unless_stopped((wait, wait)).await {
@@ -143,11 +135,7 @@ impl NemesisRunner {
             at_ms: self.context.recorder.elapsed().as_millis() as u64,
             draws: self.random.draws(),
         };
-        self.context
-            .schedule
-            .lock()
-            .expect("lock is not poisoned")
-            .push(start);
+        self.context.schedule.lock().expect("lock is not poisoned").push(start);
         self.context.recorder.announce_fault();
         self.failover = None;
         let ids = self.ids();
@@ -175,13 +163,11 @@ impl NemesisRunner {
             }
             Nemesis::IsolateLeader => {
                 let leader = self.leader().await;
-                self.apply_partition(partition::isolate_node(&ids, leader))
-                    .await
+                self.apply_partition(partition::isolate_node(&ids, leader)).await
             }
             Nemesis::IsolateRegion => {
                 let region = region_of(*self.random.pick(&ids));
-                self.apply_partition(partition::isolate(&ids, |id| region_of(id) == region))
-                    .await
+                self.apply_partition(partition::isolate(&ids, |id| region_of(id) == region)).await
             }
             Nemesis::Flapping => self.flap().await,
             Nemesis::KillOne => {
@@ -284,9 +270,7 @@ impl NemesisRunner {
         let cluster = self.context.cluster.clone();
         let before = cluster.hosts().held().await?;
         let begin = self.begin(&partition.description);
-        cluster
-            .block_links(self.number, partition.blocked_links)
-            .await?;
+        cluster.block_links(self.number, partition.blocked_links).await?;
         self.hold(FAULT_DURATION).await;
         let blocked = cluster.hosts().held().await?.saturating_sub(before);
         cluster.block_links(self.number, Default::default()).await?;
@@ -300,9 +284,7 @@ impl NemesisRunner {
         let before = cluster.hosts().held().await?;
         let begin = self.begin(&partition.description);
         for _ in 0..FLAPS {
-            cluster
-                .block_links(self.number, partition.blocked_links.clone())
-                .await?;
+            cluster.block_links(self.number, partition.blocked_links.clone()).await?;
             let is_running = self.sleep_unless_stopped(FLAP).await;
             cluster.block_links(self.number, Default::default()).await?;
             if !is_running || !self.sleep_unless_stopped(FLAP).await {
@@ -354,11 +336,7 @@ impl NemesisRunner {
             node.resume()?;
         }
         let proof = format!("{paused} of {} were paused", targets.len());
-        self.end(
-            begin,
-            description,
-            (paused == targets.len()).then_some(proof),
-        );
+        self.end(begin, description, (paused == targets.len()).then_some(proof));
         Ok(())
     }
 
@@ -407,11 +385,7 @@ impl NemesisRunner {
             cluster.set_clock(*id, 0)?;
         }
         let proof = format!("peers observed a clock offset of {seen_ms} ms");
-        self.end(
-            begin,
-            description,
-            (seen_ms >= OFFSET_SEEN_MIN_MS).then_some(proof),
-        );
+        self.end(begin, description, (seen_ms >= OFFSET_SEEN_MIN_MS).then_some(proof));
         Ok(())
     }
 
@@ -453,9 +427,7 @@ impl NemesisRunner {
 
     pub(super) fn begin(&self, description: &str) -> Duration {
         let value = json!(format!("begin: {description}"));
-        self.context
-            .recorder
-            .annotate("nemesis", self.nemesis.name(), &value);
+        self.context.recorder.annotate("nemesis", self.nemesis.name(), &value);
         self.context.recorder.elapsed()
     }
 
@@ -472,9 +444,7 @@ impl NemesisRunner {
         violation: Option<String>,
     ) {
         let value = json!(format!("end: {description}"));
-        self.context
-            .recorder
-            .annotate("nemesis", self.nemesis.name(), &value);
+        self.context.recorder.annotate("nemesis", self.nemesis.name(), &value);
         let fault = Fault {
             nemesis: self.nemesis,
             begin,

@@ -28,7 +28,7 @@ impl FromStr for TimeRange {
         let (min, max) = (parse(min)?, parse(max)?);
         if min.is_zero() || min > max {
             return Err(
-                "expected a duration above 0, or an ascending range such as 5s..20s".to_owned(),
+                "expected a duration above 0, or an ascending range such as 5s..20s".to_owned()
             );
         }
         Ok(Self { min, max })
@@ -37,12 +37,7 @@ impl FromStr for TimeRange {
 
 impl fmt::Display for TimeRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}..{}",
-            format_duration(self.min),
-            format_duration(self.max)
-        )
+        write!(f, "{}..{}", format_duration(self.min), format_duration(self.max))
     }
 }
 
@@ -63,8 +58,7 @@ impl FaultTiming {
         let flags = [
             self.duration.map(|it| format!(" --fault-time {it}")),
             self.interval.map(|it| format!(" --fault-interval {it}")),
-            self.failover_timeout
-                .map(|it| format!(" --failover-timeout {}", format_duration(it))),
+            self.failover_timeout.map(|it| format!(" --failover-timeout {}", format_duration(it))),
         ];
         flags.into_iter().flatten().collect()
     }

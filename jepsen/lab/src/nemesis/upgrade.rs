@@ -38,11 +38,7 @@ impl NemesisRunner {
         }
         let old: Vec<usize> = old.into_iter().collect();
         let id = *self.random.pick(if rolls_back { &new } else { &old });
-        let to = if rolls_back {
-            "the old binary"
-        } else {
-            "the new binary"
-        };
+        let to = if rolls_back { "the old binary" } else { "the new binary" };
         let description = format!("node {id} runs {to}");
         let begin = self.begin(&description);
         let proof = switch_binary(&cluster, id).await?;

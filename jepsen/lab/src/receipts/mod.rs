@@ -46,10 +46,7 @@ impl ReceiptChecker {
         Self {
             keyspace,
             begin: Instant::now(),
-            state: Mutex::new((
-                AcknowledgedWrites::new(clock_skew),
-                ReceiptReport::default(),
-            )),
+            state: Mutex::new((AcknowledgedWrites::new(clock_skew), ReceiptReport::default())),
         }
     }
 
@@ -68,15 +65,9 @@ impl Observer for ReceiptChecker {
                 writes.record(exchange, receipt, Instant::now());
                 let default = (self.keyspace.mode != Mode::Eventual).then_some(Level::Linearizable);
                 let replication = self.keyspace.replication.into();
-                claims::check(
-                    exchange.request,
-                    exchange.rungs,
-                    receipt,
-                    default,
-                    replication,
-                )
-                .and_then(|()| writes.check(exchange, receipt))
-                .map_err(|problem| format!("node {}: {problem}", receipt.node))
+                claims::check(exchange.request, exchange.rungs, receipt, default, replication)
+                    .and_then(|()| writes.check(exchange, receipt))
+                    .map_err(|problem| format!("node {}: {problem}", receipt.node))
             }
         };
         report.checked += 1;
@@ -86,14 +77,10 @@ impl Observer for ReceiptChecker {
             && report.violations.len() < VIOLATIONS_MAX
         {
             let seconds = self.begin.elapsed().as_secs_f64();
-            let kind = if exchange.request.is_write() {
-                "write"
-            } else {
-                "read"
-            };
-            report.violations.push(format!(
-                "invalid receipt of a {kind} at {seconds:.3} s: {problem}"
-            ));
+            let kind = if exchange.request.is_write() { "write" } else { "read" };
+            report
+                .violations
+                .push(format!("invalid receipt of a {kind} at {seconds:.3} s: {problem}"));
         }
     }
 }

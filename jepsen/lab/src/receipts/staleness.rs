@@ -34,10 +34,7 @@ pub(super) struct AcknowledgedWrites {
 
 impl AcknowledgedWrites {
     pub(super) fn new(clock_skew: Duration) -> Self {
-        Self {
-            by_key: HashMap::new(),
-            clock_skew,
-        }
+        Self { by_key: HashMap::new(), clock_skew }
     }
 
     /// Remembers the exchange if it is a linearizable write of one key, acknowledged at `now`.
@@ -60,10 +57,7 @@ impl AcknowledgedWrites {
             self.by_key.clear();
         }
         let writes = self.by_key.entry(key.to_vec()).or_default();
-        if writes
-            .back()
-            .is_none_or(|last| last.revision < receipt.revision)
-        {
+        if writes.back().is_none_or(|last| last.revision < receipt.revision) {
             let mut levels = exchange.rungs.iter().map(v1::Rung::level);
             writes.push_back(Write {
                 acknowledged: now,
@@ -94,9 +88,7 @@ impl AcknowledgedWrites {
         for (key, seen) in revisions_read(exchange, receipt) {
             let writes = self.by_key.get(key).into_iter().flatten();
             for write in writes {
-                let age = exchange
-                    .started
-                    .saturating_duration_since(write.acknowledged);
+                let age = exchange.started.saturating_duration_since(write.acknowledged);
                 if age <= bound {
                     break;
                 }
@@ -132,11 +124,9 @@ fn revisions_read<'a>(exchange: &Exchange<'a>, receipt: &v1::Receipt) -> Vec<(&'
             let newest = got.entry.iter().chain(&got.siblings).map(revision).max();
             vec![(&get.key[..], newest.unwrap_or(receipt.revision))]
         }
-        (_, Response::Scan(page)) => page
-            .entries
-            .iter()
-            .map(|entry| (&entry.key[..], revision(entry)))
-            .collect(),
+        (_, Response::Scan(page)) => {
+            page.entries.iter().map(|entry| (&entry.key[..], revision(entry))).collect()
+        }
         _ => Vec::new(),
     }
 }

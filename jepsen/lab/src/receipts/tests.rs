@@ -35,10 +35,7 @@ fn violations_after_put(
     claimed: &v1::Receipt,
     revision: u64,
 ) -> String {
-    let keyspace = KeyspaceOptions {
-        replication: 3,
-        ..KeyspaceOptions::default()
-    };
+    let keyspace = KeyspaceOptions { replication: 3, ..KeyspaceOptions::default() };
     let checker = ReceiptChecker::new(keyspace, Duration::ZERO);
     checker.observe(&Exchange {
         request: &Request::Put(v1::PutRequest::default()),
@@ -47,17 +44,11 @@ fn violations_after_put(
         receipt: Some(&receipt(rung(v1::Level::Linearizable))),
         started: Instant::now(),
     });
-    let entry = Some(v1::KeyValue {
-        revision,
-        ..v1::KeyValue::default()
-    });
+    let entry = Some(v1::KeyValue { revision, ..v1::KeyValue::default() });
     checker.observe(&Exchange {
         request: &Request::Get(v1::GetRequest::default()),
         rungs,
-        response: &Response::Get(v1::GetResponse {
-            entry,
-            ..v1::GetResponse::default()
-        }),
+        response: &Response::Get(v1::GetResponse { entry, ..v1::GetResponse::default() }),
         receipt: Some(claimed),
         started: Instant::now() + Duration::from_secs(10),
     });
@@ -92,14 +83,7 @@ fn quorum_needs_distinct_eligible_nodes() {
 fn staleness_bound_must_cover_missed_writes() {
     let bounded = rung(v1::Level::Bounded);
     let check = |staleness_ms, revision| {
-        violations(
-            &[bounded],
-            &v1::Receipt {
-                staleness_ms,
-                ..receipt(bounded)
-            },
-            revision,
-        )
+        violations(&[bounded], &v1::Receipt { staleness_ms, ..receipt(bounded) }, revision)
     };
     assert_eq!(check(Some(9_000), 7), "");
     assert_eq!(check(Some(60_000), 6), "");
@@ -112,11 +96,7 @@ fn staleness_bound_must_cover_missed_writes() {
 fn value_of_a_ladder_may_have_been_absorbed_at_an_earlier_revision() {
     let ladder = [v1::Level::Linearizable, v1::Level::Eventual].map(rung);
     let read_at = |revision| {
-        let claimed = v1::Receipt {
-            staleness_ms: Some(0),
-            revision,
-            ..receipt(ladder[0])
-        };
+        let claimed = v1::Receipt { staleness_ms: Some(0), revision, ..receipt(ladder[0]) };
         violations_after_put(&ladder, &[], &claimed, 6)
     };
     assert_eq!(read_at(7), "");

@@ -80,8 +80,7 @@ impl Foreign {
         let endpoints = self.endpoints.get().expect("the workload is prepared");
         let create = || {
             ClientPool::new(
-                self.store
-                    .client_config(self.kind, &endpoints[home], endpoints, &self.dir),
+                self.store.client_config(self.kind, &endpoints[home], endpoints, &self.dir),
                 1,
             )
         };
@@ -156,11 +155,7 @@ impl Foreign {
             (44..50, _) => {
                 let value = self.keys.value();
                 let key = FIRST_WRITE_ONCE_KEY + value;
-                if self
-                    .call(caller, "write", Some(key), json!(value))
-                    .await
-                    .is_some()
-                {
+                if self.call(caller, "write", Some(key), json!(value)).await.is_some() {
                     self.add_unread(key);
                 }
             }
@@ -207,13 +202,8 @@ impl Foreign {
         let accounts =
             (0..bank::ACCOUNTS_MIN).map(|account| (account.to_string(), bank::INITIAL_BALANCE));
         let client = self.client(0, 0);
-        let result = client
-            .call("init", ONLY_KEY, accounts.collect())
-            .await
-            .into_result();
-        result
-            .map(drop)
-            .map_err(|problem| format!("the call `init` failed: {problem}"))
+        let result = client.call("init", ONLY_KEY, accounts.collect()).await.into_result();
+        result.map(drop).map_err(|problem| format!("the call `init` failed: {problem}"))
     }
 }
 
@@ -223,18 +213,16 @@ impl Workload for Foreign {
         let random = &mut caller.random;
         let (f, value) = match self.kind {
             WorkloadKind::Register => return self.register_step(caller).await,
-            WorkloadKind::Append => (
-                "txn",
-                append::invoked(&append::random_steps(&self.keys, random)),
-            ),
+            WorkloadKind::Append => {
+                ("txn", append::invoked(&append::random_steps(&self.keys, random)))
+            }
             WorkloadKind::Set if random.percent(85) => ("add", json!(self.keys.value())),
             WorkloadKind::Counter if random.percent(60) => {
                 ("add", json!(1 + random.below(counter::AMOUNT_MAX)))
             }
-            WorkloadKind::Bank if random.percent(60) => (
-                "transfer",
-                json!(bank::Transfer::random(bank::ACCOUNTS_MIN, random)),
-            ),
+            WorkloadKind::Bank if random.percent(60) => {
+                ("transfer", json!(bank::Transfer::random(bank::ACCOUNTS_MIN, random)))
+            }
             _ => ("read", Json::Null),
         };
         self.call(caller, f, None, value).await;
@@ -259,8 +247,7 @@ impl Workload for Foreign {
             }
             WorkloadKind::Append => {
                 for steps in append::final_reads(&self.keys) {
-                    self.final_read(caller, "txn", None, append::invoked(&steps))
-                        .await;
+                    self.final_read(caller, "txn", None, append::invoked(&steps)).await;
                 }
             }
             _ => {

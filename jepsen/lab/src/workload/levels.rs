@@ -36,15 +36,8 @@ impl Levels {
     }
 
     fn worker(&self, caller: &mut Caller, has_converged: bool) -> Worker {
-        let harness = LevelsHarness {
-            lab: caller.harness.clone(),
-            has_converged,
-        };
-        Worker::new(
-            self.workload.clone(),
-            Arc::new(harness),
-            caller.random.next(),
-        )
+        let harness = LevelsHarness { lab: caller.harness.clone(), has_converged };
+        Worker::new(self.workload.clone(), Arc::new(harness), caller.random.next())
     }
 }
 
@@ -55,11 +48,7 @@ impl Workload for Levels {
     }
 
     async fn step(&self, caller: &mut Caller) {
-        let idle = self
-            .workers
-            .lock()
-            .expect("lock is not poisoned")
-            .remove(&caller.number);
+        let idle = self.workers.lock().expect("lock is not poisoned").remove(&caller.number);
         let mut worker = idle.unwrap_or_else(|| self.worker(caller, false));
         let elapsed = self.started.get_or_init(Instant::now).elapsed();
         let changes_ranges = elapsed.as_secs() % CYCLE_SECONDS < CYCLE_SECONDS / 4;
@@ -68,10 +57,7 @@ impl Workload for Levels {
         } else {
             worker.step().await;
         }
-        self.workers
-            .lock()
-            .expect("lock is not poisoned")
-            .insert(caller.number, worker);
+        self.workers.lock().expect("lock is not poisoned").insert(caller.number, worker);
     }
 
     async fn finish(&self, caller: &mut Caller) {
@@ -139,10 +125,7 @@ impl Harness for LevelsHarness {
             Some(failure) if failure.may_apply => CallOutcome::Unknown,
             Some(_) => CallOutcome::Failed,
         };
-        let reason = call
-            .failure
-            .as_ref()
-            .and_then(|it| it.message.split(':').next());
+        let reason = call.failure.as_ref().and_then(|it| it.message.split(':').next());
         self.lab.end(&event(&call), outcome, reason);
     }
 }

@@ -302,23 +302,14 @@ impl WorkloadKind {
             return self.check_foreign(options);
         }
         if let Some(level) = level.filter(|level| !self.supports_level(level)) {
-            let message = format!(
-                "the workload {} does not support level {level}",
-                self.name()
-            );
-            return Err(LabError::refused(
-                message,
-                format!("supported: {}", self.levels()),
-            ));
+            let message = format!("the workload {} does not support level {level}", self.name());
+            return Err(LabError::refused(message, format!("supported: {}", self.levels())));
         }
         let modes = self.modes(level);
         if let Some(mode) = options.mode.filter(|mode| !modes.contains(mode)) {
             let message = format!("the workload {} does not support mode {mode}", self.name());
             let modes: Vec<String> = modes.iter().map(Mode::to_string).collect();
-            return Err(LabError::refused(
-                message,
-                format!("supported: {}", modes.join(", ")),
-            ));
+            return Err(LabError::refused(message, format!("supported: {}", modes.join(", "))));
         }
         Ok(())
     }
@@ -340,10 +331,7 @@ impl WorkloadKind {
                 "--read-level and --write-level select an adapter's levels",
             );
         }
-        let unsupported = options
-            .nemeses
-            .iter()
-            .find(|nemesis| !nemesis.supports_foreign_stores());
+        let unsupported = options.nemeses.iter().find(|nemesis| !nemesis.supports_foreign_stores());
         match unsupported {
             Some(nemesis) => {
                 let message = format!("the nemesis {} is not supported", nemesis.name());
@@ -363,11 +351,8 @@ impl WorkloadKind {
         let defaults = KeyspaceOptions::default();
         let has_splits = options.nemeses.contains(&Nemesis::Split);
         let modes = self.modes(level);
-        let default_mode = if has_splits && modes.contains(&Mode::Strong) {
-            Mode::Strong
-        } else {
-            modes[0]
-        };
+        let default_mode =
+            if has_splits && modes.contains(&Mode::Strong) { Mode::Strong } else { modes[0] };
         let mode = options.mode.unwrap_or(default_mode);
         Ok(KeyspaceOptions {
             mode,
@@ -435,11 +420,7 @@ impl WorkloadKind {
                 | Self::IndexControl => Partitioning::Hash(2),
             },
             replication,
-            history: if self == Self::Levels {
-                quorate_levels::HISTORY
-            } else {
-                defaults.history
-            },
+            history: if self == Self::Levels { quorate_levels::HISTORY } else { defaults.history },
             ..defaults
         })
     }
@@ -451,10 +432,7 @@ impl WorkloadKind {
         let has_splits = options.nemeses.contains(&Nemesis::Split);
         let is_sound = !self.is_control();
         let values = Keys::new(1, u64::MAX);
-        let list = |keys| GuardedList {
-            keys,
-            fenced: is_sound,
-        };
+        let list = |keys| GuardedList { keys, fenced: is_sound };
         let registers = |calls_per_key| register::Register::new(Keys::new(4, calls_per_key));
         let siblings = |calls_per_key| siblings::Siblings {
             keys: Keys::new(4, calls_per_key),
@@ -481,19 +459,16 @@ impl WorkloadKind {
             Self::Bounded => Arc::new(bounded::Bounded::new(level)),
             Self::Expiring => Arc::new(expiring::Expiring::default()),
             Self::Siblings => Arc::new(siblings(60)),
-            Self::Mixed => Arc::new(mixed::Mixed {
-                keys: Keys::new(4, 80),
-                levels: EventualLevels::Any,
-            }),
-            Self::Fence | Self::FenceControl => Arc::new(fence::Fence {
-                keys: values,
-                fenced: is_sound,
-            }),
+            Self::Mixed => {
+                Arc::new(mixed::Mixed { keys: Keys::new(4, 80), levels: EventualLevels::Any })
+            }
+            Self::Fence | Self::FenceControl => {
+                Arc::new(fence::Fence { keys: values, fenced: is_sound })
+            }
             Self::Lock | Self::LockControl => Arc::new(Lock::new(list(values))),
-            Self::LeaseLock | Self::LeaseLockControl => Arc::new(lease_lock::LeaseLock {
-                list: list(values),
-                uses_library: true,
-            }),
+            Self::LeaseLock | Self::LeaseLockControl => {
+                Arc::new(lease_lock::LeaseLock { list: list(values), uses_library: true })
+            }
             Self::Watch | Self::WatchControl => {
                 let settings = WatchSettings {
                     resumes_from_positions: is_sound,

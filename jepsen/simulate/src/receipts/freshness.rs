@@ -21,25 +21,17 @@ impl KeyspaceLedger {
     /// A scan's revision must separate the writes at one instant after its start.
     pub(super) fn check_scans(&self) -> Result<(), String> {
         let writes = self.writes.values().flatten();
-        let commits: Vec<_> = writes
-            .filter_map(|it| Some((it.started, it.commit()?)))
-            .collect();
+        let commits: Vec<_> = writes.filter_map(|it| Some((it.started, it.commit()?))).collect();
         for (started, at) in &self.scans {
-            let omitted = commits
-                .iter()
-                .map(|(_, commit)| *commit)
-                .filter(|(_, revision)| revision > at);
+            let omitted =
+                commits.iter().map(|(_, commit)| *commit).filter(|(_, revision)| revision > at);
             let Some((acknowledged, omitted)) = omitted.min() else {
                 continue;
             };
             if acknowledged < *started {
-                return Err(format!(
-                    "scan at revision {at} omits the earlier write {omitted}"
-                ));
+                return Err(format!("scan at revision {at} omits the earlier write {omitted}"));
             }
-            let mut later = commits
-                .iter()
-                .filter(|(started, _)| *started > acknowledged);
+            let mut later = commits.iter().filter(|(started, _)| *started > acknowledged);
             if let Some((_, (_, later))) = later.find(|(_, (_, revision))| revision <= at) {
                 return Err(format!(
                     "scan at revision {at} has write {later} without the earlier write {omitted}"
@@ -60,10 +52,8 @@ impl World {
         got: &v1::GetResponse,
         receipt: &v1::Receipt,
     ) -> Result<(), String> {
-        let (level, spread) = (
-            receipt.level.unwrap_or_default().level(),
-            self.truth.lock().clock_spread(),
-        );
+        let (level, spread) =
+            (receipt.level.unwrap_or_default().level(), self.truth.lock().clock_spread());
         let is_guaranteed = match level {
             v1::Level::Linearizable if receipt.by_lease => {
                 spread <= Duration::from_millis(self.plan.lease_bound_ms())
@@ -72,10 +62,7 @@ impl World {
             _ => self.truth.lock().are_clocks_in_bounds(),
         };
         let ledger = self.ledger.lock();
-        let writes = ledger
-            .0
-            .get(&get.keyspace)
-            .and_then(|it| it.writes.get(&get.key));
+        let writes = ledger.0.get(&get.keyspace).and_then(|it| it.writes.get(&get.key));
         let (Some(writes), Some(staleness_ms), true) =
             (writes, receipt.staleness_ms, is_guaranteed)
         else {
@@ -88,9 +75,7 @@ impl World {
                 Some(&it.value) == write.value.as_ref() && Some(it.revision) == write.revision
             })
         });
-        let claimed = entries()
-            .map(|it| it.revision)
-            .fold(receipt.revision, u64::max);
+        let claimed = entries().map(|it| it.revision).fold(receipt.revision, u64::max);
         let read_at = shown.filter_map(|it| it.revision).max().unwrap_or(claimed);
         let missed = writes
             .iter()

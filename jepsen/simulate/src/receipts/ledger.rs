@@ -76,13 +76,8 @@ impl RecordedWrite {
 impl Ledger {
     /// The number of keys with an acknowledged write.
     pub(crate) fn acknowledged_keys(&self, keyspace: &str) -> usize {
-        let keys = self
-            .0
-            .get(keyspace)
-            .into_iter()
-            .flat_map(|it| it.writes.values());
-        keys.filter(|writes| writes.iter().any(|it| it.acknowledged.is_some()))
-            .count()
+        let keys = self.0.get(keyspace).into_iter().flat_map(|it| it.writes.values());
+        keys.filter(|writes| writes.iter().any(|it| it.acknowledged.is_some())).count()
     }
 
     /// The key that was written `writes_ago` writes before the latest, or else the first.
@@ -110,9 +105,9 @@ fn operations(exchange: &Exchange<'_>) -> Vec<Operation> {
         (_, Ok(Response::CompareAndSet(done))) if !done.succeeded => Vec::new(),
         (Request::Put(it), _) => put(&it.key, &it.value, it.ttl_ms, it.lease),
         (Request::CompareAndSet(it), _) => put(&it.key, &it.value, it.ttl_ms, it.lease),
-        (Request::Delete(it), _) if !it.prefix => vec![Operation::Delete(v1::operation::Delete {
-            key: it.key.clone(),
-        })],
+        (Request::Delete(it), _) if !it.prefix => {
+            vec![Operation::Delete(v1::operation::Delete { key: it.key.clone() })]
+        }
         (Request::Txn(it), Ok(Response::Txn(done))) if done.succeeded => listed(&it.then),
         (Request::Txn(it), Ok(_)) => listed(&it.otherwise),
         (Request::Txn(it), Err(_)) => [listed(&it.then), listed(&it.otherwise)].concat(),
@@ -130,11 +125,7 @@ impl World {
     ) {
         let mut ledger = self.ledger.lock();
         let ledger = ledger.0.entry(keyspace.to_owned()).or_default();
-        let visits = ledger
-            .sessions
-            .get(&consistency.session_token)
-            .cloned()
-            .unwrap_or_default();
+        let visits = ledger.sessions.get(&consistency.session_token).cloned().unwrap_or_default();
         let receipt = exchange.receipt();
         for operation in operations(exchange) {
             let (key, value, expires) = match operation {
@@ -152,9 +143,7 @@ impl World {
                 node: exchange.node,
                 started: exchange.first_started(),
                 acknowledged: receipt.map(|_| Instant::now()),
-                revision: receipt
-                    .filter(|_| exchange.dot().is_none())
-                    .map(|it| it.revision),
+                revision: receipt.filter(|_| exchange.dot().is_none()).map(|it| it.revision),
                 has_deleted: matches!(exchange.result, Ok(Response::Delete(it)) if it.deleted > 0),
                 sight: self.sight(exchange, self.last_visit(&visits, keyspace, &key)),
             };
@@ -165,10 +154,7 @@ impl World {
             let keys = self.visited_keys(exchange, receipt);
             let range = keys.as_ref().map_or(0, |_| receipt.range);
             // Different sessions can arrive at the same token.
-            let known = ledger
-                .sessions
-                .entry(receipt.session_token.clone())
-                .or_default();
+            let known = ledger.sessions.entry(receipt.session_token.clone()).or_default();
             for (range, (keys, at)) in visits.into_iter().chain([(range, (keys, Instant::now()))]) {
                 let visit = known.entry(range).or_insert((keys, at));
                 visit.1 = visit.1.max(at);
@@ -178,10 +164,7 @@ impl World {
             && [&scan.prefix, &scan.start, &scan.end, &scan.page_token]
                 .iter()
                 .all(|it| it.is_empty())
-            && consistency
-                .rungs
-                .iter()
-                .all(|it| it.level() == v1::Level::Linearizable)
+            && consistency.rungs.iter().all(|it| it.level() == v1::Level::Linearizable)
             && scan.at_revision == 0
             && page.at_revision > 0
         {
@@ -191,30 +174,19 @@ impl World {
 
     /// The keys of the range that served a single-key request; `None` for other requests.
     fn visited_keys(&self, exchange: &Exchange<'_>, receipt: &v1::Receipt) -> Option<KeyInterval> {
-        let catalog = self
-            .process(node_index(NodeId(receipt.node)))?
-            .raft
-            .catalog();
+        let catalog = self.process(node_index(NodeId(receipt.node)))?.raft.catalog();
         let (_, range) = catalog.range(RangeId(receipt.range))?;
-        matches!(
-            exchange.request,
-            Request::Get(_) | Request::Put(_) | Request::Delete(_)
-        )
-        .then(|| range.interval.clone())
+        matches!(exchange.request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
+            .then(|| range.interval.clone())
     }
 
     /// When a session last got a response from a range that contained `key`.
     fn last_visit(&self, visits: &Visits, keyspace: &str, key: &[u8]) -> Option<Instant> {
         visits.first_key_value()?;
-        let catalog = self
-            .any_process()
-            .map(|it| it.raft.catalog())
-            .unwrap_or_default();
+        let catalog = self.any_process().map(|it| it.raft.catalog()).unwrap_or_default();
         let encoded = catalog.keyspace(keyspace).map(|it| it.route(key).1);
         let relevant = visits.values().filter(|(keys, _)| {
-            keys.as_ref()
-                .zip(encoded.as_ref())
-                .is_none_or(|(keys, key)| keys.contains(key))
+            keys.as_ref().zip(encoded.as_ref()).is_none_or(|(keys, key)| keys.contains(key))
         });
         relevant.map(|(_, at)| *at).max()
     }

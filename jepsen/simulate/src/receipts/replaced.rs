@@ -26,17 +26,10 @@ impl World {
             };
             let mut results = vec![ledger.check_scans()];
             let keys: Vec<_> = ledger.writes.iter().collect();
-            results.extend(
-                keys.iter()
-                    .map(|(key, writes)| self.check_deletes(key, writes)),
-            );
-            for chunk in keys
-                .chunks(CONCURRENT_READS)
-                .filter(|_| workload.keeps_values())
-            {
-                let checks = chunk
-                    .iter()
-                    .map(|(key, writes)| self.check_survivors(*workload, key, writes));
+            results.extend(keys.iter().map(|(key, writes)| self.check_deletes(key, writes)));
+            for chunk in keys.chunks(CONCURRENT_READS).filter(|_| workload.keeps_values()) {
+                let checks =
+                    chunk.iter().map(|(key, writes)| self.check_survivors(*workload, key, writes));
                 results.extend(join_all(checks).await);
             }
             if let Some(problem) = results.into_iter().find_map(Result::err) {
@@ -48,10 +41,7 @@ impl World {
     fn check_deletes(&self, key: &Bytes, writes: &[RecordedWrite]) -> Result<(), String> {
         for delete in writes.iter().filter(|it| it.has_deleted) {
             self.reach(Situation::DeleteCounted);
-            if !writes
-                .iter()
-                .any(|it| it.value.is_some() && delete.may_have_seen(it))
-            {
+            if !writes.iter().any(|it| it.value.is_some() && delete.may_have_seen(it)) {
                 return Err(format!(
                     "miscounted {key:?}: a delete that saw no value reported one deleted key"
                 ));
@@ -110,15 +100,10 @@ impl World {
             }
             other => return Err(format!("unreadable {key:?} after recovery: {other:?}")),
         };
-        let found: Vec<Bytes> = got
-            .entry
-            .into_iter()
-            .chain(got.siblings)
-            .map(|it| it.value)
-            .collect();
-        if let Some(value) = found
-            .iter()
-            .find(|it| writes.iter().all(|write| write.value.as_ref() != Some(*it)))
+        let found: Vec<Bytes> =
+            got.entry.into_iter().chain(got.siblings).map(|it| it.value).collect();
+        if let Some(value) =
+            found.iter().find(|it| writes.iter().all(|write| write.value.as_ref() != Some(*it)))
         {
             return Err(format!(
                 "unwritten {key:?}: no write of {} can have taken effect",
@@ -128,10 +113,7 @@ impl World {
         if workload == Workload::LastWriteWins {
             return self.check_winner(key, writes, found.first());
         }
-        for write in writes
-            .iter()
-            .filter(|it| it.acknowledged.is_some() && !it.expires)
-        {
+        for write in writes.iter().filter(|it| it.acknowledged.is_some() && !it.expires) {
             let may_be_replaced = writes.iter().any(|other| other.may_have_seen(write));
             match &write.value {
                 Some(value) if !may_be_replaced && !found.contains(value) => {
@@ -140,10 +122,9 @@ impl World {
                         decode_value(value)
                     ));
                 }
-                value => self.reach_if(
-                    value.is_some() && !may_be_replaced,
-                    Situation::ValueSurvived,
-                ),
+                value => {
+                    self.reach_if(value.is_some() && !may_be_replaced, Situation::ValueSurvived)
+                }
             }
         }
         Ok(())

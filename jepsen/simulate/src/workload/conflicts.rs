@@ -35,13 +35,9 @@ struct ExpectedMap {
 fn fields<const N: usize>(changes: [(&'static [u8], Change); N]) -> Change {
     let fields = changes.map(|(name, change)| Field {
         name: Bytes::from_static(name),
-        change: Some(v1::Change {
-            change: Some(change),
-        }),
+        change: Some(v1::Change { change: Some(change) }),
     });
-    Change::Fields(Fields {
-        fields: fields.into(),
-    })
+    Change::Fields(Fields { fields: fields.into() })
 }
 
 impl Client {
@@ -55,9 +51,7 @@ impl Client {
         let request = Request::Update(v1::UpdateRequest {
             keyspace: self.keyspace().to_owned(),
             key: encode_key(key),
-            change: Some(v1::Change {
-                change: Some(change),
-            }),
+            change: Some(v1::Change { change: Some(change) }),
             consistency: self.with_token(level),
             ..v1::UpdateRequest::default()
         });
@@ -74,14 +68,9 @@ impl Client {
         let expect = |change: &dyn Fn(&mut ExpectedMap)| {
             change(shared.maps.0.lock().entry(key).or_default())
         };
-        let elements = || Elements {
-            elements: vec![encode_value(item)],
-        };
+        let elements = || Elements { elements: vec![encode_value(item)] };
         let (add, level) = (
-            fields([
-                (ITEMS, Change::Add(elements())),
-                (COUNT, Change::Increment(1)),
-            ]),
+            fields([(ITEMS, Change::Add(elements())), (COUNT, Change::Increment(1))]),
             self.any_write_level(),
         );
         let is_added = match self.update(key, add, level).await {
@@ -95,10 +84,7 @@ impl Client {
         });
         if is_added && self.rng.percent(30) {
             let level = self.any_write_level();
-            match self
-                .update(key, fields([(ITEMS, Change::Remove(elements()))]), level)
-                .await
-            {
+            match self.update(key, fields([(ITEMS, Change::Remove(elements()))]), level).await {
                 Ok(()) => expect(&|map| _ = map.items.remove(&item)),
                 Err(failure) => expect(&|map| _ = map.items.insert(item, !failure.may_have_effect)),
             }
@@ -125,9 +111,8 @@ impl ExpectedMaps {
         let maps = std::mem::take(&mut *self.0.lock());
         for (key, expected) in maps {
             let get = Request::Get(get_request(keyspace, key, Level::Linearizable));
-            let Ok(Response::Get(got)) = world
-                .serve(world.healthy_node(), FINAL_READ_TIMEOUT, get)
-                .await
+            let Ok(Response::Get(got)) =
+                world.serve(world.healthy_node(), FINAL_READ_TIMEOUT, get).await
             else {
                 return world.report_inconclusive(format!("{keyspace}: a final read failed"));
             };
@@ -144,32 +129,18 @@ impl ExpectedMaps {
 
 impl ExpectedMap {
     fn check(&self, fields: &[v1::typed_value::Field]) -> Result<(), String> {
-        let field = |name: &[u8]| {
-            fields
-                .iter()
-                .find(|it| it.name == name)
-                .cloned()
-                .unwrap_or_default()
-        };
-        let items: Vec<i64> = field(ITEMS)
-            .elements
-            .iter()
-            .map(|it| decode_value(it))
-            .collect();
+        let field =
+            |name: &[u8]| fields.iter().find(|it| it.name == name).cloned().unwrap_or_default();
+        let items: Vec<i64> = field(ITEMS).elements.iter().map(|it| decode_value(it)).collect();
         if let Some(item) = items.iter().find(|it| !self.items.contains_key(it)) {
             return Err(format!("unexpected element {item}"));
         }
-        if let Some((item, _)) = self
-            .items
-            .iter()
-            .find(|(item, is_required)| **is_required && !items.contains(item))
+        if let Some((item, _)) =
+            self.items.iter().find(|(item, is_required)| **is_required && !items.contains(item))
         {
             return Err(format!("lost element {item}"));
         }
-        let (count, allowed) = (
-            field(COUNT).counter.unwrap_or(0),
-            self.count_min..=self.count_max,
-        );
+        let (count, allowed) = (field(COUNT).counter.unwrap_or(0), self.count_min..=self.count_max);
         if !allowed.contains(&count) {
             return Err(format!("miscounted: {count} instead of {allowed:?}"));
         }

@@ -29,9 +29,7 @@ impl Client {
         for _ in 0..INCREMENTS {
             let level = self.any_write_level();
             let amount = 1 + self.rng.below(100) as i64;
-            self.update(key, Change::Increment(amount), level)
-                .await
-                .ok()?;
+            self.update(key, Change::Increment(amount), level).await.ok()?;
             sum += amount;
             sleep(READ_PAUSE).await;
         }
@@ -80,23 +78,18 @@ impl Client {
             return None;
         };
         let (key, level) = (scattered(value), Level::Linearizable);
-        let put = v1::PutRequest {
-            lease: lease.id,
-            ..put_request(keyspace, key, value, level)
-        };
+        let put = v1::PutRequest { lease: lease.id, ..put_request(keyspace, key, value, level) };
         self.send(Request::Put(put)).await.ok()?;
         let written = Instant::now();
         while started.elapsed() < LEASE_TTL - TTL {
             sleep(READ_PAUSE * 2).await;
             let is_past_ttl = written.elapsed() > TTL;
-            let Ok(Response::Get(got)) = self
-                .send(Request::Get(get_request(keyspace, key, level)))
-                .await
+            let Ok(Response::Get(got)) =
+                self.send(Request::Get(get_request(keyspace, key, level))).await
             else {
                 continue;
             };
-            self.world
-                .reach_if(got.found && is_past_ttl, Situation::LeasedKeyOutlivedTtl);
+            self.world.reach_if(got.found && is_past_ttl, Situation::LeasedKeyOutlivedTtl);
             // A lease read depends on clocks. The ledger checks it while they are within the bound.
             if !got.found && started.elapsed() < LEASE_TTL && !got.receipt?.by_lease {
                 self.report(format!(

@@ -29,53 +29,32 @@ impl Client {
         let kv = kv_service(process.gateway.clone(), self.keyspace().to_owned());
         if self.rng.percent(45) {
             let call = self.caller.begin("read", Some(key), Json::Null);
-            let request = self.etcd_request(RangeRequest {
-                key: encode_key(key),
-                ..RangeRequest::default()
-            });
+            let request =
+                self.etcd_request(RangeRequest { key: encode_key(key), ..RangeRequest::default() });
             let Some(Ok(response)) = process.run_while_alive(kv.range(request)).await else {
                 self.caller.end(call, Response::<()>::Failed(String::new()));
                 return;
             };
-            let values: Vec<i64> = response
-                .get_ref()
-                .kvs
-                .iter()
-                .map(|it| decode_value(&it.value))
-                .collect();
-            self.caller
-                .end(call, Response::Done(json!(values.first()), ()));
+            let values: Vec<i64> =
+                response.get_ref().kvs.iter().map(|it| decode_value(&it.value)).collect();
+            self.caller.end(call, Response::Done(json!(values.first()), ()));
             let context = Default::default();
-            self.caller
-                .last_reads
-                .insert(key, LastRead { values, context });
+            self.caller.last_reads.insert(key, LastRead { values, context });
             return;
         }
         let new = self.value();
-        let put = PutRequest {
-            key: encode_key(key),
-            value: encode_value(new),
-            ..PutRequest::default()
-        };
-        let (call, succeeded) = if let Some(old) = self
-            .caller
-            .last_reads
-            .remove(&key)
-            .and_then(|it| it.values.first().copied())
+        let put =
+            PutRequest { key: encode_key(key), value: encode_value(new), ..PutRequest::default() };
+        let (call, succeeded) = if let Some(old) =
+            self.caller.last_reads.remove(&key).and_then(|it| it.values.first().copied())
         {
             let call = self.caller.begin("cas", Some(key), json!([old, new]));
-            let result = process
-                .run_while_alive(kv.txn(self.etcd_request(put_if_equal(old, put))))
-                .await;
-            (
-                call,
-                result.and_then(Result::ok).map(|it| it.get_ref().succeeded),
-            )
+            let result =
+                process.run_while_alive(kv.txn(self.etcd_request(put_if_equal(old, put)))).await;
+            (call, result.and_then(Result::ok).map(|it| it.get_ref().succeeded))
         } else {
             let call = self.caller.begin("write", Some(key), json!(new));
-            let result = process
-                .run_while_alive(kv.put(self.etcd_request(put)))
-                .await;
+            let result = process.run_while_alive(kv.put(self.etcd_request(put))).await;
             (call, result.and_then(Result::ok).map(|_| true))
         };
         // etcd's errors do not state whether a change took effect.
@@ -84,8 +63,7 @@ impl Client {
             None => Response::Unknown(String::new()),
         };
         let is_acknowledged = self.caller.end(call, response).is_some();
-        self.world
-            .reach_if(is_acknowledged, Situation::WriteAcknowledged);
+        self.world.reach_if(is_acknowledged, Situation::WriteAcknowledged);
     }
 }
 
@@ -97,9 +75,7 @@ fn put_if_equal(old: i64, put: PutRequest) -> TxnRequest {
             target_union: Some(TargetUnion::Value(encode_value(old))),
             ..Compare::default()
         }],
-        success: vec![RequestOp {
-            request: Some(request_op::Request::RequestPut(put)),
-        }],
+        success: vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
         failure: Vec::new(),
     }
 }

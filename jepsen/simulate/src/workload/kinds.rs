@@ -175,10 +175,7 @@ impl Workload {
     /// The strongest level that the keyspace serves while one node is down.
     pub(crate) fn strongest_level(self) -> Level {
         match self.mode() {
-            "eventual" => Level::Eventual {
-                copies: v1::Copies::Quorum,
-                strict: true,
-            },
+            "eventual" => Level::Eventual { copies: v1::Copies::Quorum, strict: true },
             _ => Level::Linearizable,
         }
     }
@@ -261,11 +258,8 @@ impl Workload {
         plan: &Plan,
         keys: Keys,
     ) -> Option<Arc<dyn quorate_workloads::Workload>> {
-        let levels = if plan.corrupts_data() {
-            EventualLevels::Replicated
-        } else {
-            EventualLevels::Any
-        };
+        let levels =
+            if plan.corrupts_data() { EventualLevels::Replicated } else { EventualLevels::Any };
         // Uniqueness must be enforced from a known point on. Other indexes are built during the workload.
         let index = |indexed| Arc::new(Index::new(indexed, self != Workload::Unique));
         let (level, page_rows) = (quorate_types::Level::Linearizable, PAGE_ROWS);
@@ -289,11 +283,7 @@ impl Workload {
                 uses_library: false,
             }),
             Workload::Fences => Arc::new(fence::Fence { keys, fenced: true }),
-            Workload::Sets | Workload::Outcomes => Arc::new(set::Set {
-                keys,
-                level,
-                page_rows,
-            }),
+            Workload::Sets | Workload::Outcomes => Arc::new(set::Set { keys, level, page_rows }),
             Workload::Batches => Arc::new(batch::Batch(keys)),
             Workload::Expiring => Arc::new(expiring::Expiring::default()),
             Workload::Index => index(Indexed::Mixed(mixed::Mixed { keys, levels })),

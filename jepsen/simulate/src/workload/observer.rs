@@ -32,9 +32,7 @@ impl Client {
         let level = match self.rng.below(4) {
             0 => return self.observe_scan().await,
             1 => Level::Stale,
-            _ => Level::Bounded {
-                staleness_ms: 400 + self.rng.below(1_600) as u32,
-            },
+            _ => Level::Bounded { staleness_ms: 400 + self.rng.below(1_600) as u32 },
         };
         self.send(Request::Get(v1::GetRequest {
             keyspace: keyspace.to_owned(),

@@ -17,10 +17,7 @@ impl Client {
         // `0` is the byte after `/`.
         let (prefix, neighbour) = (format!("{stem}/"), format!("{stem}0"));
         let count = self.rng.below(KEYS_MAX + 1);
-        for key in (0..count)
-            .map(|it| format!("{prefix}{it}"))
-            .chain([neighbour.clone()])
-        {
+        for key in (0..count).map(|it| format!("{prefix}{it}")).chain([neighbour.clone()]) {
             let put = v1::PutRequest {
                 key: key.into(),
                 ..put_request(keyspace, 0, value, Level::Linearizable)
@@ -45,9 +42,7 @@ impl Client {
         }
         // A step that ends early cannot count the keys of a range whose response was lost.
         if deleted > count || steps == 1 && deleted < count {
-            self.report(format!(
-                "miscounted {prefix}: {deleted} keys reported, {count} written"
-            ));
+            self.report(format!("miscounted {prefix}: {deleted} keys reported, {count} written"));
         }
         self.world.reach(Situation::DeleteCounted);
         let rows = self.scan(&stem).await?;

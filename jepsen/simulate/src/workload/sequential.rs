@@ -12,22 +12,13 @@ const WRITES_PER_SCAN: usize = 4;
 impl Client {
     pub(super) async fn write_during_scan(&mut self) {
         let (world, keyspace) = (self.world.clone(), self.keyspace());
-        let scan = world.serve(
-            self.node(),
-            self.random_timeout(),
-            first_page_request(keyspace),
-        );
+        let scan = world.serve(self.node(), self.random_timeout(), first_page_request(keyspace));
         let writes = async {
             for _ in 0..WRITES_PER_SCAN {
                 let value = self.value();
-                self.send(Request::Put(put_request(
-                    keyspace,
-                    value,
-                    value,
-                    Level::Linearizable,
-                )))
-                .await
-                .ok();
+                self.send(Request::Put(put_request(keyspace, value, value, Level::Linearizable)))
+                    .await
+                    .ok();
             }
         };
         let _ = futures::join!(scan, writes);

@@ -31,25 +31,17 @@ fn padded_put(keyspace: &str, key: i64, value: i64, bytes: u64, level: Level) ->
     let put = put_request(keyspace, key, value, level);
     let mut padded = vec![b' '; put.value.len().max(bytes as usize)];
     padded[..put.value.len()].copy_from_slice(&put.value);
-    v1::PutRequest {
-        value: padded.into(),
-        ..put
-    }
+    v1::PutRequest { value: padded.into(), ..put }
 }
 
 fn size_of_rows(rows: &[v1::KeyValue]) -> u64 {
-    rows.iter()
-        .map(|row| (row.key.len() + row.value.len()) as u64)
-        .sum()
+    rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum()
 }
 
 impl Client {
     /// Puts and deletes keys under a quota, which no scan may find exceeded.
     pub(super) async fn use_quota(&mut self) -> Option<()> {
-        let (key, bytes) = (
-            self.rng.below(QUOTA_KEYS) as i64,
-            self.rng.below(VALUE_MAX_BYTES),
-        );
+        let (key, bytes) = (self.rng.below(QUOTA_KEYS) as i64, self.rng.below(VALUE_MAX_BYTES));
         let request = match self.rng.below(10) {
             0 => {
                 let used = size_of_rows(&self.scan("").await?);
@@ -71,43 +63,26 @@ impl Client {
             )),
         };
         let failure = self.send(request).await.err()?;
-        self.world.reach_if(
-            failure.reason == Some(Reason::QuotaExceeded),
-            Situation::QuotaExceeded,
-        );
+        self.world
+            .reach_if(failure.reason == Some(Reason::QuotaExceeded), Situation::QuotaExceeded);
         Some(())
     }
 
     /// Puts a new key into the cache.
     pub(super) async fn fill_cache(&mut self) {
-        let (value, level, bytes) = (
-            self.value(),
-            self.eventual(),
-            self.rng.below(VALUE_MAX_BYTES),
-        );
-        self.send(Request::Put(padded_put(
-            self.keyspace(),
-            value,
-            value,
-            bytes,
-            level,
-        )))
-        .await
-        .ok();
+        let (value, level, bytes) =
+            (self.value(), self.eventual(), self.rng.below(VALUE_MAX_BYTES));
+        self.send(Request::Put(padded_put(self.keyspace(), value, value, bytes, level))).await.ok();
     }
 
     /// Concurrently adds siblings of about the maximum size to a key. Once the run has written enough of them,
     /// writes small values, which the large ones must not hold up.
     pub(super) async fn put_large(&mut self) {
-        let (key, max_bytes) = (
-            self.shared.keys.newest(),
-            self.world.plan.settings.value_max_bytes,
-        );
+        let (key, max_bytes) =
+            (self.shared.keys.newest(), self.world.plan.settings.value_max_bytes);
         let sizes: Vec<u64> =
             if key as u64 <= LARGE_VALUES_MAX.min(LARGE_VALUES_MAX_BYTES / max_bytes) {
-                (0..WRITES_PER_LARGE_KEY)
-                    .map(|less| max_bytes + 1 - less)
-                    .collect()
+                (0..WRITES_PER_LARGE_KEY).map(|less| max_bytes + 1 - less).collect()
             } else {
                 vec![0]
             };
@@ -120,9 +95,7 @@ impl Client {
                 Ok(_) if bytes > max_bytes => {
                     self.report(format!("accepted a value of {bytes} bytes"))
                 }
-                Ok(_) => self
-                    .world
-                    .reach_if(bytes == max_bytes, Situation::LargestValueWritten),
+                Ok(_) => self.world.reach_if(bytes == max_bytes, Situation::LargestValueWritten),
                 Err(failure)
                     if failure.reason == Some(Reason::ValueTooLong) && bytes <= max_bytes =>
                 {
@@ -135,11 +108,7 @@ impl Client {
 
     /// A put of a value of `bytes` that has seen no other value.
     fn sibling_put(&mut self, key: i64, bytes: u64) -> Request {
-        let level = if self.rng.percent(15) {
-            Level::Linearizable
-        } else {
-            self.eventual()
-        };
+        let level = if self.rng.percent(15) { Level::Linearizable } else { self.eventual() };
         Request::Put(v1::PutRequest {
             context: Some(Bytes::new()),
             ..padded_put(self.keyspace(), key, self.value(), bytes, level)
@@ -149,11 +118,7 @@ impl Client {
 
 /// The quota's count must not have drifted: exactly the remaining space can be filled.
 pub(super) async fn finish_quota(world: &World) -> Option<()> {
-    let (keyspace, at, key) = (
-        Workload::Quota.keyspace(),
-        world.healthy_node(),
-        QUOTA_KEYS as i64,
-    );
+    let (keyspace, at, key) = (Workload::Quota.keyspace(), world.healthy_node(), QUOTA_KEYS as i64);
     // A write commits the entries of earlier writes whose outcome is unknown.
     let barrier = Request::Delete(v1::DeleteRequest {
         keyspace: keyspace.to_owned(),
@@ -169,10 +134,7 @@ pub(super) async fn finish_quota(world: &World) -> Option<()> {
     for bytes in [free + 1, free] {
         let put = padded_put(keyspace, key, 0, bytes, Level::Linearizable);
         let result = world.serve(at, FINAL_READ_TIMEOUT, Request::Put(put)).await;
-        if result
-            .as_ref()
-            .is_err_and(|it| it.reason == Some(Reason::Overloaded))
-        {
+        if result.as_ref().is_err_and(|it| it.reason == Some(Reason::Overloaded)) {
             // Backpressure rejected it before the quota was checked.
             return None;
         }
@@ -193,9 +155,7 @@ pub(super) async fn finish_cache(world: &World, puts: i64) -> Option<()> {
         puts as u64 * (VALUE_MAX_BYTES + encode_key(puts).len() as u64) > CAPACITY_BYTES;
     world.reach_if(has_evicted, Situation::KeyEvicted);
     if used > CAPACITY_BYTES || has_evicted && !may_have_filled {
-        world.report_violation(format!(
-            "{keyspace}: eviction left {used} bytes after {puts} puts"
-        ));
+        world.report_violation(format!("{keyspace}: eviction left {used} bytes after {puts} puts"));
     }
     Some(())
 }

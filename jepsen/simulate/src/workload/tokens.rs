@@ -17,10 +17,7 @@ const RANGES_MAX: usize = 3;
 impl Client {
     pub(super) fn with_token(&self, level: Level) -> Option<v1::Consistency> {
         let session_token = self.token.clone();
-        level.to_proto().map(|consistency| v1::Consistency {
-            session_token,
-            ..consistency
-        })
+        level.to_proto().map(|consistency| v1::Consistency { session_token, ..consistency })
     }
 
     pub(super) fn update_token(&mut self, receipt: Option<v1::Receipt>) {
@@ -37,15 +34,9 @@ impl Client {
         let Some(process) = world.process(at) else {
             return;
         };
-        let unreachable = world
-            .all()
-            .filter(|it| !process.raft.is_routable(node_id(*it)))
-            .count();
-        let ranges = process
-            .raft
-            .catalog()
-            .keyspace(self.keyspace())
-            .map_or(0, |it| it.ranges.len());
+        let unreachable = world.all().filter(|it| !process.raft.is_routable(node_id(*it))).count();
+        let ranges =
+            process.raft.catalog().keyspace(self.keyspace()).map_or(0, |it| it.ranges.len());
         if (1..world.len().div_ceil(2)).contains(&unreachable) && ranges < RANGES_MAX {
             let key = encode_key(scattered(self.shared.keys.newest()));
             world.request_split(process, self.keyspace(), key).await;

@@ -142,12 +142,7 @@ impl Run {
         let verified = archive.verify(&backup, &Silent).await;
         verified.or_violation("verify a continuous backup")?;
         self.record("follow", format!("cluster {cluster} through {at}"));
-        Ok(RestorePoint {
-            archive,
-            id: backup.id,
-            at,
-            keyspaces,
-        })
+        Ok(RestorePoint { archive, id: backup.id, at, keyspaces })
     }
 
     /// Makes a full or an incremental backup of a cluster, and verifies it.
@@ -163,16 +158,10 @@ impl Run {
             observer: &Silent,
         };
         let backup = writer.create().await.or_violation("back up")?.backup;
-        archive
-            .verify(&backup, &Silent)
-            .await
-            .or_violation("verify a backup")?;
+        archive.verify(&backup, &Silent).await.or_violation("verify a backup")?;
         self.record(
             "backup",
-            format!(
-                "cluster {cluster}: {} pass {}",
-                backup.id, backup.last.number
-            ),
+            format!("cluster {cluster}: {} pass {}", backup.id, backup.last.number),
         );
         // A restore point is the start of its pass, so it must be earlier than the next write.
         sleep(Duration::from_millis(1)).await;
@@ -189,8 +178,7 @@ impl Run {
             return Ok(());
         }
         let (at, name) = self.pick(&choices);
-        self.restore_from(&self.restore_points[at].clone(), name, target)
-            .await
+        self.restore_from(&self.restore_points[at].clone(), name, target).await
     }
 
     async fn restore_from(&mut self, point: &RestorePoint, name: &str, target: Target) -> Verdict {
@@ -200,13 +188,8 @@ impl Run {
             keyspaces: vec![(name.to_owned(), target.name.to_owned())],
             ..RestoreOptions::default()
         };
-        self.record(
-            "restore",
-            format!("{name} of {} at {} as {target}", point.id, point.at),
-        );
-        self.run_restore(&point.archive, target.cluster, &options)
-            .await
-            .or_violation("restore")?;
+        self.record("restore", format!("{name} of {} at {} as {target}", point.id, point.at));
+        self.run_restore(&point.archive, target.cluster, &options).await.or_violation("restore")?;
         self.model.insert(target, point.keyspaces[name].clone());
         self.check_restored(target).await
     }
@@ -228,9 +211,7 @@ impl Run {
         let indexes = self.admin(target).list_indexes(target.name).await;
         for index in indexes.or_violation("list indexes")? {
             if index.unique && index.state() == State::Building {
-                return Err(format!(
-                    "{target} is open before its unique index is enforced"
-                ));
+                return Err(format!("{target} is open before its unique index is enforced"));
             }
         }
         if std::mem::take(&mut self.keyspace_mut(target).may_have_duplicates) {
@@ -285,8 +266,7 @@ impl Run {
             self.check_restored(Target { cluster, name }).await?;
         }
         for name in KEYSPACE_NAMES {
-            self.relink(Target { cluster, name }, linked.contains(&name))
-                .await?;
+            self.relink(Target { cluster, name }, linked.contains(&name)).await?;
         }
         Ok(())
     }

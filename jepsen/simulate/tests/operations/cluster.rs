@@ -29,14 +29,8 @@ impl Cluster {
             ..NodeSettings::new(nodes, network.random())
         };
         let nodes = quorate_simulate::Cluster::new(settings, nodes, Duration::from_millis(1));
-        nodes
-            .all()
-            .for_each(|at| nodes.set_clock(at, network.clock()));
-        let mut cluster = Cluster {
-            name,
-            network: network.clone(),
-            nodes,
-        };
+        nodes.all().for_each(|at| nodes.set_clock(at, network.clock()));
+        let mut cluster = Cluster { name, network: network.clone(), nodes };
         cluster.start().await?;
         Ok(cluster)
     }
@@ -78,22 +72,14 @@ impl Cluster {
             if self.nodes.process(at).is_some() {
                 continue;
             }
-            let process = self
-                .nodes
-                .start(at)
-                .await
-                .ok_or("a node stopped while it started")??;
+            let process = self.nodes.start(at).await.ok_or("a node stopped while it started")??;
             let handler =
                 quorate_server::grpc_handler(&process.gateway).or_violation("serve gRPC")?;
-            self.network
-                .listen(self.address(at), handler, process.alive);
+            self.network.listen(self.address(at), handler, process.alive);
         }
         let admin = self.client("default").admin();
         let deadline = Instant::now() + TIMEOUT;
-        while !self
-            .nodes
-            .processes()
-            .all(|it| it.gateway.admin().ready().is_ok())
+        while !self.nodes.processes().all(|it| it.gateway.admin().ready().is_ok())
             || admin.finish_upgrade().await.is_err()
         {
             if Instant::now() > deadline {
@@ -106,11 +92,7 @@ impl Cluster {
 
     /// Waits until all nodes have the newest catalog that any of them has.
     pub async fn await_catalog(&self) -> Verdict {
-        let epochs = || {
-            self.nodes
-                .processes()
-                .map(|it| it.raft.catalog().wire().epoch)
-        };
+        let epochs = || self.nodes.processes().map(|it| it.raft.catalog().wire().epoch);
         let newest = epochs().max();
         let description = format!("all nodes of {} have the newest catalog", self.name);
         wait_until(&description, TIMEOUT, || epochs().min() >= newest).await

@@ -32,11 +32,7 @@ fn text(bytes: &Bytes) -> String {
 
 fn scan_options(keyspace: &Keyspace) -> ScanOptions {
     ScanOptions {
-        read: if keyspace.is_strong() {
-            ReadOptions::default()
-        } else {
-            all_replicas()
-        },
+        read: if keyspace.is_strong() { ReadOptions::default() } else { all_replicas() },
         ..ScanOptions::default()
     }
 }
@@ -52,10 +48,7 @@ impl Run {
     /// Waits until all leases and short TTLs must have ended.
     pub async fn await_expiries(&mut self) {
         let horizon = self.now().saturating_add(LEASE_TTL);
-        let mut cells = self
-            .model
-            .values()
-            .flat_map(|keyspace| keyspace.contents.values());
+        let mut cells = self.model.values().flat_map(|keyspace| keyspace.contents.values());
         if cells.any(|cell| !cell.is_live(horizon)) {
             sleep(LEASE_TTL + DELETION_DELAY + TIME_TOLERANCE).await;
         }
@@ -100,9 +93,8 @@ impl Run {
         let described = self.admin(target).keyspace(target.name).await;
         let described = described.or_violation("describe a keyspace")?;
         let options = options_of(&described.ok_or(format!("{target} does not exist"))?);
-        if let Some((name, value)) = options
-            .iter()
-            .find(|(name, value)| keyspace.option(name) != *value)
+        if let Some((name, value)) =
+            options.iter().find(|(name, value)| keyspace.option(name) != *value)
         {
             let expected = keyspace.option(name);
             return Err(format!("{target} has {name}={value:?}, not {expected:?}"));
@@ -127,9 +119,7 @@ impl Run {
             }
         }
         if let Some((address, found)) = observed.first_key_value() {
-            return Err(format!(
-                "{target} has {address:?}: {found:?}, which should not exist"
-            ));
+            return Err(format!("{target} has {address:?}: {found:?}, which should not exist"));
         }
         self.compare_indexes(target).await
     }
@@ -161,9 +151,7 @@ impl Run {
     pub async fn await_applied(&self, target: Target) -> Verdict {
         if self.model[&target].option("mode") == "mixed" {
             let client = self.client(target);
-            let scan = client
-                .scan_all(ScanOptions::default())
-                .try_collect::<Vec<Entry>>();
+            let scan = client.scan_all(ScanOptions::default()).try_collect::<Vec<Entry>>();
             scan.await.or_violation("read the committed state")?;
         }
         Ok(())
@@ -171,16 +159,11 @@ impl Run {
 
     async fn read(&self, target: Target) -> Verdict<BTreeMap<Address, Observed>> {
         let (client, keyspace) = (self.client(target), &self.model[&target]);
-        let entries = client
-            .scan_all(scan_options(keyspace))
-            .try_collect::<Vec<Entry>>();
+        let entries = client.scan_all(scan_options(keyspace)).try_collect::<Vec<Entry>>();
         let mut observed = BTreeMap::new();
         for entry in entries.await.or_violation(&format!("scan {target}"))? {
             let mut add = |part: &Bytes, values, expires_at| {
-                observed.insert(
-                    (text(&entry.key), text(part)),
-                    Observed { values, expires_at },
-                );
+                observed.insert((text(&entry.key), text(part)), Observed { values, expires_at });
             };
             let whole = &Bytes::new();
             if keyspace.is_strong() {
@@ -192,9 +175,7 @@ impl Run {
             match (got.typed, got.entry) {
                 (Some(TypedValue::Counter(sum)), _) => add(whole, vec![sum.to_string()], None),
                 (Some(TypedValue::Set(elements)), _) => {
-                    elements
-                        .iter()
-                        .for_each(|element| add(element, vec![String::new()], None));
+                    elements.iter().for_each(|element| add(element, vec![String::new()], None));
                 }
                 (Some(TypedValue::Map(fields)), _) => {
                     for (name, field) in fields {
@@ -203,11 +184,7 @@ impl Run {
                 }
                 (None, Some(first)) => {
                     let all = [&first].into_iter().chain(&got.siblings);
-                    add(
-                        whole,
-                        all.map(|it| text(&it.value)).collect(),
-                        Some(first.expires_at),
-                    );
+                    add(whole, all.map(|it| text(&it.value)).collect(), Some(first.expires_at));
                 }
                 (None, None) => {}
             }
@@ -219,16 +196,10 @@ impl Run {
     async fn compare_indexes(&self, target: Target) -> Verdict {
         let (client, keyspace) = (self.client(target), &self.model[&target]);
         let admin = client.admin();
-        let listed = admin
-            .list_indexes(target.name)
-            .await
-            .or_violation("list indexes")?;
+        let listed = admin.list_indexes(target.name).await.or_violation("list indexes")?;
         let names = BTreeMap::from_iter(listed.iter().map(|it| (it.name.clone(), it.unique)));
         if names != keyspace.indexes {
-            return Err(format!(
-                "{target} has the indexes {names:?}, not {:?}",
-                keyspace.indexes
-            ));
+            return Err(format!("{target} has the indexes {names:?}, not {:?}", keyspace.indexes));
         }
         for index in listed {
             let built = admin.await_index(target.name, &index, |_| ()).await;
@@ -240,10 +211,7 @@ impl Run {
             let mut query = QueryOptions::new(&index.name, Vec::new());
             query.scan = scan_options(keyspace);
             loop {
-                let page = client
-                    .query(query.clone())
-                    .await
-                    .or_violation("query an index")?;
+                let page = client.query(query.clone()).await.or_violation("query an index")?;
                 keys.extend(page.rows.iter().map(|(_, entry)| text(&entry.key)));
                 if page.next_page_token.is_empty() {
                     break;
@@ -256,10 +224,7 @@ impl Run {
                 }
             }
             if !keys.is_empty() {
-                return Err(format!(
-                    "the index {} of {target} also has {keys:?}",
-                    index.name
-                ));
+                return Err(format!("the index {} of {target} also has {keys:?}", index.name));
             }
         }
         Ok(())

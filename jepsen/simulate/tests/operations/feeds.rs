@@ -51,10 +51,7 @@ impl Run {
             started: self.now(),
             history_min_ms: LONG_HISTORY_MS,
         });
-        self.record(
-            "feed",
-            format!("{target}, {} writes behind", feed.expected.len()),
-        );
+        self.record("feed", format!("{target}, {} writes behind", feed.expected.len()));
         match self.deliver(target, &mut feed).await {
             Err(error)
                 if error.reason() == Some(Reason::RevisionCollected)
@@ -79,9 +76,7 @@ impl Run {
         let deadline = Instant::now() + TIMEOUT;
         while let Some(next) = feed.expected.first().cloned() {
             let Ok(batch) = timeout_at(deadline, watch.next_batch()).await else {
-                return Ok(Err(format!(
-                    "the feed of {target} does not deliver {next:?}"
-                )));
+                return Ok(Err(format!("the feed of {target} does not deliver {next:?}")));
             };
             let batch = batch?;
             for event in batch.events {

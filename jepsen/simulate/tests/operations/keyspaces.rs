@@ -41,26 +41,14 @@ impl Run {
             history: Duration::from_millis(self.pick(&HISTORIES_MS)),
             ..KeyspaceOptions::default()
         };
-        let what = format!(
-            "{target} {mode} {conflict} {partitioning} {:?}",
-            options.history
-        );
-        let created = self
-            .admin(target)
-            .create_keyspace(target.name, &options)
-            .await;
+        let what = format!("{target} {mode} {conflict} {partitioning} {:?}", options.history);
+        let created = self.admin(target).create_keyspace(target.name, &options).await;
         if let Some(created) = self.unless_refused(&format!("create {what}"), created)? {
             let mut options = options_of(&created);
-            let requested = [
-                ("mode", mode),
-                ("conflict", conflict),
-                ("partitioning", partitioning),
-            ];
+            let requested =
+                [("mode", mode), ("conflict", conflict), ("partitioning", partitioning)];
             options.extend(requested.map(|(name, value)| (name, value.to_owned())));
-            let keyspace = Keyspace {
-                options,
-                ..Keyspace::default()
-            };
+            let keyspace = Keyspace { options, ..Keyspace::default() };
             self.model.insert(target, keyspace);
             self.record("create", what);
         }
@@ -117,11 +105,7 @@ impl Run {
                     "leaders" => geography.leaders = Some(value.to_owned()),
                     _ => geography.lease_reads_ms = value.parse().ok(),
                 }
-                (
-                    option,
-                    value.to_owned(),
-                    admin.set_geography(name, geography).await,
-                )
+                (option, value.to_owned(), admin.set_geography(name, geography).await)
             }
             kind => {
                 let (option, value) = self.draw_change(kind, &mut change);
@@ -129,10 +113,7 @@ impl Run {
             }
         };
         let what = format!("{target} {option}={value}");
-        if self
-            .unless_refused(&format!("alter {what}"), result)?
-            .is_some()
-        {
+        if self.unless_refused(&format!("alter {what}"), result)?.is_some() {
             self.keyspace_mut(target).options.insert(option, value);
             self.record("alter", what);
             self.note_history(target);
@@ -165,10 +146,7 @@ impl Run {
             }
             12 => {
                 let (max_keys, text) = self.pick(&[(1, "a/=1"), (0, "")]);
-                let quota = PrefixQuota {
-                    max_keys,
-                    max_bytes: 0,
-                };
+                let quota = PrefixQuota { max_keys, max_bytes: 0 };
                 change.quotas.push(("a/".to_owned(), quota));
                 ("quotas", text.to_owned())
             }
@@ -209,19 +187,10 @@ impl Run {
         self.clusters[target.cluster].await_catalog().await?;
         self.keyspace_mut(target).indexes.clear();
         let admin = self.admin(target);
-        for index in admin
-            .list_indexes(target.name)
-            .await
-            .or_violation("list indexes")?
-        {
+        for index in admin.list_indexes(target.name).await.or_violation("list indexes")? {
             let built = admin.await_index(target.name, &index, |_| ()).await;
-            if built
-                .or_violation("build an index")?
-                .is_some_and(|it| it.state() == State::Ready)
-            {
-                self.keyspace_mut(target)
-                    .indexes
-                    .insert(index.name, index.unique);
+            if built.or_violation("build an index")?.is_some_and(|it| it.state() == State::Ready) {
+                self.keyspace_mut(target).indexes.insert(index.name, index.unique);
             } else {
                 self.log(format!("drop failed index {target} {}", index.name));
                 let dropped = admin.drop_index(target.name, &index.name).await;
@@ -236,9 +205,7 @@ impl Run {
         let odds = if self.mix.is_narrow { 4 } else { 12 };
         let is_series = self.clusters[target.cluster].len() == 1 && self.one_in(odds);
         let keys = if is_series {
-            (10..20 + self.below(40))
-                .map(|day| format!("cc{day}/"))
-                .collect()
+            (10..20 + self.below(40)).map(|day| format!("cc{day}/")).collect()
         } else {
             vec![self.pick(&SPLIT_KEYS).to_owned()]
         };
@@ -254,10 +221,7 @@ impl Run {
             }
             self.disrupt();
         }
-        self.record(
-            "split",
-            format!("{target} at {}, {} times", keys[0], keys.len()),
-        );
+        self.record("split", format!("{target} at {}, {} times", keys[0], keys.len()));
         Ok(())
     }
 

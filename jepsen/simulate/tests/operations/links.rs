@@ -52,21 +52,12 @@ impl Run {
         };
         let admin = self.admin(target);
         let created = admin.create_link(request).await;
-        if self
-            .unless_refused(&format!("link {target}"), created)?
-            .is_none()
-        {
+        if self.unless_refused(&format!("link {target}"), created)?.is_none() {
             return Ok(());
         }
-        self.record(
-            if source.is_strong() { "copy" } else { "link" },
-            target.to_string(),
-        );
+        self.record(if source.is_strong() { "copy" } else { "link" }, target.to_string());
         self.clusters[target.cluster].await_catalog().await?;
-        let local = admin
-            .keyspace(target.name)
-            .await
-            .or_violation("describe the keyspace")?;
+        let local = admin.keyspace(target.name).await.or_violation("describe the keyspace")?;
         let is_merged = existing.is_some() && !source.is_strong();
         let keyspace = self.model.entry(target).or_default();
         keyspace.options = options_of(&local.ok_or("the link created no keyspace")?);
@@ -75,10 +66,7 @@ impl Run {
         self.keyspace_mut(target.peer()).may_have_equal_siblings |= is_merged;
         // Only the source can write a key before the link has copied it.
         let keys = crate::writes::KEYS.map(|key| (key, target.peer().cluster));
-        let link = Link {
-            cluster: target.cluster,
-            writers: keys.into(),
-        };
+        let link = Link { cluster: target.cluster, writers: keys.into() };
         self.links.insert(target.name, link);
         self.feeds.remove(&target);
         self.disrupt();
@@ -109,9 +97,7 @@ impl Run {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(format!(
-                    "the link of {target} does not catch up: {progress:?}"
-                ));
+                return Err(format!("the link of {target} does not catch up: {progress:?}"));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -135,11 +121,8 @@ impl Run {
             let mut links = links.into_iter().filter_map(|status| status.link);
             if let Some(link) = links.find(|link| link.keyspace == name) {
                 let promote = link.kind() == Kind::Copy;
-                let request = v1::DropLinkRequest {
-                    name: link.name,
-                    promote,
-                    force: force && promote,
-                };
+                let request =
+                    v1::DropLinkRequest { name: link.name, promote, force: force && promote };
                 let deadline = Instant::now() + TIMEOUT;
                 while let Err(error) = admin.drop_link(request.clone()).await {
                     // A copy with the right contents may not know yet that it is consistent.
@@ -148,10 +131,7 @@ impl Run {
                     }
                     sleep(POLL_INTERVAL).await;
                 }
-                self.record(
-                    if promote { "promote" } else { "unlink" },
-                    target.to_string(),
-                );
+                self.record(if promote { "promote" } else { "unlink" }, target.to_string());
                 if promote {
                     self.adopt_indexes(target).await?;
                 }

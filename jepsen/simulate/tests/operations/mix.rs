@@ -49,20 +49,8 @@ const FACTORS: [usize; 5] = [0, 0, 1, 1, 4];
 
 /// The steps of backups, of feeds across range changes, and of links.
 const AREAS: [&[(Step, usize)]; 3] = [
-    &[
-        (Step::Write, 4),
-        (Step::Alter, 12),
-        (Step::Index, 1),
-        (Step::Recover, 2),
-        (Step::Drop, 1),
-    ],
-    &[
-        (Step::Write, 8),
-        (Step::Feed, 4),
-        (Step::Split, 2),
-        (Step::Merge, 1),
-        (Step::Crash, 1),
-    ],
+    &[(Step::Write, 4), (Step::Alter, 12), (Step::Index, 1), (Step::Recover, 2), (Step::Drop, 1)],
+    &[(Step::Write, 8), (Step::Feed, 4), (Step::Split, 2), (Step::Merge, 1), (Step::Crash, 1)],
     &[
         (Step::Write, 10),
         (Step::Link, 3),
@@ -98,9 +86,7 @@ impl Mix {
         let is_narrow = seed % 2 == 1;
         if is_narrow {
             let area = AREAS[(seed / 2) as usize % AREAS.len()].iter();
-            steps = area
-                .flat_map(|(step, weight)| vec![*step; *weight])
-                .collect();
+            steps = area.flat_map(|(step, weight)| vec![*step; *weight]).collect();
         }
         Mix {
             is_narrow,

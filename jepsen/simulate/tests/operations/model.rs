@@ -101,14 +101,8 @@ impl Keyspace {
     pub fn orphan_leases(&mut self, cluster: usize) {
         for cell in self.contents.values_mut() {
             cell.expiry = match cell.expiry {
-                Expiry::Lease {
-                    owner: Some((owner, _)),
-                    ..
-                } if owner == cluster => cell.expiry,
-                Expiry::Lease { .. } => Expiry::Lease {
-                    until: Timestamp::ZERO,
-                    owner: None,
-                },
+                Expiry::Lease { owner: Some((owner, _)), .. } if owner == cluster => cell.expiry,
+                Expiry::Lease { .. } => Expiry::Lease { until: Timestamp::ZERO, owner: None },
 
                 other => other,
             };

@@ -175,10 +175,7 @@ impl Run {
             feeds: BTreeMap::new(),
             is_partitioned: false,
             disrupted_at: EPOCH,
-            focus: Target {
-                cluster: 0,
-                name: KEYSPACE_NAMES[0],
-            },
+            focus: Target { cluster: 0, name: KEYSPACE_NAMES[0] },
             outcome: Outcome::default(),
         }
     }
@@ -194,11 +191,7 @@ impl Run {
 
     async fn all_steps(&mut self) -> Verdict {
         // Most combinations need no replication, and one node runs several times faster.
-        let nodes = if !self.mix.is_narrow && self.one_in(8) {
-            3
-        } else {
-            1
-        };
+        let nodes = if !self.mix.is_narrow && self.one_in(8) { 3 } else { 1 };
         self.start_clusters(nodes).await?;
         let steps = if self.mix.is_narrow { STEPS / 2 } else { STEPS };
         for _ in 0..steps {

@@ -11,10 +11,7 @@ use tokio::time::sleep;
 use crate::run::{POLL_INTERVAL, Run, Target, Verdict, run_steps};
 use crate::writes::all_replicas;
 
-const EAST: Target = Target {
-    cluster: 0,
-    name: "carts",
-};
+const EAST: Target = Target { cluster: 0, name: "carts" };
 const WEST: Target = Target { cluster: 1, ..EAST };
 /// Longer than a link takes to catch up, and than the cleanup after a dropped link.
 const SETTLE_TIME: Duration = Duration::from_secs(14);
@@ -23,8 +20,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(14);
 fn scenario(nodes: usize, steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 'static) {
     let outcome = run_steps(0, async move |run| {
         run.start_clusters(nodes).await?;
-        run.create_with(EAST, "mixed", "siblings", "ordered")
-            .await?;
+        run.create_with(EAST, "mixed", "siblings", "ordered").await?;
         Box::pin(steps(run)).await
     });
     assert_eq!(outcome.violation, None, "{}", outcome.log.join("\n"));
@@ -33,11 +29,7 @@ fn scenario(nodes: usize, steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 
 /// The keys that the log has, separated by spaces.
 async fn keys(run: &Run, target: Target) -> String {
     let client = run.client(target);
-    let entries: Vec<Entry> = client
-        .scan_all(ScanOptions::default())
-        .try_collect()
-        .await
-        .unwrap();
+    let entries: Vec<Entry> = client.scan_all(ScanOptions::default()).try_collect().await.unwrap();
     Vec::from_iter(entries.iter().map(|it| String::from_utf8_lossy(&it.key))).join(" ")
 }
 
@@ -51,14 +43,8 @@ async fn link_with_leases(run: &mut Run) -> Verdict {
     run.link(WEST).await?;
     for (target, key) in [(EAST, "east"), (WEST, "west")] {
         let client = run.client(target);
-        let lease = client
-            .grant_lease(Duration::from_secs(3_600), None)
-            .await
-            .unwrap();
-        let options = WriteOptions {
-            lease: Some(lease.id),
-            ..WriteOptions::default()
-        };
+        let lease = client.grant_lease(Duration::from_secs(3_600), None).await.unwrap();
+        let options = WriteOptions { lease: Some(lease.id), ..WriteOptions::default() };
         client.put_with(key, "v", options).await.unwrap();
         client.put("plain", "v").await.unwrap();
     }
@@ -81,10 +67,7 @@ fn leased_copies_end_with_their_link_despite_restarts() {
 fn dropping_one_end_of_a_link_keeps_the_leased_originals() {
     scenario(1, async |run| {
         link_with_leases(run).await?;
-        let request = v1::DropLinkRequest {
-            name: EAST.name.to_owned(),
-            ..Default::default()
-        };
+        let request = v1::DropLinkRequest { name: EAST.name.to_owned(), ..Default::default() };
         run.admin(EAST).drop_link(request).await.unwrap();
         expect_keys(run, "east plain", "east plain west").await;
         Ok(())
@@ -136,13 +119,9 @@ fn views_regain_committed_writes_after_a_power_failure() {
 /// Each split renumbers the ranges, and the backup's cursors and full copies must follow their keys.
 #[test]
 fn continuous_backup_follows_the_splits_of_an_eventual_keyspace() {
-    const ORDERS: Target = Target {
-        name: "orders",
-        ..EAST
-    };
+    const ORDERS: Target = Target { name: "orders", ..EAST };
     scenario(3, async |run| {
-        run.create_with(ORDERS, "eventual", "siblings", "ordered")
-            .await?;
+        run.create_with(ORDERS, "eventual", "siblings", "ordered").await?;
         run.toggle_follower(ORDERS.cluster).await?;
         for cut in ["c/2", "b/", "c/", "a"] {
             for _ in 0..3 {

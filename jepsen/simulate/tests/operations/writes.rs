@@ -19,10 +19,7 @@ const LONG_TTL: Duration = Duration::from_secs(3_600);
 
 /// Options for a read that sees every write of this test to an eventual store.
 pub fn all_replicas() -> ReadOptions {
-    ReadOptions {
-        ladder: "eventual:all".parse().ok(),
-        ..ReadOptions::default()
-    }
+    ReadOptions { ladder: "eventual:all".parse().ok(), ..ReadOptions::default() }
 }
 
 /// One write of one key.
@@ -77,21 +74,11 @@ impl Run {
             options.context = Some(read.or_violation("read before a write")?.receipt.context);
             options.ladder = all_replicas().ladder;
         }
-        let write = Write {
-            target,
-            client,
-            key,
-            options,
-            started: self.now(),
-        };
+        let write = Write { target, client, key, options, started: self.now() };
         match (keyspace.option("conflict"), cell.map(|cell| cell.expiry)) {
-            (
-                _,
-                Some(Expiry::Lease {
-                    owner: Some((cluster, id)),
-                    ..
-                }),
-            ) if cluster == target.cluster && self.one_in(2) => {
+            (_, Some(Expiry::Lease { owner: Some((cluster, id)), .. }))
+                if cluster == target.cluster && self.one_in(2) =>
+            {
                 match write.client.revoke_lease(id).await {
                     Err(error) if error.reason() == Some(Reason::LeaseNotFound) => return Ok(()),
                     revoked => revoked.or_violation("revoke a lease")?,
@@ -155,11 +142,7 @@ impl Run {
             Some(other) => {
                 let txn = Txn::default().then(Operation::delete(other));
                 let txn = txn.then(Operation::put(key, value.clone()));
-                write
-                    .client
-                    .txn(txn, options)
-                    .await
-                    .map(|done| done.revision)
+                write.client.txn(txn, options).await.map(|done| done.revision)
             }
             None => {
                 let written = write.client.put_with(key, value.clone(), options).await;
@@ -180,9 +163,7 @@ impl Run {
                 };
             }
             Ok(_) if duplicates.any(|(_, cell)| cell.is_live(self.now())) => {
-                return Err(format!(
-                    "the unique index of {target} accepted {key}={value}"
-                ));
+                return Err(format!("the unique index of {target} accepted {key}={value}"));
             }
             _ => {}
         }
@@ -190,11 +171,7 @@ impl Run {
             return Ok(());
         };
         let expiry = lease.unwrap_or_else(|| self.expiry(&write));
-        let level = if write.options.ladder.is_some() {
-            "eventual"
-        } else {
-            "linearizable"
-        };
+        let level = if write.options.ladder.is_some() { "eventual" } else { "linearizable" };
         let ttl = write.options.ttl;
         self.record(
             effect,
@@ -212,10 +189,7 @@ impl Run {
     async fn increment(&mut self, write: Write) -> Verdict {
         let Write { target, key, .. } = write;
         let amount = 1 + self.below(1_000) as i64;
-        let options = WriteOptions {
-            context: None,
-            ..write.options.clone()
-        };
+        let options = WriteOptions { context: None, ..write.options.clone() };
         let result = write.client.increment(key, amount, options).await;
         if self.unless_restricted(&write, result)?.is_some() {
             let expiry = self.expiry(&write);
@@ -236,11 +210,7 @@ impl Run {
         let (client, options) = (&write.client, write.options.clone());
         let is_set = self.model[&target].option("conflict") == "set";
         let part = self.pick(&["x", "y", "z"]);
-        let value = if is_set {
-            String::new()
-        } else {
-            self.below(1_000).to_string()
-        };
+        let value = if is_set { String::new() } else { self.below(1_000).to_string() };
         let value = (!self.one_in(4)).then_some(value);
         let result = match (is_set, value.clone()) {
             (true, Some(_)) => client.set_add(key, [part], options).await,
@@ -269,46 +239,33 @@ impl Run {
         write: &Write,
         result: Result<T, ClientError>,
     ) -> Verdict<Option<T>> {
-        let reasons = [
-            Reason::ValueTooLong,
-            Reason::QuotaExceeded,
-            Reason::SchemaViolated,
-        ];
+        let reasons = [Reason::ValueTooLong, Reason::QuotaExceeded, Reason::SchemaViolated];
         match result {
             Err(error)
                 if self.model[&write.target].is_restricted()
                     && error.effect() == Effect::None
-                    && error
-                        .reason()
-                        .is_some_and(|reason| reasons.contains(&reason)) =>
+                    && error.reason().is_some_and(|reason| reasons.contains(&reason)) =>
             {
                 Ok(None)
             }
-            result => result
-                .or_violation(&format!("write {} {}", write.target, write.key))
-                .map(Some),
+            result => {
+                result.or_violation(&format!("write {} {}", write.target, write.key)).map(Some)
+            }
         }
     }
 
     /// The expiry of a write without a lease that has just completed.
     fn expiry(&self, write: &Write) -> Expiry {
-        match write
-            .options
-            .ttl
-            .or(self.model[&write.target].default_ttl())
-        {
-            Some(ttl) => Expiry::Between(
-                write.started.saturating_add(ttl),
-                self.now().saturating_add(ttl),
-            ),
+        match write.options.ttl.or(self.model[&write.target].default_ttl()) {
+            Some(ttl) => {
+                Expiry::Between(write.started.saturating_add(ttl), self.now().saturating_add(ttl))
+            }
             None => Expiry::Never,
         }
     }
 
     fn remove_key(&mut self, target: Target, key: &str) {
-        self.apply(target, |contents| {
-            contents.retain(|(other, _), _| other != key)
-        });
+        self.apply(target, |contents| contents.retain(|(other, _), _| other != key));
     }
 
     /// Changes the model of a keyspace, and of the keyspace that it is linked to.

@@ -80,10 +80,7 @@ impl KeyCounts {
 
     /// Records the creation of a key that did not exist, or the deletion of one that did.
     pub(super) fn record(&mut self, key: &[u8], revision: u64, exists: bool) {
-        let last = self
-            .journal
-            .back()
-            .map_or(self.journal_floor, |entry| entry.revision);
+        let last = self.journal.back().map_or(self.journal_floor, |entry| entry.revision);
         if revision < last {
             // A restore writes into the past.
             *self = KeyCounts::new(last, self.limits);
@@ -91,11 +88,7 @@ impl KeyCounts {
         }
         self.current.update(key, exists);
         self.journal_bytes += JOURNAL_ENTRY_BYTES + key.len();
-        self.journal.push_back(JournalEntry {
-            revision,
-            key: key.into(),
-            exists,
-        });
+        self.journal.push_back(JournalEntry { revision, key: key.into(), exists });
         while self.journal_bytes > self.limits.journal_bytes
             && let Some(oldest) = self.journal.pop_front()
         {
@@ -120,11 +113,7 @@ impl KeyCounts {
     fn past_at(&mut self, at: u64) -> &mut Segments {
         let index = self.past.iter().position(|(revision, _)| *revision == at);
         let found = index.and_then(|index| self.past.remove(index));
-        let Limits {
-            segment_keys,
-            past_bytes,
-            ..
-        } = self.limits;
+        let Limits { segment_keys, past_bytes, .. } = self.limits;
         self.past.truncate(PAST_REVISIONS_MAX - 1);
         self.past
             .push_front(found.unwrap_or_else(|| (at, Segments::new(segment_keys, past_bytes))));
@@ -143,10 +132,7 @@ impl KeyCounts {
             created += usize::from(entry.exists);
             deleted += usize::from(!entry.exists);
         }
-        Counted {
-            count: count + deleted - created,
-            gap,
-        }
+        Counted { count: count + deleted - created, gap }
     }
 
     /// As [`Segments::fill`], with the keys at a revision.
@@ -184,13 +170,7 @@ impl<'a> KeyCounter<'a> {
         keys: std::ops::Range<Bytes>,
         at: Revision,
     ) -> KeyCounter<'a> {
-        KeyCounter {
-            table,
-            cache,
-            keys,
-            at: at.0,
-            count: 0,
-        }
+        KeyCounter { table, cache, keys, at: at.0, count: 0 }
     }
 
     /// Counts cached keys, and then scans one page of those that are not. Returns the total once it is complete.
@@ -206,10 +186,7 @@ impl<'a> KeyCounter<'a> {
             let cache = cache.get_or_insert_with(|| {
                 Box::new(KeyCounts::new(self.table.last_revision(), LIMITS))
             });
-            (
-                cache.count(&self.keys.start, &self.keys.end, self.at),
-                cache.limits.segment_keys,
-            )
+            (cache.count(&self.keys.start, &self.keys.end, self.at), cache.limits.segment_keys)
         };
         let Some(gap) = counted.gap else {
             return Ok(Some(self.count + counted.count));
@@ -224,11 +201,7 @@ impl<'a> KeyCounter<'a> {
         })?;
         self.count += counted.count + page.rows.len();
         self.keys.start = page.resume.unwrap_or(gap.end);
-        let keys = page
-            .rows
-            .iter()
-            .map(|(key, _)| Key::from(&key[..]))
-            .collect();
+        let keys = page.rows.iter().map(|(key, _)| Key::from(&key[..])).collect();
         if let Some(cache) = self.cache.lock().as_mut() {
             cache.fill(&gap.start, &self.keys.start, self.at, keys);
         }

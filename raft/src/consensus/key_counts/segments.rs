@@ -56,44 +56,30 @@ pub(super) struct Segments {
 
 impl Segments {
     pub(super) fn new(segment_keys: usize, bytes_max: usize) -> Segments {
-        Segments {
-            by_start: BTreeMap::new(),
-            segment_keys,
-            bytes: 0,
-            bytes_max,
-        }
+        Segments { by_start: BTreeMap::new(), segment_keys, bytes: 0, bytes_max }
     }
 
     /// The last segment that starts below `key`.
     fn before(&self, key: &[u8]) -> Option<(&Bytes, &Segment)> {
-        self.by_start
-            .range::<[u8], _>((Unbounded, Excluded(key)))
-            .next_back()
+        self.by_start.range::<[u8], _>((Unbounded, Excluded(key))).next_back()
     }
 
     fn containing(&self, key: &[u8]) -> Option<(&Bytes, &Segment)> {
         let mut candidates = self.by_start.range::<[u8], _>((Unbounded, Included(key)));
-        candidates
-            .next_back()
-            .filter(|(_, segment)| key < &segment.end[..])
+        candidates.next_back().filter(|(_, segment)| key < &segment.end[..])
     }
 
     /// Whether a key exists, if that is known.
     pub(super) fn exists(&self, key: &[u8]) -> Option<bool> {
         let keys = self.containing(key)?.1.keys.as_ref()?;
-        Some(
-            keys.get(rank(keys, key))
-                .is_some_and(|found| &found[..] == key),
-        )
+        Some(keys.get(rank(keys, key)).is_some_and(|found| &found[..] == key))
     }
 
     /// Counts the keys of `[start, end)`, which must not be empty, up to the first gap.
     pub(super) fn count(&mut self, start: &Bytes, end: &Bytes) -> Counted {
         // A segment without keys cannot be counted in part, so it becomes a gap.
         for bound in [start, end] {
-            let divided = self
-                .before(bound)
-                .filter(|(_, it)| it.keys.is_none() && *bound < it.end);
+            let divided = self.before(bound).filter(|(_, it)| it.keys.is_none() && *bound < it.end);
             if let Some(from) = divided.map(|(from, _)| from.clone()) {
                 self.take(&from);
             }
@@ -119,10 +105,7 @@ impl Segments {
 
     /// Records the sorted keys of `[start, end)`, unless a part of that interval is known already.
     pub(super) fn fill(&mut self, start: &Bytes, end: &Bytes, keys: Vec<Key>) {
-        if self
-            .before(end)
-            .is_none_or(|(_, segment)| segment.end <= *start)
-        {
+        if self.before(end).is_none_or(|(_, segment)| segment.end <= *start) {
             self.put_keys(start.clone(), end.clone(), keys);
             self.merge_at(end);
             self.merge_at(start);
@@ -132,18 +115,12 @@ impl Segments {
 
     /// Adds a key that did not exist, or removes one that did.
     pub(super) fn update(&mut self, key: &[u8], exists: bool) {
-        let mut candidates = self
-            .by_start
-            .range_mut::<[u8], _>((Unbounded, Included(key)));
+        let mut candidates = self.by_start.range_mut::<[u8], _>((Unbounded, Included(key)));
         let Some((start, segment)) = candidates.next_back().filter(|(_, it)| key < &it.end[..])
         else {
             return;
         };
-        segment.count = if exists {
-            segment.count + 1
-        } else {
-            segment.count - 1
-        };
+        segment.count = if exists { segment.count + 1 } else { segment.count - 1 };
         if let Some(keys) = &mut segment.keys {
             let index = rank(keys, key);
             if exists {
@@ -179,11 +156,7 @@ impl Segments {
             end = middle;
         }
         keys.shrink_to_fit();
-        let segment = Segment {
-            end,
-            count: keys.len(),
-            keys: Some(keys),
-        };
+        let segment = Segment { end, count: keys.len(), keys: Some(keys) };
         self.bytes += segment.bytes(&start);
         self.by_start.insert(start, segment);
     }
@@ -226,16 +199,8 @@ impl Segments {
 
     #[cfg(test)]
     pub(super) fn assert_bounded(&self) {
-        let bytes: usize = self
-            .by_start
-            .iter()
-            .map(|(start, it)| it.bytes(start))
-            .sum();
+        let bytes: usize = self.by_start.iter().map(|(start, it)| it.bytes(start)).sum();
         assert!(bytes == self.bytes && bytes <= self.bytes_max);
-        assert!(
-            self.by_start
-                .values()
-                .all(|it| it.count < 2 * self.segment_keys)
-        );
+        assert!(self.by_start.values().all(|it| it.count < 2 * self.segment_keys));
     }
 }

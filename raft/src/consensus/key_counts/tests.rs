@@ -45,23 +45,14 @@ impl Replica {
         for (revision, writes) in (self.table.last_revision() + 1..).zip(entries) {
             for &(number, is_put) in writes {
                 if is_put {
-                    let version = Version {
-                        revision,
-                        expiry: None,
-                        value: key(number),
-                        causal: None,
-                    };
+                    let version =
+                        Version { revision, expiry: None, value: key(number), causal: None };
                     store.put(key(number), version);
                 } else {
                     store.delete(key(number), Revision(revision));
                 }
             }
-            store
-                .finish_entry(Position {
-                    term: 1,
-                    index: revision,
-                })
-                .unwrap();
+            store.finish_entry(Position { term: 1, index: revision }).unwrap();
         }
         store.publish();
     }
@@ -134,11 +125,7 @@ async fn counts_match_a_model_on_random_histories() {
             }
             running.retain_mut(|(counter, expected)| match counter.step() {
                 Ok(count) => {
-                    assert_eq!(
-                        count.unwrap_or(*expected),
-                        *expected,
-                        "seed {seed}, round {round}"
-                    );
+                    assert_eq!(count.unwrap_or(*expected), *expected, "seed {seed}, round {round}");
                     count.is_none()
                 }
                 Err(error) => {
@@ -160,14 +147,8 @@ async fn counts_match_a_model_on_random_histories() {
 #[tokio::test(start_paused = true)]
 async fn a_paged_list_scans_once_even_with_writes_and_little_memory() {
     const KEYS: u64 = 20_000;
-    let without_keys = Limits {
-        current_bytes: 100 << 10,
-        ..LIMITS
-    };
-    let without_journal = Limits {
-        journal_bytes: 0,
-        ..LIMITS
-    };
+    let without_keys = Limits { current_bytes: 100 << 10, ..LIMITS };
+    let without_journal = Limits { journal_bytes: 0, ..LIMITS };
     for (limits, page_scans_max) in [(LIMITS, 0), (without_keys, 2), (without_journal, 0)] {
         let replica = Replica::new();
         replica.apply(&[(0..KEYS).map(|number| (number, true)).collect()]);

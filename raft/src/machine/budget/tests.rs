@@ -137,26 +137,16 @@ impl Replicas {
         let Some(Response::ResponseTxn(txn)) = outcome.response? else {
             panic!("not a transaction");
         };
-        Ok(txn
-            .responses
-            .into_iter()
-            .flat_map(|it| it.response)
-            .collect())
+        Ok(txn.responses.into_iter().flat_map(|it| it.response).collect())
     }
 }
 
 fn write(key: &'static str, bytes: usize) -> Write {
-    Write {
-        key: key.into(),
-        value: vec![7; bytes].into(),
-        ..Write::default()
-    }
+    Write { key: key.into(), value: vec![7; bytes].into(), ..Write::default() }
 }
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> etcd::TxnRequest {
-    let operation = |request| etcd::RequestOp {
-        request: Some(request),
-    };
+    let operation = |request| etcd::RequestOp { request: Some(request) };
     etcd::TxnRequest {
         success: requests.into_iter().map(operation).collect(),
         ..etcd::TxnRequest::default()
@@ -164,11 +154,7 @@ fn txn(requests: impl IntoIterator<Item = Request>) -> etcd::TxnRequest {
 }
 
 fn all_rows() -> etcd::RangeRequest {
-    etcd::RangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..etcd::RangeRequest::default()
-    }
+    etcd::RangeRequest { key: "k".into(), range_end: "l".into(), ..etcd::RangeRequest::default() }
 }
 
 /// A transaction with `copies` range requests, followed by a put of `written`.
@@ -177,9 +163,7 @@ fn ranges_and_put(range: etcd::RangeRequest, copies: usize) -> etcd::TxnRequest 
         key: "written".into(),
         ..etcd::PutRequest::default()
     });
-    txn(vec![Request::RequestRange(range); copies]
-        .into_iter()
-        .chain([put]))
+    txn(vec![Request::RequestRange(range); copies].into_iter().chain([put]))
 }
 
 fn delete_all(prev_kv: bool) -> Request {
@@ -191,11 +175,7 @@ fn delete_all(prev_kv: bool) -> Request {
 }
 
 fn over_limit(limit: EtcdLimit, limit_bytes: u64, is_applied: bool) -> Option<EtcdRefusal> {
-    Some(EtcdRefusal::OverLimit {
-        limit,
-        limit_bytes,
-        is_applied,
-    })
+    Some(EtcdRefusal::OverLimit { limit, limit_bytes, is_applied })
 }
 
 #[test]
@@ -207,18 +187,11 @@ fn a_transaction_reads_each_key_a_few_times_and_writes_whatever_it_omits() {
         window: 10,
         ..RangeOptions::default()
     }));
-    let operation = |operation| TransactionOperation {
-        operation: Some(operation),
-    };
+    let operation = |operation| TransactionOperation { operation: Some(operation) };
     let mut then = vec![operation(transaction_operation::Operation::Get("large".into())); 9_999];
-    then.push(operation(transaction_operation::Operation::Put(write(
-        "written", 1,
-    ))));
+    then.push(operation(transaction_operation::Operation::Put(write("written", 1))));
     let state = Some(State::Present(true));
-    let compare = Compare {
-        key: "large".into(),
-        expect: Some(Expect { state }),
-    };
+    let compare = Compare { key: "large".into(), expect: Some(Expect { state }) };
     let outcome = replicas.apply(Operation::Transaction(Transaction {
         compare: vec![compare; 10_000],
         then,
@@ -230,11 +203,7 @@ fn a_transaction_reads_each_key_a_few_times_and_writes_whatever_it_omits() {
     let fitting = RESPONSE_MAX_BYTES / VALUE_BYTES;
     assert!(succeeded && replicas.has("written"));
     assert!(results[..fitting].iter().all(|result| result.found));
-    assert!(
-        results[fitting..9_999]
-            .iter()
-            .all(|result| result.is_omitted)
-    );
+    assert!(results[fitting..9_999].iter().all(|result| result.is_omitted));
     // The compares and the quota of the put each read twice; only the leader reads for the gets.
     assert_eq!(replicas.reads(), [5, 4]);
 }
@@ -243,10 +212,7 @@ fn a_transaction_reads_each_key_a_few_times_and_writes_whatever_it_omits() {
 fn an_etcd_entry_without_limits_is_applied_and_loses_only_its_response() {
     let mut replicas = Replicas::with_etcd_rows();
     let refusal = replicas.etcd(ranges_and_put(all_rows(), 127), None).err();
-    assert_eq!(
-        refusal,
-        over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, true)
-    );
+    assert_eq!(refusal, over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, true));
     assert!(replicas.has("/written"));
     assert_eq!(replicas.reads(), [68 + 1, 1]);
 }
@@ -257,20 +223,11 @@ fn an_etcd_entry_that_exceeds_its_limits_changes_nothing() {
     let limits = Some(ETCD_LIMITS);
     let too_much_read = over_limit(EtcdLimit::Read, ETCD_LIMITS.read_bytes, false);
     let refusal = replicas.etcd(ranges_and_put(all_rows(), 127), limits).err();
-    assert_eq!(
-        refusal,
-        over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, false)
-    );
+    assert_eq!(refusal, over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, false));
 
-    let counting = etcd::RangeRequest {
-        count_only: true,
-        ..all_rows()
-    };
+    let counting = etcd::RangeRequest { count_only: true, ..all_rows() };
     let refusal = replicas.etcd(ranges_and_put(counting, 127), limits).err();
-    assert_eq!(
-        (refusal, replicas.reads()),
-        (too_much_read.clone(), [269; 2])
-    );
+    assert_eq!((refusal, replicas.reads()), (too_much_read.clone(), [269; 2]));
 
     let compares = (1..=128).map(|number| etcd::Compare {
         key: "k".into(),
@@ -279,21 +236,13 @@ fn an_etcd_entry_that_exceeds_its_limits_changes_nothing() {
         target: CompareTarget::Version.into(),
         target_union: Some(TargetUnion::Version(-number)),
     });
-    let comparing = etcd::TxnRequest {
-        compare: compares.collect(),
-        ..ranges_and_put(all_rows(), 0)
-    };
-    assert_eq!(
-        replicas.etcd(comparing.clone(), limits).err(),
-        too_much_read
-    );
+    let comparing =
+        etcd::TxnRequest { compare: compares.collect(), ..ranges_and_put(all_rows(), 0) };
+    assert_eq!(replicas.etcd(comparing.clone(), limits).err(), too_much_read);
     assert!(!replicas.has("/written"));
     // Without limits its compares decide as in earlier versions.
     let refusal = replicas.etcd(comparing, None).err();
-    assert_eq!(
-        refusal,
-        over_limit(EtcdLimit::Read, ETCD_LIMITS.read_bytes, true)
-    );
+    assert_eq!(refusal, over_limit(EtcdLimit::Read, ETCD_LIMITS.read_bytes, true));
     assert!(replicas.has("/written"));
 }
 
@@ -301,10 +250,7 @@ fn an_etcd_entry_that_exceeds_its_limits_changes_nothing() {
 fn previous_and_copied_values_count_as_response() {
     let mut replicas = Replicas::with_etcd_rows();
     let response_bytes = 3 * VALUE_BYTES as u64;
-    let limits = Some(EtcdLimits {
-        response_bytes,
-        ..ETCD_LIMITS
-    });
+    let limits = Some(EtcdLimits { response_bytes, ..ETCD_LIMITS });
     let puts = |prev_kv: bool| {
         txn((0..ETCD_ROWS).map(|number| {
             Request::RequestPut(etcd::PutRequest {
@@ -318,10 +264,7 @@ fn previous_and_copied_values_count_as_response() {
     let before = replicas.stores[0].keys.0.clone();
     for change in [puts(true), puts(false), txn([delete_all(true)])] {
         let refusal = replicas.etcd(change, limits).err();
-        assert_eq!(
-            refusal,
-            over_limit(EtcdLimit::Response, response_bytes, false)
-        );
+        assert_eq!(refusal, over_limit(EtcdLimit::Response, response_bytes, false));
     }
     assert!(replicas.stores[0].keys.0 == before);
 }
@@ -331,13 +274,10 @@ fn overlapping_deletes_read_each_row_once_and_have_no_limit() {
     let mut replicas = Replicas::with_etcd_rows();
     let limits = Some(EtcdLimits::default());
     let responses = replicas.etcd(txn(vec![delete_all(false); 128]), limits);
-    let deleted = responses
-        .unwrap()
-        .into_iter()
-        .map(|response| match response {
-            Response::ResponseDeleteRange(delete) => delete.deleted,
-            _ => -1,
-        });
+    let deleted = responses.unwrap().into_iter().map(|response| match response {
+        Response::ResponseDeleteRange(delete) => delete.deleted,
+        _ => -1,
+    });
     assert_eq!(deleted.collect::<Vec<_>>(), [&[10][..], &[0; 127]].concat());
     assert_eq!(replicas.reads(), [ETCD_ROWS; 2]);
     assert!(!replicas.has("/k0"));
@@ -346,10 +286,7 @@ fn overlapping_deletes_read_each_row_once_and_have_no_limit() {
 #[test]
 fn a_sorted_range_holds_no_more_than_twice_its_limit() {
     let mut replicas = Replicas::with_etcd_rows();
-    let limits = Some(EtcdLimits {
-        response_bytes: 4 * VALUE_BYTES as u64,
-        ..ETCD_LIMITS
-    });
+    let limits = Some(EtcdLimits { response_bytes: 4 * VALUE_BYTES as u64, ..ETCD_LIMITS });
     let greatest = Request::RequestRange(etcd::RangeRequest {
         limit: 2,
         sort_order: SortOrder::Descend.into(),

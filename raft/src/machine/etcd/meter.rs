@@ -14,10 +14,7 @@ use super::EtcdRefusal;
 use crate::machine::{ByteBudget, Results};
 
 /// The limits that a gateway puts into new entries. They also cap the responses of entries without limits.
-pub const ETCD_LIMITS: EtcdLimits = EtcdLimits {
-    read_bytes: 256 << 20,
-    response_bytes: 64 << 20,
-};
+pub const ETCD_LIMITS: EtcdLimits = EtcdLimits { read_bytes: 256 << 20, response_bytes: 64 << 20 };
 /// Charged for each row that is read, in addition to its key and value.
 const READ_ROW_BYTES: usize = 256;
 /// Charged for each scan of the store.
@@ -99,10 +96,6 @@ impl Meter {
         } else {
             return None;
         };
-        Some(EtcdRefusal::OverLimit {
-            limit,
-            limit_bytes,
-            is_applied,
-        })
+        Some(EtcdRefusal::OverLimit { limit, limit_bytes, is_applied })
     }
 }

@@ -123,9 +123,7 @@ impl Machine {
         }
         let revisions = self.etcd.get_or_insert_default();
         let restored = revisions.restore(name, value);
-        restored
-            .map(|()| true)
-            .ok_or_else(|| CorruptMeta { name: name.clone() })
+        restored.map(|()| true).ok_or_else(|| CorruptMeta { name: name.clone() })
     }
 
     /// Advances the etcd revision after keys changed, including deletions at the end of a lease.
@@ -160,16 +158,12 @@ impl Machine {
             },
             Some(request) => {
                 let meter = Meter::new(command.limits, results);
-                self.apply_change(revision, &command.prefix, request, meter, store)?
-                    .map(Some)
+                self.apply_change(revision, &command.prefix, request, meter, store)?.map(Some)
             }
             None => Ok(None),
         };
         let current = self.etcd.get_or_insert_default().current();
-        Ok(ApplyOutcome::Etcd(Box::new(EtcdOutcome {
-            revision: current,
-            response,
-        })))
+        Ok(ApplyOutcome::Etcd(Box::new(EtcdOutcome { revision: current, response })))
     }
 
     /// Evaluates a change completely, then writes all of its effects or none.
@@ -190,9 +184,8 @@ impl Machine {
         };
         let exceeded = run.exceeded();
         let changes = run.into_changes().into_iter();
-        let changes: Vec<(Bytes, Option<KeyValue>)> = changes
-            .map(|(key, value)| ([prefix, &key[..]].concat().into(), value))
-            .collect();
+        let changes: Vec<(Bytes, Option<KeyValue>)> =
+            changes.map(|(key, value)| ([prefix, &key[..]].concat().into(), value)).collect();
         let sizes = changes.iter().map(|(stored, value)| {
             let bytes = value.as_ref().map(|value| value.value.len() as u64);
             (stored.clone(), bytes)
@@ -221,12 +214,8 @@ impl Machine {
             store.delete(key, revision);
             return;
         };
-        self.leases
-            .record_write(&txn::attachment(key.clone(), value.lease));
-        let without_key = KeyValue {
-            key: Bytes::new(),
-            ..value
-        };
+        self.leases.record_write(&txn::attachment(key.clone(), value.lease));
+        let without_key = KeyValue { key: Bytes::new(), ..value };
         let version = Version {
             revision: revision.0,
             expiry: None,

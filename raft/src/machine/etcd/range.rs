@@ -27,10 +27,7 @@ impl Span {
             [0] => None,
             end => Some(Bytes::copy_from_slice(end)),
         };
-        Span {
-            start: key.clone(),
-            end,
-        }
+        Span { start: key.clone(), end }
     }
 
     /// Whether the span contains no keys.
@@ -92,10 +89,7 @@ impl<'a> RangeResponseBuilder<'a> {
     /// Like `new`, but stops at the first row past the limit and does not count the rest. This makes no
     /// difference if there is no limit or the rows are not sorted by ascending key.
     pub fn page(request: &'a RangeRequest) -> RangeResponseBuilder<'a> {
-        RangeResponseBuilder {
-            is_page: true,
-            ..RangeResponseBuilder::new(request)
-        }
+        RangeResponseBuilder { is_page: true, ..RangeResponseBuilder::new(request) }
     }
 
     /// The number of rows to read next, at most. 0 means that further rows would only be counted.
@@ -162,15 +156,8 @@ impl<'a> RangeResponseBuilder<'a> {
             (min == 0 || value >= min) && (max == 0 || value <= max)
         };
         let request = self.request;
-        within(
-            row.mod_revision,
-            request.min_mod_revision,
-            request.max_mod_revision,
-        ) && within(
-            row.create_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        )
+        within(row.mod_revision, request.min_mod_revision, request.max_mod_revision)
+            && within(row.create_revision, request.min_create_revision, request.max_create_revision)
     }
 
     /// Puts the rows into the requested order, and drops those beyond the limit.
@@ -207,10 +194,7 @@ impl<'a> RangeResponseBuilder<'a> {
             }
         }
         RangeResponse {
-            header: Some(ResponseHeader {
-                revision,
-                ..ResponseHeader::default()
-            }),
+            header: Some(ResponseHeader { revision, ..ResponseHeader::default() }),
             kvs: self.rows,
             more: self.more,
             count: self.count,

@@ -80,23 +80,17 @@ impl Revisions {
             return Err(EtcdRefusal::Future { requested, current });
         }
         let compacted = self.compacted;
-        let found = usize::try_from(requested - self.first)
-            .ok()
-            .and_then(|at| self.log_revisions.get(at));
+        let found =
+            usize::try_from(requested - self.first).ok().and_then(|at| self.log_revisions.get(at));
         match found {
             Some(log_revision) if requested >= compacted => Ok(Revision(*log_revision)),
-            Some(_) | None => Err(EtcdRefusal::Compacted {
-                requested,
-                compacted,
-            }),
+            Some(_) | None => Err(EtcdRefusal::Compacted { requested, compacted }),
         }
     }
 
     /// The etcd revision at a log revision, or the oldest retained one if `log_revision` is earlier.
     pub fn to_etcd_revision(&self, log_revision: Revision) -> i64 {
-        let known = self
-            .log_revisions
-            .partition_point(|at| *at <= log_revision.0) as i64;
+        let known = self.log_revisions.partition_point(|at| *at <= log_revision.0) as i64;
         self.first + (known - 1).max(0)
     }
 
@@ -119,10 +113,7 @@ impl Revisions {
     pub(super) fn compact(&mut self, requested: i64) -> Result<Revision, EtcdRefusal> {
         let compacted = self.compacted;
         if requested <= compacted {
-            return Err(EtcdRefusal::Compacted {
-                requested,
-                compacted,
-            });
+            return Err(EtcdRefusal::Compacted { requested, compacted });
         }
         let log_revision = self.to_log_revision(requested)?;
         while self.first < requested {
@@ -141,10 +132,7 @@ impl Revisions {
         if !std::mem::take(&mut self.is_dirty) {
             return records;
         }
-        let record = EtcdRecord {
-            revision: self.current(),
-            compacted: self.compacted,
-        };
+        let record = EtcdRecord { revision: self.current(), compacted: self.compacted };
         let record = record.encode_to_vec().into();
         records.push((Bytes::from_static(RECORD), Some(record)));
         for page in std::mem::take(&mut self.dirty_pages) {
@@ -190,19 +178,15 @@ impl Revisions {
         let (log_revisions, []) = log_revisions.as_chunks::<8>() else {
             return None;
         };
-        let log_revisions = log_revisions
-            .iter()
-            .map(|log_revision| u64::from_le_bytes(*log_revision));
+        let log_revisions =
+            log_revisions.iter().map(|log_revision| u64::from_le_bytes(*log_revision));
         self.log_revisions.extend(log_revisions);
         is_next.then_some(())
     }
 
     /// Checks the invariants.
     pub(in crate::machine) fn validate(&self) -> Result<(), String> {
-        let pairs = self
-            .log_revisions
-            .iter()
-            .zip(self.log_revisions.iter().skip(1));
+        let pairs = self.log_revisions.iter().zip(self.log_revisions.iter().skip(1));
         if self.log_revisions.is_empty() || !pairs.into_iter().all(|(left, right)| left < right) {
             return Err("etcd revisions are not strictly increasing".to_owned());
         }

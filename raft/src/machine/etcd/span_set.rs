@@ -19,10 +19,9 @@ impl SpanSet {
         let within =
             within.take_while(|(start, _)| span.end.as_ref().is_none_or(|it| *start <= it));
         let members = before.filter(|(_, end)| reaches(end)).into_iter();
-        let members = members.chain(within).map(|(start, end)| Span {
-            start: start.clone(),
-            end: end.clone(),
-        });
+        let members = members
+            .chain(within)
+            .map(|(start, end)| Span { start: start.clone(), end: end.clone() });
         members.collect()
     }
 

@@ -30,11 +30,7 @@ struct VersionedStore {
 impl VersionedStore {
     fn at(&self, key: &[u8], at: u64) -> Option<Version> {
         let versions = self.versions.get(key)?.iter().rev();
-        versions
-            .clone()
-            .find(|(revision, _)| *revision <= at)?
-            .1
-            .clone()
+        versions.clone().find(|(revision, _)| *revision <= at)?.1.clone()
     }
 }
 
@@ -57,11 +53,7 @@ impl Store for VersionedStore {
     ) -> Result<(), EngineError> {
         let at = at.map_or(u64::MAX, |at| at.0);
         assert!(at >= self.floor);
-        for key in self
-            .versions
-            .range(start.clone()..end.clone())
-            .map(|(key, _)| key)
-        {
+        for key in self.versions.range(start.clone()..end.clone()).map(|(key, _)| key) {
             if let Some(version) = self.at(key, at)
                 && visit(key.clone(), version).is_break()
             {
@@ -80,10 +72,7 @@ impl Store for VersionedStore {
         versions.push((version.revision, Some(version)));
     }
     fn delete(&mut self, key: Bytes, revision: Revision) {
-        self.versions
-            .entry(key)
-            .or_default()
-            .push((revision.0, None));
+        self.versions.entry(key).or_default().push((revision.0, None));
     }
     fn collect_below(&mut self, floor: Revision) {
         self.floor = floor.0;
@@ -158,9 +147,7 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 }
 
 fn operation(request: request_op::Request) -> RequestOp {
-    RequestOp {
-        request: Some(request),
-    }
+    RequestOp { request: Some(request) }
 }
 
 fn all() -> RangeRequest {
@@ -185,36 +172,20 @@ fn revisions_are_gapless_and_readable_until_compacted() {
     assert_eq!(keyspace.put("a", "1"), 2);
     assert_eq!(keyspace.put("b", "2"), 3);
     assert_eq!(keyspace.put("a", "3"), 4);
-    let nothing = DeleteRangeRequest {
-        key: Bytes::from_static(b"c"),
-        ..DeleteRangeRequest::default()
-    };
+    let nothing =
+        DeleteRangeRequest { key: Bytes::from_static(b"c"), ..DeleteRangeRequest::default() };
     let (revision, _) = keyspace.request(Request::DeleteRange(nothing));
     assert_eq!(revision, 4, "a no-op does not advance the revision");
     let old = |revision| RangeRequest { revision, ..all() };
-    assert_eq!(
-        summarize(&keyspace.range(old(2))),
-        [("a".to_owned(), 2, 2, 1)]
-    );
+    assert_eq!(summarize(&keyspace.range(old(2))), [("a".to_owned(), 2, 2, 1)]);
     let newest = [("a".to_owned(), 2, 4, 2), ("b".to_owned(), 3, 3, 1)];
     assert_eq!(summarize(&keyspace.range(all())), newest);
 
-    let compact = |revision| {
-        Request::Compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-    };
-    let future = EtcdRefusal::Future {
-        requested: 5,
-        current: 4,
-    };
+    let compact = |revision| Request::Compact(CompactionRequest { revision, physical: false });
+    let future = EtcdRefusal::Future { requested: 5, current: 4 };
     assert_eq!(keyspace.request(compact(5)).1, Err(future));
     assert_eq!(keyspace.request(compact(3)).1, Ok(None));
-    let compacted = |asked| EtcdRefusal::Compacted {
-        requested: asked,
-        compacted: 3,
-    };
+    let compacted = |asked| EtcdRefusal::Compacted { requested: asked, compacted: 3 };
     assert_eq!(keyspace.request(compact(3)).1, Err(compacted(3)));
     let at_two = TxnRequest {
         success: vec![operation(request_op::Request::RequestRange(old(2)))],
@@ -271,10 +242,7 @@ fn transaction_reads_own_writes_but_compares_prior_state() {
 fn rejected_change_has_no_effect() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");
-    let leased = PutRequest {
-        lease: 77,
-        ..put("b", "1")
-    };
+    let leased = PutRequest { lease: 77, ..put("b", "1") };
     let txn = TxnRequest {
         success: vec![
             operation(request_op::Request::RequestPut(put("a", "2"))),
@@ -284,14 +252,8 @@ fn rejected_change_has_no_effect() {
     };
     let (revision, response) = keyspace.request(Request::Txn(txn));
     assert_eq!((revision, response), (2, Err(EtcdRefusal::LeaseNotFound)));
-    assert_eq!(
-        summarize(&keyspace.range(all())),
-        [("a".to_owned(), 2, 2, 1)]
-    );
-    let kept = PutRequest {
-        ignore_value: true,
-        ..put("b", "")
-    };
+    assert_eq!(summarize(&keyspace.range(all())), [("a".to_owned(), 2, 2, 1)]);
+    let kept = PutRequest { ignore_value: true, ..put("b", "") };
     let (_, response) = keyspace.request(Request::Put(kept));
     assert_eq!(response, Err(EtcdRefusal::KeyNotFound));
 }
@@ -299,23 +261,12 @@ fn rejected_change_has_no_effect() {
 #[test]
 fn keys_only_omits_leases_unless_sorted_by_value() {
     let mut keyspace = Keyspace::default();
-    let grant = LeaseGrant {
-        id: 77,
-        ttl: 5_000_000,
-        owner: 0,
-    };
+    let grant = LeaseGrant { id: 77, ttl: 5_000_000, owner: 0 };
     keyspace.apply(Operation::LeaseGrant(grant));
-    let leased = PutRequest {
-        lease: 77,
-        ..put("a", "1")
-    };
+    let leased = PutRequest { lease: 77, ..put("a", "1") };
     keyspace.request(Request::Put(leased)).1.unwrap();
     for (sort_target, lease) in [(0, 0), (1, 0), (4, 77)] {
-        let keys = keyspace.range(RangeRequest {
-            keys_only: true,
-            sort_target,
-            ..all()
-        });
+        let keys = keyspace.range(RangeRequest { keys_only: true, sort_target, ..all() });
         assert_eq!(keys.kvs[0].lease, lease);
         assert!(keys.kvs[0].value.is_empty());
     }
@@ -324,11 +275,7 @@ fn keys_only_omits_leases_unless_sorted_by_value() {
 #[test]
 fn missing_lease_is_reported_before_missing_key() {
     let mut keyspace = Keyspace::default();
-    let both = PutRequest {
-        lease: 77,
-        ignore_value: true,
-        ..put("b", "")
-    };
+    let both = PutRequest { lease: 77, ignore_value: true, ..put("b", "") };
     let (_, response) = keyspace.request(Request::Put(both));
     assert_eq!(response, Err(EtcdRefusal::LeaseNotFound));
 }
@@ -338,10 +285,8 @@ fn nested_transaction_has_an_empty_header() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");
     let inner = request_op::Request::RequestTxn(TxnRequest::default());
-    let outer = keyspace.txn(TxnRequest {
-        success: vec![operation(inner)],
-        ..TxnRequest::default()
-    });
+    let outer =
+        keyspace.txn(TxnRequest { success: vec![operation(inner)], ..TxnRequest::default() });
     assert_eq!(outer.header.unwrap().revision, 2);
     match &outer.responses[0].response {
         Some(Response::ResponseTxn(inner)) => {
@@ -354,17 +299,10 @@ fn nested_transaction_has_an_empty_header() {
 #[test]
 fn lease_revoke_uses_one_revision() {
     let mut keyspace = Keyspace::default();
-    let grant = LeaseGrant {
-        id: 77,
-        ttl: 5_000_000,
-        owner: 0,
-    };
+    let grant = LeaseGrant { id: 77, ttl: 5_000_000, owner: 0 };
     keyspace.apply(Operation::LeaseGrant(grant));
     for key in ["a", "b"] {
-        let leased = PutRequest {
-            lease: 77,
-            ..put(key, "1")
-        };
+        let leased = PutRequest { lease: 77, ..put(key, "1") };
         keyspace.request(Request::Put(leased)).1.unwrap();
     }
     keyspace.put("c", "1");
@@ -424,10 +362,7 @@ fn ranges_sort_filter_and_count() {
         summarize(response).into_iter().map(|row| row.0).collect()
     };
     let limited = keyspace.range(RangeRequest { limit: 2, ..all() });
-    assert_eq!(
-        (keys(&limited).len(), limited.more, limited.count),
-        (2, true, 3)
-    );
+    assert_eq!((keys(&limited).len(), limited.more, limited.count), (2, true, 3));
     let by_value = keyspace.range(RangeRequest {
         sort_target: SortTarget::Value.into(),
         sort_order: SortOrder::Descend.into(),
@@ -437,16 +372,10 @@ fn ranges_sort_filter_and_count() {
     });
     assert_eq!(keys(&by_value), ["c", "b"]);
     assert!(by_value.kvs.iter().all(|row| row.value.is_empty()));
-    let filtered = keyspace.range(RangeRequest {
-        min_mod_revision: 4,
-        max_create_revision: 3,
-        ..all()
-    });
+    let filtered =
+        keyspace.range(RangeRequest { min_mod_revision: 4, max_create_revision: 3, ..all() });
     assert_eq!((keys(&filtered), filtered.count), (vec!["a".to_owned()], 3));
-    let count = keyspace.range(RangeRequest {
-        count_only: true,
-        ..all()
-    });
+    let count = keyspace.range(RangeRequest { count_only: true, ..all() });
     assert_eq!((count.kvs.len(), count.count), (0, 3));
     let inverted = keyspace.range(RangeRequest {
         key: Bytes::from_static(b"c"),
@@ -505,19 +434,9 @@ fn prefix_quota_counts_client_visible_sizes() {
     // One key is deleted and one is added. The branch that does not run would add many.
     let many = ["app/x", "app/y", "app/z"];
     let many = many.map(|key| operation(request_op::Request::RequestPut(put(key, "1"))));
-    let delete = DeleteRangeRequest {
-        key: "app/c".into(),
-        ..DeleteRangeRequest::default()
-    };
-    keyspace.apply(Operation::LeaseGrant(LeaseGrant {
-        id: 7,
-        ttl: 5,
-        owner: 0,
-    }));
-    let leased = PutRequest {
-        lease: 7,
-        ..put("app/d", "1")
-    };
+    let delete = DeleteRangeRequest { key: "app/c".into(), ..DeleteRangeRequest::default() };
+    keyspace.apply(Operation::LeaseGrant(LeaseGrant { id: 7, ttl: 5, owner: 0 }));
+    let leased = PutRequest { lease: 7, ..put("app/d", "1") };
     keyspace.txn(TxnRequest {
         success: vec![
             operation(request_op::Request::RequestDeleteRange(delete)),

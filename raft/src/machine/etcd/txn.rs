@@ -69,20 +69,12 @@ impl Purpose {
 }
 
 fn continue_if(condition: bool) -> ControlFlow<()> {
-    if condition {
-        ControlFlow::Continue(())
-    } else {
-        ControlFlow::Break(())
-    }
+    if condition { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
 /// A write that attaches a stored key to a lease.
 pub(super) fn attachment(key: Bytes, lease: i64) -> Write {
-    Write {
-        key,
-        lease: lease.cast_unsigned(),
-        ..Write::default()
-    }
+    Write { key, lease: lease.cast_unsigned(), ..Write::default() }
 }
 
 impl<'a> Evaluation<'a> {
@@ -152,10 +144,7 @@ impl<'a> Evaluation<'a> {
     }
 
     fn header(&self) -> ResponseHeader {
-        ResponseHeader {
-            revision: self.revision(),
-            ..ResponseHeader::default()
-        }
+        ResponseHeader { revision: self.revision(), ..ResponseHeader::default() }
     }
 
     /// Evaluates all compares, including nested ones, against the state before the change.
@@ -228,11 +217,7 @@ impl<'a> Evaluation<'a> {
         if put.lease == 0 {
             return Ok(());
         }
-        if self
-            .leases
-            .get(LeaseId(put.lease.cast_unsigned()))
-            .is_none()
-        {
+        if self.leases.get(LeaseId(put.lease.cast_unsigned())).is_none() {
             return Err(EtcdRefusal::LeaseNotFound);
         }
         let stored: Bytes = [&self.prefix[..], &put.key[..]].concat().into();
@@ -278,25 +263,16 @@ impl<'a> Evaluation<'a> {
     fn put(&mut self, put: PutRequest) -> Result<PutResponse, ChangeError> {
         let before = self.get(&put.key)?;
         let revision = self.revisions.current() + 1;
-        let (created, version) = before
-            .as_ref()
-            .map_or((revision, 1), |kv| (kv.create_revision, kv.version + 1));
+        let (created, version) =
+            before.as_ref().map_or((revision, 1), |kv| (kv.create_revision, kv.version + 1));
         let kept = before.clone().unwrap_or_default();
         let row = KeyValue {
             key: put.key.clone(),
             create_revision: created,
             mod_revision: revision,
             version,
-            value: if put.ignore_value {
-                kept.value
-            } else {
-                put.value
-            },
-            lease: if put.ignore_lease {
-                kept.lease
-            } else {
-                put.lease
-            },
+            value: if put.ignore_value { kept.value } else { put.value },
+            lease: if put.ignore_lease { kept.lease } else { put.lease },
         };
         if put.ignore_value {
             self.meter.response.charge(row.value.len());
@@ -305,10 +281,7 @@ impl<'a> Evaluation<'a> {
         let prev_kv =
             before.filter(|row| put.prev_kv && self.meter.response.charge(response_bytes(row)));
         self.meter.check()?;
-        Ok(PutResponse {
-            header: Some(self.header()),
-            prev_kv,
-        })
+        Ok(PutResponse { header: Some(self.header()), prev_kv })
     }
 
     fn delete_range(
@@ -335,11 +308,7 @@ impl<'a> Evaluation<'a> {
         if !span.is_empty() {
             self.cleared.insert(span);
         }
-        Ok(DeleteRangeResponse {
-            header: Some(self.header()),
-            deleted,
-            prev_kvs,
-        })
+        Ok(DeleteRangeResponse { header: Some(self.header()), deleted, prev_kvs })
     }
 
     /// The log revision at which a range request reads, or `None` for the current state.
@@ -370,11 +339,7 @@ impl<'a> Evaluation<'a> {
         if let Some(written) = self.written.get(key) {
             return Ok(Some(written.clone()));
         }
-        if self
-            .cleared
-            .gaps(&Span::from_request(key, &Bytes::new()))
-            .is_empty()
-        {
+        if self.cleared.gaps(&Span::from_request(key, &Bytes::new())).is_empty() {
             return Ok(None);
         }
         let stored = [&self.prefix[..], &key[..]].concat();
@@ -403,13 +368,8 @@ impl<'a> Evaluation<'a> {
             Some(_) => vec![span.clone()],
             None => self.cleared.gaps(span),
         };
-        let own = self
-            .written
-            .range::<Bytes, _>(&span.start..)
-            .map(|(_, row)| row);
-        let mut own = own
-            .take_while(|row| at.is_none() && span.contains(&row.key))
-            .peekable();
+        let own = self.written.range::<Bytes, _>(&span.start..).map(|(_, row)| row);
+        let mut own = own.take_while(|row| at.is_none() && span.contains(&row.key)).peekable();
         let mut visit = |meter: &mut Meter, row: KeyValue| {
             purpose.spend(meter, |meter| meter.charge_read(&row))?;
             on_row(row)
@@ -447,11 +407,7 @@ impl<'a> Evaluation<'a> {
 }
 
 fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    if succeeded {
-        &txn.success
-    } else {
-        &txn.failure
-    }
+    if succeeded { &txn.success } else { &txn.failure }
 }
 
 fn compare_matches(compare: &Compare, row: &KeyValue) -> bool {

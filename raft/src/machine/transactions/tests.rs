@@ -14,11 +14,7 @@ use super::*;
 const UNTIL: u64 = 1_000;
 
 fn attempt(number: u64) -> Option<wire::Attempt> {
-    Some(wire::Attempt {
-        gateway: 1,
-        number,
-        until: UNTIL,
-    })
+    Some(wire::Attempt { gateway: 1, number, until: UNTIL })
 }
 
 fn key(text: &'static str) -> Bytes {
@@ -26,23 +22,12 @@ fn key(text: &'static str) -> Bytes {
 }
 
 fn put(name: &'static str, value: &'static str) -> TransactionOperation {
-    let write = Write {
-        key: key(name),
-        value: value.into(),
-        ..Write::default()
-    };
-    TransactionOperation {
-        operation: Some(transaction_operation::Operation::Put(write)),
-    }
+    let write = Write { key: key(name), value: value.into(), ..Write::default() };
+    TransactionOperation { operation: Some(transaction_operation::Operation::Put(write)) }
 }
 
 fn absent(name: &'static str) -> Compare {
-    Compare {
-        key: key(name),
-        expect: Some(Expect {
-            state: Some(State::Absent(true)),
-        }),
-    }
+    Compare { key: key(name), expect: Some(Expect { state: Some(State::Absent(true)) }) }
 }
 
 fn part(compared: &'static str, written: &'static str) -> Option<Transaction> {
@@ -65,18 +50,11 @@ fn prepare(number: u64, compared: &'static str, written: &'static str) -> Operat
 }
 
 fn finish(number: u64, revision: u64) -> Operation {
-    Operation::Finish(Finish {
-        attempt: attempt(number),
-        revision,
-        succeeded: true,
-    })
+    Operation::Finish(Finish { attempt: attempt(number), revision, succeeded: true })
 }
 
 fn plain_put(name: &'static str) -> Operation {
-    Operation::Put(Write {
-        key: key(name),
-        ..Write::default()
-    })
+    Operation::Put(Write { key: key(name), ..Write::default() })
 }
 
 /// A state machine, its keys, and its stored metadata.
@@ -88,11 +66,7 @@ impl Range {
     }
 
     fn apply(&mut self, proposed: u64, operation: Operation) -> Applied {
-        let command = Command {
-            proposed,
-            operation: Some(operation),
-            ..Command::default()
-        };
+        let command = Command { proposed, operation: Some(operation), ..Command::default() };
         let applied = self.0.apply(command, &mut self.1).unwrap();
         self.0.validate().unwrap();
         applied
@@ -123,32 +97,16 @@ fn part_applies_at_the_commit_revision() {
     let mut range = Range::new();
     range.apply(10, plain_put("a"));
     let prepared = range.apply(20, prepare(1, "b", "c"));
-    assert!(matches!(
-        prepared.outcome,
-        ApplyOutcome::Transacted {
-            succeeded: true,
-            ..
-        }
-    ));
-    assert_eq!(
-        range.apply(21, prepare(1, "b", "c")).revision,
-        prepared.revision
-    );
+    assert!(matches!(prepared.outcome, ApplyOutcome::Transacted { succeeded: true, .. }));
+    assert_eq!(range.apply(21, prepare(1, "b", "c")).revision, prepared.revision);
     range.apply(30, plain_put("a"));
     // Reads are complete only below the reservation, while the log keeps advancing.
-    assert_eq!(
-        (range.0.complete_revision().0, range.0.closed().0),
-        (19, 30)
-    );
+    assert_eq!((range.0.complete_revision().0, range.0.closed().0), (19, 30));
     for reserved in ["b", "c"] {
         let other = range.apply(31, plain_put(reserved));
         assert_eq!(other.outcome, refused(ApplyRefusal::Reserved), "{reserved}");
     }
-    let interval = DeleteInterval {
-        start: key("b"),
-        end: key("bb"),
-        limit: 9,
-    };
+    let interval = DeleteInterval { start: key("b"), end: key("bb"), limit: 9 };
     let emptied = range.apply(32, Operation::DeleteInterval(interval));
     assert_eq!(emptied.outcome, refused(ApplyRefusal::Reserved));
     assert_eq!(range.restored().transactions, {
@@ -164,11 +122,7 @@ fn part_applies_at_the_commit_revision() {
     assert_eq!(range.0.complete_revision(), range.0.closed());
     // A late duplicate of the `Prepare` reserves nothing.
     let late = range.apply(35, prepare(1, "b", "c"));
-    assert_eq!(
-        late.outcome,
-        refused(ApplyRefusal::AttemptExpired),
-        "prepared again"
-    );
+    assert_eq!(late.outcome, refused(ApplyRefusal::AttemptExpired), "prepared again");
 }
 
 #[test]
@@ -211,10 +165,8 @@ fn home_commits_above_reads_and_never_after_deadline_or_abort() {
         let attempt = Attempt::from_wire(attempt(number).as_ref());
         home.0.verdict(attempt)
     };
-    let decided = |revision, succeeded| Verdict::Decided {
-        revision: Revision(revision),
-        succeeded,
-    };
+    let decided =
+        |revision, succeeded| Verdict::Decided { revision: Revision(revision), succeeded };
     assert_eq!(verdict(&home, 1), decided(71, true));
     // If a compare failed in another range, the `otherwise` branch runs.
     home.apply(80, decide(2, 0));
@@ -229,11 +181,7 @@ fn home_commits_above_reads_and_never_after_deadline_or_abort() {
     assert_eq!(verdict(&home, 3), Verdict::Closed);
     for (proposed, number) in [(82, 3), (UNTIL + 1, 4)] {
         let late = home.apply(proposed, decide(number, 0));
-        assert_eq!(
-            late.outcome,
-            refused(ApplyRefusal::AttemptExpired),
-            "late commit: {number}"
-        );
+        assert_eq!(late.outcome, refused(ApplyRefusal::AttemptExpired), "late commit: {number}");
     }
     assert_eq!(verdict(&home, 4), Verdict::Closed);
     let attempts = [attempt(1), attempt(2)].into_iter().flatten().collect();
@@ -251,18 +199,9 @@ fn split_waits_for_reservations_and_keeps_decisions() {
         start: key(start),
         end: key(end),
     });
-    let end = || {
-        Operation::End(End {
-            heirs: successors.to_vec(),
-            ..End::default()
-        })
-    };
+    let end = || Operation::End(End { heirs: successors.to_vec(), ..End::default() });
     let blocked = range.apply(12, end());
-    assert_eq!(
-        blocked.outcome,
-        refused(ApplyRefusal::Reserved),
-        "ended while reserved"
-    );
+    assert_eq!(blocked.outcome, refused(ApplyRefusal::Reserved), "ended while reserved");
     let other = range.apply(13, prepare(3, "c", "d"));
     assert_eq!(other.outcome, refused(ApplyRefusal::Reserved));
     assert!(range.restored().transactions.is_draining());
@@ -273,10 +212,7 @@ fn split_waits_for_reservations_and_keeps_decisions() {
     let [lower, upper] = successors
         .each_ref()
         .map(|successor| Machine::restore(successor_meta(&stored, successor).unwrap()).unwrap());
-    assert!(
-        lower.transactions().decided().next().is_none(),
-        "decision in the wrong successor"
-    );
+    assert!(lower.transactions().decided().next().is_none(), "decision in the wrong successor");
     assert_eq!(upper.transactions().decided().count(), 1);
     assert!(!lower.transactions.is_draining() && !lower.transactions.finished.is_empty());
 }
@@ -287,28 +223,13 @@ fn mixed_range_part_uses_the_dot_of_the_applying_entry() {
     let Operation::Prepare(prepare) = prepare(1, "b", "c") else {
         unreachable!("expected a Prepare");
     };
-    range.apply(
-        20,
-        Operation::Prepare(Prepare {
-            is_mixed: true,
-            ..prepare
-        }),
-    );
+    range.apply(20, Operation::Prepare(Prepare { is_mixed: true, ..prepare }));
     let state = KeyState::default().encode();
     let absorb = |name| {
-        let item = absorb::Item {
-            key: key(name),
-            state: state.clone(),
-        };
-        Operation::Absorb(Absorb {
-            items: vec![item],
-            ..Absorb::default()
-        })
+        let item = absorb::Item { key: key(name), state: state.clone() };
+        Operation::Absorb(Absorb { items: vec![item], ..Absorb::default() })
     };
-    let tentative = Operation::Tentative(Tentative {
-        key: key("c"),
-        deltas: Vec::new(),
-    });
+    let tentative = Operation::Tentative(Tentative { key: key("c"), deltas: Vec::new() });
     for blocked in [absorb("b"), absorb("c"), tentative] {
         assert_eq!(
             range.apply(21, blocked).outcome,
@@ -318,11 +239,7 @@ fn mixed_range_part_uses_the_dot_of_the_applying_entry() {
     }
     range.apply(40, absorb("a"));
     let mut restored = range.restored();
-    let done = Command {
-        proposed: 50,
-        operation: Some(finish(1, 30)),
-        ..Command::default()
-    };
+    let done = Command { proposed: 50, operation: Some(finish(1, 30)), ..Command::default() };
     restored.apply(done, &mut range.1).unwrap();
     let version = range.1.get(&key("c")).unwrap().unwrap();
     assert_eq!((version.revision, &version.value[..]), (30, &b"new"[..]));
@@ -334,37 +251,14 @@ fn mixed_range_part_uses_the_dot_of_the_applying_entry() {
 #[test]
 fn reserved_value_does_not_expire() {
     let mut range = Range::new();
-    let write = Write {
-        key: key("b"),
-        ttl: 5,
-        ..Write::default()
-    };
+    let write = Write { key: key("b"), ttl: 5, ..Write::default() };
     range.apply(10, Operation::Put(write));
     range.apply(11, prepare(1, "b", "c"));
-    let items = vec![expire::Item {
-        key: key("b"),
-        at: 15,
-        revision: 10,
-    }];
-    range.apply(
-        20,
-        Operation::Expire(Expire {
-            items: items.clone(),
-            whole_counters: false,
-        }),
-    );
-    assert!(
-        range.1.get(&key("b")).unwrap().is_some(),
-        "reserved value expired"
-    );
+    let items = vec![expire::Item { key: key("b"), at: 15, revision: 10 }];
+    range.apply(20, Operation::Expire(Expire { items: items.clone(), whole_counters: false }));
+    assert!(range.1.get(&key("b")).unwrap().is_some(), "reserved value expired");
     range.apply(21, finish(1, 0));
-    range.apply(
-        22,
-        Operation::Expire(Expire {
-            items,
-            whole_counters: false,
-        }),
-    );
+    range.apply(22, Operation::Expire(Expire { items, whole_counters: false }));
     assert!(range.1.get(&key("b")).unwrap().is_none());
 }
 
@@ -372,20 +266,13 @@ fn reserved_value_does_not_expire() {
 fn prepare_reserves_quota_for_the_larger_branch() {
     let mut range = Range::new();
     // Keys have 5 bytes. A part needs 8 bytes for its `then` branch and 10 for `otherwise`.
-    let options = RangeOptions {
-        quota: 14,
-        ..RangeOptions::default()
-    };
+    let options = RangeOptions { quota: 14, ..RangeOptions::default() };
     range.apply(1, Operation::Options(options));
     range.apply(10, prepare(1, "a", "b"));
     range.0 = range.restored();
     for other in [plain_put("c"), prepare(2, "a", "d"), decide(3, 0)] {
         let full = range.apply(11, other);
-        assert_eq!(
-            full.outcome,
-            refused(ApplyRefusal::QuotaExceeded),
-            "used reserved quota"
-        );
+        assert_eq!(full.outcome, refused(ApplyRefusal::QuotaExceeded), "used reserved quota");
     }
     range.apply(20, finish(1, 15));
     let fits = range.apply(21, plain_put("c"));
@@ -406,11 +293,7 @@ fn planted_home_bugs_are_detected() {
 fn planted_split_bugs_are_detected() {
     let test = split_waits_for_reservations_and_keeps_decisions;
     assert_detected(Bug::EndWhileReserved, "ended while reserved", test);
-    assert_detected(
-        Bug::DecisionsWithFirstSuccessor,
-        "decision in the wrong successor",
-        test,
-    );
+    assert_detected(Bug::DecisionsWithFirstSuccessor, "decision in the wrong successor", test);
 }
 
 #[test]
@@ -419,11 +302,7 @@ fn planted_reservation_bugs_are_detected() {
     assert_detected(Bug::PrepareAgain, "prepared again", test);
     let test = mixed_range_part_uses_the_dot_of_the_applying_entry;
     assert_detected(Bug::AbsorbReserved, "wrote a reserved key", test);
-    assert_detected(
-        Bug::ExpireReserved,
-        "reserved value expired",
-        reserved_value_does_not_expire,
-    );
+    assert_detected(Bug::ExpireReserved, "reserved value expired", reserved_value_does_not_expire);
     let test = prepare_reserves_quota_for_the_larger_branch;
     assert_detected(Bug::QuotaIgnoresReserved, "used reserved quota", test);
 }

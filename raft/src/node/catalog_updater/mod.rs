@@ -137,10 +137,8 @@ impl CatalogUpdater {
         attempt: usize,
         deadline: Instant,
     ) -> Option<wire::Catalog> {
-        let introduction = wire::Catalog {
-            nodes: vec![self.options.node.clone()],
-            ..wire::Catalog::default()
-        };
+        let introduction =
+            wire::Catalog { nodes: vec![self.options.node.clone()], ..wire::Catalog::default() };
         for attempt in (attempt..).take(FETCH_ATTEMPTS_MAX) {
             let to = hint.take().or_else(|| self.meta_candidate(attempt));
             // This epoch never exists, so the update always conflicts.
@@ -198,10 +196,9 @@ impl CatalogUpdater {
         };
         match response {
             wire::CatalogUpdated { done: true, .. } => UpdateOutcome::Done,
-            wire::CatalogUpdated {
-                current: Some(current),
-                ..
-            } => UpdateOutcome::Conflict(Box::new(current)),
+            wire::CatalogUpdated { current: Some(current), .. } => {
+                UpdateOutcome::Conflict(Box::new(current))
+            }
             wire::CatalogUpdated { leader_hint, .. } => {
                 UpdateOutcome::Redirect((leader_hint != 0).then_some(NodeId(leader_hint)))
             }
@@ -241,30 +238,19 @@ impl CatalogUpdater {
             return redirect(None);
         };
         let is_blind = is_planted(Bug::BlindCatalog) && update.expected_epoch < current.epoch;
-        let Some(next) = update
-            .next
-            .filter(|_| current.epoch == update.expected_epoch || is_blind)
+        let Some(next) = update.next.filter(|_| current.epoch == update.expected_epoch || is_blind)
         else {
-            return wire::CatalogUpdated {
-                current: Some(current),
-                ..Default::default()
-            };
+            return wire::CatalogUpdated { current: Some(current), ..Default::default() };
         };
         if let Some(problem) = too_old_to_join(&current, &next, ClusterVersion(update.version)) {
             tracing::warn!(problem, "refused to register node");
-            return wire::CatalogUpdated {
-                problem,
-                ..Default::default()
-            };
+            return wire::CatalogUpdated { problem, ..Default::default() };
         }
         match meta.propose(replace_catalog(&next, expect), deadline).await {
             Ok(proposed) => match proposed.applied.outcome {
-                ApplyOutcome::Compared {
-                    succeeded: true, ..
-                } => wire::CatalogUpdated {
-                    done: true,
-                    ..Default::default()
-                },
+                ApplyOutcome::Compared { succeeded: true, .. } => {
+                    wire::CatalogUpdated { done: true, ..Default::default() }
+                }
                 _ => redirect(Some(self.node)),
             },
             Err(ProposeError::NotLeader { hint }) => redirect(hint),
@@ -301,15 +287,10 @@ fn replace_catalog(next: &wire::Catalog, expect: State) -> Command {
     };
     let conditional = Conditional {
         write: Some(write),
-        expect: Some(Expect {
-            state: Some(expect),
-        }),
+        expect: Some(Expect { state: Some(expect) }),
         delete: false,
         siblings: Vec::new(),
     };
     let operation = Some(command::Operation::Conditional(conditional));
-    Command {
-        operation,
-        ..Command::default()
-    }
+    Command { operation, ..Command::default() }
 }

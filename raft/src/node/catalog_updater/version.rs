@@ -25,28 +25,22 @@ impl CatalogUpdater {
     ) -> Result<ClusterVersion, UpdateError> {
         let view = self.catalog.current();
         let present = view.wire().nodes.iter().filter(|node| !node.removed);
-        let supported: Vec<_> = present
-            .map(|node| (node.id, self.peers.supported_version(NodeId(node.id))))
-            .collect();
+        let supported: Vec<_> =
+            present.map(|node| (node.id, self.peers.supported_version(NodeId(node.id)))).collect();
         let unreachable: Vec<_> = supported
             .iter()
             .filter(|(node, supported)| supported.is_none() && !view.is_drained(NodeId(*node)))
             .collect();
         if !unreachable.is_empty() {
-            let unreachable: Vec<String> = unreachable
-                .iter()
-                .map(|(node, _)| node.to_string())
-                .collect();
+            let unreachable: Vec<String> =
+                unreachable.iter().map(|(node, _)| node.to_string()).collect();
             let reason = format!(
                 "node {} is unreachable; start it, or remove it from the cluster first",
                 unreachable.join(", ")
             );
             return Err(CatalogError::Refused(reason).into());
         }
-        let common = supported
-            .into_iter()
-            .filter_map(|(_, supported)| supported)
-            .min();
+        let common = supported.into_iter().filter_map(|(_, supported)| supported).min();
         if common.is_none_or(|common| common <= view.cluster_version()) {
             return Ok(view.cluster_version());
         }

@@ -59,9 +59,7 @@ impl Intake {
 
     fn try_take(&self, bytes: usize) -> bool {
         let take = |left: u64| left.checked_sub(bytes as u64 * INTAKE_FACTOR);
-        self.bytes_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
-            .is_ok()
+        self.bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 }
 

@@ -60,8 +60,7 @@ impl DiskSpace {
     /// The report for heartbeats. A node that is still starting has none: its start may hang on a stalled disk, and
     /// its peers would refuse writes for that long.
     pub(super) fn report_for_peers(&self) -> Option<SpaceReport> {
-        self.report()
-            .filter(|_| self.is_watched.load(Ordering::Relaxed))
+        self.report().filter(|_| self.is_watched.load(Ordering::Relaxed))
     }
 }
 
@@ -75,10 +74,7 @@ fn next_report(
     let headroom_bytes = spare_bytes.saturating_sub(space.reserve_bytes);
     let was_full = previous.is_some_and(|it| it.headroom_bytes == 0);
     if headroom_bytes > u64::from(was_full) * space.reserve_bytes / RESUME_DIVISOR {
-        return SpaceReport {
-            headroom_bytes,
-            is_exhausted: false,
-        };
+        return SpaceReport { headroom_bytes, is_exhausted: false };
     }
     // It stays exhausted until it has recovered. Otherwise, freeing a little space would stop its ranges' writes.
     let was_exhausted = previous.is_some_and(|it| it.is_exhausted);
@@ -111,11 +107,8 @@ impl Inner {
 
     /// Samples the disk, and updates this node's report and alarm.
     pub(super) fn measure_space(&self) {
-        let spaces = [
-            self.env.disk.space(&self.options.dir),
-            self.log.space(),
-            self.engine.space(),
-        ];
+        let spaces =
+            [self.env.disk.space(&self.options.dir), self.log.space(), self.engine.space()];
         let spaces = spaces.into_iter().flatten();
         let Some(space) =
             spaces.min_by_key(|it| i128::from(it.free_bytes) - i128::from(it.reserve_bytes))
@@ -126,22 +119,13 @@ impl Inner {
         let pending =
             unflushed + self.log.stats().queued_bytes + self.spooled_bytes() * SPACE_FACTOR;
         // Flushes count only on space that is really free, so half of the reserve must be.
-        let reusable = self
-            .engine
-            .unreturnable_bytes()
-            .min(space.reserve_bytes / 2);
+        let reusable = self.engine.unreturnable_bytes().min(space.reserve_bytes / 2);
         let spare = (space.free_bytes + reusable).saturating_sub(pending);
         let state = &self.disk_space;
-        let has_declined = state
-            .intake
-            .reset(spare.saturating_sub(space.exhausted_below_bytes()));
+        let has_declined = state.intake.reset(spare.saturating_sub(space.exhausted_below_bytes()));
         let report = next_report(state.report(), space, spare, has_declined);
         *state.sample.lock() = Some(Sample { space, report });
-        if unflushed
-            > report
-                .headroom_bytes
-                .max(space.reserve_bytes / RESUME_DIVISOR)
-        {
+        if unflushed > report.headroom_bytes.max(space.reserve_bytes / RESUME_DIVISOR) {
             // A flush replaces the estimate with the true size, and lets the log be purged.
             self.engine.request_flushes();
         }
@@ -159,18 +143,11 @@ impl Inner {
     pub(super) fn update_space_gate(&self) {
         let mut nodes = self.peers.ids();
         nodes.retain(|peer| self.peers.is_connected_to(*peer));
-        let reports = nodes
-            .iter()
-            .map(|peer| (*peer, self.peers.reported_space(*peer)));
+        let reports = nodes.iter().map(|peer| (*peer, self.peers.reported_space(*peer)));
         let gate = &self.throttle.space;
-        gate.update(
-            reports
-                .chain([(self.node, self.disk_space.report())])
-                .collect(),
-        );
+        gate.update(reports.chain([(self.node, self.disk_space.report())]).collect());
         nodes.push(self.node);
-        self.disk_health
-            .set_bypassed(gate.bypasses(self.node, &nodes));
+        self.disk_health.set_bypassed(gate.bypasses(self.node, &nodes));
     }
 
     fn update_space_gauges(&self) {

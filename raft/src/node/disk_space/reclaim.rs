@@ -25,11 +25,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 impl Inner {
     /// Whether the headroom is small compared with the reserve, or with the space that the WAL could return.
     fn is_short_of_space(&self) -> bool {
-        let wanted = self
-            .disk_space
-            .space()
-            .reserve_bytes
-            .max(self.log.size_bytes());
+        let wanted = self.disk_space.space().reserve_bytes.max(self.log.size_bytes());
         self.throttle.space.headroom_bytes(self.node) < wanted
     }
 
@@ -40,11 +36,7 @@ impl Inner {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let (now, written) = (Instant::now(), self.log.stats().bytes_written);
-            if self
-                .disk_space
-                .has_defragmented
-                .swap(false, Ordering::Relaxed)
-            {
+            if self.disk_space.has_defragmented.swap(false, Ordering::Relaxed) {
                 (quiet_at, written_before) = (now, written);
             } else if written - written_before > QUIET_BYTES_MAX {
                 (quiet_at, written_before) = (now + QUIET_PERIOD, written);
@@ -52,11 +44,7 @@ impl Inner {
             let is_short = self.is_short_of_space();
             self.log.keep_compact(is_short || now >= quiet_at);
             if is_short || reclaimed_at.elapsed() >= IDLE_BLOCK_AGE {
-                let scope = if is_short {
-                    Reclaim::Free
-                } else {
-                    Reclaim::Idle
-                };
+                let scope = if is_short { Reclaim::Free } else { Reclaim::Idle };
                 if let Err(error) = self.engine.reclaim_space(scope).await {
                     tracing::warn!(%error, "failed to reclaim disk space");
                 }
@@ -93,10 +81,7 @@ impl RaftNode {
             let _guard = guard;
             inner.engine.request_flushes();
             inner.flush_groups().await;
-            inner
-                .disk_space
-                .has_defragmented
-                .store(true, Ordering::Relaxed);
+            inner.disk_space.has_defragmented.store(true, Ordering::Relaxed);
             let reclaimed = inner.engine.reclaim_space(Reclaim::Everything).await;
             // The caller may write next, so the leaders must learn of the space first.
             inner.measure_space();

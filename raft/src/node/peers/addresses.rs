@@ -14,11 +14,8 @@ impl Peers {
     /// all nodes have moved. Returns the copy, so that the caller can detect later changes.
     pub(crate) fn register_addresses(&self) -> Arc<CatalogView> {
         let copy = self.catalog.current();
-        let initial = self
-            .options
-            .bootstrap
-            .iter()
-            .map(|node| (NodeId(node.id), node.endpoint.clone()));
+        let initial =
+            self.options.bootstrap.iter().map(|node| (NodeId(node.id), node.endpoint.clone()));
         for (id, address) in initial.chain(self.options.join.iter().cloned()) {
             self.transport.set_fallback(id, &address);
             self.transport.set_peer(id, &address);
@@ -64,10 +61,7 @@ impl Peers {
     /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
     pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64) {
         let view = self.catalog.current();
-        if let Some(node) = view
-            .node(from)
-            .filter(|n| n.removed && epoch < view.epoch())
-        {
+        if let Some(node) = view.node(from).filter(|n| n.removed && epoch < view.epoch()) {
             self.transport.set_peer(from, &node.endpoint);
             self.send_catalog(from, &wire::CatalogRequest { epoch });
         }

@@ -27,11 +27,7 @@ impl Peers {
             let agreed = peers.get(voter).and_then(|peer| peer.catalog_current_at);
             agreed.map_or(uptime, |agreed| agreed.elapsed())
         };
-        let mut ages: Vec<Duration> = catalog
-            .replicas(RangeId::META)
-            .iter()
-            .map(age_for)
-            .collect();
+        let mut ages: Vec<Duration> = catalog.replicas(RangeId::META).iter().map(age_for).collect();
         ages.sort_unstable();
         ages.get(ages.len() / 2).copied().unwrap_or(uptime)
     }
@@ -42,9 +38,7 @@ impl Peers {
         let peers = self.states.lock();
         let agrees = |node: &&NodeId| {
             **node == self.node
-                || peers
-                    .get(*node)
-                    .is_some_and(|it| it.catalog_current_at.is_some())
+                || peers.get(*node).is_some_and(|it| it.catalog_current_at.is_some())
         };
         voters.iter().filter(agrees).count() * 2 > voters.len()
     }
@@ -52,8 +46,7 @@ impl Peers {
     /// See [`crate::RaftNode::await_catalog_everywhere`].
     pub(crate) async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
         let is_behind = |node: NodeId| {
-            self.state(node)
-                .is_some_and(|peer| peer.catalog_epoch < epoch)
+            self.state(node).is_some_and(|peer| peer.catalog_epoch < epoch)
                 && self.is_connected_to(node)
         };
         while Instant::now() + POLL_INTERVAL < deadline && self.ids().into_iter().any(is_behind) {
@@ -65,9 +58,7 @@ impl Peers {
         let catalog = self.catalog.current();
         if catalog.epoch() > request.epoch {
             // If this is lost, the peer asks again.
-            let _ = self
-                .calls
-                .notify(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
+            let _ = self.calls.notify(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
         }
     }
 }

@@ -65,9 +65,7 @@ impl PeerReports {
     /// The peers that report that they receive no heartbeats from `node`.
     pub(super) fn peers_not_hearing(&self, node: NodeId) -> Vec<u64> {
         let reports = self.0.read();
-        let deaf = reports
-            .iter()
-            .filter(|(_, it)| it.unheard.contains(&node.0));
+        let deaf = reports.iter().filter(|(_, it)| it.unheard.contains(&node.0));
         deaf.map(|(peer, _)| peer.0).collect()
     }
 
@@ -75,26 +73,17 @@ impl PeerReports {
     pub(super) fn disconnected(&self, peer: NodeId) -> Vec<u64> {
         let reports = self.0.read();
         let report = reports.get(&peer).into_iter();
-        report
-            .flat_map(|it| it.unheard.iter().chain(&it.unheard_by))
-            .copied()
-            .collect()
+        report.flat_map(|it| it.unheard.iter().chain(&it.unheard_by)).copied().collect()
     }
 
     /// The ranges that `peer` reports as stalled.
     pub(super) fn stalled_ranges(&self, peer: NodeId) -> Vec<u64> {
-        self.0
-            .read()
-            .get(&peer)
-            .map_or_else(Vec::new, |it| it.stalled_ranges.clone())
+        self.0.read().get(&peer).map_or_else(Vec::new, |it| it.stalled_ranges.clone())
     }
 
     /// The routes that `peer` offers to this node.
     pub(super) fn offered_routes(&self, peer: NodeId) -> Vec<wire::Route> {
-        self.0
-            .read()
-            .get(&peer)
-            .map_or_else(Vec::new, |it| it.routes.clone())
+        self.0.read().get(&peer).map_or_else(Vec::new, |it| it.routes.clone())
     }
 
     /// The space that `peer` reports.

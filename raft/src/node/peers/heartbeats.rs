@@ -88,10 +88,7 @@ impl Peers {
         }
         let round_trip = Duration::from_micros(sent_ago - heartbeat.held);
         let mut round_trips = self.round_trips.lock();
-        round_trips
-            .entry(from)
-            .or_default()
-            .record(round_trip, heartbeat.echo);
+        round_trips.entry(from).or_default().record(round_trip, heartbeat.echo);
         arrived.checked_sub(round_trip)
     }
 
@@ -99,11 +96,9 @@ impl Peers {
     /// [`Peers::replace_state`] once it has checked the peer's disk.
     pub(crate) fn record_heartbeat(&self, from: NodeId, heartbeat: &wire::NodeBeat) -> PeerState {
         let not_before = self.record_round_trip(from, heartbeat);
-        self.clock
-            .record_heartbeat(from, Timestamp(heartbeat.clock), not_before);
+        self.clock.record_heartbeat(from, Timestamp(heartbeat.clock), not_before);
         if heartbeat.cluster == self.catalog.borrow().cluster_id() {
-            self.clock
-                .observe_revision(Timestamp(heartbeat.revision_floor));
+            self.clock.observe_revision(Timestamp(heartbeat.revision_floor));
         }
         self.reports.record(from, heartbeat);
         self.calls.record_heartbeat(from);
@@ -117,10 +112,7 @@ impl Peers {
         let catalog_current_at = if heartbeat.catalog_epoch <= self.catalog.borrow().epoch() {
             Some(Instant::now())
         } else {
-            self.states
-                .lock()
-                .get(&from)
-                .and_then(|peer| peer.catalog_current_at)
+            self.states.lock().get(&from).and_then(|peer| peer.catalog_current_at)
         };
         let known = self.states.lock().get(&from).copied();
         let known = known.filter(|known| known.incarnation == heartbeat.started);

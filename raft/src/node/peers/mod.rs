@@ -100,12 +100,8 @@ impl Peers {
     /// The other nodes, in order: those in the catalog, or those on the command line until there is one.
     pub(crate) fn ids(&self) -> Vec<NodeId> {
         let view = self.catalog.current();
-        let mut peers: Vec<NodeId> = view
-            .nodes()
-            .iter()
-            .filter(|n| !n.removed)
-            .map(|n| n.id)
-            .collect();
+        let mut peers: Vec<NodeId> =
+            view.nodes().iter().filter(|n| !n.removed).map(|n| n.id).collect();
         if view.epoch() == 0 {
             peers.extend(self.options.bootstrap.iter().map(|n| NodeId(n.id)));
             peers.extend(self.options.join.iter().map(|(id, _)| *id));
@@ -124,10 +120,7 @@ impl Peers {
     /// The number of ranges that each peer leads.
     pub(crate) fn leader_counts(&self) -> Vec<(NodeId, u32)> {
         let states = self.states.lock();
-        states
-            .iter()
-            .map(|(node, peer)| (*node, peer.leader_count))
-            .collect()
+        states.iter().map(|(node, peer)| (*node, peer.leader_count)).collect()
     }
 
     /// The version in a node's last heartbeat, or `None` if the node is unreachable.

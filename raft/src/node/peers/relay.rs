@@ -47,9 +47,8 @@ impl Peers {
     ) -> Result<Body, CallError> {
         let route = self.routes.get(to).ok_or(SendError::NotConnected)?;
         let relays = route.relays.into_iter().map(NodeId);
-        let (relay, body) = relays.rfold((to, body), |(next, body), relay| {
-            (relay, relay_request(next, body, timeout))
-        });
+        let (relay, body) = relays
+            .rfold((to, body), |(next, body), relay| (relay, relay_request(next, body, timeout)));
         if !self.is_connected_to(relay) {
             return Err(SendError::NotConnected.into());
         }
@@ -88,24 +87,19 @@ impl Peers {
             Ok(response) => response,
             Err(CallError::NotSent(_) | CallError::TooLarge { .. }) => failed(false),
             Err(CallError::ConnectionLost | CallError::TimedOut) => failed(true),
-            Err(CallError::Refused(problem)) => Body::Failure(wire::Failure {
-                problem,
-                answer_bytes: 0,
-            }),
-            Err(error @ CallError::ResponseTooLarge { bytes }) => Body::Failure(wire::Failure {
-                problem: error.to_string(),
-                answer_bytes: bytes,
-            }),
+            Err(CallError::Refused(problem)) => {
+                Body::Failure(wire::Failure { problem, answer_bytes: 0 })
+            }
+            Err(error @ CallError::ResponseTooLarge { bytes }) => {
+                Body::Failure(wire::Failure { problem: error.to_string(), answer_bytes: bytes })
+            }
         }
     }
 }
 
 /// A request that asks its receiver to call `to` with `body`.
 fn relay_request(to: NodeId, body: Body, timeout: Duration) -> Body {
-    let request = wire::Envelope {
-        body: Some(body),
-        ..wire::Envelope::default()
-    };
+    let request = wire::Envelope { body: Some(body), ..wire::Envelope::default() };
     Body::Relay(wire::Relay {
         to: to.0,
         timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),

@@ -54,9 +54,7 @@ impl Peers {
                 || self.is_alive_without_restart(leader) && self.keeps_quorum(group, leader)
         };
         let has_leader = group.leader().is_some_and(is_alive);
-        group
-            .pace
-            .set_active_groups(if has_leader { active_groups } else { 0 });
+        group.pace.set_active_groups(if has_leader { active_groups } else { 0 });
         let voters = group.raft.voter_ids().map(node_of);
         let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
         let known = others.iter().filter_map(|id| self.round_trip(*id));

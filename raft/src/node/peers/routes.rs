@@ -31,9 +31,8 @@ impl Peers {
     /// Chooses among the routes that connected `peers` offer.
     pub(crate) fn update_routes(&self, peers: &[NodeId]) {
         let connected = peers.iter().filter(|peer| self.is_connected_to(**peer));
-        let mut offers: Vec<Route> = connected
-            .flat_map(|peer| self.reports.offered_routes(*peer))
-            .collect();
+        let mut offers: Vec<Route> =
+            connected.flat_map(|peer| self.reports.offered_routes(*peer)).collect();
         offers.retain(|route| !self.is_connected_to(NodeId(route.target)));
         offers.sort_by_key(|route| route.relays.len());
         let mut shortest = BTreeMap::new();

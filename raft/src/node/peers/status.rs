@@ -77,10 +77,7 @@ impl Peers {
             if let Some(round_trip) = self.round_trip(peer) {
                 set("quorate_peer_round_trip_seconds", round_trip.as_secs_f64());
             }
-            set(
-                "quorate_peer_reachable",
-                f64::from(u8::from(liveness.reachable)),
-            );
+            set("quorate_peer_reachable", f64::from(u8::from(liveness.reachable)));
             set("quorate_peer_steady", f64::from(u8::from(liveness.steady)));
         }
     }

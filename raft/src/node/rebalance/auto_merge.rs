@@ -64,10 +64,9 @@ impl Rebalancer {
                     group.merge_idleness.check(entries, after)
                 });
                 match state {
-                    [
-                        CandidateState::Measured(one),
-                        CandidateState::Measured(other),
-                    ] if one + other <= small => {
+                    [CandidateState::Measured(one), CandidateState::Measured(other)]
+                        if one + other <= small =>
+                    {
                         return self.merge_small(groups, keyspace, right);
                     }
                     [
@@ -116,17 +115,11 @@ impl Rebalancer {
         keyspace: &KeyspaceView,
         right: &RangeView,
     ) {
-        let (at, name, keyspace) = (
-            right.interval.start.clone(),
-            keyspace.name.clone(),
-            keyspace.id.0,
-        );
+        let (at, name, keyspace) =
+            (right.interval.start.clone(), keyspace.name.clone(), keyspace.id.0);
         self.spawn_step(&left, move |rebalancer, group| async move {
             let range = group.range;
-            if !rebalancer
-                .is_load_mergeable(&name, [&group, &neighbour])
-                .await
-            {
+            if !rebalancer.is_load_mergeable(&name, [&group, &neighbour]).await {
                 // The merged range would soon split again. Retry after another calm period.
                 group.merge_idleness.reset();
                 return;

@@ -55,9 +55,7 @@ impl Rebalancer {
             .ranges_to_split(view, CatalogView::splits_by_size)
             .into_iter()
             .filter_map(|group| {
-                let bytes = group
-                    .size_estimate
-                    .suspected(self.flushed_bytes(&group), max)?;
+                let bytes = group.size_estimate.suspected(self.flushed_bytes(&group), max)?;
                 Some((bytes, group))
             });
         // Unmeasured ranges come first, the oldest among them.
@@ -93,9 +91,7 @@ impl Rebalancer {
             .filter(|range| !range.lineage.is_changing());
         let groups = stable.filter_map(|range| self.groups.get(range.id));
         let is_free = |group: &Arc<Group>| !group.move_state.is_busy.load(Ordering::Relaxed);
-        groups
-            .filter(|group| group.is_leader() && is_free(group))
-            .collect()
+        groups.filter(|group| group.is_leader() && is_free(group)).collect()
     }
 
     /// Starts a split in the catalog. `at` is the first encoded key of the right half. If it falls among
@@ -111,10 +107,7 @@ impl Rebalancer {
         let at = boundary.as_deref().unwrap_or(at);
         let change = |base: &wire::Catalog| with_split(base, range, at);
         let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.updater
-            .update_catalog(deadline, change)
-            .await
-            .map(drop)
+        self.updater.update_catalog(deadline, change).await.map(drop)
     }
 
     async fn split_large(&self, group: &Group, halves: SplitPoint) {

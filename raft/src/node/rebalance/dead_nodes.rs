@@ -27,12 +27,8 @@ impl Downtimes {
         let previous = self.measured_at.replace(Instant::now());
         let step = previous.map_or(Duration::ZERO, |at| at.elapsed().min(STEP_MAX));
         let voters = view.replicas(RangeId::META);
-        let has_majority = voters
-            .iter()
-            .filter(|it| peers.is_connected_to(**it))
-            .count()
-            * 2
-            > voters.len();
+        let has_majority =
+            voters.iter().filter(|it| peers.is_connected_to(**it)).count() * 2 > voters.len();
         for node in view.nodes() {
             if node.removed || peers.is_connected_to(node.id) || peers.is_relayed(node.id) {
                 self.by_node.remove(&node.id);
@@ -50,19 +46,12 @@ impl Downtimes {
         view: &CatalogView,
         limit: Duration,
     ) -> Option<NodeId> {
-        let overdue = self
-            .by_node
-            .iter()
-            .filter(|(_, downtime)| !limit.is_zero() && **downtime >= limit);
+        let overdue =
+            self.by_node.iter().filter(|(_, downtime)| !limit.is_zero() && **downtime >= limit);
         // A drained node may be stopped, and an operator's replacement changes the voters itself.
         let died = overdue.map(|(node, _)| *node).find(|node| {
             !view.is_dead(*node) && !view.is_drained(*node) && view.replacement_of(*node).is_none()
         });
-        died.or_else(|| {
-            view.dead_nodes()
-                .iter()
-                .copied()
-                .find(|node| peers.is_connected_to(*node))
-        })
+        died.or_else(|| view.dead_nodes().iter().copied().find(|node| peers.is_connected_to(*node)))
     }
 }

@@ -58,16 +58,9 @@ impl Rebalancer {
             return;
         }
         *last_check = Instant::now();
-        let counts = self
-            .peers
-            .leader_counts()
-            .into_iter()
-            .chain([(self.node, count)]);
-        let mut leader_counts = LeaderCounts(
-            counts
-                .map(|(node, count)| (node, f64::from(count)))
-                .collect(),
-        );
+        let counts = self.peers.leader_counts().into_iter().chain([(self.node, count)]);
+        let mut leader_counts =
+            LeaderCounts(counts.map(|(node, count)| (node, f64::from(count))).collect());
         let weight = |node: NodeId| {
             let known = view.node(node).filter(|known| !known.draining);
             known.map_or(0.0, |known| f64::from(known.weight))
@@ -76,11 +69,8 @@ impl Rebalancer {
         let region = view.region_of(self.node);
         let (mut transfers, mut region_transfers) = (0, 0);
         for group in led {
-            let writer_region = group
-                .request_origins
-                .0
-                .lock()
-                .check(region, |node| view.region_of(node));
+            let writer_region =
+                group.request_origins.0.lock().check(region, |node| view.region_of(node));
             let preferred = Some(view.geography(group.range).leaders.clone());
             let preferred = preferred.filter(|it| !it.is_empty()).or(writer_region);
             let least_loaded_in = |region: &str| {
@@ -101,9 +91,8 @@ impl Rebalancer {
                 };
                 eligible.min_by(|one, other| led(one).total_cmp(&led(other)))
             };
-            let remote_target = preferred
-                .filter(|it| it != region)
-                .and_then(|it| least_loaded_in(&it));
+            let remote_target =
+                preferred.filter(|it| it != region).and_then(|it| least_loaded_in(&it));
             let to = match (remote_target, least_loaded_in(region)) {
                 (Some(to), _) if region_transfers < REGION_TRANSFERS_MAX => {
                     region_transfers += 1;

@@ -26,9 +26,7 @@ impl Rebalancer {
             };
             let election_timeout = Duration::from_millis(self.options.election_max_ms);
             let attempt_deadline = Instant::now() + group.pace.stretched(election_timeout);
-            let result = group
-                .transfer_to_member(target, attempt_deadline.min(deadline))
-                .await;
+            let result = group.transfer_to_member(target, attempt_deadline.min(deadline)).await;
             if result == Err(ProposeError::Stopped) {
                 return;
             }

@@ -36,9 +36,7 @@ impl Rebalancer {
         for group in self.groups.all() {
             group.load.update_rate(self.options.range_max_requests);
         }
-        let busy = self
-            .ranges_to_split(view, CatalogView::splits_by_load)
-            .into_iter();
+        let busy = self.ranges_to_split(view, CatalogView::splits_by_load).into_iter();
         let busy = busy.filter(|group| group.load.busy_for() >= BUSY_MIN);
         let candidates = busy.filter_map(|group| Some((group.load.split_key()?, group)));
         let busiest =
@@ -84,20 +82,18 @@ impl Rebalancer {
     /// The hot keys of ranges that this node leads, busiest first.
     pub(crate) fn hot_keys(&self, view: &CatalogView) -> Vec<v1::HotKey> {
         let groups = self.groups.all().into_iter();
-        let hot = groups
-            .filter(|group| group.is_leader())
-            .filter_map(|group| {
-                let (keyspace, _) = view.range(group.range)?;
-                let hot = group.load.hot_key()?;
-                let prefix_bytes = keyspace.options.partitioning.prefix_bytes();
-                Some(v1::HotKey {
-                    keyspace: keyspace.name.clone(),
-                    key: hot.key.slice(prefix_bytes.min(hot.key.len())..),
-                    range: group.range.0,
-                    share: hot.share,
-                    range_requests_per_second: group.load.rate().round() as u64,
-                })
-            });
+        let hot = groups.filter(|group| group.is_leader()).filter_map(|group| {
+            let (keyspace, _) = view.range(group.range)?;
+            let hot = group.load.hot_key()?;
+            let prefix_bytes = keyspace.options.partitioning.prefix_bytes();
+            Some(v1::HotKey {
+                keyspace: keyspace.name.clone(),
+                key: hot.key.slice(prefix_bytes.min(hot.key.len())..),
+                range: group.range.0,
+                share: hot.share,
+                range_requests_per_second: group.load.rate().round() as u64,
+            })
+        });
         let mut hot: Vec<v1::HotKey> = hot.collect();
         hot.sort_by(|one, other| key_request_rate(other).total_cmp(&key_request_rate(one)));
         hot.truncate(HOT_KEYS_MAX);

@@ -43,9 +43,8 @@ impl Rebalancer {
         };
         let progress = group.merge_state.update(merge.number, |_| ());
         if let Some((from, to)) = next_aligning_move(view, range, neighbour) {
-            let accepts_replicas = view
-                .node(to)
-                .is_some_and(|node| !node.draining && !node.removed);
+            let accepts_replicas =
+                view.node(to).is_some_and(|node| !node.draining && !node.removed);
             if !accepts_replicas || progress.since.elapsed() >= COLOCATE_TIMEOUT {
                 return self.abort_merge(group, merge.number, "failed to colocate the ranges");
             }
@@ -67,17 +66,12 @@ impl Rebalancer {
         let is_mixed =
             keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeWithDotsInFlight);
         if is_mixed
-            && ![range.id, neighbour.id]
-                .iter()
-                .all(|id| self.has_absorbed_old_dots(*id, merge))
+            && ![range.id, neighbour.id].iter().all(|id| self.has_absorbed_old_dots(*id, merge))
         {
             let progress = group.merge_state.update(merge.number, |progress| {
                 progress.colocated_at.get_or_insert_with(Instant::now);
             });
-            if progress
-                .colocated_at
-                .is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT)
-            {
+            if progress.colocated_at.is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT) {
                 let reason = "a node is unreachable, or eventual writes are not absorbed yet";
                 self.abort_merge(group, merge.number, reason);
             }
@@ -141,14 +135,9 @@ impl Rebalancer {
 
     fn propose_hold(self: &Arc<Self>, group: &Arc<Group>, number: u64, release: bool) {
         self.spawn_step(group, move |_, group| async move {
-            let hold = Hold {
-                number,
-                lifts: release,
-            };
-            let command = Command {
-                operation: Some(command::Operation::Hold(hold)),
-                ..Command::default()
-            };
+            let hold = Hold { number, lifts: release };
+            let command =
+                Command { operation: Some(command::Operation::Hold(hold)), ..Command::default() };
             if let Err(error) = group.propose(command, Instant::now() + HOLD_TIMEOUT).await {
                 tracing::debug!(range = %group.range, %error, "failed to set or lift log hold");
             }
@@ -163,9 +152,7 @@ impl Rebalancer {
             return false;
         }
         let view = self.catalog.current();
-        let lineage = view
-            .range(group.range)
-            .map(|(_, range_view)| &range_view.lineage);
+        let lineage = view.range(group.range).map(|(_, range_view)| &range_view.lineage);
         let is_wanted = lineage.is_none_or(|lineage| {
             let merge = lineage.merge.as_ref();
             // A catalog that predates the merge does not list it.

@@ -128,8 +128,7 @@ impl Rebalancer {
         self.balance_leaders(view, &mut last_checks.leaders);
         self.finish_handoffs(view).await;
         self.track_nodes(view, &mut last_checks.downtimes).await;
-        self.start_moves(view, &mut last_checks.moves, &mut last_checks.surveys)
-            .await;
+        self.start_moves(view, &mut last_checks.moves, &mut last_checks.surveys).await;
     }
 
     /// Runs a background step for a group, and marks the group as busy until it finishes.

@@ -81,17 +81,12 @@ impl Rebalancer {
         }
         let (is_reachable, is_removed) = if to == NO_NODE {
             // The joint configuration needs a majority of the remaining voters.
-            let reachable = desired
-                .iter()
-                .filter(|id| self.peers.is_connected_to(node_of(**id)));
+            let reachable = desired.iter().filter(|id| self.peers.is_connected_to(node_of(**id)));
             (reachable.count() * 2 > desired.len(), false)
         } else {
             // The new replica may become leader before the old one is removed.
             let is_removed = view.node(to).is_none_or(|node| node.removed) || view.is_dead(to);
-            (
-                self.peers.is_connected_to(to) && !self.throttle.space.is_disk_full(to),
-                is_removed,
-            )
+            (self.peers.is_connected_to(to) && !self.throttle.space.is_disk_full(to), is_removed)
         };
         let unreachable_for = group.move_state.silence(current.number, is_reachable);
         // A joint configuration can only be completed, even if its new voter has failed.
@@ -120,20 +115,12 @@ impl Rebalancer {
         };
         let is_filling = |range: RangeId| view.moves(range).filling == self.node.0;
         let is_copying = |range| {
-            view.moves(range)
-                .current
-                .is_some_and(|it| it.awaits_copy && it.to == self.node.0)
+            view.moves(range).current.is_some_and(|it| it.awaits_copy && it.to == self.node.0)
         };
         // The successors of such a range have inherited its postponed handoffs.
-        let is_ending = |range| {
-            view.range(range)
-                .is_some_and(|(_, it)| !it.lineage.successors.is_empty())
-        };
-        let ranges = view
-            .moving()
-            .iter()
-            .copied()
-            .chain(view.postponed_handoffs(self.node));
+        let is_ending =
+            |range| view.range(range).is_some_and(|(_, it)| !it.lineage.successors.is_empty());
+        let ranges = view.moving().iter().copied().chain(view.postponed_handoffs(self.node));
         let finished: BTreeSet<RangeId> = ranges
             .filter(|range| {
                 is_filling(*range) && eventual.is_filled(*range)
@@ -178,19 +165,13 @@ impl Rebalancer {
         };
         let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let updated = self.updater.update_catalog(deadline, change).await;
-        updated
-            .inspect_err(|error| tracing::debug!(%error, "failed to update the catalog"))
-            .is_ok()
+        updated.inspect_err(|error| tracing::debug!(%error, "failed to update the catalog")).is_ok()
     }
 
     /// On the meta leader, records which nodes are dead, and raises replication factors with the cluster's size.
     pub(super) async fn track_nodes(&self, view: &CatalogView, downtimes: &mut Downtimes) {
         downtimes.measure(&self.peers, view);
-        if !self
-            .groups
-            .get(RangeId::META)
-            .is_some_and(|meta| meta.is_leader())
-        {
+        if !self.groups.get(RangeId::META).is_some_and(|meta| meta.is_leader()) {
             return;
         }
         if let Some(node) = downtimes.changed_node(&self.peers, view, self.options.rebuild_after)
@@ -213,10 +194,7 @@ impl Rebalancer {
         last_check: &mut Instant,
         surveys: &mut Surveys,
     ) {
-        let is_leader = self
-            .groups
-            .get(RangeId::META)
-            .is_some_and(|g| g.is_leader());
+        let is_leader = self.groups.get(RangeId::META).is_some_and(|g| g.is_leader());
         if !is_leader {
             *surveys = Surveys::default();
             return;
@@ -234,9 +212,7 @@ impl Rebalancer {
         }
         let mut costs = surveys.costs().cloned().unwrap_or_default();
         let nodes = view.nodes().iter().map(|node| node.id);
-        costs.full_nodes = nodes
-            .filter(|node| self.throttle.space.is_disk_full(*node))
-            .collect();
+        costs.full_nodes = nodes.filter(|node| self.throttle.space.is_disk_full(*node)).collect();
         let planned = plan_moves(view, &costs, |node| self.peers.is_connected_to(node));
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_required = |planned_move: &PlannedMove| {

@@ -81,53 +81,35 @@ impl Surveys {
             );
         }
         let is_first = self.costs.is_none() && (is_urgent || self.count > 0);
-        let interval = if is_first {
-            FIRST_SURVEYS_INTERVAL
-        } else {
-            SURVEY_INTERVAL
-        };
+        let interval = if is_first { FIRST_SURVEYS_INTERVAL } else { SURVEY_INTERVAL };
         if self.last.elapsed() < interval || !has_placement_choice(view) {
             return;
         }
         self.last = Instant::now();
         let rebalancer = rebalancer.clone();
         self.in_flight = Some(tokio::spawn(async move {
-            let request = StatusRequest {
-                sizes: true,
-                ..StatusRequest::default()
-            };
+            let request = StatusRequest { sizes: true, ..StatusRequest::default() };
             let mut nodes = rebalancer.peers.ids();
             nodes.push(rebalancer.node);
             nodes.sort_unstable();
-            let requests = nodes
-                .into_iter()
-                .map(|node| rebalancer.replica_reports(node, request.clone()));
-            futures::future::join_all(requests)
-                .await
-                .into_iter()
-                .flatten()
-                .collect()
+            let requests =
+                nodes.into_iter().map(|node| rebalancer.replica_reports(node, request.clone()));
+            futures::future::join_all(requests).await.into_iter().flatten().collect()
         }));
     }
 
     fn record_reports(&mut self, view: &CatalogView, reports: &[ReplicaReport]) {
-        let ranges = view
-            .keyspaces()
-            .iter()
-            .flat_map(|keyspace| &keyspace.ranges);
+        let ranges = view.keyspaces().iter().flat_map(|keyspace| &keyspace.ranges);
         let mut usage_by_range: BTreeMap<_, _> =
             ranges.map(|range| (range.id, Usage::default())).collect();
         for report in reports {
-            if let (Some(usage), Some(replica)) = (
-                usage_by_range.get_mut(&RangeId(report.range)),
-                &report.replica,
-            ) {
+            if let (Some(usage), Some(replica)) =
+                (usage_by_range.get_mut(&RangeId(report.range)), &report.replica)
+            {
                 usage.requests += replica.requests_per_second as f64;
                 // Only leaders measure.
-                usage.bytes = report
-                    .measured_bytes
-                    .filter(|_| report.leader == replica.node)
-                    .or(usage.bytes);
+                usage.bytes =
+                    report.measured_bytes.filter(|_| report.leader == replica.node).or(usage.bytes);
             }
         }
         for (range, now) in &mut usage_by_range {
@@ -161,9 +143,6 @@ impl Surveys {
 /// Whether some range is not replicated on every node.
 fn has_placement_choice(view: &CatalogView) -> bool {
     let nodes = view.nodes().iter().filter(|node| !node.removed).count();
-    let mut ranges = view
-        .keyspaces()
-        .iter()
-        .flat_map(|keyspace| &keyspace.ranges);
+    let mut ranges = view.keyspaces().iter().flat_map(|keyspace| &keyspace.ranges);
     ranges.any(|range| range.replicas.len() < nodes)
 }

@@ -36,10 +36,8 @@ pub(crate) struct SizeRequests {
 
 impl SizeRequests {
     fn is_due(&self, now: Instant) -> bool {
-        let is_wanted = self
-            .last
-            .lock()
-            .is_some_and(|last| now.duration_since(last) < REQUEST_AGE_MAX);
+        let is_wanted =
+            self.last.lock().is_some_and(|last| now.duration_since(last) < REQUEST_AGE_MAX);
         let is_paused = self.paused_until.lock().is_some_and(|until| now < until);
         is_wanted && !is_paused && !self.is_busy.load(Ordering::Relaxed)
     }
@@ -71,11 +69,7 @@ impl Rebalancer {
             |error| tracing::debug!(range = %group.range, %error, "failed to measure range size");
         let measured = table.split_point_within(rows).await;
         let SplitPoint { bytes, middle } = measured.map_err(log_error).ok()?;
-        *group.size_estimate.0.lock() = Some(Size {
-            bytes,
-            flushed,
-            is_split_attempted: false,
-        });
+        *group.size_estimate.0.lock() = Some(Size { bytes, flushed, is_split_attempted: false });
         let middle = middle.map(|row| row.slice_ref(key_of_record(&row).unwrap_or(&row)));
         Some(SplitPoint { bytes, middle })
     }
@@ -105,25 +99,16 @@ impl Rebalancer {
             }
             let pause = started.elapsed() * PAUSE_FACTOR;
             *rebalancer.size_requests.paused_until.lock() = Some(Instant::now() + pause);
-            rebalancer
-                .size_requests
-                .is_busy
-                .store(false, Ordering::Relaxed);
+            rebalancer.size_requests.is_busy.store(false, Ordering::Relaxed);
         });
     }
 
     /// Checks that each of a range's replicas has space for a second copy of it, as far as its size is known here.
     pub(super) fn check_space_for_copy(&self, range: RangeId) -> Result<(), String> {
-        let size = self
-            .groups
-            .get(range)
-            .and_then(|it| it.size_estimate.last_bytes());
+        let size = self.groups.get(range).and_then(|it| it.size_estimate.last_bytes());
         let bytes = size.unwrap_or(0) * SPACE_FACTOR;
         let catalog = self.catalog.current();
-        let mut replicas = catalog
-            .range(range)
-            .into_iter()
-            .flat_map(|(_, range)| &range.replicas);
+        let mut replicas = catalog.range(range).into_iter().flat_map(|(_, range)| &range.replicas);
         match replicas.find(|node| self.throttle.space.headroom_bytes(**node) <= bytes) {
             None => Ok(()),
             Some(node) => Err(format!(
@@ -134,19 +119,11 @@ impl Rebalancer {
 
     /// See [`crate::RaftNode::check_space_for_split`].
     pub(crate) async fn check_space_for_split(&self, range: RangeId) -> Result<(), String> {
-        let mode = self
-            .catalog
-            .borrow()
-            .range(range)
-            .map(|(it, _)| it.options.mode);
+        let mode = self.catalog.borrow().range(range).map(|(it, _)| it.options.mode);
         if mode != Some(Mode::Eventual) {
             return Ok(());
         }
-        if let Some(group) = self
-            .groups
-            .get(range)
-            .filter(|_| self.throttle.space.is_active())
-        {
+        if let Some(group) = self.groups.get(range).filter(|_| self.throttle.space.is_active()) {
             self.measure_range(&group).await;
         }
         self.check_space_for_copy(range)
@@ -171,8 +148,6 @@ impl Rebalancer {
             self.request_sizes();
         }
         let groups = self.groups.all().into_iter();
-        groups
-            .map(|group| replica_report(&group, self.flushed_bytes(&group)))
-            .collect()
+        groups.map(|group| replica_report(&group, self.flushed_bytes(&group))).collect()
     }
 }

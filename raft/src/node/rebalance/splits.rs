@@ -81,9 +81,7 @@ impl Rebalancer {
             return;
         }
         let successors = range.lineage.successors.iter();
-        let parents = successors
-            .clone()
-            .find_map(|successor| view.merge_parents(*successor));
+        let parents = successors.clone().find_map(|successor| view.merge_parents(*successor));
         let successors = successors.filter_map(|successor| view.range(*successor));
         let successors = successors.map(|(_, successor)| wire::Heir {
             range: successor.id.0,

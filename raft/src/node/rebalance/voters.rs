@@ -19,10 +19,7 @@ impl Rebalancer {
     /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
     /// every call, the others periodically.
     pub(super) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
-        let moving = view
-            .moving()
-            .iter()
-            .filter_map(|range| self.groups.get(*range));
+        let moving = view.moving().iter().filter_map(|range| self.groups.get(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
         // Wake the groups: an idle range may have no leader.
         groups.iter().for_each(|group| group.wake_by_leader());
@@ -42,9 +39,7 @@ impl Rebalancer {
                 let (range, node) = (group.range, node_of(id));
                 view.replica_role(range, node).is_some() && view.replica_id(range, node) == id
             });
-            group
-                .replication
-                .retain_reports(|node| view.replica_role(group.range, node).is_some());
+            group.replication.retain_reports(|node| view.replica_role(group.range, node).is_some());
             if let Some(current) = view.moves(group.range).current {
                 self.advance_move(group, view, current, &wanted);
                 continue;

@@ -77,9 +77,7 @@ impl FaultDisk {
             control: FaultControl::open(control_path, seed)?,
             files: Mutex::default(),
         };
-        Ok(Self {
-            shared: Arc::new(shared),
-        })
+        Ok(Self { shared: Arc::new(shared) })
     }
 
     fn disk_full_error(&self) -> io::Error {
@@ -92,9 +90,7 @@ impl FaultDisk {
         if let Some(removed) = removed {
             let write_buffer = removed.write_buffer.lock();
             removed.is_linked.store(false, Ordering::Relaxed);
-            self.shared
-                .control
-                .update_buffered_bytes(write_buffer.bytes(), 0);
+            self.shared.control.update_buffered_bytes(write_buffer.bytes(), 0);
         }
     }
 }
@@ -128,11 +124,7 @@ impl Disk for FaultDisk {
                 )?;
                 let write_buffer = Mutex::new(WriteBuffer::new(real.len()?));
                 let is_linked = AtomicBool::new(true);
-                let contents = Arc::new(Contents {
-                    real,
-                    write_buffer,
-                    is_linked,
-                });
+                let contents = Arc::new(Contents { real, write_buffer, is_linked });
                 files.insert(path.to_owned(), contents.clone());
                 contents
             }
@@ -245,10 +237,7 @@ impl FaultFile {
         let before = write_buffer.bytes();
         let result = work(&mut write_buffer, &*self.contents.real);
         if self.contents.is_linked.load(Ordering::Relaxed) {
-            self.disk
-                .shared
-                .control
-                .update_buffered_bytes(before, write_buffer.bytes());
+            self.disk.shared.control.update_buffered_bytes(before, write_buffer.bytes());
         }
         result
     }

@@ -35,12 +35,7 @@ pub(super) struct WriteBuffer {
 impl WriteBuffer {
     /// Creates the state for a fully synced file of `len` bytes.
     pub(super) fn new(len: u64) -> Self {
-        Self {
-            len,
-            real_len: len,
-            truncated_to: None,
-            sectors: BTreeMap::new(),
-        }
+        Self { len, real_len: len, truncated_to: None, sectors: BTreeMap::new() }
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -78,18 +73,11 @@ impl WriteBuffer {
 
     /// Reads the real file, padding with zeros past its end.
     fn read_real(&self, real: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let available = self
-            .truncated_to
-            .unwrap_or(self.real_len)
-            .min(self.real_len);
+        let available = self.truncated_to.unwrap_or(self.real_len).min(self.real_len);
         let available = available.saturating_sub(offset).min(buffer.len() as u64);
         let (present, padding) = buffer.split_at_mut(available as usize);
         padding.fill(0);
-        if present.is_empty() {
-            Ok(())
-        } else {
-            real.read_at(present, offset)
-        }
+        if present.is_empty() { Ok(()) } else { real.read_at(present, offset) }
     }
 
     /// Buffers a write and returns the numbers of the affected sectors.
@@ -100,11 +88,8 @@ impl WriteBuffer {
         offset: u64,
     ) -> io::Result<std::ops::Range<u64>> {
         let end = end_offset(offset, data.len())?;
-        let touched = if data.is_empty() {
-            0..0
-        } else {
-            offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)
-        };
+        let touched =
+            if data.is_empty() { 0..0 } else { offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES) };
         for number in touched.clone() {
             let start = number * SECTOR_BYTES;
             let (from, to) = (start.max(offset), (start + SECTOR_BYTES).min(end));
@@ -141,10 +126,7 @@ impl WriteBuffer {
     /// Writes one sector to the real file before any sync, like OS writeback. Does nothing while a
     /// truncation is pending, because the truncation would then be applied after the write.
     pub(super) fn write_back(&mut self, real: &dyn DiskFile, number: u64) -> io::Result<()> {
-        let writable = self
-            .sectors
-            .get(&number)
-            .filter(|sector| !sector.sync_failed);
+        let writable = self.sectors.get(&number).filter(|sector| !sector.sync_failed);
         let Some(sector) = writable.filter(|_| self.truncated_to.is_none()).cloned() else {
             return Ok(());
         };
@@ -162,9 +144,8 @@ impl WriteBuffer {
 
     /// Writes the buffered changes to the real file and syncs it.
     pub(super) fn sync(&mut self, real: &dyn DiskFile) -> io::Result<()> {
-        if let Some(truncated_to) = self
-            .truncated_to
-            .filter(|truncated_to| *truncated_to < self.real_len)
+        if let Some(truncated_to) =
+            self.truncated_to.filter(|truncated_to| *truncated_to < self.real_len)
         {
             real.set_len(truncated_to)?;
             self.real_len = truncated_to;
@@ -203,7 +184,5 @@ impl WriteBuffer {
 }
 
 fn end_offset(offset: u64, len: usize) -> io::Result<u64> {
-    offset
-        .checked_add(len as u64)
-        .ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))
+    offset.checked_add(len as u64).ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))
 }

@@ -23,10 +23,7 @@ impl Allocation {
     /// The additional space that a write of `bytes` takes.
     fn missing_bytes(&self, bytes: Range<usize>) -> u64 {
         let pages = bytes.start / PAGE..bytes.end.div_ceil(PAGE);
-        pages
-            .filter(|page| self.pages.get(*page) != Some(&true))
-            .count() as u64
-            * PAGE_BYTES
+        pages.filter(|page| self.pages.get(*page) != Some(&true)).count() as u64 * PAGE_BYTES
     }
 
     pub(super) fn allocate(&mut self, bytes: Range<usize>) {
@@ -56,10 +53,7 @@ impl SimDisk {
     /// [`u64::MAX`], that program returns all it has taken.
     pub fn leave_free(&self, free_bytes: u64) {
         let mut state = self.shared.lock();
-        let unused = state
-            .capacity_bytes
-            .unwrap_or(0)
-            .saturating_sub(state.used_bytes());
+        let unused = state.capacity_bytes.unwrap_or(0).saturating_sub(state.used_bytes());
         state.foreign_bytes = unused.saturating_sub(free_bytes);
     }
 

@@ -84,20 +84,14 @@ impl Content {
     pub(super) fn punch_hole(&mut self, bytes: std::ops::Range<usize>) {
         let (offset, end) = (bytes.start, bytes.end.min(self.live.len()));
         if offset < end {
-            self.change(FileChange::Write {
-                offset,
-                data: vec![0; end - offset].into(),
-            });
+            self.change(FileChange::Write { offset, data: vec![0; end - offset].into() });
             self.allocation.free(bytes);
         }
     }
 
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
         self.allocation.allocate(offset..offset + data.len());
-        self.change(FileChange::Write {
-            offset,
-            data: Bytes::copy_from_slice(data),
-        });
+        self.change(FileChange::Write { offset, data: Bytes::copy_from_slice(data) });
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
@@ -231,23 +225,15 @@ impl Dir {
     }
 
     pub(super) fn link(&mut self, name: &str, file: u64) {
-        self.change(DirChange::Link {
-            name: name.to_owned(),
-            file,
-        });
+        self.change(DirChange::Link { name: name.to_owned(), file });
     }
 
     pub(super) fn unlink(&mut self, name: &str) {
-        self.change(DirChange::Unlink {
-            name: name.to_owned(),
-        });
+        self.change(DirChange::Unlink { name: name.to_owned() });
     }
 
     pub(super) fn rename(&mut self, from: &str, to: &str) {
-        self.change(DirChange::Rename {
-            from: from.to_owned(),
-            to: to.to_owned(),
-        });
+        self.change(DirChange::Rename { from: from.to_owned(), to: to.to_owned() });
     }
 
     fn change(&mut self, change: DirChange) {
@@ -264,8 +250,7 @@ impl Dir {
     /// Simulates a power failure, which keeps a prefix of the unsynced changes because the journal
     /// preserves their order.
     pub(super) fn power_cut(&mut self, rng: &mut SeededRng) {
-        self.unsynced
-            .truncate(rng.below(self.unsynced.len() as u64 + 1) as usize);
+        self.unsynced.truncate(rng.below(self.unsynced.len() as u64 + 1) as usize);
         self.sync();
         self.live.clone_from(&self.durable);
     }

@@ -163,10 +163,7 @@ impl Default for SimDisk {
 impl SimDisk {
     /// An empty disk.
     pub fn new() -> Self {
-        Self {
-            shared: Arc::default(),
-            generation: 0,
-        }
+        Self { shared: Arc::default(), generation: 0 }
     }
 
     /// Simulates a power failure and restart. Depending on `seed`, unsynced data and directory
@@ -183,11 +180,8 @@ impl SimDisk {
         for dir in state.dirs.values_mut() {
             dir.power_cut(&mut rng);
         }
-        let linked: BTreeSet<u64> = state
-            .dirs
-            .values()
-            .flat_map(|dir| dir.names().values().copied())
-            .collect();
+        let linked: BTreeSet<u64> =
+            state.dirs.values().flat_map(|dir| dir.names().values().copied()).collect();
         state.files.retain(|number, _| linked.contains(number));
         for content in state.files.values_mut() {
             content.power_cut(&mut rng);
@@ -199,10 +193,7 @@ impl SimDisk {
         state.misdirected_file = None;
         state.powered_off = false;
         state.generation += 1;
-        Self {
-            shared: Arc::clone(&self.shared),
-            generation: state.generation,
-        }
+        Self { shared: Arc::clone(&self.shared), generation: state.generation }
     }
 
     /// Simulates a process crash. Handles and locks are lost. Written data stays visible, but
@@ -215,10 +206,7 @@ impl SimDisk {
         state.faults.clear();
         state.operations_until_cut = None;
         state.generation += 1;
-        Self {
-            shared: Arc::clone(&self.shared),
-            generation: state.generation,
-        }
+        Self { shared: Arc::clone(&self.shared), generation: state.generation }
     }
 
     /// Lets `operations` more mutating operations succeed, then fails the power during the next
@@ -275,10 +263,8 @@ impl SimDisk {
     /// files show no trace of the lost writes.
     pub fn drop_writes_from_now(&self) {
         let mut state = self.shared.lock();
-        let mut rollback_state = DiskSnapshot {
-            dirs: state.dirs.clone(),
-            files: state.files.clone(),
-        };
+        let mut rollback_state =
+            DiskSnapshot { dirs: state.dirs.clone(), files: state.files.clone() };
         rollback_state.dirs.values_mut().for_each(Dir::sync);
         rollback_state.files.values_mut().for_each(Content::sync);
         state.rollback_state = Some(rollback_state);
@@ -288,11 +274,8 @@ impl SimDisk {
     /// `path_contains`, the next one lands `sectors` sectors past its intended offset. The power
     /// then fails during that file's next sync.
     pub fn misdirect_after(&self, path_contains: &str, writes: u64, sectors: u64) {
-        self.shared.lock().misdirection = Some(Misdirection {
-            path_contains: path_contains.to_owned(),
-            after: writes,
-            sectors,
-        });
+        self.shared.lock().misdirection =
+            Some(Misdirection { path_contains: path_contains.to_owned(), after: writes, sectors });
     }
 
     /// Sets the latency of a file sync. Workers sleep for it on tokio's clock.
@@ -397,11 +380,7 @@ impl State {
             if fault.after > 0 {
                 fault.after -= 1;
             } else if fault.times > 0 {
-                fault.times = if fault.times == u64::MAX {
-                    u64::MAX
-                } else {
-                    fault.times - 1
-                };
+                fault.times = if fault.times == u64::MAX { u64::MAX } else { fault.times - 1 };
                 return Err(fault.error.to_io());
             }
         }
@@ -448,9 +427,7 @@ impl State {
         let matches_path =
             |m: &&mut Misdirection| path.to_string_lossy().contains(&m.path_contains);
         match self.misdirection.as_mut().filter(matches_path) {
-            Some(Misdirection {
-                after: 0, sectors, ..
-            }) => {
+            Some(Misdirection { after: 0, sectors, .. }) => {
                 let shift = usize::try_from(*sectors).unwrap_or(1) * SECTOR_BYTES;
                 self.misdirection = None;
                 self.misdirected_file = Some(file);
@@ -474,11 +451,7 @@ impl State {
 
     fn find(&mut self, path: &Path) -> io::Result<u64> {
         let (dir, name) = split(path)?;
-        self.dir(dir)?
-            .names()
-            .get(name)
-            .copied()
-            .ok_or_else(not_found)
+        self.dir(dir)?.names().get(name).copied().ok_or_else(not_found)
     }
 
     fn create(&mut self, dir: &Path, name: &str) -> io::Result<u64> {
@@ -566,10 +539,7 @@ impl Disk for SimDisk {
         if !state.locks.insert(dir.to_owned()) {
             return Err(io::Error::from(io::ErrorKind::WouldBlock));
         }
-        Ok(Box::new(SimLock {
-            disk: self.clone(),
-            dir: dir.to_owned(),
-        }))
+        Ok(Box::new(SimLock { disk: self.clone(), dir: dir.to_owned() }))
     }
 
     fn spawn(
@@ -637,11 +607,7 @@ impl SimFile {
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self.read_only {
-            Err(io::Error::from(io::ErrorKind::PermissionDenied))
-        } else {
-            Ok(())
-        }
+        if self.read_only { Err(io::Error::from(io::ErrorKind::PermissionDenied)) } else { Ok(()) }
     }
 }
 
@@ -651,9 +617,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.disk
-            .state()?
-            .check_file_faults(Operation::Read, self)?;
+        self.disk.state()?.check_file_faults(Operation::Read, self)?;
         let read = self.content()?.live().read(buffer, position(offset)?);
         read.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -699,9 +663,7 @@ impl DiskFile for SimFile {
         self.check_writable()?;
         let mut state = self.disk.state()?;
         state.count_operation()?;
-        state
-            .content(self.number)?
-            .punch_hole(position(bytes.start)?..position(bytes.end)?);
+        state.content(self.number)?.punch_hole(position(bytes.start)?..position(bytes.end)?);
         Ok(())
     }
 
@@ -756,9 +718,7 @@ impl DiskFile for SimFile {
 
 fn split(path: &Path) -> io::Result<(&Path, &str)> {
     let name = path.file_name().and_then(|name| name.to_str());
-    path.parent()
-        .zip(name)
-        .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))
+    path.parent().zip(name).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))
 }
 
 fn position(offset: u64) -> io::Result<usize> {

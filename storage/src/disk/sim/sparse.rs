@@ -37,8 +37,7 @@ impl SparseBytes {
         if len < self.len && !len.is_multiple_of(PAGE) {
             self.edit_page(len, |tail| tail.fill(0));
         }
-        self.pages
-            .resize(len.div_ceil(PAGE), Bytes::from_static(&ZEROS));
+        self.pages.resize(len.div_ceil(PAGE), Bytes::from_static(&ZEROS));
         self.len = len;
     }
 

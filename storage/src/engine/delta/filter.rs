@@ -45,9 +45,7 @@ impl BloomFilter {
     /// Returns `None` unless `bytes` is one or more whole blocks.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (blocks, rest) = bytes.as_chunks();
-        (!blocks.is_empty() && rest.is_empty()).then(|| Self {
-            blocks: blocks.to_vec(),
-        })
+        (!blocks.is_empty() && rest.is_empty()).then(|| Self { blocks: blocks.to_vec() })
     }
 
     /// The number of keys that the filter was sized for, rounded up to whole blocks.

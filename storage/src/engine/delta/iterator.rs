@@ -65,19 +65,10 @@ impl<'a> Rows<'a> {
         current: Option<TableRange<'a>>,
         direction: Direction,
     ) -> Self {
-        let source = |rows, prefix_bytes| Source {
-            rows,
-            prefix_bytes,
-            head: None,
-        };
+        let source = |rows, prefix_bytes| Source { rows, prefix_bytes, head: None };
         let runs = runs.into_iter().map(|rows| source(rows, RUN_PREFIX_BYTES));
         let sources: Vec<_> = runs.chain(current.map(|rows| source(rows, 0))).collect();
-        Self {
-            direction,
-            queue: VecDeque::new(),
-            consumed: (0..sources.len()).collect(),
-            sources,
-        }
+        Self { direction, queue: VecDeque::new(), consumed: (0..sources.len()).collect(), sources }
     }
 
     /// The number of sources that have the key of the last row.

@@ -63,8 +63,7 @@ impl RowTables<'_> {
             let [Some((first, _)), .., Some((last, _))] = sequence else {
                 continue;
             };
-            self.current
-                .retain_in(&first[..]..=&last[..], |_, _| false)?;
+            self.current.retain_in(&first[..]..=&last[..], |_, _| false)?;
             // Unlike single inserts, which split full pages in half, a cursor fills each page.
             let mut cursor = self.current.lower_bound_mut(Bound::Included(&first[..]))?;
             for (key, record) in sequence.iter().flatten() {

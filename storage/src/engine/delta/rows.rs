@@ -129,11 +129,7 @@ impl RowSnapshot {
     ) -> Result<Self, EngineError> {
         let runs = RunList::read(meta, known)?;
         let deltas = (!runs.is_empty()).then(|| transaction.open_table(DELTAS));
-        Ok(Self {
-            deltas: deltas.transpose()?,
-            current: transaction.open_table(CURRENT)?,
-            runs,
-        })
+        Ok(Self { deltas: deltas.transpose()?, current: transaction.open_table(CURRENT)?, runs })
     }
 
     /// The rows in `[start, end)`. The snapshot must outlive the iterator.
@@ -161,11 +157,7 @@ impl<'a> RowTables<'a> {
     ) -> Result<Self, EngineError> {
         let runs = RunList::read(meta, known)?;
         let deltas = (!runs.is_empty()).then(|| transaction.open_table(DELTAS));
-        Ok(Self {
-            deltas: deltas.transpose()?,
-            current: transaction.open_table(CURRENT)?,
-            runs,
-        })
+        Ok(Self { deltas: deltas.transpose()?, current: transaction.open_table(CURRENT)?, runs })
     }
 
     /// The rows in `[start, end)`, in ascending order.
@@ -322,9 +314,7 @@ fn open_runs<'a>(
     open: impl Fn(std::ops::Range<&[u8]>) -> Result<TableRange<'a>, StorageError>,
 ) -> Result<Vec<TableRange<'a>>, StorageError> {
     let parts = runs.iter().filter_map(|run| run.table_keys(start, end));
-    parts
-        .map(|keys| open(&keys.start[..]..&keys.end[..]))
-        .collect()
+    parts.map(|keys| open(&keys.start[..]..&keys.end[..])).collect()
 }
 
 fn remove_intervals(

@@ -96,9 +96,7 @@ pub(in crate::engine) fn step(
         if is_persisted && advance(&mut tables, &mut state, common)? {
             tables.meta.remove(name.as_slice())?;
         } else {
-            tables
-                .meta
-                .insert(name.as_slice(), state.encode().as_slice())?;
+            tables.meta.insert(name.as_slice(), state.encode().as_slice())?;
         }
     }
     writer.commit(transaction, &[])?;
@@ -113,18 +111,9 @@ fn next(
 ) -> Option<(StoredIndex, bool)> {
     let is_wanted =
         |kept: &StoredIndex| desired.is_none_or(|desired| desired.contains(&kept.index));
-    if let Some(kept) = stored
-        .iter()
-        .find(|state| state.is_maintained() && !is_wanted(state))
-    {
+    if let Some(kept) = stored.iter().find(|state| state.is_maintained() && !is_wanted(state)) {
         let phase = Phase::Dropping;
-        return Some((
-            StoredIndex {
-                phase,
-                ..kept.clone()
-            },
-            false,
-        ));
+        return Some((StoredIndex { phase, ..kept.clone() }, false));
     }
     let is_new = |index: &&Index| stored.iter().all(|kept| kept.index.id != index.id);
     if let Some(index) = desired.into_iter().flatten().find(is_new) {
@@ -158,12 +147,7 @@ fn advance(
             let mut blocks = tables.history.range((range, run, &key[..], complement)..)?;
             for found in blocks.by_ref().take(options.history_blocks_max()) {
                 let (name, block) = found?;
-                add_block(
-                    table,
-                    state,
-                    (name.value().0, name.value().1),
-                    block.value(),
-                )?;
+                add_block(table, state, (name.value().0, name.value().1), block.value())?;
             }
             state.phase = match blocks.next().transpose()? {
                 Some((name, _)) => {

@@ -36,10 +36,7 @@ impl<'a> Entries<'a> {
     ) -> Result<Self, EngineError> {
         let indexes = read_all(meta)?;
         let table = (!indexes.is_empty()).then(|| transaction.open_table(ENTRIES));
-        Ok(Entries {
-            table: table.transpose()?,
-            indexes,
-        })
+        Ok(Entries { table: table.transpose()?, indexes })
     }
 
     /// Whether the file has no index.
@@ -173,11 +170,7 @@ fn block_entries(state: &StoredIndex, run: u64, block: &[u8]) -> Vec<(Bytes, Byt
             && let Ok((record, ending)) = history::decode(run, &key, &stored)
         {
             let terms = state.index.terms_of_row(&key, record.value, record.causal);
-            ended.extend(
-                terms
-                    .into_iter()
-                    .map(|term| (term, key.clone(), ending.revision)),
-            );
+            ended.extend(terms.into_iter().map(|term| (term, key.clone(), ending.revision)));
         }
     }
     ended

@@ -71,11 +71,7 @@ struct PageBuilder<'a> {
 
 impl<'a> PageBuilder<'a> {
     fn new(request: &'a IndexRequest) -> Self {
-        PageBuilder {
-            request,
-            page: IndexPage::default(),
-            examined: 0,
-        }
+        PageBuilder { request, page: IndexPage::default(), examined: 0 }
     }
 
     /// Processes the next entry, and returns whether the page can take more.
@@ -84,10 +80,8 @@ impl<'a> PageBuilder<'a> {
         if term >= &request.end_term[..] {
             return false;
         }
-        let position = || IndexPlace {
-            term: Bytes::copy_from_slice(term),
-            key: Bytes::copy_from_slice(key),
-        };
+        let position =
+            || IndexPlace { term: Bytes::copy_from_slice(term), key: Bytes::copy_from_slice(key) };
         let last = self.page.entries.last();
         // A key has one entry for each range history that holds it. Never end a page among these
         // duplicates.
@@ -116,19 +110,14 @@ impl RangeTable {
     pub fn index_page(&self, request: &IndexRequest) -> Result<IndexPage, EngineError> {
         let (start, end) = self.interval();
         let request = &IndexRequest {
-            keys: request
-                .keys
-                .intersect(&KeyInterval::new(start, end.clone())),
+            keys: request.keys.intersect(&KeyInterval::new(start, end.clone())),
             ..request.clone()
         };
         let mut state = self.range.state.write();
         self.check_readable(&state)?;
         check_floor(&state, request.at)?;
         let view = state.view.clone();
-        let stored_index = view
-            .indexes
-            .iter()
-            .find(|item| item.index.id == request.index);
+        let stored_index = view.indexes.iter().find(|item| item.index.id == request.index);
         let Some(stored_index) =
             stored_index.filter(|stored_index| stored_index.is_built_below(&end))
         else {
@@ -143,11 +132,7 @@ impl RangeTable {
         let mut pages = vec![memtable_page(&state.active, &stored_index.index, request)];
         let layers = state.tables_newest_first();
         drop(state);
-        pages.extend(
-            layers
-                .iter()
-                .map(|item| memtable_page(item, &stored_index.index, request)),
-        );
+        pages.extend(layers.iter().map(|item| memtable_page(item, &stored_index.index, request)));
         if is_planted(Bug::IndexAfterValue) {
             pages.clear();
         }
@@ -204,11 +189,7 @@ fn file_page(
             if out_of_range == OUT_OF_RANGE_MAX {
                 let is_before = key < &keys.start[..];
                 next = Some(IndexPlace {
-                    term: if is_before {
-                        out_of_range_term.into()
-                    } else {
-                        successor(term)
-                    },
+                    term: if is_before { out_of_range_term.into() } else { successor(term) },
                     key: Bytes::new(),
                 });
                 break;

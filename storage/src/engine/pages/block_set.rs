@@ -42,18 +42,12 @@ impl BlockSet {
     /// Keeps the blocks that are also in `other`.
     pub(super) fn intersect(&mut self, other: &Self) {
         self.0.truncate(other.0.len());
-        self.0
-            .iter_mut()
-            .zip(&other.0)
-            .for_each(|(word, other)| *word &= other);
+        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= other);
     }
 
     /// Removes the blocks that are in `other`.
     pub(super) fn subtract(&mut self, other: &Self) {
-        self.0
-            .iter_mut()
-            .zip(&other.0)
-            .for_each(|(word, other)| *word &= !other);
+        self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= !other);
     }
 
     /// The first block at or after `start`.

@@ -88,10 +88,7 @@ impl ChecksumTables {
     /// The digest of at most `count` tables, as they are stored.
     pub(super) fn digest(&self, count: usize) -> Digest {
         let crcs = &self.stored_crcs[..count.min(self.stored_crcs.len())];
-        Digest {
-            tables: crcs.len() as u32,
-            crc: crc32fast::hash(crcs.as_flattened()),
-        }
+        Digest { tables: crcs.len() as u32, crc: crc32fast::hash(crcs.as_flattened()) }
     }
 }
 

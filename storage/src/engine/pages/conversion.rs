@@ -48,11 +48,7 @@ impl Pages {
         self.persist_header(&header)?;
         // Readers ignore this table until the layout changes.
         let table = &aligned[..BLOCK_BYTES];
-        self.checksums
-            .lock()
-            .table_mut(group)
-            .as_flattened_mut()
-            .copy_from_slice(table);
+        self.checksums.lock().table_mut(group).as_flattened_mut().copy_from_slice(table);
         self.overwrite_group(&mut header, &aligned, &packed)?;
         self.disk.remove(&self.journal_path())
     }
@@ -62,9 +58,7 @@ impl Pages {
         let path = self.journal_path();
         let has_journal = self.disk.exists(&path)?;
         if let Some(crc) = header.journal_crc {
-            let journal = has_journal
-                .then(|| self.disk.read_whole(&path))
-                .transpose()?;
+            let journal = has_journal.then(|| self.disk.read_whole(&path)).transpose()?;
             let journal = journal.filter(|journal| crc32fast::hash(journal) == crc);
             let journal = journal.ok_or_else(|| self.corruption_error(FileDamage::Journal))?;
             self.overwrite_group(header, &journal, &[])?;

@@ -75,11 +75,7 @@ impl Pages {
     /// The free blocks, or `None` if the last commit does not list them. The caller holds the writer lock.
     pub(in crate::engine) fn free_blocks(&self) -> io::Result<Option<FreeBlocks>> {
         let header = self.header.lock().redb;
-        let mut reader = StateReader {
-            pages: self,
-            header: &header,
-            error: None,
-        };
+        let mut reader = StateReader { pages: self, header: &header, error: None };
         let free = reader.read();
         reader.error.map_or(Ok(free), Err)
     }
@@ -104,10 +100,7 @@ impl StateReader<'_> {
         let table = |name: &[u8]| Some(&tables.iter().find(|(key, _)| key == name)?.1[..]);
         let state = table(b"allocator_state").filter(|it| it.get(TABLE_HAS_ROOT) == Some(&1))?;
         let pending = table(b"data_pages_unreachable").and_then(|it| number::<8>(it, TABLE_ROWS));
-        let mut free = FreeBlocks {
-            has_pending: pending > Some(0),
-            ..FreeBlocks::default()
-        };
+        let mut free = FreeBlocks { has_pending: pending > Some(0), ..FreeBlocks::default() };
         let (mut saved_by, mut blocks) = (None, 0);
         for (key, value) in self.tree(number::<8>(state, TABLE_ROOT)?, Some(STATE_KEY_BYTES))? {
             match key[0] {

@@ -58,10 +58,7 @@ impl Header {
         sector[..MAGIC.len()].copy_from_slice(&MAGIC);
         sector[REDB_HEADER].copy_from_slice(&self.redb);
         for (offset, number) in [
-            (
-                VERSION_OFFSET,
-                if is_version_1 { 1 } else { LAYOUT_VERSION },
-            ),
+            (VERSION_OFFSET, if is_version_1 { 1 } else { LAYOUT_VERSION }),
             (ALIGNED_GROUPS_OFFSET, self.layout.aligned_groups),
             (HAS_JOURNAL_OFFSET, self.journal_crc.is_some().into()),
             (JOURNAL_CRC_OFFSET, self.journal_crc.unwrap_or(0)),
@@ -90,14 +87,9 @@ impl Header {
         }
         Ok(Self {
             redb: std::array::from_fn(|at| sector[REDB_HEADER.start + at]),
-            layout: Layout {
-                aligned_groups: number(ALIGNED_GROUPS_OFFSET),
-            },
+            layout: Layout { aligned_groups: number(ALIGNED_GROUPS_OFFSET) },
             journal_crc: (number(HAS_JOURNAL_OFFSET) != 0).then(|| number(JOURNAL_CRC_OFFSET)),
-            digest: Digest {
-                tables: number(DIGEST_TABLES_OFFSET),
-                crc: number(DIGEST_CRC_OFFSET),
-            },
+            digest: Digest { tables: number(DIGEST_TABLES_OFFSET), crc: number(DIGEST_CRC_OFFSET) },
         })
     }
 }

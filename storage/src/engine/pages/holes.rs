@@ -93,12 +93,8 @@ impl Pages {
             let is_due = |block: &u64| left.contains(*block) && occupancy.garbage.contains(*block);
             let count = in_group.take_while(is_due).count();
             if count > 0 {
-                let end = Slot {
-                    index: slot.index + count,
-                    ..slot
-                };
-                self.file
-                    .punch_hole(layout.offset(slot)..layout.offset(end))?;
+                let end = Slot { index: slot.index + count, ..slot };
+                self.file.punch_hole(layout.offset(slot)..layout.offset(end))?;
                 occupancy.record_release(first..first + count as u64);
             }
             next = first + count.max(1) as u64;

@@ -42,9 +42,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// All groups are aligned, including those that are added later.
-    pub(super) const ALIGNED: Self = Self {
-        aligned_groups: u32::MAX,
-    };
+    pub(super) const ALIGNED: Self = Self { aligned_groups: u32::MAX };
 
     pub(super) fn is_aligned(self, group: usize) -> bool {
         group < self.aligned_groups as usize

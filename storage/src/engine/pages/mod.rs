@@ -91,11 +91,9 @@ impl Pages {
         pages.read_stored(&mut sector, 0).map_err(open_error)?;
         let header = Header::decode(&sector).map_err(|error| match error {
             HeaderError::Corrupt => EngineError::corrupt_file(path, FileDamage::Header),
-            HeaderError::UnknownVersion(found) => EngineError::Version {
-                what: "an engine file",
-                found,
-                known: LAYOUT_VERSION,
-            },
+            HeaderError::UnknownVersion(found) => {
+                EngineError::Version { what: "an engine file", found, known: LAYOUT_VERSION }
+            }
         })?;
         pages.load(header).map_err(open_error)?;
         Ok(pages)
@@ -147,12 +145,10 @@ impl Pages {
 
     /// Fills `out`. A file that ends before that is corrupt.
     fn read_stored(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file
-            .read_at(out, offset)
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => self.corruption_error(FileDamage::Structure),
-                _ => error,
-            })
+        self.file.read_at(out, offset).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => self.corruption_error(FileDamage::Structure),
+            _ => error,
+        })
     }
 
     fn read_layout(&self) -> RwLockReadGuard<'_, Layout> {
@@ -179,8 +175,7 @@ impl Pages {
             self.occupancy.lock().record_commit();
         }
         let part = header.redb.get_mut(..data.len());
-        part.ok_or(io::ErrorKind::InvalidInput)?
-            .copy_from_slice(data);
+        part.ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(data);
         self.write_counted(&header.encode(), 0)
     }
 
@@ -243,10 +238,7 @@ impl Pages {
         }
         drop(layout);
         let counts = &self.counts;
-        let unsynced = counts
-            .unsynced_bytes
-            .fetch_add(data.len(), Ordering::Relaxed)
-            + data.len();
+        let unsynced = counts.unsynced_bytes.fetch_add(data.len(), Ordering::Relaxed) + data.len();
         if unsynced >= UNSYNCED_BYTES_MAX && counts.incremental_sync.load(Ordering::Relaxed) {
             self.sync_file()?;
         }
@@ -271,9 +263,7 @@ impl Pages {
     }
 
     fn write_counted(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.counts
-            .bytes_written
-            .fetch_add(data.len() as u64, Ordering::Relaxed);
+        self.counts.bytes_written.fetch_add(data.len() as u64, Ordering::Relaxed);
         self.file.write_at(data, offset)
     }
 

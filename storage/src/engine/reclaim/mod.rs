@@ -61,9 +61,7 @@ impl Engine {
         let engine = self.shared();
         let reclaimers = engine.files.iter().map(|file| &file.reclaimer);
         let failed = reclaimers.filter(|it| it.has_failed.load(Ordering::Relaxed));
-        failed
-            .map(|it| it.unused_bytes.load(Ordering::Relaxed))
-            .sum()
+        failed.map(|it| it.unused_bytes.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns unused space to the file system. Call this periodically. It can be cancelled at any time.
@@ -75,13 +73,7 @@ impl Engine {
         for file in &engine.files {
             let is_small = file.pages.allocated_bytes() < engine.common.options.reclaim_bytes_min;
             if scope == Reclaim::Everything || !is_small {
-                Pass {
-                    engine: &engine,
-                    file,
-                    scope,
-                }
-                .run()
-                .await?;
+                Pass { engine: &engine, file, scope }.run().await?;
             }
         }
         Ok(())
@@ -99,12 +91,8 @@ impl Pass<'_> {
     async fn run(&self) -> Result<(), EngineError> {
         let scope = self.scope;
         while scope == Reclaim::Everything && self.step(gc::step).await? {}
-        self.step(move |file, _| file.reclaimer.sweeper.lock().plan(&file.view(), scope))
-            .await?;
-        while self
-            .step(|file, common| file.reclaimer.sweeper.lock().step(file, common))
-            .await?
-        {}
+        self.step(move |file, _| file.reclaimer.sweeper.lock().plan(&file.view(), scope)).await?;
+        while self.step(|file, common| file.reclaimer.sweeper.lock().step(file, common)).await? {}
         self.release(scope).await?;
         let is_due = self
             .step(move |file, common| Ok(file.reclaimer.repacker.lock().plan(file, common, scope)));
@@ -112,10 +100,7 @@ impl Pass<'_> {
             return Ok(());
         }
         let deadline = Instant::now() + REPACK_TIME_MAX;
-        while self
-            .step(|file, common| file.reclaimer.repacker.lock().step(file, common))
-            .await?
-        {
+        while self.step(|file, common| file.reclaimer.repacker.lock().step(file, common)).await? {
             if scope != Reclaim::Everything {
                 if Instant::now() >= deadline {
                     break;
@@ -123,12 +108,7 @@ impl Pass<'_> {
                 tokio::time::sleep(REPACK_PAUSE).await;
             }
         }
-        self.release(if scope == Reclaim::Idle {
-            Reclaim::Free
-        } else {
-            scope
-        })
-        .await
+        self.release(if scope == Reclaim::Idle { Reclaim::Free } else { scope }).await
     }
 
     /// Punches holes for the free blocks within `scope`.
@@ -136,18 +116,12 @@ impl Pass<'_> {
         let found = self.step(move |file, _| {
             let writer = file.writer()?;
             let free = settled_free_blocks(&writer)?;
-            file.reclaimer
-                .used_bytes
-                .store(free.used_bytes, Ordering::Relaxed);
+            file.reclaimer.used_bytes.store(free.used_bytes, Ordering::Relaxed);
             let unused = file.pages.allocated_bytes().saturating_sub(free.used_bytes);
             let garbage = file.pages.find_garbage(free);
             let unused = unused.min(garbage.all.bytes());
             file.reclaimer.unused_bytes.store(unused, Ordering::Relaxed);
-            Ok(Arc::new(if scope == Reclaim::Idle {
-                garbage.idle
-            } else {
-                garbage.all
-            }))
+            Ok(Arc::new(if scope == Reclaim::Idle { garbage.idle } else { garbage.all }))
         });
         let blocks = found.await?;
         // The next commits need a few blocks. Another program might take them if they were returned.
@@ -180,23 +154,15 @@ impl Pass<'_> {
                 result => result,
             }
         };
-        let result = self
-            .engine
-            .run_in_background("engine-reclaim", checked)
-            .await;
+        let result = self.engine.run_in_background("engine-reclaim", checked).await;
         self.engine.fail_on_fatal(result)
     }
 }
 
 /// The free blocks, including those that the last commit has replaced: redb frees these only in another commit.
 fn settled_free_blocks(writer: &Writer<'_>) -> Result<FreeBlocks, EngineError> {
-    let read = || {
-        writer
-            .file()
-            .pages
-            .free_blocks()
-            .map_err(EngineError::io("read a file's free blocks"))
-    };
+    let read =
+        || writer.file().pages.free_blocks().map_err(EngineError::io("read a file's free blocks"));
     // While the same reader remains, another commit would free nothing, and would itself take space.
     let is_futile = writer.file().oldest_pinned_view().is_some_and(|view| {
         let mut before = writer.file().reclaimer.pinned_view.lock();
@@ -211,16 +177,12 @@ fn settled_free_blocks(writer: &Writer<'_>) -> Result<FreeBlocks, EngineError> {
 
 /// Punches holes, and returns whether some of `blocks` may be left. A failure affects no data.
 fn punch(writer: &Writer<'_>, blocks: &BlockSet, holes_max: usize) -> bool {
-    let EngineFile {
-        pages, reclaimer, ..
-    } = writer.file();
+    let EngineFile { pages, reclaimer, .. } = writer.file();
     let before = pages.allocated_bytes();
     let punched = pages.punch_holes(blocks, holes_max);
     let released = before.saturating_sub(pages.allocated_bytes());
     let unused = reclaimer.unused_bytes.load(Ordering::Relaxed);
-    reclaimer
-        .unused_bytes
-        .store(unused.saturating_sub(released), Ordering::Relaxed);
+    reclaimer.unused_bytes.store(unused.saturating_sub(released), Ordering::Relaxed);
     punched.unwrap_or_else(|error| {
         if !reclaimer.has_failed.swap(true, Ordering::Relaxed) {
             let file = pages.path.display();
@@ -234,10 +196,6 @@ fn punch(writer: &Writer<'_>, blocks: &BlockSet, holes_max: usize) -> bool {
 pub(super) fn release_all(writer: &Writer<'_>) -> Result<bool, EngineError> {
     let free = settled_free_blocks(writer)?;
     let is_pinned = free.has_pending;
-    punch(
-        writer,
-        &writer.file().pages.find_garbage(free).all,
-        usize::MAX,
-    );
+    punch(writer, &writer.file().pages.find_garbage(free).all, usize::MAX);
     Ok(is_pinned)
 }

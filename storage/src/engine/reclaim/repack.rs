@@ -72,10 +72,7 @@ impl Repacker {
         let next = match self.phase {
             Phase::Idle => return Ok(false),
             Phase::Measuring { packed_bytes } => {
-                let (bytes, next) = file
-                    .view()
-                    .rows
-                    .packed_bytes(&self.cursor, STEP_BYTES_MAX)?;
+                let (bytes, next) = file.view().rows.packed_bytes(&self.cursor, STEP_BYTES_MAX)?;
                 let packed_bytes = packed_bytes + bytes;
                 let used = file.reclaimer.used_bytes.load(Ordering::Relaxed);
                 self.phase = match next {
@@ -95,10 +92,7 @@ impl Repacker {
                     return Ok(false);
                 }
                 let transaction = writer.begin()?;
-                let next = writer
-                    .tables(&transaction)?
-                    .rows
-                    .repack(&self.cursor, bytes_max)?;
+                let next = writer.tables(&transaction)?.rows.repack(&self.cursor, bytes_max)?;
                 writer.commit(transaction, &[])?;
                 if next.is_none() {
                     self.phase = Phase::Idle;

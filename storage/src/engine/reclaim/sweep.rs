@@ -54,9 +54,7 @@ fn inspect(
         let (record, ending) = history::decode(run, &key, &stored)?;
         last_ending = ending.revision.max(last_ending);
         if is_compacted {
-            record
-                .superseded(ending, read_floor)
-                .encode(&key, &mut buffer);
+            record.superseded(ending, read_floor).encode(&key, &mut buffer);
             history::push_frame(&mut stripped, &key, &buffer);
         }
     }
@@ -102,10 +100,7 @@ impl Sweeper {
                 && self.swept.insert(*owner, *floor).is_none()
                 && let Some(run) = next_run(&view.history, *owner, 0)?
             {
-                let cursor = Cursor {
-                    next: (run, Bytes::new(), 0),
-                    is_in_last_flush: false,
-                };
+                let cursor = Cursor { next: (run, Bytes::new(), 0), is_in_last_flush: false };
                 self.cursors.insert(*owner, cursor);
             }
         }
@@ -122,10 +117,7 @@ impl Sweeper {
         let Some((owner, cursor)) = self.cursors.pop_first() else {
             return Ok(false);
         };
-        let Cursor {
-            next: (mut last_run, key, complement),
-            mut is_in_last_flush,
-        } = cursor;
+        let Cursor { next: (mut last_run, key, complement), mut is_in_last_flush } = cursor;
         let writer = file.writer()?;
         let view = writer.view();
         // Read under the writer lock, because an import can lower a floor.
@@ -136,10 +128,7 @@ impl Sweeper {
         let copy_bytes_max = common.space.copy_bytes_max().max(COPY_BYTES_MIN);
         let (mut obsolete, mut bytes) = (Vec::<BlockName>::new(), 0);
         let (mut rewritten, mut copied_bytes) = (Vec::new(), 0);
-        for found in view
-            .history
-            .range((owner, last_run, &key[..], complement)..)?
-        {
+        for found in view.history.range((owner, last_run, &key[..], complement)..)? {
             let (name, block) = found?;
             let (range, run, key, complement) = name.value();
             if range != owner || read_floor == 0 || is_in_last_flush && run - last_run > 1 {
@@ -150,13 +139,7 @@ impl Sweeper {
                 || copied_bytes >= copy_bytes_max
                 || obsolete.len() >= common.options.history_blocks_max()
             {
-                self.cursors.insert(
-                    owner,
-                    Cursor {
-                        next: name,
-                        is_in_last_flush,
-                    },
-                );
+                self.cursors.insert(owner, Cursor { next: name, is_in_last_flush });
                 break;
             }
             (last_run, bytes) = (run, bytes + block.value().len());
@@ -185,9 +168,7 @@ impl Sweeper {
             // A block that was replaced in place would keep a page to itself.
             crate::engine::gc::remove_blocks(&mut tables, owner, &obsolete)?;
             for ((run, key, complement), block) in &rewritten {
-                tables
-                    .history
-                    .insert((owner, *run, &key[..], *complement), block.as_slice())?;
+                tables.history.insert((owner, *run, &key[..], *complement), block.as_slice())?;
             }
             drop(tables);
             writer.commit(transaction, &[])?;

@@ -48,10 +48,7 @@ impl CassandraTarget {
         put.set_consistency(Consistency::All);
         let ready: &[u8] = b"ready";
         session.execute_unpaged(&put, (ready, ready)).await?;
-        Ok(Self {
-            endpoints: endpoints.to_vec(),
-            consistency,
-        })
+        Ok(Self { endpoints: endpoints.to_vec(), consistency })
     }
 
     async fn open(&self) -> Result<CassandraConnection, Box<dyn Error + Send + Sync>> {
@@ -69,10 +66,9 @@ impl Target for CassandraTarget {
     type Connection = CassandraConnection;
 
     async fn connect(&self, client: usize, _depth: usize) -> Result<Self::Connection, BenchError> {
-        self.open().await.map_err(|error| BenchError::Connect {
-            client,
-            problem: error.to_string(),
-        })
+        self.open()
+            .await
+            .map_err(|error| BenchError::Connect { client, problem: error.to_string() })
     }
 }
 

@@ -51,11 +51,7 @@ fn message(status: Status) -> String {
 
 /// Returns the revision of the put.
 async fn put(mut client: KvClient<Channel>, key: Bytes, value: Bytes) -> Result<i64, String> {
-    let request = PutRequest {
-        key,
-        value,
-        ..PutRequest::default()
-    };
+    let request = PutRequest { key, value, ..PutRequest::default() };
     let response = client.put(request).await.map_err(message)?.into_inner();
     Ok(response.header.map_or(0, |header| header.revision))
 }
@@ -70,10 +66,9 @@ impl EtcdTarget {
     /// Fails unless etcd has an equivalent of `level`.
     pub fn new(endpoints: &[String], level: &str) -> Result<Self, String> {
         match level {
-            "linearizable" | "stale" => Ok(Self {
-                endpoints: endpoints.to_vec(),
-                serializable: level == "stale",
-            }),
+            "linearizable" | "stale" => {
+                Ok(Self { endpoints: endpoints.to_vec(), serializable: level == "stale" })
+            }
             _ => Err(format!("invalid level `{level}` for etcd")),
         }
     }

@@ -43,12 +43,7 @@ enum Command {
 #[derive(Args, Debug)]
 struct LoadArgs {
     /// Nodes to connect to
-    #[arg(
-        long,
-        value_name = "HOST:PORT,…",
-        value_delimiter = ',',
-        required = true
-    )]
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', required = true)]
     endpoints: Vec<String>,
     /// Workload: put, get, or mixed:SHARE_OF_GETS
     #[arg(long)]

@@ -59,9 +59,7 @@ pub(in crate::cli) fn run(command: AuditCommand, mut output: Output) -> Result<(
         ))?;
         if report.lost > 0 {
             let lost = report.lost;
-            output.line(format_args!(
-                "{lost} more could not be written: see the node's log"
-            ))?;
+            output.line(format_args!("{lost} more could not be written: see the node's log"))?;
         }
     }
     output.flush()

@@ -165,9 +165,7 @@ fn create_client(args: &CreateClientArgs, dir: &Path, output: &mut Output) -> Re
     let key = dir.join(files::client_key(&args.name));
     refuse_existing([&certificate, &key], args.new.overwrite, OVERWRITE_HINT)?;
     let (authority, validity) = signer(dir, args.new.valid_for, output)?;
-    let issued = authority
-        .client(&args.name, validity)
-        .map_err(issue_error)?;
+    let issued = authority.client(&args.name, validity).map_err(issue_error)?;
     write(dir, (&certificate, &key), &issued, output)
 }
 
@@ -175,9 +173,8 @@ fn drop_old_ca(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     let path = dir.join(files::CA_CERTIFICATE);
     let (_, public) = authority_key(dir)?;
     let all = files::read_certificates(&path)?;
-    let (kept, dropped): (Vec<_>, Vec<_>) = all
-        .into_iter()
-        .partition(|(_, certificate)| certificate.public_key == public);
+    let (kept, dropped): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(_, certificate)| certificate.public_key == public);
     if kept.is_empty() {
         return Err(no_such_authority(dir));
     }
@@ -188,10 +185,7 @@ fn drop_old_ca(dir: &Path, output: &mut Output) -> Result<(), CliError> {
         return output.json(&json!({"file": path, "dropped": dropped}));
     }
     let (path, count) = (path.display(), dropped.len());
-    output.line(format_args!(
-        "{path}: {count} CA(s) dropped, {} left",
-        kept.len()
-    ))
+    output.line(format_args!("{path}: {count} CA(s) dropped, {} left", kept.len()))
 }
 
 const OVERWRITE_HINT: &str = "use --overwrite to replace the certificate and key";
@@ -261,10 +255,7 @@ fn signer(
 
 fn valid_for(lasts: Duration) -> Validity {
     let now = SystemClock.now();
-    Validity {
-        now,
-        lifetime: lasts,
-    }
+    Validity { now, lifetime: lasts }
 }
 
 fn issue_error(error: IssueError) -> CliError {
@@ -301,15 +292,9 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
 fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     let now = i64::try_from(SystemClock.now().as_millis() / 1000).unwrap_or(i64::MAX);
     let users = files::users(dir)?;
-    let names = [
-        files::CA_CERTIFICATE,
-        files::NODE_CERTIFICATE,
-        files::TLS_CERTIFICATE,
-    ]
-    .map(str::to_owned);
-    let names = names
-        .into_iter()
-        .chain(users.iter().map(|user| files::client_certificate(user)));
+    let names =
+        [files::CA_CERTIFICATE, files::NODE_CERTIFICATE, files::TLS_CERTIFICATE].map(str::to_owned);
+    let names = names.into_iter().chain(users.iter().map(|user| files::client_certificate(user)));
     let mut rows = Vec::new();
     for name in names {
         let path = dir.join(&name);
@@ -318,27 +303,18 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
         }
         match files::read_certificates(&path) {
             Ok(found) if name == files::CA_CERTIFICATE => {
-                rows.extend(
-                    found
-                        .into_iter()
-                        .map(|(_, cert)| Row::new(&name, cert, now)),
-                );
+                rows.extend(found.into_iter().map(|(_, cert)| Row::new(&name, cert, now)));
             }
             // Any further certificates in the file are intermediate CAs.
-            Ok(found) => rows.extend(
-                found
-                    .into_iter()
-                    .take(1)
-                    .map(|(_, cert)| Row::new(&name, cert, now)),
-            ),
+            Ok(found) => {
+                rows.extend(found.into_iter().take(1).map(|(_, cert)| Row::new(&name, cert, now)))
+            }
             Err(error) => output.notice(&format!("warning: {error}")),
         }
     }
     let keys = users.iter().map(|user| files::client_key(user));
-    let keys = [files::CA_KEY, files::NODE_KEY, files::TLS_KEY]
-        .map(str::to_owned)
-        .into_iter()
-        .chain(keys);
+    let keys =
+        [files::CA_KEY, files::NODE_KEY, files::TLS_KEY].map(str::to_owned).into_iter().chain(keys);
     for error in keys.filter_map(|key| files::read_private_key(&dir.join(key)).err()) {
         if matches!(error.problem, Problem::InsecurePermissions { .. }) {
             output.notice(&format!("warning: {error}: {}", error.hint()));
@@ -500,9 +476,7 @@ mod tests {
         open(quorate_tls::CertificateOwner::Node).unwrap();
         run(&dir, "drop-old-ca").unwrap();
         assert_eq!(files::read_certificates(&ca).unwrap().len(), 1);
-        let refused = open(quorate_tls::CertificateOwner::Node)
-            .unwrap_err()
-            .to_string();
+        let refused = open(quorate_tls::CertificateOwner::Node).unwrap_err().to_string();
         assert!(refused.contains("not signed by any CA"), "{refused}");
         run(&dir, "create-node localhost --overwrite").unwrap();
         open(quorate_tls::CertificateOwner::Node).unwrap();

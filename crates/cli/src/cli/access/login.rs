@@ -87,9 +87,7 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
         };
         let until = ends.map_or(String::new(), |ends| format!(", until {ends}"));
         let nodes = context.endpoints.join(",");
-        output.line(format_args!(
-            "using {nodes}{as_user}{until} (context {name})"
-        ))?;
+        output.line(format_args!("using {nodes}{as_user}{until} (context {name})"))?;
     }
     output.flush()
 }
@@ -97,9 +95,7 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
 /// Discovers other reachable nodes, so that commands still work when the given endpoints are down.
 async fn discover_nodes(connection: &Connection) -> Vec<String> {
     let endpoints_given = &connection.options.endpoints;
-    let scheme = endpoints_given
-        .first()
-        .and_then(|first| first.split_once("://"));
+    let scheme = endpoints_given.first().and_then(|first| first.split_once("://"));
     let scheme = scheme.map_or(String::new(), |(scheme, _)| format!("{scheme}://"));
     let status_at = async |endpoints: Vec<String>| {
         let mut probe = connection.clone();
@@ -123,9 +119,7 @@ async fn discover_nodes(connection: &Connection) -> Vec<String> {
 /// The host of the first endpoint, without scheme and port.
 fn host_of(context: &SavedContext) -> String {
     let first = context.endpoints.first().map_or("", String::as_str);
-    let address = first
-        .split_once("://")
-        .map_or(first, |(_, address)| address);
+    let address = first.split_once("://").map_or(first, |(_, address)| address);
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_matches(['[', ']']).to_owned()
 }

@@ -39,10 +39,7 @@ impl PasswordArgs {
         let kind = if is_new { "New password" } else { "Password" };
         let password = prompt(&format!("{kind} for {user}: ")).map_err(CliError::Output)?;
         if is_new && prompt("Confirm password: ").map_err(CliError::Output)? != password {
-            return Err(CliError::usage(
-                "the passwords do not match",
-                "nothing was changed",
-            ));
+            return Err(CliError::usage("the passwords do not match", "nothing was changed"));
         }
         Ok(password)
     }
@@ -91,12 +88,8 @@ mod tests {
             std::fs::write(dir.path().join("password"), bytes).unwrap();
             from_file(&dir.path().join("password"))
         };
-        for (text, expected) in [
-            ("a b \n", "a b "),
-            ("a\r\nb", "a"),
-            ("", ""),
-            ("\u{feff}a", "a"),
-        ] {
+        for (text, expected) in [("a b \n", "a b "), ("a\r\nb", "a"), ("", ""), ("\u{feff}a", "a")]
+        {
             assert_eq!(read(text.as_bytes()).unwrap(), expected);
         }
         assert_eq!(read(b"\xff\xfea\0\r\0\n\0").unwrap(), "a");

@@ -14,10 +14,7 @@ use crate::cli::output::table::table;
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum RoleCommand {
     /// Create a role with no permissions
-    #[command(
-        alias = "create",
-        after_help = "Example:\n  quorate role add app-writer"
-    )]
+    #[command(alias = "create", after_help = "Example:\n  quorate role add app-writer")]
     Add {
         /// Role name: up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
         name: String,
@@ -26,10 +23,7 @@ pub(in crate::cli) enum RoleCommand {
     #[command(after_help = "Example:\n  quorate role list")]
     List,
     /// Show a role's permissions
-    #[command(
-        alias = "get",
-        after_help = "Example:\n  quorate role describe app-writer"
-    )]
+    #[command(alias = "get", after_help = "Example:\n  quorate role describe app-writer")]
     Describe {
         /// Role name
         name: String,
@@ -73,12 +67,7 @@ pub(in crate::cli) struct GrantArgs {
     #[arg(value_name = "PERMISSION,…", value_delimiter = ',', required = true)]
     permissions: Vec<Permission>,
     /// Key prefix that the permissions apply to [default: all keys]
-    #[arg(
-        long,
-        value_name = "PREFIX",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Apply to all keyspaces, including those created later
     #[arg(long)]
@@ -97,28 +86,18 @@ enum Permission {
 
 impl GrantArgs {
     fn grant(self, keyspace: &str) -> RoleGrant {
-        let permissions = self
-            .permissions
-            .into_iter()
-            .map(|permission| match permission {
-                Permission::Read => v1::Permission::Read as i32,
-                Permission::Write => v1::Permission::Write as i32,
-                Permission::Admin => v1::Permission::Admin as i32,
-            });
+        let permissions = self.permissions.into_iter().map(|permission| match permission {
+            Permission::Read => v1::Permission::Read as i32,
+            Permission::Write => v1::Permission::Write as i32,
+            Permission::Admin => v1::Permission::Admin as i32,
+        });
         let grant = v1::Grant {
-            keyspace: if self.all_keyspaces {
-                "*".to_owned()
-            } else {
-                keyspace.to_owned()
-            },
+            keyspace: if self.all_keyspaces { "*".to_owned() } else { keyspace.to_owned() },
             prefix: self.prefix.into_bytes().into(),
             permissions: permissions.collect(),
             end: None,
         };
-        RoleGrant {
-            role: self.role,
-            grant: Some(grant),
-        }
+        RoleGrant { role: self.role, grant: Some(grant) }
     }
 }
 
@@ -172,10 +151,7 @@ fn describe_change(role_grant: &RoleGrant, verb: &str, json_key: &str) -> (Strin
         name => format!("keyspace {name}"),
     };
     let permissions = permission_names(&grant).join(", ");
-    let message = format!(
-        "{} {verb} {permissions} for {keys} in {keyspace}",
-        role_grant.role
-    );
+    let message = format!("{} {verb} {permissions} for {keys} in {keyspace}", role_grant.role);
     (message, object)
 }
 
@@ -194,11 +170,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
     let rows = response.roles.iter().map(|role| {
         let has_role = |user: &&v1::AccessUser| user.roles.contains(&role.name);
         let users = response.users.iter().filter(has_role).count();
-        [
-            role.name.clone(),
-            role.grants.len().to_string(),
-            users.to_string(),
-        ]
+        [role.name.clone(), role.grants.len().to_string(), users.to_string()]
     });
     output.line(table(&["name", "grants", "users"], rows))
 }
@@ -212,11 +184,7 @@ async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
         return output.json(&as_json(role));
     }
     let rows = role.grants.iter().map(|grant| {
-        [
-            grant.keyspace.clone(),
-            format_prefix(grant),
-            permission_names(grant).join(","),
-        ]
+        [grant.keyspace.clone(), format_prefix(grant), permission_names(grant).join(",")]
     });
     output.line(table(&["keyspace", "prefix", "permissions"], rows))
 }

@@ -46,12 +46,7 @@ pub(in crate::cli) struct CreateArgs {
     #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = parse_duration)]
     valid_for: Duration,
     /// Description of the token's purpose
-    #[arg(
-        long,
-        value_name = "TEXT",
-        default_value = "",
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     label: String,
 }
 
@@ -78,10 +73,7 @@ pub(in crate::cli) async fn run(
 async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError> {
     if args.valid_for.is_zero() {
         let hint = "for example --valid-for 30d";
-        return Err(CliError::usage(
-            "--valid-for must be greater than zero",
-            hint,
-        ));
+        return Err(CliError::usage("--valid-for must be greater than zero", hint));
     }
     let admin = session.client.admin();
     let user = args.name.as_deref().unwrap_or_default();
@@ -98,34 +90,22 @@ async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError
             "secret": created.secret,
         }));
     }
-    let remark = format!(
-        "token {} for user {}, valid until {ends}",
-        token.id, created.user
-    );
+    let remark = format!("token {} for user {}, valid until {ends}", token.id, created.user);
     session.output.notice(&remark);
     session.output.line(created.secret)
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let users = access(session).await?.users;
-    let tokens = users
-        .iter()
-        .flat_map(|user| user.tokens.iter().map(move |token| (user, token)));
+    let tokens = users.iter().flat_map(|user| user.tokens.iter().map(move |token| (user, token)));
     let rows = tokens.map(|(user, token)| {
         let ends = Timestamp::from_millis(token.ends_at_ms).to_rfc3339();
-        [
-            token.id.clone(),
-            user.name.clone(),
-            ends,
-            token.label.clone(),
-        ]
+        [token.id.clone(), user.name.clone(), ends, token.label.clone()]
     });
     if session.output.is_json() {
         let object = |[id, user, ends, label]: [String; 4]| json!({"id": id, "user": user, "ends": ends, "label": label});
         let tokens: Vec<_> = rows.map(object).collect();
         return session.output.json(&json!({"tokens": tokens}));
     }
-    session
-        .output
-        .line(table(&["id", "user", "ends", "label"], rows))
+    session.output.line(table(&["id", "user", "ends", "label"], rows))
 }

@@ -179,13 +179,7 @@ async fn limit(user: String, args: &LimitArgs, session: &mut Session) -> Result<
     });
     let object = json!({"name": user, "limits": limits_json(limits)});
     let message = format!("{user}, on each node: {}", limits_text(limits));
-    change(
-        session,
-        Change::SetLimits(SetLimits { user, limits }),
-        &message,
-        object,
-    )
-    .await
+    change(session, Change::SetLimits(SetLimits { user, limits }), &message, object).await
 }
 
 /// The limits that are set, with their names.
@@ -197,8 +191,7 @@ fn each_limit(limits: Option<UserLimits>) -> impl Iterator<Item = (&'static str,
         ("requests_in_flight", limits.requests_in_flight),
         ("bytes_in_flight", limits.bytes_in_flight),
     ];
-    all.into_iter()
-        .filter_map(|(name, limit)| Some((name, limit?)))
+    all.into_iter().filter_map(|(name, limit)| Some((name, limit?)))
 }
 
 fn limits_json(limits: Option<UserLimits>) -> Value {
@@ -240,10 +233,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
             limits_text(user.limits),
         ]
     });
-    output.line(table(
-        &["name", "roles", "password", "tokens", "limits"],
-        rows,
-    ))
+    output.line(table(&["name", "roles", "password", "tokens", "limits"], rows))
 }
 
 async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
@@ -252,10 +242,7 @@ async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
     let user = user.ok_or_else(|| not_found_error("user", name))?;
     let mut roles = response.roles.iter();
     let mut grants = Vec::new();
-    for role in roles
-        .by_ref()
-        .filter(|role| user.roles.contains(&role.name))
-    {
+    for role in roles.by_ref().filter(|role| user.roles.contains(&role.name)) {
         grants.extend(role.grants.iter().map(|grant| (&role.name, grant)));
     }
     let output = &mut session.output;

@@ -88,11 +88,8 @@ pub(super) async fn run(
         ),
         LinkCommand::Heal { groups } => (groups, Some(false), Some(0)),
     };
-    let change = LinkChange {
-        groups: groups.into_iter().map(|group| group.0).collect(),
-        blocked,
-        delay_ms,
-    };
+    let change =
+        LinkChange { groups: groups.into_iter().map(|group| group.0).collect(), blocked, delay_ms };
     let network = DevNetwork::change(dir, &change).map_err(|error| match error.kind() {
         ErrorKind::InvalidInput => CliError::usage(error.to_string(), ""),
         _ => CliError::file("update", &dir.join(NETWORK_FILE), error),
@@ -108,9 +105,5 @@ pub(super) async fn run(
         return Ok(());
     }
     let hint = "a stopped node applies the change when it starts; for a frozen one, repeat the command later";
-    Err(CliError::refused(
-        Exit::Unavailable,
-        problems.join("; "),
-        hint,
-    ))
+    Err(CliError::refused(Exit::Unavailable, problems.join("; "), hint))
 }

@@ -69,9 +69,7 @@ fn age(level: &v1::LevelOutlook) -> String {
         let bound = Duration::from_millis(millis);
         format!("at most {bound:?}")
     });
-    let estimate = level
-        .visible_after_us
-        .map(|after| format!("visible after {}", millis(after)));
+    let estimate = level.visible_after_us.map(|after| format!("visible after {}", millis(after)));
     bound.or(estimate).unwrap_or_else(|| "-".to_owned())
 }
 
@@ -106,17 +104,10 @@ fn describe_hot_key(hot: &v1::HotKey) -> String {
 
 fn print(output: &mut Output, response: &v1::ExplainResponse) -> Result<(), CliError> {
     let (node, range, mode) = (response.answered_by, response.range, &response.mode);
-    output.line(format!(
-        "range {range}, mode {mode}, as node {node} sees it now"
-    ))?;
-    let has_regions = response
-        .holders
-        .iter()
-        .any(|holder| !holder.region.is_empty());
-    if let Some(text) = response
-        .geography
-        .as_ref()
-        .and_then(|settings| geography(settings, has_regions))
+    output.line(format!("range {range}, mode {mode}, as node {node} sees it now"))?;
+    let has_regions = response.holders.iter().any(|holder| !holder.region.is_empty());
+    if let Some(text) =
+        response.geography.as_ref().and_then(|settings| geography(settings, has_regions))
     {
         output.line(text)?;
     }

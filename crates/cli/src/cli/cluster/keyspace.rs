@@ -143,10 +143,7 @@ impl CreateArgs {
             history: self.limits.history.unwrap_or(defaults.history),
             ttl_default: self.limits.ttl.filter(|ttl| !ttl.is_zero()),
             key_max_bytes: self.limits.key_max_bytes.unwrap_or(defaults.key_max_bytes),
-            value_max_bytes: self
-                .limits
-                .value_max_bytes
-                .unwrap_or(defaults.value_max_bytes),
+            value_max_bytes: self.limits.value_max_bytes.unwrap_or(defaults.value_max_bytes),
             quota_bytes: self.limits.quota_bytes.filter(|quota| *quota > 0),
             ..defaults
         }
@@ -156,9 +153,7 @@ impl CreateArgs {
 impl LimitArgs {
     fn geography(&self) -> Option<v1::Geography> {
         let empty_if = |given: &Option<String>, unset: &str| {
-            given
-                .clone()
-                .map(|text| if text == unset { String::new() } else { text })
+            given.clone().map(|text| if text == unset { String::new() } else { text })
         };
         let millis =
             |bound: Duration| u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
@@ -202,13 +197,9 @@ pub(in crate::cli) async fn run(
             let admin = client.admin();
             let (options, maintenance) = (args.options(), args.limits.maintenance());
             let created = if args.replication.is_some() {
-                admin
-                    .create_keyspace_with_defaults(&args.name, &options, maintenance)
-                    .await?
+                admin.create_keyspace_with_defaults(&args.name, &options, maintenance).await?
             } else {
-                admin
-                    .create_growing_keyspace(&args.name, &options, maintenance)
-                    .await?
+                admin.create_growing_keyspace(&args.name, &options, maintenance).await?
             };
             warn_of_unused_options(&mut output, &created, args.limits.history, args.conflict);
             print_one(&mut output, &created, "created")?;
@@ -252,12 +243,7 @@ async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<
     let admin = client.admin();
     let sets_quota = change.quota_bytes.is_some_and(|bytes| bytes > 0);
     let mut altered = admin
-        .alter_keyspace_replicated(
-            &args.name,
-            args.replication.unwrap_or(0),
-            change,
-            maintenance,
-        )
+        .alter_keyspace_replicated(&args.name, args.replication.unwrap_or(0), change, maintenance)
         .await?;
     if args.replication.is_some() {
         output.notice("replicas change in the background; `quorate ranges` shows them");
@@ -277,10 +263,7 @@ fn warn_of_unused_options(
     history: Option<Duration>,
     conflict: Option<ConflictPolicy>,
 ) {
-    let mode = keyspace
-        .options
-        .as_ref()
-        .and_then(|it| it.mode.parse().ok());
+    let mode = keyspace.options.as_ref().and_then(|it| it.mode.parse().ok());
     if mode == Some(Mode::Eventual) && history.is_some_and(|history| !history.is_zero()) {
         output.notice("--history has no effect in mode eventual, which keeps no old versions");
     }
@@ -310,16 +293,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             keyspace.ranges.len().to_string(),
         ]
     });
-    let headers = [
-        "name",
-        "id",
-        "mode",
-        "conflict",
-        "partitioning",
-        "copies",
-        "history",
-        "ranges",
-    ];
+    let headers = ["name", "id", "mode", "conflict", "partitioning", "copies", "history", "ranges"];
     output.line(table(&headers, rows))
 }
 
@@ -400,10 +374,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, action: &str) -> Resu
         ("copies", options.replication.to_string()),
         ("survives", or(geography.survive(), "no promise")),
         ("leaders", or(geography.leaders(), "auto")),
-        (
-            "lease reads",
-            or_none(geography.lease_reads_ms.map(u64::from)),
-        ),
+        ("lease reads", or_none(geography.lease_reads_ms.map(u64::from))),
         ("history", history(options.history_ms)),
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),

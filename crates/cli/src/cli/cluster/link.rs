@@ -75,19 +75,11 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
     let Session { client, mut output } = session;
     let admin = client.admin();
     match command {
-        LinkCommand::Create {
-            name,
-            there,
-            overwrite,
-            force,
-        } => {
+        LinkCommand::Create { name, there, overwrite, force } => {
             let request = v1::CreateLinkRequest {
                 name,
                 keyspace: client.keyspace_name().to_owned(),
-                endpoints: there
-                    .split(',')
-                    .map(|item| item.trim().to_owned())
-                    .collect(),
+                endpoints: there.split(',').map(|item| item.trim().to_owned()).collect(),
                 overwrite,
                 force,
             };
@@ -113,50 +105,27 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
             if output.is_json() {
                 output.json(&json!({"links": Vec::from_iter(links.iter().map(as_json))}))?;
             } else {
-                let headers = [
-                    "name",
-                    "keyspace",
-                    "kind",
-                    "endpoints",
-                    "lag",
-                    "received",
-                    "sent",
-                    "state",
-                ];
+                let headers =
+                    ["name", "keyspace", "kind", "endpoints", "lag", "received", "sent", "state"];
                 output.line(table(&headers, links.iter().map(row)))?;
             }
         }
-        LinkCommand::Promote {
-            name,
-            force,
-            confirm,
-        } => {
-            if confirm.confirm(
-                &output,
-                &format!("Remove link {name} and make its copy writable?"),
-            )? {
-                let dropped = admin
-                    .drop_link(v1::DropLinkRequest {
-                        name,
-                        promote: true,
-                        force,
-                    })
-                    .await?;
+        LinkCommand::Promote { name, force, confirm } => {
+            if confirm
+                .confirm(&output, &format!("Remove link {name} and make its copy writable?"))?
+            {
+                let dropped =
+                    admin.drop_link(v1::DropLinkRequest { name, promote: true, force }).await?;
                 let status = dropped.status.unwrap_or_default();
                 let keyspace = status.link.as_ref().map_or("", |link| &link.keyspace);
-                let text = format!(
-                    "promoted: {keyspace} accepts writes; its lag was {}",
-                    lag(&status)
-                );
+                let text =
+                    format!("promoted: {keyspace} accepts writes; its lag was {}", lag(&status));
                 output.text_or_json(format_args!("{text}"), &as_json(&status))?;
             }
         }
         LinkCommand::Drop { name, confirm } => {
             if confirm.confirm(&output, &format!("Remove link {name}?"))? {
-                let request = v1::DropLinkRequest {
-                    name: name.clone(),
-                    ..Default::default()
-                };
+                let request = v1::DropLinkRequest { name: name.clone(), ..Default::default() };
                 let left = admin.drop_link(request).await?.left_there;
                 let text = match left.as_str() {
                     "" => format!("dropped {name}"),
@@ -197,15 +166,9 @@ fn state(status: &v1::LinkStatus) -> &'static str {
 
 fn lag(status: &v1::LinkStatus) -> String {
     let rounded = |millis: u64| {
-        Duration::from_millis(if millis < 10_000 {
-            millis
-        } else {
-            millis / 1_000 * 1_000
-        })
+        Duration::from_millis(if millis < 10_000 { millis } else { millis / 1_000 * 1_000 })
     };
-    status
-        .lag_ms
-        .map_or_else(|| "-".to_owned(), |millis| format_duration(rounded(millis)))
+    status.lag_ms.map_or_else(|| "-".to_owned(), |millis| format_duration(rounded(millis)))
 }
 
 fn row(status: &v1::LinkStatus) -> [String; 8] {
@@ -230,10 +193,7 @@ fn row(status: &v1::LinkStatus) -> [String; 8] {
 }
 
 fn as_json(status: &v1::LinkStatus) -> Value {
-    let (link, progress) = (
-        status.link.clone().unwrap_or_default(),
-        status.progress.as_ref(),
-    );
+    let (link, progress) = (status.link.clone().unwrap_or_default(), status.progress.as_ref());
     json!({
         "name": link.name,
         "keyspace": link.keyspace,

@@ -37,21 +37,14 @@ pub(in crate::cli) async fn run(
     let status = client.admin().status().await?;
     let node_id = args.node.unwrap_or(status.answered_by);
     let node = find(&status.nodes, node_id)?;
-    let scheme = if credentials.is_some() {
-        "https"
-    } else {
-        "http"
-    };
+    let scheme = if credentials.is_some() { "https" } else { "http" };
     let text = timeout(client.timeout(), fetch(&node.http, credentials, token))
         .await
         .unwrap_or_else(|_| Err(timed_out(client.timeout())))
         .map_err(|error| {
             CliError::refused(
                 Exit::Unavailable,
-                format!(
-                    "node {node_id} at {scheme}://{}/metrics: {error}",
-                    node.http
-                ),
+                format!("node {node_id} at {scheme}://{}/metrics: {error}", node.http),
                 "`quorate status` shows which nodes are reachable",
             )
         })?;
@@ -74,10 +67,7 @@ fn find(nodes: &[NodeStatus], id: u64) -> Result<&NodeStatus, CliError> {
 }
 
 fn timed_out(after: Duration) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::TimedOut,
-        format!("no response within {after:?}"),
-    )
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {after:?}"))
 }
 
 /// Fetches the metrics from a node's HTTP address.
@@ -93,10 +83,7 @@ pub(in crate::cli) async fn fetch(
     let response = http_client::send(address, credentials, request, String::new()).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        status => Err(io::Error::other(format!(
-            "it answered `{:?} {status}`",
-            response.version()
-        ))),
+        status => Err(io::Error::other(format!("it answered `{:?} {status}`", response.version()))),
     }
 }
 

@@ -114,10 +114,8 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
     if output.is_json() {
         output.json(&json!({"node": args.id, "removed": true}))?;
     } else {
-        output.line(format_args!(
-            "node {} was removed from the cluster: you can stop it",
-            args.id
-        ))?;
+        output
+            .line(format_args!("node {} was removed from the cluster: you can stop it", args.id))?;
     }
     output.flush()
 }
@@ -125,11 +123,7 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
 async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let (id, started) = (args.id, Instant::now());
-    let first = client
-        .admin()
-        .drain_node(id, args.cancel)
-        .await
-        .map_err(map_rejection)?;
+    let first = client.admin().drain_node(id, args.cancel).await.map_err(map_rejection)?;
     let mut status = first.clone();
     let mut progress = Progress::new(&output, u64::from(first.ranges_left));
     while !status.done && !args.cancel && !args.no_wait {

@@ -112,10 +112,8 @@ async fn merge(args: MergeArgs, session: Session) -> Result<(), CliError> {
     let key = input::argument(&args.key);
     let (admin, keyspace) = (client.admin(), client.keyspace_name());
     let poll = async || admin.merge_range(keyspace, key.clone()).await;
-    let status = poll_until_done(&output, args.no_wait, poll, |status| {
-        (status.done, &status.step)
-    })
-    .await?;
+    let status =
+        poll_until_done(&output, args.no_wait, poll, |status| (status.done, &status.step)).await?;
     let range = (status.range > 0).then_some(status.range);
     let object =
         json!({"keyspace": keyspace, "range": range, "done": status.done, "step": status.step});
@@ -127,10 +125,8 @@ async fn split(args: SplitArgs, session: Session) -> Result<(), CliError> {
     let key = input::argument(&args.key);
     let (admin, keyspace) = (client.admin(), client.keyspace_name());
     let poll = async || admin.split_range(keyspace, key.clone()).await;
-    let status = poll_until_done(&output, args.no_wait, poll, |status| {
-        (status.done, &status.step)
-    })
-    .await?;
+    let status =
+        poll_until_done(&output, args.no_wait, poll, |status| (status.done, &status.step)).await?;
     let ranges = &status.ranges;
     let object =
         json!({"keyspace": keyspace, "ranges": ranges, "done": status.done, "step": status.step});
@@ -167,15 +163,11 @@ async fn move_replica(args: MoveArgs, session: Session) -> Result<(), CliError> 
             "step": status.step,
         }))?;
     } else if status.done {
-        output.line(format_args!(
-            "range {range} has moved from node {from} to node {}",
-            status.to
-        ))?;
+        output
+            .line(format_args!("range {range} has moved from node {from} to node {}", status.to))?;
     } else {
-        output.line(format_args!(
-            "range {range} is moving from node {from} to node {}",
-            status.to
-        ))?;
+        output
+            .line(format_args!("range {range} is moving from node {from} to node {}", status.to))?;
     }
     output.flush()
 }

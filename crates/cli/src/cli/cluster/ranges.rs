@@ -47,9 +47,7 @@ pub(in crate::cli) async fn run(args: RangesArgs, session: Session) -> Result<()
     }
     headers.push("req/s");
     let rows = ranges.iter().flat_map(|range| {
-        let siblings = ranges
-            .iter()
-            .filter(|other| other.keyspace == range.keyspace);
+        let siblings = ranges.iter().filter(|other| other.keyspace == range.keyspace);
         let part = part(range, siblings.count() == 1);
         let replicas = range.replicas.iter();
         replicas.map(move |replica| row(range, &part, replica, hash))
@@ -86,11 +84,7 @@ fn part(range: &v1::RangeStatus, only: bool) -> String {
     if range.start.is_empty() && range.end.is_empty() {
         return format!("bucket {}", range.bucket);
     }
-    format!(
-        "{:?}..{:?}",
-        display_key(&range.start),
-        display_key(&range.end)
-    )
+    format!("{:?}..{:?}", display_key(&range.start), display_key(&range.end))
 }
 
 fn row(
@@ -111,10 +105,7 @@ fn row(
         role,
         replica.term.to_string(),
         replica.applied.to_string(),
-        replica
-            .committed
-            .saturating_sub(replica.applied)
-            .to_string(),
+        replica.committed.saturating_sub(replica.applied).to_string(),
         replica.durable.to_string(),
     ];
     if hash {
@@ -165,14 +156,8 @@ fn as_json(range: &v1::RangeStatus) -> Value {
         ("leader", json!(range.leader)),
         ("revision", json!(range.revision)),
         ("closed", json!(range.closed)),
-        (
-            "requests_per_second",
-            json!(leader.map(|leader| leader.requests_per_second)),
-        ),
-        (
-            "hot_key_share",
-            json!(range.hot_key.as_ref().map(|hot| hot.share)),
-        ),
+        ("requests_per_second", json!(leader.map(|leader| leader.requests_per_second))),
+        ("hot_key_share", json!(range.hot_key.as_ref().map(|hot| hot.share))),
         ("replicas", replicas.collect()),
     ] {
         object.insert(name.to_owned(), value);

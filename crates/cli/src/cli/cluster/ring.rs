@@ -92,10 +92,7 @@ fn print_ranges(
             format_nodes(&stand_ins(&ring, range)),
         ]
     });
-    output.line(table(
-        &["range", "keyspace", "primaries", "stand-ins"],
-        rows,
-    ))
+    output.line(table(&["range", "keyspace", "primaries", "stand-ins"], rows))
 }
 
 fn ring_of(shares: &[v1::RingShare]) -> Ring {
@@ -122,11 +119,7 @@ fn stand_ins(ring: &Ring, range: &v1::RangeStatus) -> Vec<NodeId> {
 
 fn format_nodes(nodes: &[NodeId]) -> String {
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-    if nodes.is_empty() {
-        "-".to_owned()
-    } else {
-        nodes.join(", ")
-    }
+    if nodes.is_empty() { "-".to_owned() } else { nodes.join(", ") }
 }
 
 #[cfg(test)]
@@ -143,15 +136,10 @@ mod tests {
                 ..v1::RingShare::default()
             })
             .collect();
-        let replicas = [2, 4, 5].map(|node| v1::ReplicaStatus {
-            node,
-            ..v1::ReplicaStatus::default()
-        });
-        let range = v1::RangeStatus {
-            id: 9,
-            replicas: replicas.into(),
-            ..v1::RangeStatus::default()
-        };
+        let replicas =
+            [2, 4, 5].map(|node| v1::ReplicaStatus { node, ..v1::ReplicaStatus::default() });
+        let range =
+            v1::RangeStatus { id: 9, replicas: replicas.into(), ..v1::RangeStatus::default() };
         assert_eq!(format_nodes(&primaries(&range)), "2, 4, 5");
         let mut others = stand_ins(&ring_of(&shares), &range);
         others.sort();

@@ -35,10 +35,7 @@ pub(in crate::cli) async fn run(session: Session) -> Result<(), CliError> {
         "memory", "hints", "repair", "clock", "phi", "up",
     ];
     let peer_views = peer_views_by_node(&status);
-    output.line(table(
-        &headers,
-        status.nodes.iter().map(|node| row(node, &peer_views)),
-    ))?;
+    output.line(table(&headers, status.nodes.iter().map(|node| row(node, &peer_views))))?;
     for hot in &status.hot_keys {
         output.line(hot_key_text(hot))?;
     }

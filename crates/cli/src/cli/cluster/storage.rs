@@ -54,16 +54,14 @@ pub(in crate::cli) fn run(command: StorageCommand, mut output: Output) -> Result
 
 /// Locks the directory so that no node runs in it. Concurrent writes would look like corruption.
 fn lock(dir: &Path) -> Result<Box<dyn DirLock>, CliError> {
-    RealDisk::shared()
-        .lock_dir(dir)
-        .map_err(|error| match error.kind() {
-            io::ErrorKind::WouldBlock => CliError::refused(
-                Exit::Failed,
-                format!("{} is in use by a running node", dir.display()),
-                "stop the node first; `quorate status` shows running ones",
-            ),
-            _ => CliError::file("lock", dir, error),
-        })
+    RealDisk::shared().lock_dir(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => CliError::refused(
+            Exit::Failed,
+            format!("{} is in use by a running node", dir.display()),
+            "stop the node first; `quorate status` shows running ones",
+        ),
+        _ => CliError::file("lock", dir, error),
+    })
 }
 
 fn corrupt_log_error(error: &LogError) -> CliError {
@@ -87,9 +85,8 @@ fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
     let mut files = Vec::new();
     for entry in listing {
         let entry = entry.map_err(|error| CliError::file("list", dir, error))?;
-        let metadata = entry
-            .metadata()
-            .map_err(|error| CliError::file("stat", &entry.path(), error))?;
+        let metadata =
+            entry.metadata().map_err(|error| CliError::file("stat", &entry.path(), error))?;
         let bytes = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
         files.push((entry.file_name().display().to_string(), bytes));
     }
@@ -123,36 +120,23 @@ fn print(
         ]
     });
     output.line(table(&["segment", "size", "batches", "records"], segments))?;
-    let headers = [
-        "group",
-        "vote",
-        "committed",
-        "purged",
-        "first",
-        "last",
-        "payload",
-    ];
+    let headers = ["group", "vote", "committed", "purged", "first", "last", "payload"];
     let groups = report.groups.iter().map(|(id, group)| row(*id, group));
     output.line(format_args!("\n{}\n", table(&headers, groups)))?;
-    let files = engine
-        .iter()
-        .map(|(name, size)| [name.clone(), bytes(*size)]);
+    let files = engine.iter().map(|(name, size)| [name.clone(), bytes(*size)]);
     output.line(table(&["engine file", "size"], files))
 }
 
 fn row(id: u64, group: &GroupReport) -> [String; 7] {
-    let vote = group.vote.map_or_else(
-        || "-".to_owned(),
-        |vote| format!("term {} for {}", vote.term, vote.node),
-    );
+    let vote = group
+        .vote
+        .map_or_else(|| "-".to_owned(), |vote| format!("term {} for {}", vote.term, vote.node));
     [
         id.to_string(),
         vote,
         format_log_id(group.committed),
         format_log_id(group.purged),
-        group
-            .first
-            .map_or_else(|| "-".to_owned(), |index| index.to_string()),
+        group.first.map_or_else(|| "-".to_owned(), |index| index.to_string()),
         format_log_id(group.last),
         bytes(group.payload_bytes),
     ]
@@ -181,9 +165,7 @@ fn as_json(report: &LogReport, engine: &[(String, u64)]) -> Value {
             "payload_bytes": state.payload_bytes,
         })
     });
-    let files = engine
-        .iter()
-        .map(|(name, size)| json!({"name": name, "bytes": size}));
+    let files = engine.iter().map(|(name, size)| json!({"name": name, "bytes": size}));
     json!({
         "log": {
             "version": report.version,

@@ -36,13 +36,8 @@ impl CachedArgs {
         if let Some(ladder) = &self.level {
             return Ok(ladder.clone());
         }
-        let text = if self.cache.is_some() {
-            LADDER_WITH_CACHE
-        } else {
-            LADDER
-        };
-        text.parse()
-            .map_err(|error| CliError::usage(chain(&error), ""))
+        let text = if self.cache.is_some() { LADDER_WITH_CACHE } else { LADDER };
+        text.parse().map_err(|error| CliError::usage(chain(&error), ""))
     }
 
     /// Reads the configuration, and warns if it is empty or came from the copy.
@@ -53,15 +48,10 @@ impl CachedArgs {
         output: &Output,
     ) -> Result<Startup, CliError> {
         let (ladder, name) = (self.ladder()?, prefix.escape_ascii().to_string());
-        let options = CachedOptions {
-            prefix,
-            folder: self.cache.clone(),
-        };
+        let options = CachedOptions { prefix, folder: self.cache.clone() };
         let cached = client.cached(options).await.map_err(cached_error)?;
         let warn = |warning: &str| output.notice(&format!("warning: {warning}"));
-        let startup = Startup::read(cached, ladder, warn)
-            .await
-            .map_err(cached_error)?;
+        let startup = Startup::read(cached, ladder, warn).await.map_err(cached_error)?;
         let receipt = &startup.receipt;
         // Standard output is reserved for the child process or the rendered result.
         if output.receipt && output.is_json() {
@@ -76,16 +66,10 @@ impl CachedArgs {
                 || "no server responded".to_owned(),
                 |refusal| format!("warning: {refusal}"),
             );
-            output.notice(&format!(
-                "{cause}: using the last-known-good copy, {seconds:.1} s old"
-            ));
+            output.notice(&format!("{cause}: using the last-known-good copy, {seconds:.1} s old"));
         }
         if self.merge_layers(startup.values()).is_empty() {
-            let scope = if self.has_layers() {
-                " in these layers"
-            } else {
-                ""
-            };
+            let scope = if self.has_layers() { " in these layers" } else { "" };
             output.notice(&format!("warning: the prefix `{name}` is empty{scope}; check the prefix, the keyspace and the endpoints"));
         }
         Ok(startup)
@@ -101,11 +85,7 @@ impl CachedArgs {
             return values.clone();
         }
         let merged = explain_layers(split_layers(values, &self.layers)).into_iter();
-        ConfigValues::new(
-            merged
-                .map(|(name, found)| (name, found.wins.value))
-                .collect(),
-        )
+        ConfigValues::new(merged.map(|(name, found)| (name, found.wins.value)).collect())
     }
 
     /// The full keys that can provide a name, from lowest to highest precedence.
@@ -113,13 +93,8 @@ impl CachedArgs {
         if !self.has_layers() {
             return vec![[prefix, name].concat().into()];
         }
-        let layers = self
-            .layers
-            .iter()
-            .map(|layer| layer.trim_end_matches('/').as_bytes());
-        layers
-            .map(|layer| [prefix, layer, b"/", name].concat().into())
-            .collect()
+        let layers = self.layers.iter().map(|layer| layer.trim_end_matches('/').as_bytes());
+        layers.map(|layer| [prefix, layer, b"/", name].concat().into()).collect()
     }
 }
 

@@ -56,17 +56,9 @@ pub(super) async fn run(args: ExportArgs, session: Session) -> Result<(), CliErr
         return Err(no_keys_error(&config));
     }
     let secrets = client.secrets().await?.under(config.prefix().as_str());
-    let name = args
-        .path
-        .as_os_str()
-        .as_encoded_bytes()
-        .rsplit(|byte| *byte == b'/')
-        .next();
+    let name = args.path.as_os_str().as_encoded_bytes().rsplit(|byte| *byte == b'/').next();
     let has_secrets = values.keys().any(|key| secrets.covers(key));
-    match name
-        .and_then(SettingsForm::of_name)
-        .filter(|_| !args.path.is_dir())
-    {
+    match name.and_then(SettingsForm::of_name).filter(|_| !args.path.is_dir()) {
         Some(SettingsForm::Env | SettingsForm::Properties) if args.path.exists() => {
             return Err(TransferError::TargetExists { path: args.path }.into());
         }
@@ -94,10 +86,7 @@ fn export_dir(path: &Path, values: &Values, secrets: Option<Secrets>) -> Result<
         if let Err(reason) = target.put(key, value)? {
             return Err(CliError::refused(
                 Exit::Failed,
-                format!(
-                    "cannot export key {:?} as a file: {reason}",
-                    display_key(key)
-                ),
+                format!("cannot export key {:?} as a file: {reason}", display_key(key)),
                 "`quorate export PREFIX --to FILE.jsonl` supports all keys",
             ));
         }
@@ -153,11 +142,7 @@ fn document_text(
     let source = source.map(|(_, _, document)| document);
     let keys = values.iter().map(|(key, (value, _))| (key, value));
     let document = nest(keys, source.as_ref()).map_err(|error| {
-        CliError::refused(
-            Exit::Failed,
-            error.to_string(),
-            "export to a directory instead",
-        )
+        CliError::refused(Exit::Failed, error.to_string(), "export to a directory instead")
     })?;
     write(&document, form).map_err(|error| {
         let hint = "export to a .json file or a directory instead";
@@ -169,9 +154,7 @@ fn document_text(
 fn name_in(form: SettingsForm, key: &[u8]) -> String {
     let name = String::from_utf8_lossy(key);
     if form == SettingsForm::Env && form.flat_entry(&name, "").is_none() {
-        return name
-            .replace(|next: char| !next.is_ascii_alphanumeric(), "_")
-            .to_ascii_uppercase();
+        return name.replace(|next: char| !next.is_ascii_alphanumeric(), "_").to_ascii_uppercase();
     }
     name.into_owned()
 }
@@ -187,9 +170,7 @@ fn flat_text(form: SettingsForm, values: &Values) -> Result<String, CliError> {
         text += &entry
             .ok_or_else(|| error(format!("key {shown:?} or its value is not valid UTF-8")))?;
         if let Some(other) = keys.insert(name.clone(), shown.clone()) {
-            return Err(error(format!(
-                "the keys {other:?} and {shown:?} would both be {name}"
-            )));
+            return Err(error(format!("the keys {other:?} and {shown:?} would both be {name}")));
         }
     }
     Ok(text)
@@ -201,13 +182,7 @@ fn marks_in(form: SettingsForm, values: &Values, secrets: &Secrets) -> BTreeSet<
     for key in values.keys() {
         let name = name_in(form, key);
         let marks = marks::relative(secrets, key, b"").into_iter();
-        all.extend(marks.map(|mark| {
-            if name.starts_with(&mark) {
-                mark
-            } else {
-                name.clone()
-            }
-        }));
+        all.extend(marks.map(|mark| if name.starts_with(&mark) { mark } else { name.clone() }));
     }
     all
 }

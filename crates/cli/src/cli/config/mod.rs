@@ -128,8 +128,7 @@ impl BundleArgs {
 
     async fn plan(&self, client: &Client, config: &Config) -> Result<Plan, CliError> {
         let bundle = self.read()?;
-        self.check_secrets(&bundle, client, config.prefix().as_str())
-            .await?;
+        self.check_secrets(&bundle, client, config.prefix().as_str()).await?;
         let Bundle { keys, document } = bundle;
         let plan = config.plan(keys, self.prune).await?.revealing(self.reveal);
         Ok(plan.with_document(document.map_or_else(Bytes::new, export::encode_document)))
@@ -194,18 +193,16 @@ impl From<ConfigError> for CliError {
                 "`quorate keyspace create NAME --mode strong` creates a keyspace for configuration",
             ),
             ConfigError::Invalid(_) => (Exit::Usage, ""),
-            ConfigError::TooLarge { .. } => (
-                Exit::Usage,
-                "split it and apply the parts under separate prefixes",
-            ),
+            ConfigError::TooLarge { .. } => {
+                (Exit::Usage, "split it and apply the parts under separate prefixes")
+            }
             ConfigError::Moved { .. } => (
                 Exit::Condition,
                 "nothing was changed; review `quorate config diff` and apply again",
             ),
-            ConfigError::NoStep { .. } => (
-                Exit::NotFound,
-                "`quorate config history PREFIX` lists the steps",
-            ),
+            ConfigError::NoStep { .. } => {
+                (Exit::NotFound, "`quorate config history PREFIX` lists the steps")
+            }
             ConfigError::Damaged { .. } => (Exit::DataLoss, ""),
         };
         CliError::refused(exit, quorate_types::chain(&error), hint)

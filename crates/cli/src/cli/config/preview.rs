@@ -76,10 +76,7 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
         return output.painted_line(paint.faint("    (empty)"));
     }
     let changes = line_changes(&before, &after);
-    if changes
-        .iter()
-        .all(|change| matches!(change, LineChange::Same(_) | LineChange::Skipped(_)))
-    {
+    if changes.iter().all(|change| matches!(change, LineChange::Same(_) | LineChange::Skipped(_))) {
         return output.painted_line(paint.faint("    only line endings differ"));
     }
     for change in changes.iter().take(LINES_SHOWN_MAX) {
@@ -99,17 +96,9 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
 /// Truncates a line and replaces its control characters.
 fn sanitize_line(line: &str) -> String {
     let visible = |c: char| {
-        if c.is_control() && c != '\t' {
-            '\u{fffd}'
-        } else {
-            c
-        }
+        if c.is_control() && c != '\t' { '\u{fffd}' } else { c }
     };
-    let mut text: String = line
-        .chars()
-        .take(LINE_SHOWN_CHARACTERS)
-        .map(visible)
-        .collect();
+    let mut text: String = line.chars().take(LINE_SHOWN_CHARACTERS).map(visible).collect();
     if line.chars().nth(LINE_SHOWN_CHARACTERS).is_some() {
         text.push('…');
     }

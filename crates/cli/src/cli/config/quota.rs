@@ -121,10 +121,8 @@ async fn pending_prefixes(client: &Client, usages: &[PrefixUse]) -> Result<Vec<S
 }
 
 async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<Keyspace, CliError> {
-    let change = KeyspaceChange {
-        quotas: vec![(prefix.to_owned(), quota)],
-        ..KeyspaceChange::default()
-    };
+    let change =
+        KeyspaceChange { quotas: vec![(prefix.to_owned(), quota)], ..KeyspaceChange::default() };
     let admin = client.admin();
     Ok(admin.alter_keyspace(client.keyspace_name(), change).await?)
 }
@@ -139,10 +137,9 @@ async fn wait_until_enforced(
     loop {
         let usages = usages(client).await?;
         let found = usages.into_iter().find(|usage| usage.prefix == prefix);
-        let limits = found.as_ref().map(|usage| PrefixQuota {
-            max_keys: usage.max_keys,
-            max_bytes: usage.max_bytes,
-        });
+        let limits = found
+            .as_ref()
+            .map(|usage| PrefixQuota { max_keys: usage.max_keys, max_bytes: usage.max_bytes });
         if limits == quota {
             return Ok(found);
         }
@@ -193,9 +190,7 @@ async fn show(args: ShowArgs, client: &Client, output: &mut Output) -> Result<()
 
 fn print(output: &mut Output, usages: &[PrefixUse]) -> Result<(), CliError> {
     if output.is_json() {
-        return usages
-            .iter()
-            .try_for_each(|usage| output.json(&as_json(usage)));
+        return usages.iter().try_for_each(|usage| output.json(&as_json(usage)));
     }
     let format_usage = |used: u64, limit: u64| match limit {
         0 => used.to_string(),

@@ -33,9 +33,7 @@ pub(in crate::cli) async fn await_single_range(
         }
         let ranges = keyspace.ranges.len();
         if ranges != reported {
-            output.notice(&format!(
-                "merging {ranges} ranges: a quota requires a single range"
-            ));
+            output.notice(&format!("merging {ranges} ranges: a quota requires a single range"));
             (reported, since) = (ranges, Instant::now());
         }
         if since.elapsed() > PROGRESS_TIMEOUT {

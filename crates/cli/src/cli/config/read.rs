@@ -88,11 +88,9 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
         }
     } else {
         let headers = ["step", "time", "author", "+", "~", "-", "what for"];
-        let rows = steps.iter().flat_map(|step| {
-            failed_after(step.number)
-                .map(failure_row)
-                .chain([row(step)])
-        });
+        let rows = steps
+            .iter()
+            .flat_map(|step| failed_after(step.number).map(failure_row).chain([row(step)]));
         let earliest = failed_after(0).filter(|_| is_from_start).map(failure_row);
         output.line(table(&headers, rows.chain(earliest)))?;
     }
@@ -242,8 +240,7 @@ fn print_value(output: &mut Output, key: &[u8], value: &[u8]) -> Result<(), CliE
     match std::str::from_utf8(value) {
         Ok(text) if text.trim_end_matches('\n').contains('\n') => {
             output.line(format_args!("{key}:"))?;
-            text.lines()
-                .try_for_each(|line| output.line(format_args!("    {line}")))
+            text.lines().try_for_each(|line| output.line(format_args!("    {line}")))
         }
         Ok(text) => output.line(format_args!("{key} = {}", text.trim_end_matches('\n'))),
         Err(_) => output.line(format_args!("{key} = {} B of binary data", value.len())),

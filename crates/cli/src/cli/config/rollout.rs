@@ -128,10 +128,7 @@ pub(super) async fn check_none_running(config: &Config) -> Result<(), CliError> 
     match config.rollout().await?.filter(Rollout::is_running) {
         Some(rollout) => Err(CliError::refused(
             Exit::Condition,
-            format!(
-                "rollout {} is running ({rollout}); nothing was changed",
-                rollout.id
-            ),
+            format!("rollout {} is running ({rollout}); nothing was changed", rollout.id),
             "wait for it, or roll it back with `quorate config abort PREFIX`",
         )),
         None => Ok(()),
@@ -146,16 +143,13 @@ fn print_rollout(output: &mut Output, rollout: &Rollout) -> Result<(), CliError>
 
 pub(super) async fn abort(args: AbortArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let aborted = config(&client, &args.prefix)?
-        .abort_rollout()
-        .await?
-        .ok_or_else(|| {
-            CliError::refused(
-                Exit::NotFound,
-                "no rollout is running",
-                "`quorate config rollback PREFIX` undoes a completed one",
-            )
-        })?;
+    let aborted = config(&client, &args.prefix)?.abort_rollout().await?.ok_or_else(|| {
+        CliError::refused(
+            Exit::NotFound,
+            "no rollout is running",
+            "`quorate config rollback PREFIX` undoes a completed one",
+        )
+    })?;
     print_rollout(&mut output, &aborted)
 }
 

@@ -92,10 +92,7 @@ async fn schemas(client: &Client) -> Result<Vec<(String, String)>, CliError> {
 }
 
 async fn change(client: &Client, prefix: String, schema: String) -> Result<(), CliError> {
-    let change = KeyspaceChange {
-        schemas: vec![(prefix, schema)],
-        ..KeyspaceChange::default()
-    };
+    let change = KeyspaceChange { schemas: vec![(prefix, schema)], ..KeyspaceChange::default() };
     let admin = client.admin();
     admin.alter_keyspace(client.keyspace_name(), change).await?;
     Ok(())
@@ -116,9 +113,7 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     if output.is_json() {
         output.line(as_json(&prefix, &schema))?;
     } else {
-        output.line(format_args!(
-            "values under {prefix:?} must now match {name}"
-        ))?;
+        output.line(format_args!("values under {prefix:?} must now match {name}"))?;
     }
     output.flush()
 }
@@ -167,9 +162,7 @@ async fn remove(args: DropArgs, session: Session) -> Result<(), CliError> {
     if output.is_json() {
         output.json(&json!({"prefix": prefix}))?;
     } else {
-        output.line(format_args!(
-            "values under {prefix:?} are no longer validated"
-        ))?;
+        output.line(format_args!("values under {prefix:?} are no longer validated"))?;
     }
     output.flush()
 }

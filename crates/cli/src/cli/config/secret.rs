@@ -101,11 +101,7 @@ pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), 
     };
     let was_exposed = !client.secrets().await?.covers(prefix.as_bytes());
     client.set_secret(&prefix, is_secret).await?;
-    let state = if is_secret {
-        "marked"
-    } else {
-        "no longer marked"
-    };
+    let state = if is_secret { "marked" } else { "no longer marked" };
     output.notice(&format!("{prefix:?} is {state} secret"));
 
     let rewritten = client.rewrite_secrets(&[prefix]).await;
@@ -154,8 +150,5 @@ pub(super) fn describe_omissions(output: &Output, report: &RewriteReport) -> Opt
         .problem
         .as_deref()
         .unwrap_or("it changed meanwhile, has siblings, or breaks a later rule of the keyspace");
-    Some(format!(
-        "skipped {} key(s), such as {first:?}: {problem}",
-        report.skipped.len()
-    ))
+    Some(format!("skipped {} key(s), such as {first:?}: {problem}", report.skipped.len()))
 }

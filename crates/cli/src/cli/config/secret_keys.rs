@@ -41,19 +41,15 @@ pub(super) async fn list(client: &Client, output: &mut Output) -> Result<(), Cli
         let nodes: Value = nodes
             .map(|it| json!({"node": it.node, "reachable": it.reachable, "keys": it.loaded}))
             .collect();
-        let keyspaces: Value = keyspaces
-            .map(|it| json!({"keyspace": it.keyspace, "keys": it.needed}))
-            .collect();
+        let keyspaces: Value =
+            keyspaces.map(|it| json!({"keyspace": it.keyspace, "keys": it.needed})).collect();
         output.json(&json!({"active": active, "nodes": nodes, "keyspaces": keyspaces}))?;
         return output.flush();
     }
     output.line(format_args!("active key: {}\n", active.unwrap_or("none")))?;
     let nodes = nodes.map(|node| {
-        let loaded = if node.reachable {
-            node.loaded.join(", ")
-        } else {
-            "(unreachable)".to_owned()
-        };
+        let loaded =
+            if node.reachable { node.loaded.join(", ") } else { "(unreachable)".to_owned() };
         [node.node.to_string(), loaded]
     });
     output.line(format_args!("{}\n", table(&["node", "has"], nodes)))?;
@@ -127,9 +123,7 @@ async fn rewrite(
     if problems.is_empty() {
         let remaining = old_keys(&client.admin().secret_keys().await?);
         problems.extend(
-            remaining
-                .iter()
-                .map(|id| format!("concurrent writes may still need key {id}")),
+            remaining.iter().map(|id| format!("concurrent writes may still need key {id}")),
         );
     }
     if problems.is_empty() {
@@ -158,11 +152,7 @@ pub(super) async fn rotate(
         rewritten = rewrite(client, output, &keys).await?;
     }
     let mut old = old_keys(&keys);
-    old.extend(
-        keys.nodes
-            .iter()
-            .flat_map(|node| node.loaded.iter().skip(1).cloned()),
-    );
+    old.extend(keys.nodes.iter().flat_map(|node| node.loaded.iter().skip(1).cloned()));
     let history_ms = keys.keyspaces.iter().map(|it| it.history_ms).max();
     let history = Duration::from_millis(history_ms.unwrap_or(0));
     let (active, old) = (&keys.active, Vec::from_iter(old));

@@ -134,13 +134,9 @@ pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliEr
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
-    let StepArgs {
-        author, message, ..
-    } = &args.signed;
+    let StepArgs { author, message, .. } = &args.signed;
     if let Some(stages) = stages {
-        let started = config
-            .start_rollout(&plan, &stages, author, message)
-            .await?;
+        let started = config.start_rollout(&plan, &stages, author, message).await?;
         return args.rollout.follow(&config, started, &mut output).await;
     }
     let applied = config.apply(&plan, author, message).await?;
@@ -153,9 +149,7 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
     if !args.signed.dry_run {
         rollout::check_none_running(&config).await?;
     }
-    let plan = config
-        .plan_back_with(args.step, args.prune, args.secrets)
-        .await?;
+    let plan = config.plan_back_with(args.step, args.prune, args.secrets).await?;
     for key in &plan.withheld_secrets {
         let key = quorate_transfer::display_key(key);
         output.notice(&format!(
@@ -166,9 +160,7 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
-    let StepArgs {
-        author, message, ..
-    } = &args.signed;
+    let StepArgs { author, message, .. } = &args.signed;
     let applied = config.roll_back(&plan, args.step, author, message).await?;
     print_step(&mut output, &plan, &applied)
 }
@@ -215,10 +207,7 @@ fn print_step(output: &mut Output, plan: &Plan, applied: &Stepped) -> Result<(),
         output.object(object, &applied.receipt)?;
     } else {
         let StepInfo { number, .. } = applied.step;
-        output.line(format_args!(
-            "step {number} at revision {}",
-            applied.revision
-        ))?;
+        output.line(format_args!("step {number} at revision {}", applied.revision))?;
         output.print_receipt(&applied.receipt);
     }
     output.flush()

@@ -73,19 +73,10 @@ impl ExpectArgs {
 pub(in crate::cli) async fn run(args: CasArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let options = WriteOptions {
-        ttl: args.ttl,
-        lease: args.lease,
-        fence: args.fence,
-        ..args.level.write()?
-    };
+    let options =
+        WriteOptions { ttl: args.ttl, lease: args.lease, fence: args.fence, ..args.level.write()? };
     let outcome = client
-        .compare_and_set(
-            key.clone(),
-            args.expected.state(),
-            args.value.read()?,
-            options,
-        )
+        .compare_and_set(key.clone(), args.expected.state(), args.value.read()?, options)
         .await?;
     match outcome {
         CasOutcome::Done(written) => {

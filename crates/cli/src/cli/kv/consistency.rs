@@ -21,11 +21,8 @@ pub(in crate::cli) const TOKEN_MAX_BYTES: u64 = 1 << 20;
 pub(in crate::cli) const EMPTY_SESSION_TOKEN: &[u8] = &[0];
 
 /// Default for commands that need an eventual level. A quorum read overlaps every quorum write.
-const EVENTUAL_LEVEL: Level = Level::Eventual {
-    copies: Copies::Quorum,
-    strict: false,
-    ack: Ack::Disk,
-};
+const EVENTUAL_LEVEL: Level =
+    Level::Eventual { copies: Copies::Quorum, strict: false, ack: Ack::Disk };
 
 /// Consistency options for reads and writes.
 #[derive(Args, Debug, Default)]
@@ -90,9 +87,7 @@ impl LevelArgs {
     /// Options for checking whether a write at this level is present. Eventual writes need an eventual read;
     /// all others need the default level, which is the keyspace's strictest.
     pub(in crate::cli) fn read_back(&self) -> ReadOptions {
-        let eventual = self
-            .rungs()
-            .any(|rung| matches!(rung, Level::Eventual { .. }));
+        let eventual = self.rungs().any(|rung| matches!(rung, Level::Eventual { .. }));
         ReadOptions {
             ladder: eventual.then(|| Ladder::from(EVENTUAL_LEVEL)),
             ..ReadOptions::default()
@@ -154,11 +149,7 @@ mod tests {
     use super::*;
 
     fn args(level: &str) -> LevelArgs {
-        LevelArgs {
-            level: Some(level.parse().unwrap()),
-            token: None,
-            best_available: false,
-        }
+        LevelArgs { level: Some(level.parse().unwrap()), token: None, best_available: false }
     }
 
     #[test]
@@ -175,14 +166,7 @@ mod tests {
         assert_eq!(args("stale").write().unwrap_err().exit().code(), 2);
         args("eventual:quorum,strict").write().unwrap();
         args("eventual:quorum,strict").read().unwrap();
-        assert_eq!(
-            args("eventual:quorum,memory")
-                .read()
-                .unwrap_err()
-                .exit()
-                .code(),
-            2
-        );
+        assert_eq!(args("eventual:quorum,memory").read().unwrap_err().exit().code(), 2);
         assert!(args("linearizable@1s > stale").write().is_err());
     }
 

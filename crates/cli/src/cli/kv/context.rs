@@ -35,18 +35,11 @@ pub(in crate::cli) struct KeyArgs {
 
 impl KeyArgs {
     pub(in crate::cli) fn read(&self) -> Result<ReadOptions, CliError> {
-        Ok(ReadOptions {
-            fence: self.fence,
-            ..self.level.read()?
-        })
+        Ok(ReadOptions { fence: self.fence, ..self.level.read()? })
     }
 
     pub(in crate::cli) fn write(&self) -> Result<WriteOptions, CliError> {
-        Ok(WriteOptions {
-            context: self.read_context()?,
-            fence: self.fence,
-            ..self.level.write()?
-        })
+        Ok(WriteOptions { context: self.read_context()?, fence: self.fence, ..self.level.write()? })
     }
 
     pub(in crate::cli) const fn has_context(&self) -> bool {

@@ -74,9 +74,6 @@ pub(in crate::cli) async fn wait(client: &Client, token: &Bytes) -> Result<Recei
 
 fn print(output: &mut Output, receipt: &Receipt) -> Result<(), CliError> {
     let nodes: Vec<u64> = receipt.replicas.iter().map(|node| node.0).collect();
-    output.text_or_json(
-        format_args!("on nodes {nodes:?}"),
-        &json!({ "replicas": nodes }),
-    )?;
+    output.text_or_json(format_args!("on nodes {nodes:?}"), &json!({ "replicas": nodes }))?;
     output.flush()
 }

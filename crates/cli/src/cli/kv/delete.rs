@@ -76,11 +76,8 @@ async fn delete_fenced(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let ([key], None, false) = (
-        &args.keys[..],
-        args.revision,
-        args.consistency.has_context(),
-    ) else {
+    let ([key], None, false) = (&args.keys[..], args.revision, args.consistency.has_context())
+    else {
         return Err(CliError::usage(
             "--lock requires one key and conflicts with --revision, --prefix and --context",
             "use `quorate txn` to compare several keys",
@@ -101,10 +98,8 @@ async fn delete_keys(
     let mut total = 0;
     for key in &args.keys {
         let key = input::argument(key);
-        let options = WriteOptions {
-            if_revision: args.revision.map(Revision),
-            ..args.consistency.write()?
-        };
+        let options =
+            WriteOptions { if_revision: args.revision.map(Revision), ..args.consistency.write()? };
         let deleted = client.delete_with(key.clone(), options).await?;
         args.consistency.save_state(&deleted.receipt, output)?;
         total += deleted.deleted;

@@ -69,18 +69,10 @@ fn edit(path: &Path) -> Result<(), CliError> {
     // Run through a shell, because the variable may contain arguments.
     let mut script = editor.clone();
     script.push(" \"$1\"");
-    let status = Command::new("sh")
-        .arg("-c")
-        .arg(script)
-        .arg("quorate")
-        .arg(path)
-        .status();
+    let status = Command::new("sh").arg("-c").arg(script).arg("quorate").arg(path).status();
     match status {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(unresolved(format!(
-            "{} failed with {status}",
-            editor.display()
-        ))),
+        Ok(status) => Err(unresolved(format!("{} failed with {status}", editor.display()))),
         Err(error) => Err(unresolved(format!("{}: {error}", editor.display()))),
     }
 }
@@ -91,12 +83,7 @@ fn format_conflict(siblings: &[&Entry]) -> Vec<u8> {
         let marker = if index == 0 { BEGIN } else { SEPARATOR };
         let number = index + 1;
         text.extend(
-            format!(
-                "{marker} {number} of {}, dot {}\n",
-                siblings.len(),
-                sibling.dot
-            )
-            .bytes(),
+            format!("{marker} {number} of {}, dot {}\n", siblings.len(), sibling.dot).bytes(),
         );
         text.extend_from_slice(&sibling.value);
         if !sibling.value.is_empty() && !sibling.value.ends_with(b"\n") {
@@ -110,9 +97,7 @@ fn format_conflict(siblings: &[&Entry]) -> Vec<u8> {
 /// Converts the edited file to a value. Strips the editor's final newline unless a sibling had one.
 fn parse_edited(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
     // If all values are text, decode whichever encoding the editor saved. Otherwise keep the raw bytes.
-    let are_texts = siblings
-        .iter()
-        .all(|sibling| std::str::from_utf8(&sibling.value).is_ok());
+    let are_texts = siblings.iter().all(|sibling| std::str::from_utf8(&sibling.value).is_ok());
     let text = if are_texts {
         text_of(edited).map_err(|error| unresolved(error.to_string()))?
     } else {
@@ -120,24 +105,19 @@ fn parse_edited(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
     };
     let edited = if are_texts { text.as_bytes() } else { edited };
     let is_marker = |line: &[u8]| {
-        [BEGIN, END]
-            .into_iter()
-            .any(|item| line.starts_with(item.as_bytes()))
+        [BEGIN, END].into_iter().any(|item| line.starts_with(item.as_bytes()))
             || line.starts_with(format!("{SEPARATOR} ").as_bytes())
     };
     let in_a_value = |line: &[u8]| {
-        let mut lines = siblings
-            .iter()
-            .flat_map(|sibling| sibling.value.split(|item| *item == b'\n'));
+        let mut lines =
+            siblings.iter().flat_map(|sibling| sibling.value.split(|item| *item == b'\n'));
         lines.any(|item| item == line)
     };
     let mut lines = edited.split(|byte| *byte == b'\n');
     if lines.any(|line| is_marker(line) && !in_a_value(line)) {
         return Err(unresolved("conflict markers are left in the file"));
     }
-    let had_newline = siblings
-        .iter()
-        .any(|sibling| sibling.value.ends_with(b"\n"));
+    let had_newline = siblings.iter().any(|sibling| sibling.value.ends_with(b"\n"));
     let value = match edited.strip_suffix(b"\n") {
         Some(shorter) if !had_newline => shorter,
         Some(_) | None => edited,
@@ -184,14 +164,9 @@ mod tests {
     #[test]
     fn editor_encoding_is_stripped() {
         let (a, b) = (entry("one", "1.1.1"), entry("two", "2.1.1"));
-        assert_eq!(
-            parse_edited(&[&a, &b], b"\xef\xbb\xbfboth\n").unwrap(),
-            "both"
-        );
+        assert_eq!(parse_edited(&[&a, &b], b"\xef\xbb\xbfboth\n").unwrap(), "both");
         assert!(parse_edited(&[&a, &b], b"\xef\xbb\xbf>>>>>>>\n").is_err());
-        let error = parse_edited(&[&a, &b], b"caf\xe9\n")
-            .unwrap_err()
-            .to_string();
+        let error = parse_edited(&[&a, &b], b"caf\xe9\n").unwrap_err().to_string();
         assert!(error.contains("0xE9"), "{error}");
     }
 
@@ -203,9 +178,6 @@ mod tests {
         assert!(error.to_string().contains("markers"), "{error}");
         assert!(parse_edited(&siblings, b"======= 2 of 2, dot 2.1.1\ntwo\n").is_err());
         assert!(parse_edited(&siblings, b">>>>>>> quoted\n").is_ok());
-        assert!(
-            parse_edited(&siblings, b"=======\n").is_ok(),
-            "a heading's underline"
-        );
+        assert!(parse_edited(&siblings, b"=======\n").is_ok(), "a heading's underline");
     }
 }

@@ -41,10 +41,7 @@ pub(in crate::cli) struct GetArgs {
 pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let options = ReadOptions {
-        at: args.at.map(Revision),
-        ..args.consistency.read()?
-    };
+    let options = ReadOptions { at: args.at.map(Revision), ..args.consistency.read()? };
     let got = client.get_with(key.clone(), options).await?;
     args.consistency.save_state(&got.receipt, &output)?;
     let Some(entry) = &got.entry else {
@@ -66,23 +63,13 @@ pub(in crate::cli) fn print(
         let mut values = got.values_by_dot().into_iter();
         let first = values.next().unwrap_or(entry);
         let siblings = values.cloned().collect();
-        let object = json::got(
-            first,
-            &Got {
-                siblings,
-                ..got.clone()
-            },
-        );
+        let object = json::got(first, &Got { siblings, ..got.clone() });
         return output.object(object, &got.receipt);
     }
     if got.partial {
         output.notice("partial: no primary was queried, so the result may be incomplete");
     }
-    let write = if raw {
-        Output::raw_bytes
-    } else {
-        Output::bytes
-    };
+    let write = if raw { Output::raw_bytes } else { Output::bytes };
     if let Some(typed) = &got.typed {
         let text = typed::text(typed);
         let end = text.len() - usize::from(raw && !text.is_empty());

@@ -36,24 +36,15 @@ pub(in crate::cli) struct HistoryArgs {
 pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let AuthoredHistory {
-        mut history,
-        authors,
-        ..
-    } = client
-        .history_with_authors(key.clone(), args.limit, args.level.read()?)
-        .await?;
+    let AuthoredHistory { mut history, authors, .. } =
+        client.history_with_authors(key.clone(), args.limit, args.level.read()?).await?;
     args.level.save_token(&history.receipt)?;
     if history.entries.is_empty() {
         return Err(get::not_found(&key, client.keyspace_name(), None));
     }
     if !args.reveal {
         let secrets = client.secrets().await?;
-        for version in history
-            .entries
-            .iter_mut()
-            .filter(|version| !version.deleted)
-        {
+        for version in history.entries.iter_mut().filter(|version| !version.deleted) {
             secrets.mask(&key, &mut version.entry.value);
         }
     }
@@ -84,9 +75,7 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
     if !output.is_json() {
         if history.floor.0 > 0 {
             let floor = history.floor.0;
-            output.notice(&format!(
-                "versions superseded up to revision {floor} are collected"
-            ));
+            output.notice(&format!("versions superseded up to revision {floor} are collected"));
         }
         output.print_receipt(&history.receipt);
     }

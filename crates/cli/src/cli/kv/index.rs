@@ -97,10 +97,7 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
         let hint = "change or delete one of them, and create the index again";
         return Err(CliError::refused(Exit::Condition, message, hint));
     }
-    output.text_or_json(
-        format_args!("index {name} is {}", state(&index)),
-        &as_json(&index),
-    )
+    output.text_or_json(format_args!("index {name} is {}", state(&index)), &as_json(&index))
 }
 
 fn list(indexes: &[v1::Index], output: &mut Output) -> Result<(), CliError> {
@@ -115,13 +112,7 @@ fn list(indexes: &[v1::Index], output: &mut Output) -> Result<(), CliError> {
             State::Checking | State::Ready | State::Unspecified => state(index).to_owned(),
         };
         let unique = if index.unique { "yes" } else { "no" }.to_owned();
-        [
-            index.name.clone(),
-            index.on.clone(),
-            index.prefix.clone(),
-            unique,
-            state,
-        ]
+        [index.name.clone(), index.on.clone(), index.prefix.clone(), unique, state]
     });
     output.line(table(&["name", "on", "prefix", "unique", "state"], rows))
 }

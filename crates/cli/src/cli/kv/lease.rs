@@ -43,11 +43,7 @@ Leases require a strong or mixed keyspace. In mixed keyspaces, only a linearizab
 lease, and concurrent values written at an eventual level are not deleted.")]
 pub(in crate::cli) struct GrantArgs {
     /// Time to live after each keep-alive, in seconds
-    #[arg(
-        value_name = "SECONDS",
-        conflicts_with = "ttl",
-        required_unless_present = "ttl"
-    )]
+    #[arg(value_name = "SECONDS", conflicts_with = "ttl", required_unless_present = "ttl")]
     seconds: Option<u64>,
     /// Time to live as a duration, from 1s to 30d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -127,11 +123,7 @@ async fn grant(args: &GrantArgs, client: &Client, output: &mut Output) -> Result
 
 async fn renew(client: &Client, id: LeaseId) -> Result<Duration, CliError> {
     let renewed = client.renew_leases(&[id], None).await?;
-    renewed
-        .first()
-        .copied()
-        .flatten()
-        .ok_or_else(|| lease_not_found(id))
+    renewed.first().copied().flatten().ok_or_else(|| lease_not_found(id))
 }
 
 fn lease_not_found(id: LeaseId) -> CliError {

@@ -112,21 +112,14 @@ fn parse_fence(text: &str) -> Result<Fence, String> {
     if name.is_empty() || token == 0 {
         return Err(EXPECTED.to_owned());
     }
-    Ok(Fence {
-        name: Bytes::copy_from_slice(name.as_bytes()),
-        token: Revision(token),
-    })
+    Ok(Fence { name: Bytes::copy_from_slice(name.as_bytes()), token: Revision(token) })
 }
 
 /// Returns the result of a fenced write, or an error if its token was stale.
 pub(in crate::cli) fn check_fenced(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
     let token = match fenced {
         Fenced::Done { revision, receipt } => {
-            return Ok(Written {
-                revision,
-                dot: String::new(),
-                receipt,
-            });
+            return Ok(Written { revision, dot: String::new(), receipt });
         }
         Fenced::MovedOn { token, .. } => token,
     };
@@ -136,11 +129,7 @@ pub(in crate::cli) fn check_fenced(fence: &Fence, fenced: Fenced) -> Result<Writ
     };
     Err(CliError::refused(
         Exit::Condition,
-        format!(
-            "lock {:?} no longer has token {}: {now}",
-            display_key(&fence.name),
-            fence.token
-        ),
+        format!("lock {:?} no longer has token {}: {now}", display_key(&fence.name), fence.token),
         "stop: another holder may be active",
     ))
 }
@@ -198,9 +187,7 @@ pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(),
         JobOutcome::LockLost(cause) => return Err(lock_lost_error(&output, &guard, cause)),
     };
     if let Err(error) = guard.unlock().await {
-        output.notice(&format!(
-            "the lock will be released when its lease expires: {error}"
-        ));
+        output.notice(&format!("the lock will be released when its lease expires: {error}"));
     }
     match ended? {
         Exit::Command(0) => Ok(()),

@@ -34,11 +34,7 @@ pub(in crate::cli) async fn run(args: OutcomeArgs, session: Session) -> Result<(
         let mut object = Map::new();
         object.insert("request_id".to_owned(), json!(args.handle.to_string()));
         object.insert("state".to_owned(), json!(state));
-        if let OutcomeState::Applied {
-            revision,
-            succeeded,
-        } = outcome.state
-        {
+        if let OutcomeState::Applied { revision, succeeded } = outcome.state {
             object.insert("revision".to_owned(), json!(revision.0));
             object.insert("succeeded".to_owned(), json!(succeeded));
         }

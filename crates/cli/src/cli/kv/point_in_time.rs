@@ -28,11 +28,7 @@ pub(in crate::cli) fn parse_point_in_time(text: &str) -> Result<Timestamp, Strin
         return Ok(SystemClock.now().saturating_sub(ago));
     }
     if let Ok(number) = text.parse::<u64>() {
-        return Ok(Timestamp(if number < SECONDS_MAX {
-            number * 1_000_000
-        } else {
-            number
-        }));
+        return Ok(Timestamp(if number < SECONDS_MAX { number * 1_000_000 } else { number }));
     }
     let time = chrono::DateTime::parse_from_rfc3339(text).ok();
     let micros = time.and_then(|time| u64::try_from(time.timestamp_micros()).ok());
@@ -47,17 +43,10 @@ mod tests {
 
     #[test]
     fn ambiguous_times_are_rejected() {
-        for text in [
-            "2026-12-24T12:15:00Z",
-            "2026-12-24 13:15:00+01:00",
-            "1798114500",
-            "1798114500000000",
-        ] {
-            assert_eq!(
-                parse_point_in_time(text),
-                Ok(Timestamp(1_798_114_500_000_000)),
-                "{text}"
-            );
+        for text in
+            ["2026-12-24T12:15:00Z", "2026-12-24 13:15:00+01:00", "1798114500", "1798114500000000"]
+        {
+            assert_eq!(parse_point_in_time(text), Ok(Timestamp(1_798_114_500_000_000)), "{text}");
         }
         for text in ["2026-12-24T12:15:00", "10m", "1969-01-01T00:00:00Z"] {
             assert!(parse_point_in_time(text).is_err(), "{text}");

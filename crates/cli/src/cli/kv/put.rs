@@ -81,11 +81,8 @@ impl ValueArgs {
 pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let mut options = WriteOptions {
-        ttl: args.ttl,
-        lease: args.lease,
-        ..args.consistency.write()?
-    };
+    let mut options =
+        WriteOptions { ttl: args.ttl, lease: args.lease, ..args.consistency.write()? };
     if args.await_level.is_some() && options.token.is_empty() {
         // Awaiting needs a session token, so start a session that contains only this write.
         options.token = Bytes::from_static(EMPTY_SESSION_TOKEN);
@@ -97,9 +94,7 @@ pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), C
         args.consistency.save_state(&written.receipt, &output)?;
         return print(&mut output, &key, &written);
     }
-    let written = client
-        .put_with(key.clone(), args.value.read()?, options)
-        .await?;
+    let written = client.put_with(key.clone(), args.value.read()?, options).await?;
     args.consistency.save_state(&written.receipt, &output)?;
     if let Some(AwaitLevel::Committed) = args.await_level {
         converge::wait(&client, &written.receipt.session_token).await?;

@@ -77,23 +77,13 @@ pub(in crate::cli) async fn run(args: QueryArgs, session: Session) -> Result<(),
     let Session { client, mut output } = session;
     let terms = match &args.equals[..] {
         [] => spans(args.from.as_ref(), args.to.as_ref()),
-        all => all
-            .iter()
-            .flat_map(|term| spans(Some(term), Some(term)))
-            .collect(),
+        all => all.iter().flat_map(|term| spans(Some(term), Some(term))).collect(),
     };
     let mut options = QueryOptions::new(&args.index, terms);
     options.scan = ScanOptions {
-        prefix: args
-            .prefix
-            .as_deref()
-            .map(input::argument)
-            .unwrap_or_default(),
+        prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
         keys_only: args.keys_only,
-        read: ReadOptions {
-            at: args.at.map(Revision),
-            ..args.level.read()?
-        },
+        read: ReadOptions { at: args.at.map(Revision), ..args.level.read()? },
         ..ScanOptions::default()
     };
     let mut remaining = args.limit.unwrap_or(u64::MAX);
@@ -111,24 +101,14 @@ pub(in crate::cli) async fn run(args: QueryArgs, session: Session) -> Result<(),
         options.scan.page_token = page.next_page_token;
     }
     // The nodes lowercase only single terms, and only if all of the expression is lowercase.
-    let unmatched = args
-        .equals
-        .iter()
-        .filter(|_| remaining == args.limit.unwrap_or(u64::MAX));
+    let unmatched = args.equals.iter().filter(|_| remaining == args.limit.unwrap_or(u64::MAX));
     let mut unchanged = unmatched.chain(&args.from).chain(&args.to);
     if unchanged.any(|term| term.as_encoded_bytes().iter().any(u8::is_ascii_uppercase))
         && let Ok(Some(keyspace)) = client.admin().keyspace(client.keyspace_name()).await
         && let Some(index) = keyspace.indexes.iter().find(|it| it.name == args.index)
-        && index
-            .on
-            .to_ascii_lowercase()
-            .replace(' ', "")
-            .contains("lower(")
+        && index.on.to_ascii_lowercase().replace(' ', "").contains("lower(")
     {
-        output.notice(&format!(
-            "a term has capital letters, but the index is on {}",
-            index.on
-        ));
+        output.notice(&format!("a term has capital letters, but the index is on {}", index.on));
     }
     Ok(())
 }

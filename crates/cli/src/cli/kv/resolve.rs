@@ -150,10 +150,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         }
         return Ok(());
     };
-    let write = WriteOptions {
-        context: Some(got.receipt.context.clone()),
-        ..write
-    };
+    let write = WriteOptions { context: Some(got.receipt.context.clone()), ..write };
     write_resolution(&client, &mut output, key, choice, &args.level, write).await
 }
 
@@ -167,24 +164,15 @@ async fn merged(
     let form = format_for_key(&args.key);
     let base = match args.base {
         Some(revision) => {
-            let read = ReadOptions {
-                at: Some(Revision(revision)),
-                ..ReadOptions::default()
-            };
+            let read = ReadOptions { at: Some(Revision(revision)), ..ReadOptions::default() };
             let got = client.get_with(input::argument(&args.key), read).await?;
-            got.entry
-                .map(|entry| parse_document("the base", form, &entry.value))
-                .transpose()?
+            got.entry.map(|entry| parse_document("the base", form, &entry.value)).transpose()?
         }
         None => None,
     };
     let mut values = Vec::new();
     for (at, sibling) in siblings.iter().enumerate() {
-        values.push(parse_document(
-            &format!("value {}", at + 1),
-            form,
-            &sibling.value,
-        )?);
+        values.push(parse_document(&format!("value {}", at + 1), form, &sibling.value)?);
     }
     let mut values = values.into_iter();
     let mut combined = values.next();
@@ -197,9 +185,7 @@ async fn merged(
     if conflicts.is_empty() {
         let texts = siblings.iter().filter_map(|one| text_of(&one.value).ok());
         let texts: Vec<_> = texts.collect();
-        return Ok(Choice::Value(
-            written(form, combined.as_ref(), &texts)?.into(),
-        ));
+        return Ok(Choice::Value(written(form, combined.as_ref(), &texts)?.into()));
     }
     for one in &conflicts {
         let path = if one.path.is_empty() { "/" } else { &one.path };
@@ -303,10 +289,7 @@ fn nothing_to_do(output: &mut Output, key: &[u8], got: &Got) -> Result<(), CliEr
         Some(_) => "counters, sets and maps merge automatically",
         None => "it has one value",
     };
-    output.line(format_args!(
-        "nothing to resolve for {:?}: {why}",
-        display_key(key)
-    ))?;
+    output.line(format_args!("nothing to resolve for {:?}: {why}", display_key(key)))?;
     output.flush()
 }
 

@@ -57,10 +57,7 @@ pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), 
         reverse: args.reverse,
         keys_only: args.keys_only,
         limit: page_rows(remaining),
-        read: ReadOptions {
-            at: args.at.map(Revision),
-            ..args.level.read()?
-        },
+        read: ReadOptions { at: args.at.map(Revision), ..args.level.read()? },
         ..ScanOptions::default()
     };
     let mut pages = pin!(client.scan_pages(options));
@@ -68,8 +65,7 @@ pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), 
         && let Some(mut page) = pages.try_next().await?
     {
         args.level.save_token(&page.receipt)?;
-        page.entries
-            .truncate(remaining.try_into().unwrap_or(usize::MAX));
+        page.entries.truncate(remaining.try_into().unwrap_or(usize::MAX));
         remaining -= page.entries.len() as u64;
         print(&mut output, &page.entries, &page.receipt, args.keys_only)?;
         if output.is_terminal() {

@@ -149,11 +149,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
     let store = store(&client, &args.level).await?;
     let options = ImportOptions {
         path,
-        prefix: args
-            .prefix
-            .as_deref()
-            .map(input::argument)
-            .unwrap_or_default(),
+        prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
         follow_links: args.follow_links,
         records: RecordOptions {
             key_field: args.key_field,
@@ -166,10 +162,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         mark_secrets(&client, &options, &mut output).await?;
     }
     let mut signals = stop_signals()?;
-    let total = std::io::stderr()
-        .is_terminal()
-        .then(|| transfer::count_items(&options))
-        .flatten();
+    let total = std::io::stderr().is_terminal().then(|| transfer::count_items(&options)).flatten();
     let mut progress = Progress::show(total);
     let stop = Box::pin(signals.next());
     let (summary, result) = transfer::import_keyspace(&store, options, &mut progress, stop).await;
@@ -211,11 +204,7 @@ async fn mark_secrets(
         })?;
         output.notice(&format!("{mark:?} is marked secret, as in the export"));
         // The import does not write a key that already has its value.
-        if !client
-            .rewrite_secrets(&[mark])
-            .await
-            .is_ok_and(|it| it.skipped.is_empty())
-        {
+        if !client.rewrite_secrets(&[mark]).await.is_ok_and(|it| it.skipped.is_empty()) {
             output
                 .notice("existing values may be unencrypted: run `quorate config secret rewrite`");
         }
@@ -236,11 +225,8 @@ fn summary_text(summary: &ImportSummary) -> String {
         skipped(summary),
         summary.failed,
     );
-    let kinds: Vec<String> = summary
-        .skipped
-        .iter()
-        .map(|(kind, count)| format!("{count} {}", kind.plural()))
-        .collect();
+    let kinds: Vec<String> =
+        summary.skipped.iter().map(|(kind, count)| format!("{count} {}", kind.plural())).collect();
     if !kinds.is_empty() {
         text.push_str(&format!("\nskipped: {}", kinds.join(", ")));
     }
@@ -289,16 +275,9 @@ fn check_export_format(
 
 pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let prefix = args
-        .prefix
-        .as_deref()
-        .map(input::argument)
-        .unwrap_or_default();
+    let prefix = args.prefix.as_deref().map(input::argument).unwrap_or_default();
     let options = ScanOptions {
-        read: ReadOptions {
-            at: args.at.map(Revision),
-            ..args.level.read()?
-        },
+        read: ReadOptions { at: args.at.map(Revision), ..args.level.read()? },
         ..ScanOptions::prefix(prefix.clone())
     };
     // If the keyspace does not exist, the scan reports it.
@@ -306,15 +285,9 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
     check_export_format(&client, &keyspace, &args.to)?;
     let mut signals = stop_signals()?;
     let mut target = Target::create(&args.to, &prefix)?;
-    if keyspace
-        .schemas
-        .keys()
-        .any(|name| name.starts_with(MARK_PREFIX))
-    {
-        let (secrets, start) = (
-            client.secrets().await?,
-            prefix.utf8_chunks().next().map_or("", |it| it.valid()),
-        );
+    if keyspace.schemas.keys().any(|name| name.starts_with(MARK_PREFIX)) {
+        let (secrets, start) =
+            (client.secrets().await?, prefix.utf8_chunks().next().map_or("", |it| it.valid()));
         if secrets.overlaps(start)
             || start.starts_with(CONFIG_FOLDERS)
             || CONFIG_FOLDERS.starts_with(start)
@@ -401,12 +374,7 @@ impl Progress {
         let bar =
             ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr()).with_style(style);
         bar.enable_steady_tick(REDRAW_INTERVAL);
-        Self {
-            bar,
-            bytes: 0,
-            skipped: BTreeMap::new(),
-            left_out: 0,
-        }
+        Self { bar, bytes: 0, skipped: BTreeMap::new(), left_out: 0 }
     }
 
     fn print_line(&self, text: &str) {

@@ -147,12 +147,12 @@ fn operation(line: OperationLine) -> Result<Operation, String> {
             ttl: put.ttl.as_deref().map(ttl).transpose()?,
             lease: put.lease.as_deref().map(lease).transpose()?,
         },
-        OperationLine::Delete(line) => Operation::Delete {
-            key: bytes("key", line.key, line.key_base64)?,
-        },
-        OperationLine::Get(line) => Operation::Get {
-            key: bytes("key", line.key, line.key_base64)?,
-        },
+        OperationLine::Delete(line) => {
+            Operation::Delete { key: bytes("key", line.key, line.key_base64)? }
+        }
+        OperationLine::Get(line) => {
+            Operation::Get { key: bytes("key", line.key, line.key_base64)? }
+        }
     })
 }
 
@@ -239,19 +239,13 @@ mod tests {
     #[test]
     fn parse_errors_include_the_location() {
         for (text, expected) in [
-            (
-                r#"{"compare":[{"key":"a"}]}"#,
-                "compare[0]: expected one of",
-            ),
+            (r#"{"compare":[{"key":"a"}]}"#, "compare[0]: expected one of"),
             (
                 r#"{"compare":[{"key":"a","absent":true,"revision":1}]}"#,
                 "compare[0]: expected one of",
             ),
             (r#"{"then":[{"get":{}}]}"#, "then[0]: neither `key`"),
-            (
-                r#"{"else":[{"put":{"key":"a"}}]}"#,
-                "else[0]: neither `value`",
-            ),
+            (r#"{"else":[{"put":{"key":"a"}}]}"#, "else[0]: neither `value`"),
             (r#"{"then":[{"increment":{"key":"a"}}]}"#, "unknown variant"),
             (r#"{"otherwise":[]}"#, "unknown field"),
             ("", "EOF"),

@@ -116,14 +116,7 @@ fn to_bytes(arguments: &[OsString]) -> Vec<Bytes> {
 
 pub(in crate::cli) async fn incr(args: IncrArgs, session: Session) -> Result<(), CliError> {
     let change = Change::Increment(args.amount);
-    run(
-        args.key,
-        change,
-        args.consistency,
-        session,
-        PrintMode::Value,
-    )
-    .await
+    run(args.key, change, args.consistency, session, PrintMode::Value).await
 }
 
 pub(in crate::cli) async fn set_add(args: SetAddArgs, session: Session) -> Result<(), CliError> {
@@ -140,10 +133,7 @@ pub(in crate::cli) async fn set_remove(
 }
 
 pub(in crate::cli) async fn map_put(args: MapPutArgs, session: Session) -> Result<(), CliError> {
-    let field = (
-        input::argument(&args.field),
-        Change::Put(args.value.read()?),
-    );
+    let field = (input::argument(&args.field), Change::Put(args.value.read()?));
     let change = Change::Fields(vec![field]);
     run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
@@ -153,12 +143,7 @@ pub(in crate::cli) async fn map_remove(
     session: Session,
 ) -> Result<(), CliError> {
     let fields = to_bytes(&args.fields);
-    let change = Change::Fields(
-        fields
-            .into_iter()
-            .map(|field| (field, Change::Delete))
-            .collect(),
-    );
+    let change = Change::Fields(fields.into_iter().map(|field| (field, Change::Delete)).collect());
     run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
 
@@ -171,9 +156,7 @@ async fn run(
 ) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&key);
-    let updated = client
-        .update(key.clone(), change, consistency.write()?)
-        .await?;
+    let updated = client.update(key.clone(), change, consistency.write()?).await?;
     consistency.save_state(&updated.receipt, &output)?;
     if output.is_json() {
         let mut object = Map::new();

@@ -131,9 +131,7 @@ async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Res
             && matches!(error.reason(), Some(Reason::NoMajority | Reason::NoLeader))
             && last_warning != error.reason()
         {
-            output.notice(&format!(
-                "warning: the watch was interrupted, and is retrying: {error}"
-            ));
+            output.notice(&format!("warning: the watch was interrupted, and is retrying: {error}"));
             last_warning = error.reason();
         }
         if let Some(revision) = divided_revision(&batch.events, remaining) {
@@ -200,11 +198,7 @@ fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
         WatchKind::Delete => "delete",
     };
     let is_tentative = event.state == WatchState::Tentative;
-    let when = if is_tentative {
-        "tentative".to_owned()
-    } else {
-        event.entry.revision.to_string()
-    };
+    let when = if is_tentative { "tentative".to_owned() } else { event.entry.revision.to_string() };
     output.bytes(format!("{when}\t{kind}\t").as_bytes())?;
     output.bytes(&event.entry.key)?;
     if event.kind == WatchKind::Put {

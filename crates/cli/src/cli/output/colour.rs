@@ -24,10 +24,7 @@ impl Paint {
     }
 
     fn paint(self, code: u8, text: impl Display) -> Painted {
-        Painted {
-            code: self.0.then_some(code),
-            text: text.to_string(),
-        }
+        Painted { code: self.0.then_some(code), text: text.to_string() }
     }
 
     pub(in crate::cli) fn added(self, text: impl Display) -> Painted {

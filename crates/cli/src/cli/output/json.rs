@@ -43,10 +43,7 @@ pub fn got(found: &Entry, response: &Got) -> Map<String, Value> {
         }
         None => entry(found, false),
     };
-    object.insert(
-        "context".to_owned(),
-        context_value(&response.receipt.context),
-    );
+    object.insert("context".to_owned(), context_value(&response.receipt.context));
     object.insert("siblings".to_owned(), entries(&response.siblings));
     if response.partial {
         object.insert("partial".to_owned(), json!(true));
@@ -63,9 +60,7 @@ pub fn put_write_id(object: &mut Map<String, Value>, revision: Revision, dot: &s
 }
 
 fn entries(list: &[Entry]) -> Value {
-    list.iter()
-        .map(|one| Value::Object(entry(one, false)))
-        .collect()
+    list.iter().map(|one| Value::Object(entry(one, false))).collect()
 }
 
 fn context_value(context: &[u8]) -> Value {
@@ -212,11 +207,7 @@ pub fn receipt_line(receipt: &Receipt) -> String {
         receipt.node,
         role(receipt.role),
         receipt.range,
-        receipt
-            .replicas
-            .iter()
-            .map(|node| node.0)
-            .collect::<Vec<_>>(),
+        receipt.replicas.iter().map(|node| node.0).collect::<Vec<_>>(),
         receipt.revision.0,
     );
     if !receipt.region.is_empty() {
@@ -239,10 +230,7 @@ pub fn receipt_line(receipt: &Receipt) -> String {
         line.push_str(&format!(", fallback: {}", receipt.fallback));
     }
     if !receipt.session_missing.is_empty() {
-        line.push_str(&format!(
-            ", behind the session: {}",
-            receipt.session_missing
-        ));
+        line.push_str(&format!(", behind the session: {}", receipt.session_missing));
     }
     if receipt.replayed {
         line.push_str(", response of an earlier attempt");
@@ -281,10 +269,7 @@ mod tests {
             siblings,
             typed,
             parts_expire_at: Vec::new(),
-            receipt: Receipt {
-                context: Bytes::from_static(context),
-                ..linearizable()
-            },
+            receipt: Receipt { context: Bytes::from_static(context), ..linearizable() },
         }
     }
 
@@ -351,12 +336,7 @@ mod tests {
             siblings: 0,
             replaced_unseen: 0,
             replayed: false,
-            micros: Micros {
-                queue: 1,
-                consensus: 2,
-                disk: 3,
-                total: 6,
-            },
+            micros: Micros { queue: 1, consensus: 2, disk: 3, total: 6 },
             range: RangeId(4),
             session_token: Bytes::new(),
             failed: Vec::new(),

@@ -35,12 +35,7 @@ impl Progress {
         {
             bar.set_style(style);
         }
-        Self {
-            bar,
-            total,
-            units,
-            last_report: None,
-        }
+        Self { bar, total, units, last_report: None }
     }
 
     /// Sets the total.

@@ -79,19 +79,11 @@ mod tests {
     fn maps_are_trees() {
         let inner = FieldValue {
             elements: vec!["x".into()],
-            fields: vec![(
-                "deep".into(),
-                FieldValue {
-                    counter: Some(2),
-                    ..FieldValue::default()
-                },
-            )],
+            fields: vec![("deep".into(), FieldValue { counter: Some(2), ..FieldValue::default() })],
             ..FieldValue::default()
         };
-        let title = FieldValue {
-            values: vec!["one".into(), "two".into()],
-            ..FieldValue::default()
-        };
+        let title =
+            FieldValue { values: vec!["one".into(), "two".into()], ..FieldValue::default() };
         check(
             &TypedValue::Map(vec![("inner".into(), inner), ("title".into(), title)]),
             b"inner:\n  - x\n  deep: 2\ntitle: one\ntitle: two\n",

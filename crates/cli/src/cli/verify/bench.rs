@@ -142,9 +142,7 @@ pub(in crate::cli) async fn run(
     };
     if load {
         let progress = Spinner::show("keys loaded");
-        target
-            .preload(&options, &|keys| progress.advance(keys))
-            .await?;
+        target.preload(&options, &|keys| progress.advance(keys)).await?;
     }
     let report = target.run(&options).await?;
     for (message, times) in &report.messages {

@@ -77,15 +77,10 @@ fn run_worker(shared: &Shared, results: &mpsc::Sender<SeedResult>) {
 /// Returns a seed that has timed out, with its trace so far. Its thread is abandoned.
 fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let mut running = shared.running.lock();
-    let late = running
-        .iter()
-        .find(|(_, (since, _))| since.elapsed() > shared.hang_timeout);
+    let late = running.iter().find(|(_, (since, _))| since.elapsed() > shared.hang_timeout);
     let seed = *late?.0;
     let (_, run) = running.remove(&seed)?;
-    let mut problems = vec![format!(
-        "hung: not finished after {:?}",
-        shared.hang_timeout
-    )];
+    let mut problems = vec![format!("hung: not finished after {:?}", shared.hang_timeout)];
     problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
     let outcome = Outcome {
         problems,
@@ -188,16 +183,8 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             "calls": totals.spent.calls,
         }))?;
     } else {
-        let RunStats {
-            simulated,
-            faults,
-            moves,
-            splits,
-            merges,
-            messages,
-            calls,
-            situations,
-        } = totals.spent;
+        let RunStats { simulated, faults, moves, splits, merges, messages, calls, situations } =
+            totals.spent;
         if args.situations {
             for (name, count) in situations.counts() {
                 output.line(format!("{count:>10}  {name}"))?;
@@ -321,11 +308,7 @@ fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<
         output.line(line)?;
     }
     output.flush()?;
-    if passed {
-        Ok(())
-    } else {
-        Err(CliError::Reported(Exit::Failed))
-    }
+    if passed { Ok(()) } else { Err(CliError::Reported(Exit::Failed)) }
 }
 
 #[cfg(test)]
@@ -347,9 +330,7 @@ mod tests {
         let mut totals = Totals::default();
         for (seed, has_evidence) in [(0, false), (1, true)] {
             let mut outcome = passing_outcome(seed);
-            outcome
-                .inconclusive
-                .extend((!has_evidence).then(String::new));
+            outcome.inconclusive.extend((!has_evidence).then(String::new));
             totals.add(SeedResult { seed, outcome });
             assert_eq!(totals.is_conclusive(), has_evidence);
         }

@@ -37,16 +37,12 @@ pub(super) fn convert_operands(template: &str, syntax: &SyntaxConfig) -> Result<
         let is_separator = separates_operands(&token, position);
         if is_separator {
             let is_concatenated = matches!(token, Token::Tilde);
-            if let Some(start) = operand
-                .start
-                .filter(|_| operand.is_concatenated || is_concatenated)
+            if let Some(start) =
+                operand.start.filter(|_| operand.is_concatenated || is_concatenated)
             {
                 insertions.extend([(start, " ("), (previous_end, ")|string ")]);
             }
-            operand = Operand {
-                start: None,
-                is_concatenated,
-            };
+            operand = Operand { start: None, is_concatenated };
         } else {
             operand.start.get_or_insert(span.start_offset as usize);
         }

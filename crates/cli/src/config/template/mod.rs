@@ -81,9 +81,7 @@ pub fn render(
     });
     let spellings = Arc::new(FloatSpellings::default());
     let filter_spellings = Arc::clone(&spellings);
-    environment.add_filter("fromjson", move |text: String| {
-        from_json(&text, &filter_spellings)
-    });
+    environment.add_filter("fromjson", move |text: String| from_json(&text, &filter_spellings));
     text::install(&mut environment, &spellings);
     let text = concatenation::convert_operands(template, environment.syntax())
         .and_then(|template| environment.render_named_str(name, &template, context! {}))
@@ -157,12 +155,8 @@ fn keys(values: &BTreeMap<Bytes, Bytes>, prefix: &str) -> Result<Vec<Value>, Err
 }
 
 fn from_json(text: &str, spellings: &FloatSpellings) -> Result<Value, Error> {
-    let invalid_json = |error| {
-        Error::new(
-            ErrorKind::InvalidOperation,
-            format!("invalid JSON: {error}"),
-        )
-    };
+    let invalid_json =
+        |error| Error::new(ErrorKind::InvalidOperation, format!("invalid JSON: {error}"));
     let document = parse(text, Form::Json).map_err(invalid_json)?;
     Ok(value_of(&document, spellings))
 }
@@ -211,28 +205,19 @@ mod tests {
 
     #[test]
     fn templates_see_values() {
-        check(
-            "{{ get('app/db/host') }}:{{ get('app/db/port') }}\n",
-            Ok("h:5432\n"),
-        );
+        check("{{ get('app/db/host') }}:{{ get('app/db/port') }}\n", Ok("h:5432\n"));
         check("{{ get('none', 'd') }}", Ok("d"));
         check(
             "{% for k in keys('app/db/') %}{{ k.name }}={{ k.value }};{% endfor %}",
             Ok("host=h;list=[1,2];port=5432;"),
         );
-        check(
-            "{% for x in get('app/db/list')|fromjson %}{{ x + 1 }} {% endfor %}",
-            Ok("2 3 "),
-        );
+        check("{% for x in get('app/db/list')|fromjson %}{{ x + 1 }} {% endfor %}", Ok("2 3 "));
         check("{{ get('other') }}", Ok("<&>"));
     }
 
     #[test]
     fn errors_report_their_line() {
-        check(
-            "a\n{{ get('none') }}",
-            Err("t.j2, line 2: no such key: \"none\""),
-        );
+        check("a\n{{ get('none') }}", Err("t.j2, line 2: no such key: \"none\""));
         check("a\n\n{% for %}", Err("t.j2, line 3"));
         check("{{ nothing }}", Err("line 1: "));
         check("{{ get('app/db/host')|fromjson }}", Err("invalid JSON"));
@@ -240,15 +225,7 @@ mod tests {
 
     #[test]
     fn numbers_are_shown_as_they_were_written() {
-        for text in [
-            "1.20",
-            "1e10",
-            "-0",
-            "100000000000000000001",
-            "1.5",
-            "5",
-            "1e400",
-        ] {
+        for text in ["1.20", "1e10", "-0", "100000000000000000001", "1.5", "5", "1e400"] {
             let template = format!("{{{{ '{text}'|fromjson }}}}");
             check(&template, Ok(text));
         }
@@ -269,10 +246,7 @@ mod tests {
         }
         check("{{ get('none', true) }} {{ 1 > 2 }}", Ok("true false"));
         check("{{ '[true,1.20]'|fromjson|join(' ') }}", Ok("true 1.20"));
-        check(
-            "{{ keys('app/db/')|join(',', attribute='name') }}",
-            Ok("host,list,port"),
-        );
+        check("{{ keys('app/db/')|join(',', attribute='name') }}", Ok("host,list,port"));
     }
 
     #[test]
@@ -302,10 +276,7 @@ mod tests {
                 );
             }
         }
-        check(
-            "{{ '%d%% %-5s|%.1f'|format(true, true, '1.20'|fromjson) }}",
-            Ok("1% true |1.2"),
-        );
+        check("{{ '%d%% %-5s|%.1f'|format(true, true, '1.20'|fromjson) }}", Ok("1% true |1.2"));
         check("{{ 'a'|indent(1, true) }} {{ none|upper }}", Ok(" a NULL"));
     }
 
@@ -316,26 +287,11 @@ mod tests {
                 "é~{{- 'é~' ~ true~none -}} {# ~ #}{% raw %}{{ ~ }}{% endraw %}",
                 "é~é~truenull{{ ~ }}",
             ),
-            (
-                "{{ 2 * -3 ~ -1 ~ 2 ** 3 ~ (3 - 1 ~ '')|int if false else 2 * -3 ~ -1 }}",
-                "-6-1",
-            ),
-            (
-                "{{ 'a' + 1 ~ [true ~ 1][0]|upper ~ {'if': none}.if }}",
-                "a1TRUE1null",
-            ),
-            (
-                "{{ 1 is not in [1] ~ 4 is divisibleby 2 ~ x is defined }}",
-                "falsetruefalse",
-            ),
-            (
-                "{% if not 1 ~ 2 == '1' and 1 ~ 2 not in 3 ~ 4 %}a{% endif %}",
-                "a",
-            ),
-            (
-                "{% for c in 1 ~ true recursive %}{{ c }}{% endfor %}",
-                "1true",
-            ),
+            ("{{ 2 * -3 ~ -1 ~ 2 ** 3 ~ (3 - 1 ~ '')|int if false else 2 * -3 ~ -1 }}", "-6-1"),
+            ("{{ 'a' + 1 ~ [true ~ 1][0]|upper ~ {'if': none}.if }}", "a1TRUE1null"),
+            ("{{ 1 is not in [1] ~ 4 is divisibleby 2 ~ x is defined }}", "falsetruefalse"),
+            ("{% if not 1 ~ 2 == '1' and 1 ~ 2 not in 3 ~ 4 %}a{% endif %}", "a"),
+            ("{% for c in 1 ~ true recursive %}{{ c }}{% endfor %}", "1true"),
             (
                 "{% macro m(a=1 ~ none) %}{{ a ~ (1 if false) }}{% endmacro %}{{ m() ~ m(*2 ~ '') }}",
                 "1null2",

@@ -29,47 +29,26 @@ pub(super) fn install(environment: &mut Environment<'_>, spellings: &Arc<FloatSp
         ("trim", Value::from_function(filters::trim), 1),
         ("upper", Value::from_function(filters::upper), 1),
     ] {
-        add_filter(
-            environment,
-            name,
-            spellings,
-            move |state, mut arguments, spellings| {
-                for argument in arguments
-                    .iter_mut()
-                    .take(count)
-                    .filter(|it| !it.is_kwargs())
-                {
-                    *argument = printable(argument, spellings);
-                }
-                builtin.call(state, &arguments)
-            },
-        );
+        add_filter(environment, name, spellings, move |state, mut arguments, spellings| {
+            for argument in arguments.iter_mut().take(count).filter(|it| !it.is_kwargs()) {
+                *argument = printable(argument, spellings);
+            }
+            builtin.call(state, &arguments)
+        });
     }
     add_filter(environment, "format", spellings, format);
-    add_filter(
-        environment,
-        "join",
-        spellings,
-        |state, arguments, spellings| join(state, &arguments, spellings),
-    );
-    add_filter(
-        environment,
-        "pprint",
-        spellings,
-        |_, arguments, spellings| {
-            let (value,): (&Value,) = from_args(&arguments)?;
-            Ok(Value::from(
-                json_text(value, spellings, 0).unwrap_or_else(|| filters::pprint(value)),
-            ))
-        },
-    );
+    add_filter(environment, "join", spellings, |state, arguments, spellings| {
+        join(state, &arguments, spellings)
+    });
+    add_filter(environment, "pprint", spellings, |_, arguments, spellings| {
+        let (value,): (&Value,) = from_args(&arguments)?;
+        Ok(Value::from(json_text(value, spellings, 0).unwrap_or_else(|| filters::pprint(value))))
+    });
     let spellings = Arc::clone(spellings);
-    environment.set_formatter(
-        move |out, state, value| match json_text(value, &spellings, 0) {
-            Some(text) => out.write_str(&text).map_err(Error::from),
-            None => escape_formatter(out, state, value),
-        },
-    );
+    environment.set_formatter(move |out, state, value| match json_text(value, &spellings, 0) {
+        Some(text) => out.write_str(&text).map_err(Error::from),
+        None => escape_formatter(out, state, value),
+    });
 }
 
 fn add_filter(
@@ -82,12 +61,9 @@ fn add_filter(
     + 'static,
 ) {
     let spellings = Arc::clone(spellings);
-    environment.add_filter(
-        name,
-        move |state: &mut State, arguments: Rest<ValueOrKwargs>| {
-            filter(state, arguments.into_values(), &spellings)
-        },
-    );
+    environment.add_filter(name, move |state: &mut State, arguments: Rest<ValueOrKwargs>| {
+        filter(state, arguments.into_values(), &spellings)
+    });
 }
 
 fn join(
@@ -97,19 +73,14 @@ fn join(
 ) -> Result<Value, Error> {
     let (mut list, joiner, attribute, options): (Value, Option<Value>, Option<Value>, Kwargs) =
         from_args(arguments)?;
-    let joiner = joiner
-        .or(options.get::<Option<Value>>("d")?)
-        .unwrap_or_else(|| Value::from(""));
+    let joiner = joiner.or(options.get::<Option<Value>>("d")?).unwrap_or_else(|| Value::from(""));
     if let Some(attribute) = attribute.or(options.get::<Option<Value>>("attribute")?) {
         let selection = Kwargs::from_iter([("attribute", attribute)]);
         list = state.apply_filter("map", &[list, Value::from(selection)])?;
     }
     options.assert_all_used()?;
     if !list.is_undefined() {
-        list = list
-            .try_iter()?
-            .map(|item| printable(&item, spellings))
-            .collect();
+        list = list.try_iter()?.map(|item| printable(&item, spellings)).collect();
     }
     Value::from_function(filters::join).call(state, &[list, printable(&joiner, spellings)])
 }
@@ -120,19 +91,11 @@ fn format(
     mut arguments: Vec<Value>,
     spellings: &FloatSpellings,
 ) -> Result<Value, Error> {
-    let pattern = arguments
-        .first()
-        .and_then(Value::as_str)
-        .unwrap_or_default()
-        .replace("%%", "");
+    let pattern = arguments.first().and_then(Value::as_str).unwrap_or_default().replace("%%", "");
     for (index, field) in pattern.split('%').enumerate().skip(1) {
-        let named = field
-            .strip_prefix('(')
-            .and_then(|rest| rest.split_once(')'));
-        let conversion = named
-            .map_or(field, |(_, rest)| rest)
-            .chars()
-            .find(char::is_ascii_alphabetic);
+        let named = field.strip_prefix('(').and_then(|rest| rest.split_once(')'));
+        let conversion =
+            named.map_or(field, |(_, rest)| rest).chars().find(char::is_ascii_alphabetic);
         let (Some('s'), Some(argument)) =
             (conversion, arguments.get_mut(named.map_or(index, |_| 1)))
         else {
@@ -169,11 +132,7 @@ fn json_text(value: &Value, spellings: &FloatSpellings, depth: usize) -> Option<
         }
         ValueKind::Map if depth < DEPTH_MAX => {
             let entry = |key: Value| {
-                Some(format!(
-                    "{}: {}",
-                    nested(&key),
-                    nested(&value.get_item(&key).ok()?)
-                ))
+                Some(format!("{}: {}", nested(&key), nested(&value.get_item(&key).ok()?)))
             };
             let entries: Option<Vec<_>> = value.try_iter().ok()?.map(entry).collect();
             Some(format!("{{{}}}", entries?.join(", ")))

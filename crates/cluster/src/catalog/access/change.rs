@@ -208,10 +208,7 @@ pub fn with_users_restored(
     for user in &saved.users {
         if access.user(&user.name).is_err() {
             access.add_user(&user.name, &user.roles, generation)?;
-            *access.user(&user.name)? = wire::CatalogUser {
-                generation,
-                ..user.clone()
-            };
+            *access.user(&user.name)? = wire::CatalogUser { generation, ..user.clone() };
         }
     }
     check_names_supported(base, access)?;
@@ -242,11 +239,7 @@ impl AccessEditor for wire::CatalogAccess {
                 self.user(name)?;
                 self.users.retain(|user| user.name != *name);
             }
-            Change::SetPassword {
-                user,
-                hash,
-                session_key,
-            } => {
+            Change::SetPassword { user, hash, session_key } => {
                 let user = self.user(user)?;
                 user.password.clone_from(hash);
                 user.generation = epoch;
@@ -264,18 +257,13 @@ impl AccessEditor for wire::CatalogAccess {
             Change::RevokeRole { user, role } => {
                 let user = self.user(user)?;
                 if !user.roles.contains(role) {
-                    return Err(refused(format!(
-                        "user `{}` has no role `{role}`",
-                        user.name
-                    )));
+                    return Err(refused(format!("user `{}` has no role `{role}`", user.name)));
                 }
                 user.roles.retain(|has| has != role);
             }
             Change::SetLimits { user, limits } => set_limits(self.user(user)?, limits),
             Change::Batch(changes) => {
-                changes
-                    .iter()
-                    .try_for_each(|change| self.make(change, epoch))?;
+                changes.iter().try_for_each(|change| self.make(change, epoch))?;
             }
             Change::AddRole(name) => self.add_role(name)?,
             Change::RemoveRole(name) => {
@@ -287,12 +275,9 @@ impl AccessEditor for wire::CatalogAccess {
             }
             Change::Grant { role, grant } => add_grant(self.role(role)?, grant)?,
             Change::Revoke { role, grant } => revoke_grant(self.role(role)?, grant)?,
-            Change::AddToken {
-                user,
-                token,
-                hash,
-                now,
-            } => add_token(self.user(user)?, token, hash, *now)?,
+            Change::AddToken { user, token, hash, now } => {
+                add_token(self.user(user)?, token, hash, *now)?
+            }
             Change::RevokeToken { id, owner } => self.revoke_token(id, owner.as_deref())?,
         }
         Ok(())
@@ -389,10 +374,7 @@ impl AccessEditor for wire::CatalogAccess {
         if self.roles.len() >= ROLES_MAX {
             return Err(refused(format!("a cluster has at most {ROLES_MAX} roles")));
         }
-        self.roles.push(v1::AccessRole {
-            name: name.to_owned(),
-            grants: Vec::new(),
-        });
+        self.roles.push(v1::AccessRole { name: name.to_owned(), grants: Vec::new() });
         Ok(())
     }
 
@@ -435,26 +417,16 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
         validate_keyspace_name(&grant.keyspace).map_err(|error| refused(error.problem))?;
     }
     if grant.prefix.len() > PREFIX_MAX_BYTES {
-        return Err(refused(format!(
-            "a prefix must not exceed {PREFIX_MAX_BYTES} bytes"
-        )));
+        return Err(refused(format!("a prefix must not exceed {PREFIX_MAX_BYTES} bytes")));
     }
     if let Some(end) = grant.end.as_ref().filter(|end| !end.is_empty())
         && (*end <= grant.prefix || end.len() > PREFIX_MAX_BYTES + 1)
     {
-        return Err(refused(
-            "the end of a grant must be a valid key after its start",
-        ));
+        return Err(refused("the end of a grant must be a valid key after its start"));
     }
-    let is_known = |it: &i32| {
-        Permission::ALL
-            .iter()
-            .any(|known| known.to_wire() as i32 == *it)
-    };
+    let is_known = |it: &i32| Permission::ALL.iter().any(|known| known.to_wire() as i32 == *it);
     if grant.permissions.is_empty() || !grant.permissions.iter().all(is_known) {
-        return Err(refused(
-            "specify one or more permissions: read, write, admin",
-        ));
+        return Err(refused("specify one or more permissions: read, write, admin"));
     }
     let existing = role.grants.iter().position(|it| has_same_keys(it, grant));
     let index = existing.unwrap_or(role.grants.len());
@@ -462,10 +434,7 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
         return Err(refused(format!("a role has at most {GRANTS_MAX} grants")));
     }
     if existing.is_none() {
-        role.grants.push(v1::Grant {
-            permissions: Vec::new(),
-            ..grant.clone()
-        });
+        role.grants.push(v1::Grant { permissions: Vec::new(), ..grant.clone() });
     }
     let permissions = &mut role.grants[index].permissions;
     permissions.extend(&grant.permissions);
@@ -482,9 +451,7 @@ fn revoke_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Cata
             role.name
         )));
     };
-    existing
-        .permissions
-        .retain(|it| !grant.permissions.contains(it));
+    existing.permissions.retain(|it| !grant.permissions.contains(it));
     role.grants.retain(|it| !it.permissions.is_empty());
     Ok(())
 }
@@ -501,9 +468,7 @@ fn add_token(
     now: Timestamp,
 ) -> Result<(), CatalogError> {
     if token.label.len() > LABEL_MAX_BYTES {
-        return Err(refused(format!(
-            "a label must not exceed {LABEL_MAX_BYTES} bytes"
-        )));
+        return Err(refused(format!("a label must not exceed {LABEL_MAX_BYTES} bytes")));
     }
     let expires_at_ms =
         |stored: &wire::CatalogToken| stored.token.as_ref().map_or(0, |token| token.ends_at_ms);

@@ -92,12 +92,7 @@ impl fmt::Display for Keys {
                 write!(formatter, "keys from `{}` on", display_key(start))
             }
             Keys::Interval(start, end) => {
-                write!(
-                    formatter,
-                    "keys from `{}` to `{}`",
-                    display_key(start),
-                    display_key(end)
-                )
+                write!(formatter, "keys from `{}` to `{}`", display_key(start), display_key(end))
             }
         }
     }
@@ -105,11 +100,7 @@ impl fmt::Display for Keys {
 
 fn display_key(key: &[u8]) -> String {
     let truncated = &key[..key.len().min(DISPLAY_MAX_BYTES)];
-    let ellipsis = if truncated.len() < key.len() {
-        "…"
-    } else {
-        ""
-    };
+    let ellipsis = if truncated.len() < key.len() { "…" } else { "" };
     format!("{}{ellipsis}", truncated.escape_ascii())
 }
 
@@ -118,10 +109,8 @@ mod tests {
     use super::*;
 
     fn check(keys: &Keys, granted: &[&'static str]) -> bool {
-        let granted: Vec<Keys> = granted
-            .iter()
-            .map(|it| Keys::Prefix(Bytes::from_static(it.as_bytes())))
-            .collect();
+        let granted: Vec<Keys> =
+            granted.iter().map(|it| Keys::Prefix(Bytes::from_static(it.as_bytes()))).collect();
         keys.is_covered_by(granted.iter())
     }
 
@@ -131,11 +120,7 @@ mod tests {
 
     #[test]
     fn key_and_interval_grants_cover_only_their_keys() {
-        let granted = [
-            Keys::One("a".into()),
-            interval("c", "e"),
-            Keys::Prefix("e".into()),
-        ];
+        let granted = [Keys::One("a".into()), interval("c", "e"), Keys::Prefix("e".into())];
         let is_within = |keys: Keys| keys.is_covered_by(granted.iter());
         assert!(is_within(Keys::One("a".into())) && is_within(interval("d", "f")));
         assert!(!is_within(Keys::One("ab".into())) && !is_within(Keys::Prefix("a".into())));

@@ -68,9 +68,7 @@ impl fmt::Display for Permission {
 fn is_plain_name(text: &str) -> bool {
     (1..=NAME_MAX_BYTES).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte))
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte))
 }
 
 /// Formats a name as the last arguments of a suggested shell command.
@@ -105,10 +103,7 @@ pub fn validate_user_name(text: &str) -> Result<(), FieldError> {
     } else {
         return Ok(());
     };
-    Err(FieldError::new(
-        "user",
-        format!("invalid user name: {problem}"),
-    ))
+    Err(FieldError::new("user", format!("invalid user name: {problem}")))
 }
 
 /// Validates a plain name: that of a role, or of a user in the name of a certificate file.

@@ -34,9 +34,7 @@ impl NewToken {
     /// Generates a token from a source of random bits.
     pub fn generate(mut random: impl FnMut() -> u64) -> NewToken {
         let id = format!("{:0ID_DIGITS$x}", random() >> 16);
-        let secret: String = (0..SECRET_WORDS)
-            .map(|_| format!("{:016x}", random()))
-            .collect();
+        let secret: String = (0..SECRET_WORDS).map(|_| format!("{:016x}", random())).collect();
         let text = format!("{TOKEN}{SEPARATOR}{id}{SEPARATOR}{secret}");
         NewToken { id, text }
     }
@@ -74,11 +72,7 @@ pub(super) fn read(text: &str) -> Option<ParsedSecret<'_>> {
             let generation = parts.next()?.parse().ok()?;
             let expires_at = Timestamp::from_millis(parts.next()?.parse().ok()?);
             let user = parts.next()?;
-            let session = Session {
-                user,
-                generation,
-                expires_at,
-            };
+            let session = Session { user, generation, expires_at };
             Some(ParsedSecret::Session { session, mac })
         }
         _ => None,
@@ -118,11 +112,7 @@ impl Session<'_> {
 
     fn content(&self) -> String {
         let expires_at = self.expires_at.0 / 1000;
-        format!(
-            "{}{SEPARATOR}{expires_at}{SEPARATOR}{}",
-            self.generation,
-            encode_user(self.user)
-        )
+        format!("{}{SEPARATOR}{expires_at}{SEPARATOR}{}", self.generation, encode_user(self.user))
     }
 
     fn mac(&self, key: &[u8]) -> String {
@@ -162,11 +152,8 @@ mod tests {
 
     #[test]
     fn session_signature_covers_user_generation_and_expiry() {
-        let session = Session {
-            user: "a_b@c",
-            generation: 7,
-            expires_at: Timestamp::from_millis(99),
-        };
+        let session =
+            Session { user: "a_b@c", generation: 7, expires_at: Timestamp::from_millis(99) };
         let text = session.sign(b"key");
         let Some(ParsedSecret::Session { session: read, mac }) = read(&text) else {
             panic!("{text}");
@@ -175,18 +162,9 @@ mod tests {
         assert!(read.is_signed(mac, b"key"));
         assert!(!read.is_signed(mac, b"other"));
         let forged = [
-            Session {
-                user: "a_b",
-                ..read.clone()
-            },
-            Session {
-                generation: 8,
-                ..read.clone()
-            },
-            Session {
-                expires_at: Timestamp::from_millis(100),
-                ..read.clone()
-            },
+            Session { user: "a_b", ..read.clone() },
+            Session { generation: 8, ..read.clone() },
+            Session { expires_at: Timestamp::from_millis(100), ..read.clone() },
         ];
         assert!(forged.iter().all(|session| !session.is_signed(mac, b"key")));
         assert!(!read.is_signed(&session.mac(b""), b""));
@@ -199,10 +177,7 @@ mod tests {
             count += 1;
             count << 32
         };
-        let (one, other) = (
-            NewToken::generate(&mut random),
-            NewToken::generate(&mut random),
-        );
+        let (one, other) = (NewToken::generate(&mut random), NewToken::generate(&mut random));
         assert_ne!(one.text, other.text);
         assert_eq!(read(&one.text), Some(ParsedSecret::Token { id: &one.id }));
         for malformed in ["", "qt", "qt_1", "x_1_2", "qs_m_1_2", "qs_m_x_2_u"] {

@@ -21,9 +21,7 @@ fn catalog() -> wire::Catalog {
 
 fn apply_changes(base: &wire::Catalog, changes: &[Change]) -> wire::Catalog {
     let remaining = changes.iter();
-    remaining.fold(base.clone(), |base, change| {
-        with_access(&base, change).unwrap()
-    })
+    remaining.fold(base.clone(), |base, change| with_access(&base, change).unwrap())
 }
 
 fn rejection_message(base: &wire::Catalog, change: &Change) -> String {
@@ -80,13 +78,7 @@ fn access_is_denied_by_default() {
     let view = view(&apply_changes(&catalog(), &changes));
     let key = || Keys::One("app/k".into());
     assert!(is_allowed(&view, "bob", "orders", key(), Write));
-    assert!(is_allowed(
-        &view,
-        "bob",
-        "other",
-        Keys::Prefix("public/".into()),
-        Read
-    ));
+    assert!(is_allowed(&view, "bob", "other", Keys::Prefix("public/".into()), Read));
     for (user, keyspace, keys, permission) in [
         ("bob", "orders", key(), Admin),
         ("bob", "other", key(), Read),
@@ -94,35 +86,19 @@ fn access_is_denied_by_default() {
         ("bob", "other", Keys::Prefix("public/".into()), Write),
         ("eve", "orders", key(), Read),
     ] {
-        assert!(
-            !is_allowed(&view, user, keyspace, keys, permission),
-            "{user}"
-        );
+        assert!(!is_allowed(&view, user, keyspace, keys, permission), "{user}");
     }
     let bob = view.user("bob").unwrap();
     assert!(bob.authorize(&Requirement::Everything(Read)).is_err());
     let steps = |dir: &str| Keys::Prefix(format!(".quorate/config/prefix/{dir}").into());
-    for (dir, expected) in [
-        ("app/", true),
-        ("app%2Fweb/", true),
-        ("apple/", false),
-        ("", false),
-    ] {
+    for (dir, expected) in [("app/", true), ("app%2Fweb/", true), ("apple/", false), ("", false)] {
         let found = is_allowed(&view, "bob", "orders", steps(dir), Write);
         assert_eq!(found, expected, "{dir}");
     }
-    assert!(
-        bob.authorize(&Requirement::Any("orders".into(), Write))
-            .is_ok()
-    );
-    assert!(
-        bob.authorize(&Requirement::Any("other".into(), Write))
-            .is_err()
-    );
-    let missing = bob
-        .authorize(&Requirement::Keys("other".into(), key(), Write))
-        .unwrap_err()
-        .to_string();
+    assert!(bob.authorize(&Requirement::Any("orders".into(), Write)).is_ok());
+    assert!(bob.authorize(&Requirement::Any("other".into(), Write)).is_err());
+    let missing =
+        bob.authorize(&Requirement::Keys("other".into(), key(), Write)).unwrap_err().to_string();
     for part in ["`bob`", "`other`", "`app/k`", "write"] {
         assert!(missing.contains(part), "{missing}");
     }
@@ -139,9 +115,7 @@ fn revoke_removes_only_the_named_permissions() {
             add_user("bob", &["app"]),
         ],
     );
-    let Change::Grant { role, grant } = grant("app", "k", "", &[Write]) else {
-        unreachable!()
-    };
+    let Change::Grant { role, grant } = grant("app", "k", "", &[Write]) else { unreachable!() };
     let less = apply_changes(&base, &[Change::Revoke { role, grant }]);
     assert!(is_allowed(&view(&less), "bob", "k", Keys::ALL, Read));
     assert!(!is_allowed(&view(&less), "bob", "k", Keys::ALL, Write));
@@ -154,18 +128,13 @@ fn revoke_removes_only_the_named_permissions() {
 
 #[test]
 fn changes_that_cause_a_lockout_are_rejected() {
-    let enable = |by: Option<&str>| Change::Enable {
-        caller: by.map(str::to_owned),
-    };
+    let enable = |by: Option<&str>| Change::Enable { caller: by.map(str::to_owned) };
     let base = catalog();
     assert!(
         rejection_message(&base, &enable(Some("ann")))
             .contains("quorate user add NAME --role root")
     );
-    let base = apply_changes(
-        &base,
-        &[add_user("ann", &[ROLE_ROOT]), add_user("bob", &[])],
-    );
+    let base = apply_changes(&base, &[add_user("ann", &[ROLE_ROOT]), add_user("bob", &[])]);
     assert!(rejection_message(&base, &enable(None)).contains("quorate token create"));
     assert!(
         rejection_message(&base, &enable(Some("bob"))).contains("quorate user grant-role bob root")
@@ -175,10 +144,7 @@ fn changes_that_cause_a_lockout_are_rejected() {
     );
     let on = apply_changes(&base, &[enable(Some("ann"))]);
     assert!(view(&on).is_enabled());
-    let revoke = Change::RevokeRole {
-        user: "ann".to_owned(),
-        role: ROLE_ROOT.to_owned(),
-    };
+    let revoke = Change::RevokeRole { user: "ann".to_owned(), role: ROLE_ROOT.to_owned() };
     assert!(rejection_message(&on, &revoke).contains("no user would be left"));
     assert!(
         rejection_message(&on, &Change::RemoveUser("ann".to_owned()))
@@ -219,23 +185,11 @@ fn token_is_valid_until_expired_or_revoked() {
         let user = view.authenticate(Claim::Secret(text), now);
         user.map(|user| user.name().to_owned())
     };
-    assert_eq!(
-        authenticated_user(&base, &new_token.text, NOW),
-        Ok("bob".to_owned())
-    );
+    assert_eq!(authenticated_user(&base, &new_token.text, NOW), Ok("bob".to_owned()));
     let other = new_token.text.replace('0', "1");
     let ended = Timestamp::from_millis(2_000);
-    for (text, now) in [
-        (&*new_token.text, ended),
-        (&other, NOW),
-        (&new_token.id, NOW),
-        ("", NOW),
-    ] {
-        assert_eq!(
-            authenticated_user(&base, text, now),
-            Err(AccessError::BadSecret),
-            "{text}"
-        );
+    for (text, now) in [(&*new_token.text, ended), (&other, NOW), (&new_token.id, NOW), ("", NOW)] {
+        assert_eq!(authenticated_user(&base, text, now), Err(AccessError::BadSecret), "{text}");
     }
     let revoke = |owner: &str| Change::RevokeToken {
         id: new_token.id.clone(),
@@ -243,10 +197,7 @@ fn token_is_valid_until_expired_or_revoked() {
     };
     assert!(rejection_message(&base, &revoke("eve")).contains("does not exist"));
     let revoked = apply_changes(&base, &[revoke("bob")]);
-    assert_eq!(
-        authenticated_user(&revoked, &new_token.text, NOW),
-        Err(AccessError::BadSecret)
-    );
+    assert_eq!(authenticated_user(&revoked, &new_token.text, NOW), Err(AccessError::BadSecret));
 }
 
 #[test]
@@ -267,9 +218,7 @@ fn password_change_or_user_removal_ends_sessions() {
         session.sign(view.session_key())
     };
     let is_known = |catalog: &wire::Catalog, now| {
-        view(catalog)
-            .authenticate(Claim::Secret(&text), now)
-            .is_ok()
+        view(catalog).authenticate(Claim::Secret(&text), now).is_ok()
     };
     assert!(is_known(&base, NOW));
     assert!(!is_known(&base, Timestamp::from_millis(2_000)));
@@ -309,15 +258,7 @@ fn subjects_of_external_issuers_are_users_and_can_log_in() {
             assert_eq!(view.authenticate(claim, NOW).unwrap().name(), name);
         }
     }
-    for name in [
-        "",
-        " a",
-        "a\r",
-        "\u{feff}a",
-        "a\u{1b}b",
-        "a\u{202e}b",
-        &"a".repeat(513),
-    ] {
+    for name in ["", " a", "a\r", "\u{feff}a", "a\u{1b}b", "a\u{202e}b", &"a".repeat(513)] {
         let refused = rejection_message(&base, &add_user(name, &[]));
         assert!(refused.contains("invalid user name"), "{refused}");
     }
@@ -327,8 +268,5 @@ fn subjects_of_external_issuers_are_users_and_can_log_in() {
 fn suggested_command_quotes_the_user_name() {
     let user = "auth0|it's".to_owned();
     let message = AccessError::UnknownUser { user }.to_string();
-    assert!(
-        message.contains(r"user add -- 'auth0|it'\''s'"),
-        "{message}"
-    );
+    assert!(message.contains(r"user add -- 'auth0|it'\''s'"), "{message}");
 }

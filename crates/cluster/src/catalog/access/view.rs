@@ -141,18 +141,13 @@ impl ParsedGrant {
             Keys::Prefix(prefix) => Some(config_folders(prefix)),
             Keys::One(_) | Keys::Interval(..) => None,
         };
-        dirs.into_iter().flatten().map(|prefix| ParsedGrant {
-            keys: Keys::Prefix(prefix),
-            ..self.clone()
-        })
+        dirs.into_iter()
+            .flatten()
+            .map(|prefix| ParsedGrant { keys: Keys::Prefix(prefix), ..self.clone() })
     }
 
     fn everything() -> ParsedGrant {
-        ParsedGrant {
-            keyspace: None,
-            keys: Keys::ALL,
-            permissions: Permission::ALL.to_vec(),
-        }
+        ParsedGrant { keyspace: None, keys: Keys::ALL, permissions: Permission::ALL.to_vec() }
     }
 
     fn applies_to(&self, keyspace: &str) -> bool {
@@ -288,17 +283,11 @@ impl AccessView {
         let role_grants = |role: &v1::AccessRole| {
             let grants = role.grants.iter().map(ParsedGrant::from_wire);
             let grants = grants.flat_map(|grant| {
-                grant
-                    .for_configuration()
-                    .chain([grant.clone()])
-                    .collect::<Vec<_>>()
+                grant.for_configuration().chain([grant.clone()]).collect::<Vec<_>>()
             });
             grants.collect()
         };
-        let roles = access
-            .roles
-            .iter()
-            .map(|role| (&*role.name, role_grants(role)));
+        let roles = access.roles.iter().map(|role| (&*role.name, role_grants(role)));
         let roles: HashMap<&str, Vec<ParsedGrant>> = roles.collect();
         let granted = |user: &wire::CatalogUser| {
             let role_grants = |role: &String| match &**role {
@@ -376,12 +365,10 @@ impl AccessView {
     pub fn authenticate(&self, claim: Claim<'_>, now: Timestamp) -> Result<&User, AccessError> {
         match claim {
             Claim::Anonymous => Err(AccessError::Unauthenticated),
-            Claim::Verified(name) => self.user(name).ok_or_else(|| AccessError::UnknownUser {
-                user: name.to_owned(),
-            }),
-            Claim::Secret(text) => self
-                .user_for_secret(text, now)
-                .ok_or(AccessError::BadSecret),
+            Claim::Verified(name) => {
+                self.user(name).ok_or_else(|| AccessError::UnknownUser { user: name.to_owned() })
+            }
+            Claim::Secret(text) => self.user_for_secret(text, now).ok_or(AccessError::BadSecret),
         }
     }
 
@@ -394,10 +381,7 @@ impl AccessView {
             }
             ParsedSecret::Session { session, mac } => {
                 let name = secret::decode_user(session.user)?;
-                let session = secret::Session {
-                    user: &name,
-                    ..session
-                };
+                let session = secret::Session { user: &name, ..session };
                 let is_signed = session.is_signed(mac, &self.session_key);
                 let user = self.user(session.user).filter(|_| is_signed)?;
                 let is_current = user.generation == session.generation && now < session.expires_at;

@@ -30,12 +30,8 @@ impl Placement<'_> {
         is_alive: &impl Fn(NodeId) -> bool,
     ) -> Vec<PlannedMove> {
         let view = self.view;
-        let live = |range: RangeId| {
-            view.replicas(range)
-                .iter()
-                .filter(|it| !view.is_dead(**it))
-                .count()
-        };
+        let live =
+            |range: RangeId| view.replicas(range).iter().filter(|it| !view.is_dead(**it)).count();
         let mut ranges = if view.cluster_version() >= REPLICATION_VERSION {
             all_ranges(view)
         } else {
@@ -96,33 +92,16 @@ impl Placement<'_> {
             let from = nodes
                 .min_by_key(|node| {
                     let crowding = view.crowding(range, Some((node.id, NO_NODE)));
-                    (
-                        !node.draining,
-                        crowding,
-                        Reverse((self.weighted_load(node), node.id)),
-                    )
+                    (!node.draining, crowding, Reverse((self.weighted_load(node), node.id)))
                 })?
                 .id;
-            return self.can_start_move(from).then_some(PlannedMove {
-                range,
-                from,
-                to: NO_NODE,
-            });
+            return self.can_start_move(from).then_some(PlannedMove { range, from, to: NO_NODE });
         }
         // An even number tolerates no more failures than the odd one below it, so do not get stuck there.
         let needed = (wanted - holders.len()).min(1 + holders.len() % 2);
-        let spares = self
-            .candidates(range, NO_NODE)
-            .filter(|it| is_alive(it.id))
-            .count();
-        let to = self
-            .best_target(range, NO_NODE, is_alive)
-            .filter(|_| spares >= needed)?;
-        Some(PlannedMove {
-            range,
-            from: NO_NODE,
-            to,
-        })
+        let spares = self.candidates(range, NO_NODE).filter(|it| is_alive(it.id)).count();
+        let to = self.best_target(range, NO_NODE, is_alive).filter(|_| spares >= needed)?;
+        Some(PlannedMove { range, from: NO_NODE, to })
     }
 
     /// The operator's replacement for `from`, or else the best live target. `None` while that node is busy:
@@ -134,9 +113,7 @@ impl Placement<'_> {
         is_alive: &impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let replacement = self.view.replacement_of(from);
-        let chosen = self.target(range, from, |node| {
-            Some(node) == replacement && is_alive(node)
-        });
+        let chosen = self.target(range, from, |node| Some(node) == replacement && is_alive(node));
         chosen
             .or_else(|| self.target(range, from, is_alive))
             .filter(|node| self.can_start_move(*node))

@@ -44,17 +44,11 @@ fn settle(mut catalog: wire::Catalog) -> CatalogView {
 }
 
 fn options(replication: u8) -> KeyspaceOptions {
-    KeyspaceOptions {
-        replication,
-        ..KeyspaceOptions::default()
-    }
+    KeyspaceOptions { replication, ..KeyspaceOptions::default() }
 }
 
 fn chosen() -> Settings<'static> {
-    Settings {
-        chooses_replication: true,
-        ..Settings::default()
-    }
+    Settings { chooses_replication: true, ..Settings::default() }
 }
 
 #[test]
@@ -63,22 +57,14 @@ fn only_keyspaces_without_a_chosen_factor_grow_also_after_a_restore() {
     base = with_keyspace_created(&base, "plain", &options(1), Settings::default()).unwrap();
     for keyspace in settle(base.clone()).keyspaces() {
         let name = format!("{}-copy", keyspace.name);
-        let saved = v1::SavedKeyspace {
-            name,
-            origin: "backup".to_owned(),
-            ..keyspace.saved()
-        };
+        let saved = v1::SavedKeyspace { name, origin: "backup".to_owned(), ..keyspace.saved() };
         base = with_restore_started(&base, &saved, &[], None).unwrap();
     }
     for (count, voters, grown) in [(2, 1, 1), (3, 3, 3), (4, 3, 3), (6, 5, 3)] {
         base.nodes = nodes(count);
         let view = settle(base.clone());
         assert_eq!(view.meta_voters().len(), voters);
-        let sizes = Vec::from_iter(
-            view.keyspaces()
-                .iter()
-                .map(|it| it.ranges[0].replicas.len()),
-        );
+        let sizes = Vec::from_iter(view.keyspaces().iter().map(|it| it.ranges[0].replicas.len()));
         assert_eq!(sizes, [grown, 1, grown, grown, 1, grown]);
     }
 }
@@ -93,19 +79,12 @@ fn the_catalog_survives_what_a_keyspace_survives() {
                 node.zone = place.to_string();
                 node.region.extend((domain == "region").then_some(place));
             }
-            let geography = v1::Geography {
-                survive: Some(domain.to_owned()),
-                ..Default::default()
-            };
-            let settings = Settings {
-                geography: Some(&geography),
-                ..chosen()
-            };
+            let geography =
+                v1::Geography { survive: Some(domain.to_owned()), ..Default::default() };
+            let settings = Settings { geography: Some(&geography), ..chosen() };
             let view = settle(with_keyspace_created(&base, "k", &options(3), settings).unwrap());
-            let in_first = view
-                .meta_voters()
-                .into_iter()
-                .filter(|it| view.node(*it).unwrap().zone == "a");
+            let in_first =
+                view.meta_voters().into_iter().filter(|it| view.node(*it).unwrap().zone == "a");
             assert_eq!(
                 (view.meta_voters().len(), in_first.count()),
                 (voters, voters / 2),
@@ -131,14 +110,9 @@ fn a_dead_node_is_fenced_and_gets_no_replica_before_its_handoff() {
 #[test]
 fn the_catalog_sheds_dead_voters_down_to_three_and_takes_them_back() {
     let mut view = settle(cluster(5));
-    for (node, is_dead, voters) in [
-        (1, true, 4),
-        (2, true, 3),
-        (3, true, 3),
-        (3, false, 3),
-        (2, false, 3),
-        (1, false, 5),
-    ] {
+    for (node, is_dead, voters) in
+        [(1, true, 4), (2, true, 3), (3, true, 3), (3, false, 3), (2, false, 3), (1, false, 5)]
+    {
         view = settle(with_dead(view.wire(), NodeId(node), is_dead).unwrap());
         assert_eq!(view.meta_voters().len(), voters, "node {node}, {is_dead}");
         assert_eq!(view.wanted_replicas(RangeId::META), voters);
@@ -149,16 +123,10 @@ fn the_catalog_sheds_dead_voters_down_to_three_and_takes_them_back() {
 fn a_lost_node_of_three_is_emptied_after_the_factor_is_lowered() {
     let (base, lost) = (cluster(3), NodeId(1));
     let refused = with_lost(&base, lost).unwrap_err().to_string();
-    assert!(
-        refused.contains("keyspace alter default --replication"),
-        "{refused}"
-    );
+    assert!(refused.contains("keyspace alter default --replication"), "{refused}");
     assert!(with_keyspace_altered(&base, KEYSPACE_DEFAULT, &options(4), chosen()).is_err());
     let lowered = with_keyspace_altered(&base, KEYSPACE_DEFAULT, &options(2), chosen()).unwrap();
-    assert_eq!(
-        settle(with_lost(&lowered, lost).unwrap()).ranges_to_rebuild(lost),
-        0
-    );
+    assert_eq!(settle(with_lost(&lowered, lost).unwrap()).ranges_to_rebuild(lost), 0);
 }
 
 #[test]

@@ -71,19 +71,12 @@ impl AuthCluster {
 
     async fn start(seed: u64) -> AuthCluster {
         let world = TestCluster::start(seed, Limits::default()).await;
-        let etcd_options = v1::KeyspaceOptions {
-            api: "etcd".to_owned(),
-            ..strong("ordered")
-        };
+        let etcd_options = v1::KeyspaceOptions { api: "etcd".to_owned(), ..strong("ordered") };
         world.create("etcd", etcd_options).await;
         let gateway = &world.gateways[0];
         let never = || Box::pin(std::future::pending());
         let (grpc, etcd, http) = (listener().await, listener().await, listener().await);
-        tokio::spawn(serve_grpc(
-            grpc_handler(gateway).unwrap(),
-            grpc.0.into(),
-            never(),
-        ));
+        tokio::spawn(serve_grpc(grpc_handler(gateway).unwrap(), grpc.0.into(), never()));
         let metrics = recorder().unwrap().handle();
         let options = EtcdOptions {
             metrics: metrics.clone(),
@@ -126,14 +119,7 @@ impl AuthCluster {
         is_console_path
             || path.starts_with("/v1/")
             || path.starts_with("/ofrep/")
-            || [
-                "/healthz",
-                "/metrics",
-                "/rules",
-                "/dashboards",
-                "/debug/ranges",
-            ]
-            .contains(&path)
+            || ["/healthz", "/metrics", "/rules", "/dashboards", "/debug/ranges"].contains(&path)
     }
 
     pub async fn channel(&self) -> Channel {
@@ -160,23 +146,16 @@ impl AuthCluster {
             roles: roles.iter().copied().map(str::to_owned).collect(),
         };
         self.change(Change::AddUser(add)).await;
-        let request = v1::CreateTokenRequest {
-            user: name.to_owned(),
-            ..v1::CreateTokenRequest::default()
-        };
+        let request =
+            v1::CreateTokenRequest { user: name.to_owned(), ..v1::CreateTokenRequest::default() };
         let mut access = AccessClient::new(self.channel().await);
         let created = access.create_token(with_token(&self.root, request)).await;
         created.unwrap().into_inner().secret
     }
 
     pub async fn put(&self, token: &str, key: &str, lease: u64) -> Code {
-        let put = v1::PutRequest {
-            lease,
-            ..put("default", key, "v")
-        };
-        let put = KvClient::new(self.channel().await)
-            .put(with_token(token, put))
-            .await;
+        let put = v1::PutRequest { lease, ..put("default", key, "v") };
+        let put = KvClient::new(self.channel().await).put(with_token(token, put)).await;
         put.map_or_else(|status| status.code(), |_| Code::Ok)
     }
 }
@@ -220,10 +199,7 @@ fn denials_and_permission_changes_are_audited_once() {
         guarded.put(&guarded.limited_user, "own/k", 0).await;
         guarded.put(&guarded.limited_user, "other", 0).await;
         guarded.put("qt_none_0", "own/k", 0).await;
-        let set = SetPassword {
-            user: "bob".to_owned(),
-            password: "not told".to_owned(),
-        };
+        let set = SetPassword { user: "bob".to_owned(), password: "not told".to_owned() };
         guarded.change(Change::SetPassword(set)).await;
         let audit_lines = std::mem::take(&mut *lines.0.lock().unwrap());
         let shown: Vec<Value> = audit_lines
@@ -233,12 +209,7 @@ fn denials_and_permission_changes_are_audited_once() {
         let expected = [
             json!(["bob", "put", "PERMISSION_DENIED", null]),
             json!([null, "quorate.v1.Kv/Put", "UNAUTHENTICATED", null]),
-            json!([
-                "ann",
-                "quorate.v1.Access/ChangeAccess",
-                "OK",
-                "set password of user bob"
-            ]),
+            json!(["ann", "quorate.v1.Access/ChangeAccess", "OK", "set password of user bob"]),
         ];
         assert_eq!(shown, expected);
         assert!(!format!("{audit_lines:?}").contains("not told"));
@@ -250,14 +221,8 @@ fn a_user_can_access_only_granted_keys() {
     AuthCluster::run(73, async |guarded| {
         let limited_user = &*guarded.limited_user;
         assert_eq!(guarded.put(limited_user, "own/k", 0).await, Code::Ok);
-        assert_eq!(
-            guarded.put(limited_user, "other", 0).await,
-            Code::PermissionDenied
-        );
-        assert_eq!(
-            guarded.put("qt_none_0", "own/k", 0).await,
-            Code::Unauthenticated
-        );
+        assert_eq!(guarded.put(limited_user, "other", 0).await, Code::PermissionDenied);
+        assert_eq!(guarded.put("qt_none_0", "own/k", 0).await, Code::Unauthenticated);
         assert_eq!(guarded.put(&guarded.root, "other", 0).await, Code::Ok);
         check_forged_page_token(&guarded).await;
         check_lease_permissions(&guarded).await;
@@ -276,26 +241,12 @@ async fn check_forged_page_token(guarded: &AuthCluster) {
     }
     let mut kv = KvClient::new(guarded.channel().await);
     for (reverse, outside) in [(false, &b"a"[..]), (true, b"zz"), (true, b"")] {
-        let first = v1::ScanRequest {
-            reverse,
-            limit: 1,
-            ..scan("default", "own/")
-        };
-        let page = kv
-            .scan(with_token(&guarded.limited_user, first.clone()))
-            .await
-            .unwrap();
+        let first = v1::ScanRequest { reverse, limit: 1, ..scan("default", "own/") };
+        let page = kv.scan(with_token(&guarded.limited_user, first.clone())).await.unwrap();
         let token = page.into_inner().next_page_token;
-        let next = v1::ScanRequest {
-            page_token: forged(&token, outside).into(),
-            limit: 100,
-            ..first
-        };
-        let page = kv
-            .scan(with_token(&guarded.limited_user, next))
-            .await
-            .unwrap()
-            .into_inner();
+        let next =
+            v1::ScanRequest { page_token: forged(&token, outside).into(), limit: 100, ..first };
+        let page = kv.scan(with_token(&guarded.limited_user, next)).await.unwrap().into_inner();
         let is_own = |entry: &v1::KeyValue| entry.key.starts_with(b"own/");
         assert!(!page.entries.is_empty());
         assert!(page.entries.iter().all(is_own), "{:?}", page.entries);
@@ -316,12 +267,7 @@ async fn check_lease_permissions(guarded: &AuthCluster) {
     let mut created = Vec::new();
     for key in ["own/leased", "foreign"] {
         let grant = lease_grant("default", 0, 600_000);
-        let id = leases
-            .grant(with_token(&guarded.root, grant))
-            .await
-            .unwrap()
-            .into_inner()
-            .id;
+        let id = leases.grant(with_token(&guarded.root, grant)).await.unwrap().into_inner().id;
         assert_eq!(guarded.put(&guarded.root, key, id).await, Code::Ok);
         created.push(id);
     }
@@ -335,20 +281,13 @@ async fn check_lease_permissions(guarded: &AuthCluster) {
         let shown = leases.show(with_token(&guarded.limited_user, show)).await;
         assert_eq!(shown.map_or_else(|it| it.code(), |_| Code::Ok), expected);
         let revoke = lease_revoke("default", id);
-        let refused = leases
-            .revoke(with_token(&guarded.limited_user, revoke))
-            .await
-            .err();
+        let refused = leases.revoke(with_token(&guarded.limited_user, revoke)).await.err();
         assert_eq!(refused.as_ref().map_or(Code::Ok, |it| it.code()), expected);
-        let message = refused
-            .map(|it| it.message().to_owned())
-            .unwrap_or_default();
+        let message = refused.map(|it| it.message().to_owned()).unwrap_or_default();
         assert!(!message.contains("foreign"), "{message}");
     }
     let mut kv = KvClient::new(guarded.channel().await);
-    let kept = kv
-        .get(with_token(&guarded.root, get("default", "foreign")))
-        .await;
+    let kept = kv.get(with_token(&guarded.root, get("default", "foreign"))).await;
     assert!(kept.unwrap().into_inner().found);
 }
 
@@ -356,43 +295,27 @@ async fn check_keyspace_listing(guarded: &AuthCluster) {
     let mut admin = AdminClient::new(guarded.channel().await);
     let mut list = async |token: &str, name: &str| {
         let name = name.to_owned();
-        let listed = admin
-            .list_keyspaces(with_token(token, v1::ListKeyspacesRequest { name }))
-            .await;
+        let listed =
+            admin.list_keyspaces(with_token(token, v1::ListKeyspacesRequest { name })).await;
         let names = |it: tonic::Response<v1::ListKeyspacesResponse>| {
             let keyspaces = it.into_inner().keyspaces.into_iter();
             keyspaces.map(|keyspace| keyspace.name).collect::<Vec<_>>()
         };
         listed.map(names).map_err(|status| status.code())
     };
-    assert_eq!(
-        list(&guarded.root, "").await,
-        Ok(vec!["default".to_owned(), "etcd".to_owned()])
-    );
-    assert_eq!(
-        list(&guarded.limited_user, "").await,
-        Ok(vec!["default".to_owned()])
-    );
+    assert_eq!(list(&guarded.root, "").await, Ok(vec!["default".to_owned(), "etcd".to_owned()]));
+    assert_eq!(list(&guarded.limited_user, "").await, Ok(vec!["default".to_owned()]));
     for name in ["etcd", "not-there"] {
-        assert_eq!(
-            list(&guarded.limited_user, name).await,
-            Err(Code::PermissionDenied)
-        );
+        assert_eq!(list(&guarded.limited_user, name).await, Err(Code::PermissionDenied));
     }
 }
 
 async fn check_password_login(guarded: &AuthCluster) {
-    let set = SetPassword {
-        user: "bob".to_owned(),
-        password: "correct".to_owned(),
-    };
+    let set = SetPassword { user: "bob".to_owned(), password: "correct".to_owned() };
     guarded.change(Change::SetPassword(set)).await;
     let mut access = AccessClient::new(guarded.channel().await);
     let mut login = async |user: &str, password: &str| {
-        let request = v1::LoginRequest {
-            user: user.to_owned(),
-            password: password.to_owned(),
-        };
+        let request = v1::LoginRequest { user: user.to_owned(), password: password.to_owned() };
         access.login(request).await
     };
     for (user, password) in [("bob", "wrong"), ("eve", "correct"), ("ann", "")] {
@@ -401,10 +324,7 @@ async fn check_password_login(guarded: &AuthCluster) {
     }
     let session = login("bob", "correct").await.unwrap().into_inner().secret;
     assert_eq!(guarded.put(&session, "own/k", 0).await, Code::Ok);
-    assert_eq!(
-        guarded.put(&session, "other", 0).await,
-        Code::PermissionDenied
-    );
+    assert_eq!(guarded.put(&session, "other", 0).await, Code::PermissionDenied);
     let other = session.replace("bob", "ann");
     assert_eq!(guarded.put(&other, "own/k", 0).await, Code::Unauthenticated);
 }
@@ -412,34 +332,19 @@ async fn check_password_login(guarded: &AuthCluster) {
 async fn check_isolated_node_authorizes(guarded: &AuthCluster) {
     guarded.world.isolate(0);
     let mut access = AccessClient::new(guarded.channel().await);
-    let login = v1::LoginRequest {
-        user: "bob".to_owned(),
-        password: "correct".to_owned(),
-    };
+    let login = v1::LoginRequest { user: "bob".to_owned(), password: "correct".to_owned() };
     let session = access.login(login).await.unwrap().into_inner().secret;
-    assert_eq!(
-        guarded.put(&session, "other", 0).await,
-        Code::PermissionDenied
-    );
-    let shown = access
-        .show_access(with_token(&session, v1::ShowAccessRequest {}))
-        .await;
+    assert_eq!(guarded.put(&session, "other", 0).await, Code::PermissionDenied);
+    let shown = access.show_access(with_token(&session, v1::ShowAccessRequest {})).await;
     let shown = shown.unwrap().into_inner();
-    assert_eq!(
-        (shown.enabled, &*shown.user, shown.users.len()),
-        (true, "bob", 1)
-    );
-    let shown = access
-        .show_access(with_token(&guarded.root, v1::ShowAccessRequest {}))
-        .await;
+    assert_eq!((shown.enabled, &*shown.user, shown.users.len()), (true, "bob", 1));
+    let shown = access.show_access(with_token(&guarded.root, v1::ShowAccessRequest {})).await;
     assert_eq!(shown.unwrap().into_inner().users.len(), 3);
     eventually("the isolated node's catalog is stale", || {
         guarded.world.nodes[0].catalog_age() > Duration::from_secs(1)
     })
     .await;
-    let shown = access
-        .show_access(with_token(&session, v1::ShowAccessRequest {}))
-        .await;
+    let shown = access.show_access(with_token(&session, v1::ShowAccessRequest {})).await;
     assert!(shown.unwrap().into_inner().receipt.unwrap().catalog_age_ms >= 1000);
     eventually("the majority's catalog is fresh", || {
         guarded.world.nodes[1].catalog_age() < Duration::from_millis(500)
@@ -454,10 +359,7 @@ async fn check_revocation_ends_streams(guarded: &AuthCluster) {
         ..v1::WatchRequest::default()
     };
     let mut client = WatchClient::new(guarded.channel().await);
-    let response = client
-        .watch(with_token(&guarded.limited_user, watch))
-        .await
-        .unwrap();
+    let response = client.watch(with_token(&guarded.limited_user, watch)).await.unwrap();
     let mut events = response.into_inner();
     events.message().await.unwrap().unwrap();
     guarded.change(Change::Revoke(own_keys())).await;
@@ -469,8 +371,5 @@ async fn check_revocation_ends_streams(guarded: &AuthCluster) {
         }
     });
     assert_eq!(ended.await.unwrap().code(), Code::PermissionDenied);
-    assert_eq!(
-        guarded.put(&guarded.limited_user, "own/k", 0).await,
-        Code::PermissionDenied
-    );
+    assert_eq!(guarded.put(&guarded.limited_user, "own/k", 0).await, Code::PermissionDenied);
 }

@@ -162,10 +162,7 @@ fn every_http_path_enforces_permissions() {
             }
             enable_again(&guarded, &policy_path).await;
         }
-        assert_eq!(
-            page(guarded.etcd, "/metrics", None, None).await,
-            Verdict::Unauthenticated
-        );
+        assert_eq!(page(guarded.etcd, "/metrics", None, None).await, Verdict::Unauthenticated);
         assert_eq!(mismatches, Vec::<String>::new());
     });
 }
@@ -199,9 +196,7 @@ pub fn methods() -> Vec<MethodDescriptor> {
     let pools = sets.map(|set| DescriptorPool::decode(set).unwrap());
     let services = pools.iter().flat_map(DescriptorPool::services);
     let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
-    methods
-        .filter(|method| seen.insert(path_of(method)))
-        .collect()
+    methods.filter(|method| seen.insert(path_of(method))).collect()
 }
 
 pub fn path_of(method: &MethodDescriptor) -> String {
@@ -216,11 +211,7 @@ fn sample(kind: MessageDescriptor, depth: usize) -> DynamicMessage {
         let choice = field.containing_oneof();
         let is_first = choice.is_none_or(|choice| chosen.insert(choice.name().to_owned()));
         if is_first && let Some(value) = sample_value(&field, depth) {
-            let value = if field.is_list() {
-                Value::List(vec![value])
-            } else {
-                value
-            };
+            let value = if field.is_list() { Value::List(vec![value]) } else { value };
             message.set_field(&field, value);
         }
     }
@@ -295,11 +286,7 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
     let token = token.map(|token| format!("authorization: Bearer {token}"));
     let mut headers = vec!["host: x", "quorate-console: 1"];
     headers.extend(token.as_deref());
-    let query = if path.starts_with("/console/") {
-        "?key=k"
-    } else {
-        ""
-    };
+    let query = if path.starts_with("/console/") { "?key=k" } else { "" };
     let target = format!("{verb} {path}{query}");
     let mut socket = send(address, &target, &headers, body.unwrap_or_default()).await;
     let mut response = Vec::new();

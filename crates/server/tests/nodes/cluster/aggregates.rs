@@ -15,12 +15,7 @@ type Totals = BTreeMap<String, [i128; 4]>;
 
 fn add(totals: &mut Totals, group: String, [keys, sum, min, max]: [i128; 4]) {
     let old = totals.entry(group).or_insert([0, 0, min, max]);
-    *old = [
-        old[0] + keys,
-        old[1] + sum,
-        old[2].min(min),
-        old[3].max(max),
-    ];
+    *old = [old[0] + keys, old[1] + sum, old[2].min(min), old[3].max(max)];
 }
 
 /// Returns the totals and the receipts of all pages. Calls `between` between pages.
@@ -44,10 +39,7 @@ async fn totals(
             let name = term_from_wire(group.terms.pop()).unwrap().unwrap();
             let name = text(&name.into_text());
             let summary = group.summaries.pop().unwrap();
-            assert_eq!(
-                summary_from_wire(summary.clone()).unwrap().count,
-                group.keys
-            );
+            assert_eq!(summary_from_wire(summary.clone()).unwrap().count, group.keys);
             let [sum, min, max] = [summary.sum, summary.min, summary.max].map(|term| {
                 let Ok(Some(Term::Integer(integer))) = term_from_wire(term) else {
                     panic!("not an integer");

@@ -17,9 +17,7 @@ use crate::requests::put;
 
 fn enable_audit(guarded: &AuthCluster, policy: &str) -> Arc<AuditLog> {
     let log = Arc::new(AuditLog::default());
-    guarded.world.gateways[0]
-        .authorizer()
-        .enable_audit(policy.parse().unwrap(), log.clone());
+    guarded.world.gateways[0].authorizer().enable_audit(policy.parse().unwrap(), log.clone());
     log
 }
 
@@ -28,10 +26,7 @@ async fn expect_line(log: &AuditLog, expected: Value) {
     let matches = |line: &Value| {
         json!([line["user"], line["call"], line["needs"][0], line["result"]]) == expected
     };
-    eventually(&expected.to_string(), || {
-        log.0.lock().unwrap().iter().any(matches)
-    })
-    .await;
+    eventually(&expected.to_string(), || log.0.lock().unwrap().iter().any(matches)).await;
 }
 
 #[test]
@@ -52,16 +47,8 @@ fn cancelled_changes_are_audited() {
         let requests = async {
             tokio::join!(
                 kv.put(with_token(&guarded.root, put)),
-                access.change_access(with_token(
-                    &guarded.root,
-                    v1::ChangeAccessRequest { change }
-                )),
-                fetch(
-                    guarded.etcd,
-                    "POST /v3/kv/put",
-                    &headers,
-                    r#"{"key":"YQ=="}"#
-                ),
+                access.change_access(with_token(&guarded.root, v1::ChangeAccessRequest { change })),
+                fetch(guarded.etcd, "POST /v3/kv/put", &headers, r#"{"key":"YQ=="}"#),
             )
         };
         // The node shares this thread, so each pause lets it take a step, however busy the machine is.
@@ -91,73 +78,32 @@ fn streams_and_pages_are_audited() {
         let log = enable_audit(&guarded, "all");
         let [root, bob, leaving_user] = [&guarded.root, &guarded.limited_user, &leaving]
             .map(|token| format!("authorization: Bearer {token}"));
-        let (watch, create) = (
-            "etcdserverpb.Watch/Watch",
-            r#"{"create_request":{"key":"YQ=="}}"#,
-        );
-        let _allowed = send(
-            guarded.etcd,
-            "POST /v3/watch",
-            &["host: x", &leaving_user],
-            create,
-        )
-        .await;
+        let (watch, create) = ("etcdserverpb.Watch/Watch", r#"{"create_request":{"key":"YQ=="}}"#);
+        let _allowed =
+            send(guarded.etcd, "POST /v3/watch", &["host: x", &leaving_user], create).await;
         expect_line(&log, json!(["leaving", watch, "read etcd: key `a`", "OK"])).await;
         let _denied = send(guarded.etcd, "POST /v3/watch", &["host: x", &bob], create).await;
-        expect_line(
-            &log,
-            json!(["bob", watch, "read etcd: key `a`", "PERMISSION_DENIED"]),
-        )
-        .await;
+        expect_line(&log, json!(["bob", watch, "read etcd: key `a`", "PERMISSION_DENIED"])).await;
 
         // A user who removes itself is still named, and so is the stream that this ends.
         let change = Some(Change::RemoveUser("leaving".to_owned()));
         let request = with_token(&leaving, v1::ChangeAccessRequest { change });
-        AccessClient::new(guarded.channel().await)
-            .change_access(request)
-            .await
-            .unwrap();
+        AccessClient::new(guarded.channel().await).change_access(request).await.unwrap();
         expect_line(
             &log,
-            json!([
-                "leaving",
-                "quorate.v1.Access/ChangeAccess",
-                "admin everything",
-                "OK"
-            ]),
+            json!(["leaving", "quorate.v1.Access/ChangeAccess", "admin everything", "OK"]),
         )
         .await;
         expect_line(&log, json!(["leaving", watch, "user", "UNAUTHENTICATED"])).await;
 
-        fetch(
-            guarded.etcd,
-            "POST /v3/lease/keepalive",
-            &["host: x", &bob],
-            r#"{"ID":1}"#,
-        )
-        .await;
+        fetch(guarded.etcd, "POST /v3/lease/keepalive", &["host: x", &bob], r#"{"ID":1}"#).await;
         expect_line(
             &log,
-            json!([
-                "bob",
-                "etcdserverpb.Lease/LeaseKeepAlive",
-                "write etcd",
-                "PERMISSION_DENIED"
-            ]),
+            json!(["bob", "etcdserverpb.Lease/LeaseKeepAlive", "write etcd", "PERMISSION_DENIED"]),
         )
         .await;
-        fetch(
-            guarded.etcd,
-            "POST /v3/cluster/member/list",
-            &["host: x", &bob],
-            "",
-        )
-        .await;
-        expect_line(
-            &log,
-            json!(["bob", "etcdserverpb.Cluster/MemberList", "user", "OK"]),
-        )
-        .await;
+        fetch(guarded.etcd, "POST /v3/cluster/member/list", &["host: x", &bob], "").await;
+        expect_line(&log, json!(["bob", "etcdserverpb.Cluster/MemberList", "user", "OK"])).await;
 
         let (wrong, other_site) = ("authorization: Bearer wrong", "sec-fetch-site: cross-site");
         for (address, call, headers, user, need, result) in [
@@ -193,22 +139,8 @@ fn streams_and_pages_are_audited() {
                 Some("user"),
                 "PERMISSION_DENIED",
             ),
-            (
-                guarded.etcd,
-                "GET /metrics",
-                vec![wrong],
-                None,
-                Some("user"),
-                "UNAUTHENTICATED",
-            ),
-            (
-                guarded.etcd,
-                "POST /v3/kv/put",
-                vec![other_site],
-                None,
-                None,
-                "PERMISSION_DENIED",
-            ),
+            (guarded.etcd, "GET /metrics", vec![wrong], None, Some("user"), "UNAUTHENTICATED"),
+            (guarded.etcd, "POST /v3/kv/put", vec![other_site], None, None, "PERMISSION_DENIED"),
         ] {
             fetch(address, call, &[vec!["host: x"], headers].concat(), "").await;
             expect_line(&log, json!([user, call, need, result])).await;

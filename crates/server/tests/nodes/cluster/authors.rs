@@ -12,24 +12,11 @@ use crate::requests::{Leveled, delete, get, hashed, history, op_put, put, txn};
 async fn versions(guarded: &AuthCluster, keyspace: &str, key: &str) -> Vec<String> {
     let request = history(keyspace, key);
     let mut kv = KvClient::new(guarded.channel().await);
-    let history = kv
-        .history(with_token(&guarded.root, request))
-        .await
-        .unwrap();
+    let history = kv.history(with_token(&guarded.root, request)).await.unwrap();
     let format_entry = |entry: v1::history_response::Entry| {
-        format!(
-            "{}={}",
-            entry.author,
-            entry.version.unwrap().value.escape_ascii()
-        )
+        format!("{}={}", entry.author, entry.version.unwrap().value.escape_ascii())
     };
-    history
-        .into_inner()
-        .entries
-        .into_iter()
-        .rev()
-        .map(format_entry)
-        .collect()
+    history.into_inner().entries.into_iter().rev().map(format_entry).collect()
 }
 
 #[test]
@@ -59,16 +46,8 @@ fn versions_record_their_author_on_every_write_path() {
         }
         let etcd_client =
             etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
-        let put = etcd::PutRequest {
-            key: "k".into(),
-            value: "v".into(),
-            ..Default::default()
-        };
-        etcd_client
-            .unwrap()
-            .put(with_token(cem, put))
-            .await
-            .unwrap();
+        let put = etcd::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+        etcd_client.unwrap().put(with_token(cem, put)).await.unwrap();
 
         guarded.change(Change::RemoveUser("cem".to_owned())).await;
         guarded.user("dora", &[]).await;

@@ -36,10 +36,7 @@ async fn prepare(world: &TestCluster, keyspace: &str, is_idle: bool) -> usize {
     if is_idle {
         let range = world.range_of(keyspace, KEY);
         let groups: Vec<_> = world.nodes.iter().flat_map(|it| it.group(range)).collect();
-        eventually("the range quiesces", || {
-            groups.iter().all(|group| group.is_quiesced())
-        })
-        .await;
+        eventually("the range quiesces", || groups.iter().all(|group| group.is_quiesced())).await;
         // The leader repeats its request once.
         sleep(Duration::from_secs(1)).await;
     }
@@ -98,12 +95,7 @@ async fn every_link_state(is_idle: bool) {
         }
         world.network.heal();
         // The failure detector must forget the outage, or it takes longer to notice the next one.
-        sleep(Duration::from_secs(if connected.is_empty() {
-            0
-        } else {
-            7
-        }))
-        .await;
+        sleep(Duration::from_secs(if connected.is_empty() { 0 } else { 7 })).await;
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
@@ -155,10 +147,7 @@ fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
         for node in 0..5 {
             assert!(serves(&world, "five", &[node]).await, "node {node}");
             let scan = scan("five", "").at("eventual:quorum");
-            world
-                .request_with_timeout(node, RECOVERY, scan)
-                .await
-                .unwrap();
+            world.request_with_timeout(node, RECOVERY, scan).await.unwrap();
         }
     });
 }
@@ -167,10 +156,7 @@ fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
 fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
     run_simulated(async {
         let world = start(11, 5).await;
-        let options = v1::KeyspaceOptions {
-            replication: 5,
-            ..hashed(8)
-        };
+        let options = v1::KeyspaceOptions { replication: 5, ..hashed(8) };
         world.create("five", options).await;
         sleep(RECOVERY).await;
         let spokes = world.others(&[0]);
@@ -180,16 +166,10 @@ fn the_hub_of_a_star_keeps_the_ranges_that_only_it_can_lead() {
         let catalog = world.nodes[0].catalog();
         let ranges = &catalog.keyspace("five").unwrap().ranges;
         let terms = || -> Option<Vec<u64>> {
-            ranges
-                .iter()
-                .map(|it| world.nodes[0].group(it.id)?.leader_term())
-                .collect()
+            ranges.iter().map(|it| world.nodes[0].group(it.id)?.leader_term()).collect()
         };
         let scan = scan("five", "");
-        world
-            .request_with_timeout(0, 5 * RECOVERY, scan)
-            .await
-            .unwrap();
+        world.request_with_timeout(0, 5 * RECOVERY, scan).await.unwrap();
         eventually("the hub leads all ranges", || terms().is_some()).await;
         let elected = terms();
         sleep(5 * RECOVERY).await;
@@ -215,14 +195,10 @@ fn a_lost_leadership_transfer_does_not_stop_the_range() {
         let world = start(13, 3).await;
         for is_idle in [true, false, true] {
             let leader = prepare(&world, "default", is_idle).await;
-            let group = world.nodes[leader]
-                .group(world.range_of("default", KEY))
-                .unwrap();
+            let group = world.nodes[leader].group(world.range_of("default", KEY)).unwrap();
             world.isolate(leader);
             let blip = Instant::now() + Duration::from_millis(100);
-            let moved = group
-                .transfer_leadership(node_id((leader + 1) % 3), blip)
-                .await;
+            let moved = group.transfer_leadership(node_id((leader + 1) % 3), blip).await;
             assert!(moved.is_err());
             world.network.heal();
             assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
@@ -235,9 +211,7 @@ fn a_leadership_transfer_to_the_leader_changes_nothing() {
     run_simulated(async {
         let world = start(13, 3).await;
         let leader = prepare(&world, "default", true).await;
-        let group = world.nodes[leader]
-            .group(world.range_of("default", KEY))
-            .unwrap();
+        let group = world.nodes[leader].group(world.range_of("default", KEY)).unwrap();
         let term = group.leader_term();
         let moved = group.transfer_leadership(node_id(leader), Instant::now() + RECOVERY);
         moved.await.unwrap();
@@ -268,9 +242,7 @@ async fn assert_all_levels_served(world: &TestCluster, node: usize, when: &str) 
     ];
     for request in requests {
         let within = Duration::from_millis(400);
-        let response = world
-            .request_with_timeout(node, within, request.clone())
-            .await;
+        let response = world.request_with_timeout(node, within, request.clone()).await;
         assert!(response.is_ok(), "{when}: {request:?}: {response:?}");
     }
 }
@@ -319,12 +291,7 @@ fn a_write_does_not_count_a_disk_that_has_not_synced() {
         let replicas = response.unwrap().receipt.unwrap().replicas;
         assert!(!replicas.is_empty() && !replicas.contains(&node_id(stalled).0));
         world.isolate(stalled);
-        assert!(
-            world
-                .request_with_timeout(stalled, RECOVERY, write())
-                .await
-                .is_err()
-        );
+        assert!(world.request_with_timeout(stalled, RECOVERY, write()).await.is_err());
     });
 }
 
@@ -356,10 +323,7 @@ fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
         for node in [leader, follower] {
             for level in ["linearizable", "eventual:all"] {
                 let write = put("default", KEY, "value").at(level);
-                world
-                    .request_with_timeout(node, RECOVERY, write)
-                    .await
-                    .unwrap();
+                world.request_with_timeout(node, RECOVERY, write).await.unwrap();
             }
             assert_eq!(world.gateways[node].admin().check_linearizable(), Ok(()));
         }
@@ -373,10 +337,7 @@ fn an_increment_on_a_stalled_disk_ends_at_its_deadline() {
         world.create("counters", mixed("counter")).await;
         let increment = || {
             let request = update("counters", KEY, Update::Increment(1)).at(ONE);
-            tokio::time::timeout(
-                2 * RECOVERY,
-                world.request_with_timeout(0, RECOVERY, request),
-            )
+            tokio::time::timeout(2 * RECOVERY, world.request_with_timeout(0, RECOVERY, request))
         };
         increment().await.unwrap().unwrap();
         world.disks[0].set_sync_latency(Duration::from_secs(25));
@@ -438,9 +399,7 @@ fn the_past_delay_of_a_disconnected_peer_does_not_stretch_timeouts() {
         let (world, [leader, hub, spoke, other_spoke, delayed]) = start_five(43, false).await;
         let set_delay = |delay| {
             for node in 0..5 {
-                world
-                    .network
-                    .set_link_latency(node_id(node), node_id(delayed), delay);
+                world.network.set_link_latency(node_id(node), node_id(delayed), delay);
             }
         };
         set_delay(Duration::from_millis(1_500));

@@ -35,10 +35,7 @@ async fn values(world: &TestCluster, node: usize, key: &str, at: &str) -> Vec<St
 async fn await_committed(world: &TestCluster, node: usize, key: &str, wanted: &[&str]) {
     let deadline = Instant::now() + Duration::from_secs(10);
     let is_committed = async || values(world, node, key, LINEARIZABLE).await == wanted;
-    assert!(
-        holds_by(deadline, 20, is_committed).await,
-        "{key} is not {wanted:?}"
-    );
+    assert!(holds_by(deadline, 20, is_committed).await, "{key} is not {wanted:?}");
 }
 
 #[test]
@@ -60,9 +57,7 @@ fn an_eventual_put_is_absorbed_and_a_strong_one_is_seen_eventually() {
 fn a_scan_of_committed_state_counts_the_siblings_of_its_snapshot() {
     with_cluster(77, |world| async move {
         for (key, value) in [("one", "a"), ("two", "a"), ("two", "b")] {
-            let request = put("default", key, value)
-                .at("eventual")
-                .with_context(Bytes::new());
+            let request = put("default", key, value).at("eventual").with_context(Bytes::new());
             world.call(0, request).await;
         }
         await_committed(&world, 0, "one", &["a"]).await;
@@ -134,9 +129,7 @@ fn a_ladder_falls_back_to_eventual_and_recovers() {
         // The ladder does not wait for a majority that is known to be unreachable.
         let others = world.others(&[isolated]);
         eventually("the peers are marked unreachable", || {
-            others
-                .iter()
-                .all(|other| !world.nodes[isolated].peer_reachable(node_id(*other)))
+            others.iter().all(|other| !world.nodes[isolated].peer_reachable(node_id(*other)))
         })
         .await;
         let started = Instant::now();

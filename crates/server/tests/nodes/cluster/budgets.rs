@@ -58,9 +58,7 @@ async fn written(world: &TestCluster) -> Option<String> {
 fn a_transaction_that_reads_too_much_states_whether_it_wrote() {
     with_cluster(301, |world| async move {
         fill(&world, "strong").await;
-        let fitting = world
-            .call(0, txn(KEYSPACE, gets(VALUES_PER_RESPONSE, 0)))
-            .await;
+        let fitting = world.call(0, txn(KEYSPACE, gets(VALUES_PER_RESPONSE, 0))).await;
         assert!(fitting.results.iter().all(|result| result.found));
         for node in 0..4 {
             let reading = txn(KEYSPACE, gets(100, 0));
@@ -83,10 +81,7 @@ fn a_retry_is_answered_within_the_budget_and_writes_nothing() {
         let request = txn(KEYSPACE, and_put(gets(0, 100), "first")).with_id(world.request_id(7, 1));
         let first = too_large(&world, 0, request.clone(), Effect::Applied).await;
         world.put(0, KEYSPACE, "written", "second").await;
-        assert_eq!(
-            too_large(&world, 1, request.clone(), Effect::Applied).await,
-            first
-        );
+        assert_eq!(too_large(&world, 1, request.clone(), Effect::Applied).await, first);
         split(&world, KEYSPACE, "y").await;
         assert_eq!(too_large(&world, 2, request, Effect::Applied).await, first);
         assert_eq!(written(&world).await.as_deref(), Some("second"));
@@ -123,17 +118,10 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
             let batch = batch(KEYSPACE, operations).at(at);
             let batch = world.call(number % 4, batch).await;
             let (gets, puts) = batch.results.split_at(100);
-            assert_eq!(
-                gets.iter().filter(|it| it.found).count(),
-                VALUES_PER_RESPONSE,
-                "{at}"
-            );
+            assert_eq!(gets.iter().filter(|it| it.found).count(), VALUES_PER_RESPONSE, "{at}");
             for omitted in gets.iter().filter(|it| !it.found) {
                 let error = omitted.error.as_ref().unwrap();
-                assert_eq!(
-                    (&*error.reason, &*error.effect),
-                    ("RESPONSE_TOO_LARGE", "none")
-                );
+                assert_eq!((&*error.reason, &*error.effect), ("RESPONSE_TOO_LARGE", "none"));
             }
             assert!(puts.iter().all(|put| put.error.is_none()));
             if !puts.is_empty() && at == "linearizable" {
@@ -150,16 +138,9 @@ fn an_oversized_history_reports_the_limit_that_fits() {
         for _ in 0..VALUES_PER_RESPONSE {
             world.put(0, KEYSPACE, "a", &"b".repeat(VALUE_BYTES)).await;
         }
-        let history = |limit| v1::HistoryRequest {
-            limit,
-            ..history(KEYSPACE, "a")
-        };
+        let history = |limit| v1::HistoryRequest { limit, ..history(KEYSPACE, "a") };
         let error = too_large(&world, 0, history(1000), Effect::None).await;
-        assert!(
-            error
-                .message
-                .contains(&format!("at most {VALUES_PER_RESPONSE} versions"))
-        );
+        assert!(error.message.contains(&format!("at most {VALUES_PER_RESPONSE} versions")));
         let fitting = world.call(0, history(VALUES_PER_RESPONSE as u32)).await;
         assert_eq!(fitting.entries.len(), VALUES_PER_RESPONSE);
     });
@@ -173,9 +154,7 @@ fn pages_of_large_values_across_ranges_are_complete() {
         let value = format!(r#"{{"town":"Ulm","rest":"{}"}}"#, "x".repeat(VALUE_BYTES));
         let keys: Vec<Bytes> = (0..36).map(|it| format!("k{it:02}").into()).collect();
         for key in &keys {
-            world
-                .put(0, KEYSPACE, str::from_utf8(key).unwrap(), &value)
-                .await;
+            world.put(0, KEYSPACE, str::from_utf8(key).unwrap(), &value).await;
         }
         let check = |rows: &[v1::KeyValue], wanted: Vec<&Bytes>| {
             assert_eq!(rows.iter().map(|row| &row.key).collect::<Vec<_>>(), wanted);
@@ -237,9 +216,7 @@ fn an_eventual_query_of_large_values_returns_each_key_once() {
         for number in 0..12 {
             let rest = "x".repeat(VALUE_BYTES);
             let value = format!(r#"{{"town":"t{}","rest":"{rest}"}}"#, 30 - number);
-            world
-                .put(0, KEYSPACE, &format!("k{number:02}"), &value)
-                .await;
+            world.put(0, KEYSPACE, &format!("k{number:02}"), &value).await;
         }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let rows =

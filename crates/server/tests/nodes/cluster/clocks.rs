@@ -98,9 +98,7 @@ fn delay_neither_hides_staleness_nor_makes_a_node_refuse_clients() {
 
 #[test]
 fn staleness_covers_a_slow_clock_that_delay_hides() {
-    with_cluster(402, |world| {
-        read_behind_a_delay(world, Direction::Inbound, true)
-    });
+    with_cluster(402, |world| read_behind_a_delay(world, Direction::Inbound, true));
 }
 
 async fn is_read_by_lease(world: &TestCluster) -> bool {

@@ -78,9 +78,6 @@ fn eventual_read_receipts_estimate_staleness() {
         })
         .await;
         let partitioned = estimate(world.call(coordinator, get("default", "k").at(ONE)).await);
-        assert_eq!(
-            partitioned, None,
-            "an unreachable replica's lag is unbounded"
-        );
+        assert_eq!(partitioned, None, "an unreachable replica's lag is unbounded");
     });
 }

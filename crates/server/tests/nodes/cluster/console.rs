@@ -12,11 +12,7 @@ use crate::cluster::cross_site;
 
 /// Returns the HTTP status and the JSON body of a console endpoint.
 async fn fetch(guarded: &AuthCluster, page: &str, token: &str) -> (u16, Value) {
-    let verb = if page.starts_with("do/") {
-        "POST"
-    } else {
-        "GET"
-    };
+    let verb = if page.starts_with("do/") { "POST" } else { "GET" };
     let token = format!("authorization: Bearer {token}");
     let headers = ["quorate-console: 1", "host: x", &token];
     let target = format!("{verb} /console/data/{page}");
@@ -39,11 +35,7 @@ fn a_user_sees_only_granted_keys_and_their_counts() {
             ("key?keyspace=default&key=own%2Fk", 200),
             ("key?keyspace=default&key=other", 403),
         ] {
-            assert_eq!(
-                fetch(&guarded, page, limited_user).await.0,
-                expected,
-                "{page}"
-            );
+            assert_eq!(fetch(&guarded, page, limited_user).await.0, expected, "{page}");
         }
         let (_, found) = fetch(&guarded, "key?keyspace=default&key=own%2Fk", limited_user).await;
         assert_eq!(found["got"]["values"][0]["value"]["text"], "v", "{found}");
@@ -71,41 +63,21 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
         guarded.root = guarded.user("ada", &["root"]).await;
         guarded.limited_user = guarded.user("ben", &["own"]).await;
         guarded.change(Change::Enable(true)).await;
-        let options = ClientOptions {
-            endpoints: vec![guarded.grpc.to_string()],
-            ..ClientOptions::default()
-        };
-        let client = Client::connect(options)
-            .unwrap()
-            .with_access_token(&guarded.root)
-            .unwrap();
+        let options =
+            ClientOptions { endpoints: vec![guarded.grpc.to_string()], ..ClientOptions::default() };
+        let client = Client::connect(options).unwrap().with_access_token(&guarded.root).unwrap();
         for (prefix, value) in [("own", "1"), ("own", "2"), ("own-not/a b", "1"), ("", "1")] {
             let config = client.config(prefix).unwrap();
-            let plan = config
-                .plan([("k".into(), value.into())].into(), false)
-                .await
-                .unwrap();
+            let plan = config.plan([("k".into(), value.into())].into(), false).await.unwrap();
             config.apply(&plan, "ann", "").await.unwrap();
         }
-        let last = client
-            .config("own")
-            .unwrap()
-            .steps(1)
-            .await
-            .unwrap()
-            .remove(0);
-        assert_eq!(
-            (&*last.author, last.stated_author.as_deref()),
-            ("ada", Some("ann"))
-        );
+        let last = client.config("own").unwrap().steps(1).await.unwrap().remove(0);
+        assert_eq!((&*last.author, last.stated_author.as_deref()), ("ada", Some("ann")));
         let (_, listed) = fetch(&guarded, "prefixes", &guarded.root).await;
         assert_eq!(listed["prefixes"], json!(["", "own-not/a b/", "own/"]));
         let limited_user = &*guarded.limited_user;
         let (_, last) = fetch(&guarded, "steps?prefix=own", limited_user).await;
-        assert_eq!(
-            last["changes"][0]["lines"],
-            json!([["gone", "1"], ["new", "2"]])
-        );
+        assert_eq!(last["changes"][0]["lines"], json!([["gone", "1"], ["new", "2"]]));
         let rollback_path = async |token: &str| {
             let (_, shown) = fetch(&guarded, "steps?prefix=own&step=1&back=1", token).await;
             format!(
@@ -122,28 +94,10 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
 
         client.put("own/k", "3").await.unwrap();
         assert_eq!(fetch(&guarded, &seen, limited_user).await.0, 409);
-        assert_eq!(
-            fetch(&guarded, &rollback_path(limited_user).await, limited_user)
-                .await
-                .0,
-            200
-        );
+        assert_eq!(fetch(&guarded, &rollback_path(limited_user).await, limited_user).await.0, 200);
         assert_eq!(client.get("own/k").await.unwrap().entry.unwrap().value, "1");
-        assert_eq!(
-            client.config("own").unwrap().steps(1).await.unwrap()[0].author,
-            "ben"
-        );
-        assert_eq!(
-            fetch(&guarded, "do/switch?key=own%2Fk&seen=1", limited_user)
-                .await
-                .0,
-            409
-        );
-        assert_eq!(
-            fetch(&guarded, "do/resolve?key=own%2Fk", limited_user)
-                .await
-                .0,
-            409
-        );
+        assert_eq!(client.config("own").unwrap().steps(1).await.unwrap()[0].author, "ben");
+        assert_eq!(fetch(&guarded, "do/switch?key=own%2Fk&seen=1", limited_user).await.0, 409);
+        assert_eq!(fetch(&guarded, "do/resolve?key=own%2Fk", limited_user).await.0, 409);
     });
 }

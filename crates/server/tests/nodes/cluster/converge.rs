@@ -45,29 +45,21 @@ async fn put_in_session(
 #[test]
 fn await_converged_returns_once_all_primaries_have_the_writes() {
     with_cluster(101, |world| async move {
-        for (mode, at) in [
-            ("strong", None),
-            ("mixed", Some("eventual:one")),
-            ("eventual", Some("eventual:one")),
-        ] {
+        for (mode, at) in
+            [("strong", None), ("mixed", Some("eventual:one")), ("eventual", Some("eventual:one"))]
+        {
             world.create(mode, in_mode(mode)).await;
             let mut token = NEW_SESSION;
             for (node, key) in ["a", "b", "c", "d"].into_iter().enumerate() {
                 token = put_in_session(&world, node, (mode, key), at, &token).await;
             }
             let request = token_request(mode, &token);
-            let receipt = wait(&world, 3, request, Duration::from_secs(10))
-                .await
-                .unwrap();
+            let receipt = wait(&world, 3, request, Duration::from_secs(10)).await.unwrap();
             assert_eq!(receipt.replicas.len(), 3, "{mode}: {receipt:?}");
             assert!(receipt.session_token.len() <= token.len());
             // Every replica now has the write, and it is committed.
             for node in 0..4 {
-                let at = if mode == "eventual" {
-                    "eventual:one"
-                } else {
-                    "stale"
-                };
+                let at = if mode == "eventual" { "eventual:one" } else { "stale" };
                 let request = get(mode, "d").at(at).in_session(&receipt.session_token);
                 let got = world.call(node, request).await;
                 assert_eq!(got.entry.unwrap().value, "v", "{mode} at {node}");
@@ -101,9 +93,7 @@ fn a_timeout_lists_the_lagging_nodes() {
         }
         world.network.heal();
         let request = token_request("default", &token);
-        wait(&world, isolated, request, Duration::from_secs(20))
-            .await
-            .unwrap();
+        wait(&world, isolated, request, Duration::from_secs(20)).await.unwrap();
         assert_eq!(world.value(holders[1], "default", "k").await.unwrap(), "v");
     });
 }
@@ -111,14 +101,7 @@ fn a_timeout_lists_the_lagging_nodes() {
 #[test]
 fn await_converged_needs_either_a_context_or_a_token() {
     with_cluster(103, |world| async move {
-        put_in_session(
-            &world,
-            1,
-            ("default", "k"),
-            Some("eventual:one"),
-            &NEW_SESSION,
-        )
-        .await;
+        put_in_session(&world, 1, ("default", "k"), Some("eventual:one"), &NEW_SESSION).await;
         let request = get("default", "k").at(ONE);
         let context = world.call(1, request).await.receipt.unwrap().context;
         let request = v1::AwaitConvergedRequest {
@@ -130,14 +113,8 @@ fn await_converged_needs_either_a_context_or_a_token() {
         let within = Duration::from_secs(10);
         let receipt = wait(&world, 0, request.clone(), within).await.unwrap();
         assert_eq!(receipt.replicas.len(), 3, "{receipt:?}");
-        let both = v1::AwaitConvergedRequest {
-            session_token: NEW_SESSION,
-            ..request.clone()
-        };
-        let other_key = v1::AwaitConvergedRequest {
-            key: Bytes::from_static(b"l"),
-            ..request
-        };
+        let both = v1::AwaitConvergedRequest { session_token: NEW_SESSION, ..request.clone() };
+        let other_key = v1::AwaitConvergedRequest { key: Bytes::from_static(b"l"), ..request };
         let none = token_request("default", &Bytes::new());
         for (request, reason) in [
             (both, Reason::FieldInvalid),

@@ -32,10 +32,7 @@ const TARGETS: [(&str, &str, &str, &str); 6] = [
 async fn move_range_ahead(world: &TestCluster, keyspace: &str) {
     let node = &world.nodes[world.leader(keyspace, "k").await];
     let range = world.range_of(keyspace, "k");
-    let command = Command {
-        proposed: node.now().saturating_add(YEAR).0,
-        ..Command::default()
-    };
+    let command = Command { proposed: node.now().saturating_add(YEAR).0, ..Command::default() };
     let group = node.group(range).unwrap();
     group.propose(command, deadline()).await.unwrap();
     sleep(SECOND).await;
@@ -56,10 +53,7 @@ async fn create_targets(world: &TestCluster) {
 }
 
 fn put_with_ttl(keyspace: &str, key: &str, ttl: Duration) -> v1::PutRequest {
-    v1::PutRequest {
-        ttl_ms: ttl.as_millis() as u64,
-        ..put(keyspace, key, "")
-    }
+    v1::PutRequest { ttl_ms: ttl.as_millis() as u64, ..put(keyspace, key, "") }
 }
 
 async fn increment_counters(world: &TestCluster, key: &'static str, ttl: Duration) {
@@ -88,11 +82,7 @@ async fn check_all(world: &TestCluster, key: &str, sum: i64) {
         assert_eq!(got.found, sum > 0, "{keyspace}/{key}");
         let Some(entry) = got.entry else { continue };
         if let Some(typed) = got.typed {
-            assert_eq!(
-                typed.value,
-                Some(v1::typed_value::Value::Counter(sum)),
-                "{keyspace}/{key}"
-            );
+            assert_eq!(typed.value, Some(v1::typed_value::Value::Counter(sum)), "{keyspace}/{key}");
         }
         let expiry = got.parts_expire_at.first().unwrap_or(&entry.expires_at);
         let now = world.clocks[1].now();
@@ -108,10 +98,7 @@ fn stored_bytes(world: &TestCluster) -> u64 {
     let catalog = world.nodes[0].catalog();
     let ranges = catalog.keyspace("eventual").unwrap().ranges.iter();
     let reports = ranges.flat_map(|range| {
-        world
-            .eventual_stores
-            .iter()
-            .flat_map(move |store| store.report(range.id))
+        world.eventual_stores.iter().flat_map(move |store| store.report(range.id))
     });
     reports.map(|report| report.record_bytes).sum()
 }
@@ -167,14 +154,7 @@ fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
         let scan = |at| scan("parts", "").at(at);
         let error = world.request(0, scan("linearizable")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::RevisionFuture));
-        let alarm = async || {
-            world.nodes[0]
-                .local_report(false, "")
-                .await
-                .node
-                .unwrap()
-                .trouble
-        };
+        let alarm = async || world.nodes[0].local_report(false, "").await.node.unwrap().trouble;
         sleep(4 * SECOND).await;
         assert!(alarm().await.contains("upgrade finish"));
 
@@ -191,10 +171,7 @@ fn finishing_the_upgrade_repairs_scans_and_transactions_and_keeps_history() {
                 assert_eq!(page.entries.len(), puts.len(), "{at}");
             }
         }
-        let past = v1::GetRequest {
-            at_revision: first,
-            ..get("parts", "k")
-        };
+        let past = v1::GetRequest { at_revision: first, ..get("parts", "k") };
         assert_eq!(world.call(0, past).await.entry.unwrap().value, "1");
     });
 }
@@ -230,9 +207,7 @@ fn only_writes_with_a_ttl_are_refused_while_no_majority_agrees_on_the_time() {
         // A node that reaches both wrong clocks refuses all requests.
         world.isolate(3);
         sleep(3 * SECOND).await;
-        let refused = world
-            .request(0, put_with_ttl("default", "k", LONG_TTL))
-            .await;
+        let refused = world.request(0, put_with_ttl("default", "k", LONG_TTL)).await;
         assert_eq!(refused.unwrap_err().reason(), Some(Reason::ClockOffset));
         let revision = world.put(0, "default", "k", "v").await.revision;
         assert!(revision <= world.clocks[0].now().0);

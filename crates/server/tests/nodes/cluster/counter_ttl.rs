@@ -15,10 +15,8 @@ const TTL: Duration = Duration::from_secs(20);
 
 /// Creates the keyspace, and returns the nodes that hold the key.
 async fn create(world: &TestCluster, mode: &str, conflict: &str) -> Vec<usize> {
-    let options = v1::KeyspaceOptions {
-        ttl_ms: Some(TTL.as_secs() * 1_000),
-        ..with_policy(mode, conflict)
-    };
+    let options =
+        v1::KeyspaceOptions { ttl_ms: Some(TTL.as_secs() * 1_000), ..with_policy(mode, conflict) };
     world.create(KEYSPACE, options).await;
     sleep(Duration::from_secs(2)).await;
     world.replicas(KEYSPACE, KEY).0

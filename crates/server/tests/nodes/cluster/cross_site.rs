@@ -34,57 +34,27 @@ fn etcd_port_refuses_pages_of_other_sites() {
         let cases: [(&[&str], u16); 8] = [
             (&["host: 127.0.0.1"], 200),
             (&["host: etcd.default.svc:2379"], 200),
-            (
-                &["host: localhost:2379", "origin: http://localhost:2379"],
-                200,
-            ),
+            (&["host: localhost:2379", "origin: http://localhost:2379"], 200),
             (&["host: localhost", "sec-fetch-site: cross-site"], 403),
-            (
-                &["host: localhost:2379", "origin: http://localhost:8080"],
-                403,
-            ),
+            (&["host: localhost:2379", "origin: http://localhost:8080"], 403),
             (&["host: 127.0.0.1", "origin: null"], 403),
-            (
-                &["host: other.example", "origin: http://other.example"],
-                403,
-            ),
+            (&["host: other.example", "origin: http://other.example"], 403),
             (&["host: other.example", "sec-fetch-site: same-origin"], 403),
         ];
         for (headers, status) in cases {
-            let response = fetch(
-                guarded.etcd,
-                "POST /v3/kv/put",
-                headers,
-                r#"{"key":"YQ=="}"#,
-            )
-            .await;
-            assert!(
-                response.starts_with(&format!("HTTP/1.1 {status}")),
-                "{headers:?}: {response}"
-            );
+            let response =
+                fetch(guarded.etcd, "POST /v3/kv/put", headers, r#"{"key":"YQ=="}"#).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{headers:?}: {response}");
         }
         // The gRPC routes of this port also accept HTTP/1.1, with any content type.
-        let headers = [
-            "host: localhost",
-            "origin: http://other.example",
-            "content-type: text/plain",
-        ];
+        let headers =
+            ["host: localhost", "origin: http://other.example", "content-type: text/plain"];
         let delete_a = "\0\0\0\0\x03\x0a\x01a";
-        let response = fetch(
-            guarded.etcd,
-            "POST /etcdserverpb.KV/DeleteRange",
-            &headers,
-            delete_a,
-        )
-        .await;
+        let response =
+            fetch(guarded.etcd, "POST /etcdserverpb.KV/DeleteRange", &headers, delete_a).await;
         assert!(response.contains("grpc-status: 7"), "{response}");
-        let response = fetch(
-            guarded.etcd,
-            "POST /v3/kv/range",
-            &["host: x"],
-            r#"{"key":"YQ=="}"#,
-        )
-        .await;
+        let response =
+            fetch(guarded.etcd, "POST /v3/kv/range", &["host: x"], r#"{"key":"YQ=="}"#).await;
         assert!(response.contains(r#""version":"3""#), "{response}");
     });
 }

@@ -17,10 +17,7 @@ const VALUE_BYTES: usize = 120_000;
 /// Three nodes with disks of `capacity` bytes, and the keyspace `bulk`.
 async fn start(capacity: u64, mode: &str) -> TestCluster {
     let world = TestCluster::with_nodes(3, Limits::default(), 3).await;
-    world
-        .disks
-        .iter()
-        .for_each(|disk| disk.set_capacity(capacity));
+    world.disks.iter().for_each(|disk| disk.set_capacity(capacity));
     let options = v1::KeyspaceOptions {
         partitioning: "ordered".to_owned(),
         history_ms: (mode != "eventual").then_some(10_000),
@@ -32,11 +29,7 @@ async fn start(capacity: u64, mode: &str) -> TestCluster {
 }
 
 async fn write(world: &TestCluster, number: usize, level: &str) -> Result<(), GatewayError> {
-    let request = put(
-        "bulk",
-        &format!("key/{number:04}"),
-        &"v".repeat(VALUE_BYTES),
-    );
+    let request = put("bulk", &format!("key/{number:04}"), &"v".repeat(VALUE_BYTES));
     world.request(number % 3, request.at(level)).await.map(drop)
 }
 
@@ -61,12 +54,7 @@ async fn fill(world: &TestCluster, level: &str) -> u64 {
 }
 
 async fn await_space(world: &TestCluster) {
-    let has_space = |id| {
-        world
-            .nodes
-            .iter()
-            .all(|node| !node.is_disk_full(NodeId(id)))
-    };
+    let has_space = |id| world.nodes.iter().all(|node| !node.is_disk_full(NodeId(id)));
     eventually("the alarms clear", || (1..=3).all(has_space)).await;
     for node in &world.nodes {
         assert_eq!(node.problem(), None);
@@ -84,10 +72,7 @@ fn fill_and_recover(mode: &str, level: &str) {
         let mut nodes = reports.into_iter().filter_map(|(_, report)| report?.node);
         assert!(nodes.any(|node| node.alarms == ["disk-full"]), "{mode}");
         assert!(world.call(1, get("bulk", "key/0000")).await.found);
-        let renewal = v1::LeaseKeepAliveRequest {
-            keyspace: "default".to_owned(),
-            ids: vec![7],
-        };
+        let renewal = v1::LeaseKeepAliveRequest { keyspace: "default".to_owned(), ids: vec![7] };
         world.call(2, renewal).await;
         let split = world.request_split(0, "bulk", "key/0050").await;
         assert_eq!(split.is_err(), mode == "eventual", "{split:?}");
@@ -132,10 +117,7 @@ fn a_majority_continues_without_a_disk_that_another_program_has_filled() {
             world.disks[full].leave_free(u64::MAX);
             await_space(&world).await;
             let stored = || world.nodes[full].engine().size_bytes();
-            eventually("the node catches up", || {
-                stored() > 100 * VALUE_BYTES as u64
-            })
-            .await;
+            eventually("the node catches up", || stored() > 100 * VALUE_BYTES as u64).await;
         });
     }
 }
@@ -157,10 +139,7 @@ fn a_snapshot_waits_for_space() {
         sleep(Duration::from_secs(10)).await;
         let stored = || world.nodes[lagging].engine().size_bytes();
         assert!(stored() < MIB);
-        world
-            .disks
-            .iter()
-            .for_each(|disk| disk.leave_free(u64::MAX));
+        world.disks.iter().for_each(|disk| disk.leave_free(u64::MAX));
         eventually("the node catches up", || stored() > 60 * VALUE_BYTES as u64).await;
         await_space(&world).await;
     });
@@ -179,10 +158,7 @@ fn a_quiet_node_returns_the_space_of_deleted_keys() {
             sleep(Duration::from_secs(80)).await;
             for (node, disk) in world.nodes.iter().zip(&world.disks) {
                 let status = node.local_report(false, "").await.node.unwrap();
-                assert!(
-                    status.engine_bytes < 3 * MIB && status.log_bytes <= 6 * MIB,
-                    "{status:?}"
-                );
+                assert!(status.engine_bytes < 3 * MIB && status.log_bytes <= 6 * MIB, "{status:?}");
                 let reported = status.engine_bytes
                     + status.log_bytes
                     + node.engine().space().unwrap().ballast_bytes;
@@ -206,10 +182,7 @@ fn a_full_disk_that_has_stalled_does_not_stop_eventual_writes() {
         let is_stalled = || world.nodes[0].is_disk_slow(NodeId(3));
         eventually("the disk has stalled", is_stalled).await;
         world.disks[2].leave_free(0);
-        eventually("the disk is full", || {
-            world.nodes[0].is_disk_full(NodeId(3))
-        })
-        .await;
+        eventually("the disk is full", || world.nodes[0].is_disk_full(NodeId(3))).await;
         write(&world, 3, "eventual:one").await.unwrap();
     });
 }

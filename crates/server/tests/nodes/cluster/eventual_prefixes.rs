@@ -16,11 +16,8 @@ pub async fn delete_prefix(
 ) -> u64 {
     let (mut deleted, mut page_token) = (0, Bytes::new());
     for node in (0..world.nodes.len()).cycle() {
-        let request = v1::DeleteRequest {
-            prefix: true,
-            page_token,
-            ..delete(keyspace, prefix).at(at)
-        };
+        let request =
+            v1::DeleteRequest { prefix: true, page_token, ..delete(keyspace, prefix).at(at) };
         if at == "eventual" && node == 1 {
             // An attempt whose response is lost.
             world.call(0, request.clone()).await;
@@ -52,23 +49,11 @@ fn exactly_the_keys_with_the_prefix_are_deleted() {
             if name != "hashed" {
                 split(&world, name, "p/010").await;
             }
-            assert_eq!(
-                delete_prefix(&world, name, "p/", "eventual").await,
-                count,
-                "{name}"
-            );
-            assert_eq!(
-                delete_prefix(&world, name, "p/", "eventual").await,
-                0,
-                "{name}"
-            );
+            assert_eq!(delete_prefix(&world, name, "p/", "eventual").await, count, "{name}");
+            assert_eq!(delete_prefix(&world, name, "p/", "eventual").await, 0, "{name}");
             let scan = scan(name, "").at("eventual");
             let left = world.call(1, scan).await.entries;
-            assert_eq!(
-                Vec::from_iter(left.into_iter().map(|row| row.key)),
-                ["p", "p0"],
-                "{name}"
-            );
+            assert_eq!(Vec::from_iter(left.into_iter().map(|row| row.key)), ["p", "p0"], "{name}");
         }
     });
 }

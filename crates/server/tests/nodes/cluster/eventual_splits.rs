@@ -24,9 +24,7 @@ type Contents = BTreeMap<String, String>;
 
 async fn create(world: &TestCluster, mode: &str, splitting: Splitting) {
     world.await_current_version().await;
-    world
-        .create_splitting(KEYSPACE, in_mode(mode), &splitting.to_string())
-        .await;
+    world.create_splitting(KEYSPACE, in_mode(mode), &splitting.to_string()).await;
 }
 
 /// Puts a value, or deletes the key if there is none.
@@ -181,10 +179,7 @@ fn a_session_with_a_hinted_write_reads_both_mixed_successors() {
 fn a_watch_reports_each_write_once_across_splits() {
     with_cluster(507, async |world| {
         create(&world, "eventual", Splitting::ByHand).await;
-        let request = v1::WatchRequest {
-            tentative: true,
-            ..watch(KEYSPACE, "")
-        };
+        let request = v1::WatchRequest { tentative: true, ..watch(KEYSPACE, "") };
         let mut watchers = Vec::new();
         for node in 0..world.nodes.len() {
             watchers.push(start_watch(&world, node, request.clone()).await);

@@ -52,10 +52,7 @@ fn the_limit_and_the_order_apply_to_all_ranges_together() {
 #[test]
 fn scans_that_timed_out_do_not_delay_the_next_eviction() {
     with_cluster(98, |world| async move {
-        world
-            .create_keyspace(cache("eventual", "hash(16)"))
-            .await
-            .unwrap();
+        world.create_keyspace(cache("eventual", "hash(16)")).await.unwrap();
         for node in &world.nodes {
             world.network.lose_matching(
                 node.node_id(),
@@ -93,9 +90,6 @@ fn check_eviction(split_keys: &[&str]) {
         fill(&world, (150..300).filter(|number| number % 4 != isolated)).await;
         world.network.heal();
         let remaining = keys(&world).await;
-        assert!(
-            remaining.len() <= 100 && remaining[0].as_str() > "0150",
-            "{remaining:?}"
-        );
+        assert!(remaining.len() <= 100 && remaining[0].as_str() > "0150", "{remaining:?}");
     });
 }

@@ -35,9 +35,7 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
         // A rejected request can take seconds, in which a replica ages.
         let prediction = &explain()[level];
         // A session that has seen nothing.
-        let is_session = prediction
-            .level
-            .is_some_and(|rung| rung.level() == v1::Level::Session);
+        let is_session = prediction.level.is_some_and(|rung| rung.level() == v1::Level::Session);
         let consistency = Some(v1::Consistency {
             rungs: prediction.level.into_iter().collect(),
             session_token: Bytes::from(vec![0; usize::from(is_session)]),
@@ -49,14 +47,10 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
             "put" => write.untyped(),
             _ => read.untyped(),
         };
-        let result = world
-            .request_with_timeout(node, REQUEST_TIMEOUT, request)
-            .await;
+        let result = world.request_with_timeout(node, REQUEST_TIMEOUT, request).await;
         if result.is_ok() != prediction.servable {
             let outcome = result.map_or_else(|error| error.to_string(), |_| "served".to_owned());
-            wrong.push(format!(
-                "turn {turn}, node {node}: {prediction:?}: {outcome}"
-            ));
+            wrong.push(format!("turn {turn}, node {node}: {prediction:?}: {outcome}"));
         }
     }
     (count, wrong)
@@ -66,14 +60,10 @@ pub async fn try_all(world: &TestCluster, node: usize, turn: usize) -> (usize, V
 async fn settle(world: &TestCluster, is_cut: impl Fn(usize, usize) -> bool) {
     eventually("reachability matches the link state", || {
         let all = 0..NODES;
-        let pairs = all
-            .clone()
-            .flat_map(|one| all.clone().map(move |other| (one, other)));
-        pairs
-            .filter(|(one, other)| one != other)
-            .all(|(one, other)| {
-                world.nodes[one].peer_reachable(node_id(other)) != is_cut(one, other)
-            })
+        let pairs = all.clone().flat_map(|one| all.clone().map(move |other| (one, other)));
+        pairs.filter(|(one, other)| one != other).all(|(one, other)| {
+            world.nodes[one].peer_reachable(node_id(other)) != is_cut(one, other)
+        })
     })
     .await;
     tokio::time::sleep(Duration::from_secs(8)).await;
@@ -87,11 +77,7 @@ fn explain_predicts_which_levels_are_served() {
         for turn in 0..2 * NODES {
             // Isolate one node, or split the cluster into two pairs.
             let side = |node: usize| {
-                if turn < NODES {
-                    node == turn
-                } else {
-                    (node + turn) % NODES < 2
-                }
+                if turn < NODES { node == turn } else { (node + turn) % NODES < 2 }
             };
             let (left, right): (Vec<_>, Vec<_>) = world.all().partition(|node| side(*node));
             world.partition(&left, &right);

@@ -27,16 +27,10 @@ fn writes_continue_when_the_leader_is_isolated() {
             let took = started.elapsed();
             assert!(took < Duration::from_secs(5), "fail-over took {took:?}");
             for node in (0..4).filter(|node| *node != leader) {
-                assert_eq!(
-                    world.value(node, "default", "k").await.as_deref(),
-                    Some(&value[..])
-                );
+                assert_eq!(world.value(node, "default", "k").await.as_deref(), Some(&value[..]));
             }
             world.network.heal();
-            assert_eq!(
-                world.value(leader, "default", "k").await.as_deref(),
-                Some(&value[..])
-            );
+            assert_eq!(world.value(leader, "default", "k").await.as_deref(), Some(&value[..]));
         }
     });
 }
@@ -58,10 +52,7 @@ fn a_write_with_a_lost_response_is_retried_promptly() {
         let (response, ()) = tokio::join!(world.put(gateway, "default", "k", "second"), heals);
         let took = started.elapsed();
         assert!(took < Duration::from_secs(3), "it took {took:?}");
-        assert!(
-            response.receipt.unwrap().replayed,
-            "the first attempt was applied"
-        );
+        assert!(response.receipt.unwrap().replayed, "the first attempt was applied");
         assert!(response.revision > first);
     });
 }
@@ -84,10 +75,7 @@ fn writes_without_a_majority_report_their_effect_accurately() {
             Effect::Unknown => assert_eq!(error.code(), Code::DeadlineExceeded, "{error}"),
             Effect::Applied => panic!("{error}"),
         }
-        let handle = v1::Error::from(error.clone())
-            .metadata
-            .get("handle")
-            .cloned();
+        let handle = v1::Error::from(error.clone()).metadata.get("handle").cloned();
         assert_eq!(handle.is_some(), error.effect() == Effect::Unknown);
         world.network.heal();
         let value = world.value((leader + 1) % 4, "default", "k").await.unwrap();
@@ -116,10 +104,7 @@ fn a_request_past_its_deadline_has_no_effect() {
             .request_with_timeout(0, Duration::ZERO, put("default", "k", "v"))
             .await
             .unwrap_err();
-        assert_eq!(
-            (error.code(), error.effect()),
-            (Code::DeadlineExceeded, Effect::None)
-        );
+        assert_eq!((error.code(), error.effect()), (Code::DeadlineExceeded, Effect::None));
         assert_eq!(world.value(0, "default", "k").await, None);
     });
 }
@@ -127,10 +112,7 @@ fn a_request_past_its_deadline_has_no_effect() {
 #[test]
 fn requests_over_the_limit_are_rejected_with_retry_after() {
     run_simulated(async {
-        let limits = Limits {
-            requests_max: 4,
-            ..Limits::default()
-        };
+        let limits = Limits { requests_max: 4, ..Limits::default() };
         let world = TestCluster::start(34, limits).await;
         world.put(0, "default", "k", "v").await;
         let many = (0..16).map(|_| world.request(0, put("default", "k", "v")));
@@ -139,10 +121,7 @@ fn requests_over_the_limit_are_rejected_with_retry_after() {
         assert!(served.len() >= 4 && !refused.is_empty());
         for error in refused.into_iter().map(Result::unwrap_err) {
             assert_eq!(error.reason(), Some(Reason::Overloaded));
-            assert_eq!(
-                (error.code(), error.effect()),
-                (Code::ResourceExhausted, Effect::None)
-            );
+            assert_eq!((error.code(), error.effect()), (Code::ResourceExhausted, Effect::None));
             assert!(error.retry_after().is_some());
         }
         world.put(0, "default", "k", "v").await;
@@ -158,10 +137,7 @@ fn a_node_rejects_clients_while_its_clock_is_skewed() {
         let refusal = async || try_put().await.err().ok_or(());
         let error = retry(deadline(), 100, refusal).await;
         let error = error.expect("the clock offset was never detected");
-        assert_eq!(
-            (error.reason(), error.effect()),
-            (Some(Reason::ClockOffset), Effect::None)
-        );
+        assert_eq!((error.reason(), error.effect()), (Some(Reason::ClockOffset), Effect::None));
         // The other nodes are unaffected.
         world.put(0, "default", "k", "x").await;
         world.clocks[2].set_offset(0);
@@ -178,14 +154,8 @@ fn a_stopping_node_rejects_requests_and_others_serve() {
         assert!(world.gateways[leader].admin().ready().is_ok());
         world.gateways[leader].stop();
         assert!(world.gateways[leader].admin().ready().is_err());
-        let error = world
-            .request(leader, put("default", "k", "v"))
-            .await
-            .unwrap_err();
-        assert_eq!(
-            (error.reason(), error.effect()),
-            (Some(Reason::NodeStopping), Effect::None)
-        );
+        let error = world.request(leader, put("default", "k", "v")).await.unwrap_err();
+        assert_eq!((error.reason(), error.effect()), (Some(Reason::NodeStopping), Effect::None));
         world.nodes[leader].transfer_leaderships().await;
         world.put((leader + 1) % 4, "default", "k", "w").await;
     });

@@ -24,13 +24,8 @@ fn a_forwarded_put_replaces_a_value_from_a_faster_clock() {
             let (gateway, principal) = (world.gateways[outsider].boxed(), Principal::PROCESS);
             let context = Context::new(now, now + Duration::from_secs(5));
             let served = gateway.authorize_and_serve(&principal, request, context);
-            let receipt = v1::PutRequest::typed(served.await.unwrap())
-                .receipt
-                .unwrap();
-            assert!(
-                receipt.siblings == 0 && !receipt.session_token.is_empty(),
-                "{receipt:?}"
-            );
+            let receipt = v1::PutRequest::typed(served.await.unwrap()).receipt.unwrap();
+            assert!(receipt.siblings == 0 && !receipt.session_token.is_empty(), "{receipt:?}");
         }
     });
 }

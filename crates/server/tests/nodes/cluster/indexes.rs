@@ -20,11 +20,7 @@ use crate::requests::{Leveled, delete, hashed, level, put, strong, text};
 pub const INDEX: &str = "by-town";
 
 pub fn by_town() -> v1::Index {
-    v1::Index {
-        name: INDEX.to_owned(),
-        on: "$.town".to_owned(),
-        ..v1::Index::default()
-    }
+    v1::Index { name: INDEX.to_owned(), on: "$.town".to_owned(), ..v1::Index::default() }
 }
 
 pub fn in_town(town: &str) -> String {
@@ -36,10 +32,7 @@ async fn create_index(
     keyspace: &str,
     index: v1::Index,
 ) -> Result<(), GatewayError> {
-    let request = v1::CreateIndexRequest {
-        keyspace: keyspace.to_owned(),
-        index: Some(index),
-    };
+    let request = v1::CreateIndexRequest { keyspace: keyspace.to_owned(), index: Some(index) };
     let pending = world.gateways[2].admin().create_index(request, deadline());
     pending.await.map(drop)
 }
@@ -50,9 +43,8 @@ pub async fn build(world: &TestCluster, keyspace: &str, index: v1::Index) -> v1:
     create_index(world, keyspace, index).await.unwrap();
     loop {
         let keyspace = keyspace.to_owned();
-        let pending = world.gateways[3]
-            .admin()
-            .list_indexes(v1::ListIndexesRequest { keyspace }, until);
+        let pending =
+            world.gateways[3].admin().list_indexes(v1::ListIndexesRequest { keyspace }, until);
         let mut all = pending.await.unwrap().indexes.into_iter();
         let index = all.find(|index| index.name == name).unwrap();
         if matches!(index.state(), State::Ready | State::Failed) {
@@ -64,10 +56,7 @@ pub async fn build(world: &TestCluster, keyspace: &str, index: v1::Index) -> v1:
 }
 
 pub async fn drop_index(world: &TestCluster, keyspace: &str) -> Result<(), GatewayError> {
-    let request = v1::DropIndexRequest {
-        keyspace: keyspace.to_owned(),
-        name: INDEX.to_owned(),
-    };
+    let request = v1::DropIndexRequest { keyspace: keyspace.to_owned(), name: INDEX.to_owned() };
     let pending = world.gateways[1].admin().drop_index(request, deadline());
     pending.await.map(drop)
 }
@@ -79,10 +68,7 @@ fn term(text: &str) -> Option<v1::Term> {
 
 /// A query for the keys of one town, or of all towns if `town` is empty.
 pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
-    let span = v1::TermSpan {
-        from: term(town),
-        to: term(town),
-    };
+    let span = v1::TermSpan { from: term(town), to: term(town) };
     v1::QueryRequest {
         keyspace: keyspace.to_owned(),
         index: INDEX.to_owned(),
@@ -116,9 +102,7 @@ pub async fn query_all(
 
 /// The expected query result, given a model of values by key.
 fn expected(model: &BTreeMap<String, String>, town: &str) -> Vec<(String, String)> {
-    let rows = model
-        .iter()
-        .map(|(key, value)| (value.clone(), key.clone()));
+    let rows = model.iter().map(|(key, value)| (value.clone(), key.clone()));
     let mut rows: Vec<_> = rows.filter(|row| row.0.contains("town")).collect();
     rows.retain(|row| town.is_empty() || row.0 == in_town(town));
     rows.sort();
@@ -164,15 +148,8 @@ fn at_each_level(seed: u64) {
         tokio::time::sleep(Duration::from_secs(3)).await;
         for at in ["linearizable", "bounded:1000", "stale", "eventual"] {
             for (town, limit) in [("", 0), ("", 3), ("t4", 1), ("nowhere", 0)] {
-                let request = v1::QueryRequest {
-                    limit,
-                    ..query("people", town, at)
-                };
-                assert_eq!(
-                    query_all(&world, request).await,
-                    expected(&model, town),
-                    "{at}"
-                );
+                let request = v1::QueryRequest { limit, ..query("people", town, at) };
+                assert_eq!(query_all(&world, request).await, expected(&model, town), "{at}");
             }
             let response = world.call(0, query("people", "t4", at)).await;
             let delivered = response.receipt.unwrap().level.unwrap().level;
@@ -200,10 +177,7 @@ fn query_pages_share_a_snapshot_across_writes_splits_and_merges() {
         let mut model = BTreeMap::new();
         mutate_keys(&world, KEYSPACE, &mut model, 0).await;
         let (before, mut returned) = (expected(&model, ""), Vec::new());
-        let mut request = v1::QueryRequest {
-            limit: 4,
-            ..query(KEYSPACE, "", "linearizable")
-        };
+        let mut request = v1::QueryRequest { limit: 4, ..query(KEYSPACE, "", "linearizable") };
         let mut snapshot = 0;
         for turn in 1.. {
             let response = world.call(turn % 4, request.clone()).await;
@@ -258,10 +232,7 @@ fn check_sibling_entries(mode: &str) {
         world.isolate(isolated);
         put_at(isolated, "left", "eventual:one").await;
         put_at(other, "right", "eventual").await;
-        for (node, at, town) in [
-            (isolated, "eventual:one", "left"),
-            (other, "eventual", "right"),
-        ] {
+        for (node, at, town) in [(isolated, "eventual:one", "left"), (other, "eventual", "right")] {
             let response = world.call(node, query("people", "", at)).await;
             assert_eq!(rows(&response), [(in_town(town), "ada".to_owned())]);
         }
@@ -277,10 +248,7 @@ fn check_sibling_entries(mode: &str) {
         put_at(other, "last", "eventual").await;
         world.network.heal();
         assert_eq!(towns("eventual").await, [in_town("last")]);
-        assert_eq!(
-            query_all(&world, query("people", "left", "eventual")).await,
-            []
-        );
+        assert_eq!(query_all(&world, query("people", "left", "eventual")).await, []);
     });
 }
 
@@ -297,14 +265,8 @@ fn invalid_indexes_and_queries_are_rejected() {
         let run_query = || world.request(0, query("people", "", "linearizable"));
         let refused = run_query().await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
-        let on = |on: &str| v1::Index {
-            on: on.to_owned(),
-            ..by_town()
-        };
-        let unique = v1::Index {
-            unique: true,
-            ..by_town()
-        };
+        let on = |on: &str| v1::Index { on: on.to_owned(), ..by_town() };
+        let unique = v1::Index { unique: true, ..by_town() };
         for (index, expected_text) in [(on("town"), "$.field"), (unique, "strong")] {
             let refused = create_index(&world, "people", index).await.unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
@@ -312,18 +274,13 @@ fn invalid_indexes_and_queries_are_rejected() {
         }
         let id = build(&world, "people", by_town()).await.id;
         assert_eq!(build(&world, "people", by_town()).await.id, id);
-        let refused = create_index(&world, "people", on("$.street"))
-            .await
-            .unwrap_err();
+        let refused = create_index(&world, "people", on("$.street")).await.unwrap_err();
         assert_eq!(refused.code(), Code::AlreadyExists);
 
         for key in ["a", "b"] {
             world.put(0, "people", key, &in_town("t")).await;
         }
-        let first = v1::QueryRequest {
-            limit: 1,
-            ..query("people", "", "linearizable")
-        };
+        let first = v1::QueryRequest { limit: 1, ..query("people", "", "linearizable") };
         let next = v1::QueryRequest {
             page_token: world.call(0, first.clone()).await.next_page_token,
             ..first

@@ -18,9 +18,7 @@ async fn cas(
     state: State,
     value: &'static str,
 ) -> v1::CompareAndSetResponse {
-    world
-        .call(node, compare_and_set("default", "k", state, value))
-        .await
+    world.call(node, compare_and_set("default", "k", state, value)).await
 }
 
 #[test]
@@ -59,40 +57,15 @@ fn compare_and_set_and_conditional_delete() {
         assert!(!refused.succeeded);
         assert_eq!(refused.revision, 0);
         let current = refused.current.unwrap();
-        assert_eq!(
-            (&current.key[..], &current.value[..]),
-            (&b"k"[..], &b"one"[..])
-        );
-        assert!(
-            cas(&world, 2, State::Revision(created.revision), "two")
-                .await
-                .succeeded
-        );
-        assert!(
-            cas(&world, 3, State::Value("two".into()), "three")
-                .await
-                .succeeded
-        );
+        assert_eq!((&current.key[..], &current.value[..]), (&b"k"[..], &b"one"[..]));
+        assert!(cas(&world, 2, State::Revision(created.revision), "two").await.succeeded);
+        assert!(cas(&world, 3, State::Value("two".into()), "three").await.succeeded);
 
-        let delete = |if_revision| v1::DeleteRequest {
-            if_revision,
-            ..delete("default", "k")
-        };
-        let error = world
-            .request(1, delete(created.revision))
-            .await
-            .unwrap_err();
+        let delete = |if_revision| v1::DeleteRequest { if_revision, ..delete("default", "k") };
+        let error = world.request(1, delete(created.revision)).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::CompareFailed));
-        assert_eq!(
-            (error.code(), error.effect()),
-            (Code::FailedPrecondition, Effect::None)
-        );
-        let now = world
-            .call(0, get("default", "k"))
-            .await
-            .entry
-            .unwrap()
-            .revision;
+        assert_eq!((error.code(), error.effect()), (Code::FailedPrecondition, Effect::None));
+        let now = world.call(0, get("default", "k")).await.entry.unwrap().revision;
         assert!(world.request(1, delete(now)).await.is_ok());
         assert_eq!(world.value(2, "default", "k").await, None);
     });
@@ -115,11 +88,7 @@ fn single_range_transactions_are_atomic() {
         for (node, compared, succeeded) in [(1, "9", false), (2, "1", true)] {
             let done = world.call(node, txn(compared)).await;
             assert_eq!(done.succeeded, succeeded);
-            let seen = done
-                .results
-                .iter()
-                .find_map(|result| result.entry.clone())
-                .unwrap();
+            let seen = done.results.iter().find_map(|result| result.entry.clone()).unwrap();
             let expected = if succeeded { ("b", "2") } else { ("a", "1") };
             assert_eq!(
                 (&seen.key[..], &seen.value[..]),
@@ -139,12 +108,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let puts = keys.iter().map(|key| op_put(key, key)).collect();
         let written = world.call(1, batch(puts)).await;
-        assert!(
-            written
-                .results
-                .iter()
-                .all(|result| result.error.is_none() && result.revision > 0)
-        );
+        assert!(written.results.iter().all(|result| result.error.is_none() && result.revision > 0));
         for node in world.all() {
             let mut gets: Vec<_> = keys.iter().map(|key| op_get(key)).collect();
             gets.push(op_get("nothing"));
@@ -178,10 +142,7 @@ fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
         let again = world.call(2, put_with_id(1, "first")).await;
         assert!(again.receipt.as_ref().unwrap().replayed);
         assert_eq!(again.revision, first.revision);
-        assert_eq!(
-            world.value(3, "default", "k").await.as_deref(),
-            Some("second")
-        );
+        assert_eq!(world.value(3, "default", "k").await.as_deref(), Some("second"));
 
         let range = first.receipt.unwrap().range;
         let outcome = |sequence: u64| {
@@ -198,15 +159,9 @@ fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
         assert_eq!(state_of(1, 2).await.0, not_applied);
         // The outcome query closed the request ID, so a delayed duplicate has no effect.
         let late = world.request(0, put_with_id(2, "late")).await.unwrap_err();
-        assert_eq!(
-            (late.reason(), late.effect()),
-            (Some(Reason::BelowWindow), Effect::None)
-        );
+        assert_eq!((late.reason(), late.effect()), (Some(Reason::BelowWindow), Effect::None));
         assert_eq!(state_of(2, 2).await.0, not_applied);
-        assert_eq!(
-            world.value(3, "default", "k").await.as_deref(),
-            Some("second")
-        );
+        assert_eq!(world.value(3, "default", "k").await.as_deref(), Some("second"));
     });
 }
 
@@ -239,21 +194,9 @@ fn invalid_requests_are_rejected_without_effect() {
         };
         for (request, reason, word) in [
             (put("default", "", "v"), Reason::KeyEmpty, "key"),
-            (
-                put("default", &"k".repeat(5000), "v"),
-                Reason::KeyTooLong,
-                "4096",
-            ),
-            (
-                put("default", "k", &"v".repeat(1_048_577)),
-                Reason::ValueTooLong,
-                "1048576",
-            ),
-            (
-                put("nowhere", "k", "v"),
-                Reason::KeyspaceNotFound,
-                "nowhere",
-            ),
+            (put("default", &"k".repeat(5000), "v"), Reason::KeyTooLong, "4096"),
+            (put("default", "k", &"v".repeat(1_048_577)), Reason::ValueTooLong, "1048576"),
+            (put("nowhere", "k", "v"), Reason::KeyspaceNotFound, "nowhere"),
             (put("No Name", "k", "v"), Reason::FieldInvalid, "keyspace"),
         ] {
             check(request.untyped(), reason, word).await;
@@ -266,10 +209,7 @@ fn invalid_requests_are_rejected_without_effect() {
         let mut exact = put("default", "", "");
         (exact.key, exact.value) = (bytes.clone(), bytes.clone());
         world.call(1, exact).await;
-        let read = v1::GetRequest {
-            key: bytes.clone(),
-            ..get("default", "")
-        };
+        let read = v1::GetRequest { key: bytes.clone(), ..get("default", "") };
         assert_eq!(world.call(2, read).await.entry.unwrap().value, bytes);
     });
 }
@@ -293,38 +233,16 @@ fn keyspaces_are_created_altered_and_dropped() {
 
         let alter = |options| alter_keyspace("spread", options);
         let mode = in_mode("strong");
-        let error = admin(2)
-            .alter_keyspace(alter(mode), deadline)
-            .await
-            .unwrap_err();
+        let error = admin(2).alter_keyspace(alter(mode), deadline).await.unwrap_err();
         assert!(error.to_string().starts_with("options.mode"), "{error}");
-        let limit = v1::KeyspaceOptions {
-            value_max_bytes: Some(4),
-            ..Default::default()
-        };
-        admin(2)
-            .alter_keyspace(alter(limit), deadline)
-            .await
-            .unwrap();
-        let error = world
-            .request(2, put("spread", "k", "12345"))
-            .await
-            .unwrap_err();
+        let limit = v1::KeyspaceOptions { value_max_bytes: Some(4), ..Default::default() };
+        admin(2).alter_keyspace(alter(limit), deadline).await.unwrap();
+        let error = world.request(2, put("spread", "k", "12345")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::ValueTooLong));
 
-        let drop = |name: &str| v1::DropKeyspaceRequest {
-            name: name.to_owned(),
-        };
-        assert!(
-            admin(0)
-                .drop_keyspace(drop("default"), deadline)
-                .await
-                .is_err()
-        );
-        admin(0)
-            .drop_keyspace(drop("spread"), deadline)
-            .await
-            .unwrap();
+        let drop = |name: &str| v1::DropKeyspaceRequest { name: name.to_owned() };
+        assert!(admin(0).drop_keyspace(drop("default"), deadline).await.is_err());
+        admin(0).drop_keyspace(drop("spread"), deadline).await.unwrap();
         let error = world.request(0, put("spread", "k", "v")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::KeyspaceNotFound));
     });

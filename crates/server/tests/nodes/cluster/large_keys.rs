@@ -22,10 +22,7 @@ const SETTLE: Duration = Duration::from_secs(20);
 
 /// Creates the keyspace, and returns the nodes that hold its keys.
 async fn create(world: &TestCluster, mode: &str) -> Vec<usize> {
-    let options = v1::KeyspaceOptions {
-        value_max_bytes: Some(16 << 20),
-        ..in_mode(mode)
-    };
+    let options = v1::KeyspaceOptions { value_max_bytes: Some(16 << 20), ..in_mode(mode) };
     world.create(KEYSPACE, options).await;
     sleep(Duration::from_secs(2)).await;
     world.replicas(KEYSPACE, BIG).0
@@ -33,9 +30,7 @@ async fn create(world: &TestCluster, mode: &str) -> Vec<usize> {
 
 async fn put_sibling(world: &TestCluster, node: usize) -> Result<v1::PutResponse, GatewayError> {
     let request = put(KEYSPACE, BIG, &"v".repeat(VALUE_BYTES)).at(ONE);
-    world
-        .request(node, request.with_context(Bytes::new()))
-        .await
+    world.request(node, request.with_context(Bytes::new())).await
 }
 
 /// Each holder, isolated, takes a large sibling and a small key.
@@ -54,10 +49,7 @@ async fn write_in_partition(world: &TestCluster, holders: &[usize]) {
 
 async fn assert_only_the_large_key_is_unreadable(world: &TestCluster, at: &str) {
     for node in 0..world.nodes.len() {
-        let scan = v1::ScanRequest {
-            keys_only: true,
-            ..scan(KEYSPACE, "").at(at)
-        };
+        let scan = v1::ScanRequest { keys_only: true, ..scan(KEYSPACE, "").at(at) };
         let (rows, _) = scan_all_at(world, |_| node, scan).await;
         assert_eq!(rows.len(), 4, "node {node} at {at}");
         let request = get(KEYSPACE, BIG).at(at);

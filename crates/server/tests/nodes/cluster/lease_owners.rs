@@ -58,10 +58,7 @@ async fn check_native_api(guarded: &AuthCluster, [owner, colleague, other]: &[St
     let refusals = [
         kv.batch(with_token(other, batch)).await.unwrap_err().code(),
         kv.txn(with_token(other, txn)).await.unwrap_err().code(),
-        kv.compare_and_set(with_token(other, set))
-            .await
-            .unwrap_err()
-            .code(),
+        kv.compare_and_set(with_token(other, set)).await.unwrap_err().code(),
     ];
     assert_eq!(refusals, [Code::PermissionDenied; 3]);
     for (token, key, lease, expected) in [
@@ -74,11 +71,7 @@ async fn check_native_api(guarded: &AuthCluster, [owner, colleague, other]: &[St
         (owner, "a/4", 8, Code::Ok),
         (other, "b/1", 8, Code::PermissionDenied),
     ] {
-        assert_eq!(
-            guarded.put(token, key, lease).await,
-            expected,
-            "{key}, lease {lease}"
-        );
+        assert_eq!(guarded.put(token, key, lease).await, expected, "{key}, lease {lease}");
     }
     let revoke = |token: &str| with_token(token, lease_revoke("default", 7));
     let refused = leases.revoke(revoke(colleague)).await.unwrap_err();
@@ -96,12 +89,7 @@ async fn check_etcd_api(guarded: &AuthCluster, [owner, colleague, other]: &[Stri
         (other, "kv/put", put(b), 403),
         (other, "kv/txn", nested, 403),
         (other, "lock/lock", json!({"name": b, "lease": 7}), 403),
-        (
-            other,
-            "election/campaign",
-            json!({"name": b, "lease": 7}),
-            403,
-        ),
+        (other, "election/campaign", json!({"name": b, "lease": 7}), 403),
         (owner, "kv/put", put(a), 200),
         (colleague, "kv/put", put(a), 200),
         (&guarded.root, "kv/put", put(c), 200),
@@ -109,20 +97,9 @@ async fn check_etcd_api(guarded: &AuthCluster, [owner, colleague, other]: &[Stri
         (owner, "lease/revoke", json!({"ID": 7}), 200),
     ];
     for (token, path, body, status) in calls {
-        let (target, token) = (
-            format!("POST /v3/{path}"),
-            format!("authorization: Bearer {token}"),
-        );
-        let response = fetch(
-            guarded.etcd,
-            &target,
-            &["host: x", &token],
-            &body.to_string(),
-        )
-        .await;
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status}")),
-            "{path} {body}: {response}"
-        );
+        let (target, token) =
+            (format!("POST /v3/{path}"), format!("authorization: Bearer {token}"));
+        let response = fetch(guarded.etcd, &target, &["host: x", &token], &body.to_string()).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path} {body}: {response}");
     }
 }

@@ -42,10 +42,7 @@ async fn grant(
 }
 
 async fn keep_alive(world: &TestCluster, node: usize, keyspace: &str, ids: &[u64]) -> Vec<u64> {
-    let request = v1::LeaseKeepAliveRequest {
-        keyspace: keyspace.to_owned(),
-        ids: ids.to_vec(),
-    };
+    let request = v1::LeaseKeepAliveRequest { keyspace: keyspace.to_owned(), ids: ids.to_vec() };
     let kept = world.call(node, request).await.kept;
     kept.iter().map(|one| one.ttl_ms).collect()
 }
@@ -97,9 +94,7 @@ fn leased_keys_expire_on_time() {
         assert_eq!(granted.ttl_ms, 5_000);
         for node in 0..4 {
             let key = format!("k{node}");
-            put_with_lease(&world, node, STRONG, &key, granted.id)
-                .await
-                .unwrap();
+            put_with_lease(&world, node, STRONG, &key, granted.id).await.unwrap();
         }
         // A put without the lease detaches the key.
         world.put(3, STRONG, "k3", "free").await;
@@ -155,17 +150,13 @@ fn invalid_lease_requests_are_rejected() {
         world.create("beside", eventual).await;
         let error = grant(&world, "beside", 0, 5_000).await.unwrap_err();
         check(error, Reason::FieldInvalid, "mode strong");
-        let error = put_with_lease(&world, 0, "beside", "k", 5)
-            .await
-            .unwrap_err();
+        let error = put_with_lease(&world, 0, "beside", "k", 5).await.unwrap_err();
         check(error, Reason::FieldInvalid, "mode strong");
         grant(&world, STRONG, 5, 5_000).await.unwrap();
         let error = grant(&world, STRONG, 5, 5_000).await.unwrap_err();
         check(error, Reason::AlreadyExists, "choose another ID");
         for keyspace in [STRONG, "wide"] {
-            let error = put_with_lease(&world, 2, keyspace, "k", 6)
-                .await
-                .unwrap_err();
+            let error = put_with_lease(&world, 2, keyspace, "k", 6).await.unwrap_err();
             check(error, Reason::LeaseNotFound, "quorate lease grant");
             assert_eq!(world.value(0, keyspace, "k").await, None);
         }
@@ -203,9 +194,7 @@ fn revoking_a_lease_deletes_keys_in_other_ranges() {
         let granted = grant(&world, "wide", 0, 60_000).await.unwrap();
         let keys: Vec<String> = (0..24).map(|n| format!("k{n:02}")).collect();
         for (at, key) in keys.iter().enumerate() {
-            put_with_lease(&world, at % 4, "wide", key, granted.id)
-                .await
-                .unwrap();
+            put_with_lease(&world, at % 4, "wide", key, granted.id).await.unwrap();
         }
         world.put(0, "wide", "k05", "free").await;
         let shown = show(&world, "wide", granted.id).await.unwrap();
@@ -217,9 +206,7 @@ fn revoking_a_lease_deletes_keys_in_other_ranges() {
         }
         // A new lease with the same ID is a different lease: its keys are kept.
         grant(&world, "wide", granted.id, 60_000).await.unwrap();
-        put_with_lease(&world, 1, "wide", "k07", granted.id)
-            .await
-            .unwrap();
+        put_with_lease(&world, 1, "wide", "k07", granted.id).await.unwrap();
         tokio::time::sleep(GONE_WITHIN).await;
         assert_eq!(world.value(2, "wide", "k05").await.unwrap(), "free");
         assert!(world.value(2, "wide", "k07").await.is_some());
@@ -314,11 +301,8 @@ fn a_change_of_leaders_shortens_no_lease() {
 fn the_default_ttl_spares_leased_keys_and_internal_records() {
     with_cluster(140, |world| async move {
         for mode in ["strong", "mixed"] {
-            let options = v1::KeyspaceOptions {
-                mode: mode.to_owned(),
-                ttl_ms: Some(1_000),
-                ..hashed(4)
-            };
+            let options =
+                v1::KeyspaceOptions { mode: mode.to_owned(), ttl_ms: Some(1_000), ..hashed(4) };
             world.create(mode, options).await;
             let lease = grant(&world, mode, 0, 60_000).await.unwrap().id;
             let operation = |key: &'static str, ttl_ms| v1::Operation {
@@ -332,11 +316,7 @@ fn the_default_ttl_spares_leased_keys_and_internal_records() {
             let absent = compare_and_set(mode, "cas", v1::expect::State::Absent(true), "");
             let writes = [
                 v1::CompareAndSetRequest { lease, ..absent }.untyped(),
-                batch(
-                    mode,
-                    vec![operation("batch", 0), operation("own-ttl", 1_000)],
-                )
-                .untyped(),
+                batch(mode, vec![operation("batch", 0), operation("own-ttl", 1_000)]).untyped(),
                 txn(mode, vec![operation("txn-1", 0), operation("txn-2", 0)]).untyped(),
                 put(mode, ".quorate/config/head", "v").untyped(),
                 put(mode, "plain", "v").untyped(),
@@ -346,14 +326,7 @@ fn the_default_ttl_spares_leased_keys_and_internal_records() {
             }
             put_with_lease(&world, 1, mode, "put", lease).await.unwrap();
             tokio::time::sleep(Duration::from_secs(4)).await;
-            for key in [
-                "put",
-                "cas",
-                "batch",
-                "txn-1",
-                "txn-2",
-                ".quorate/config/head",
-            ] {
+            for key in ["put", "cas", "batch", "txn-1", "txn-2", ".quorate/config/head"] {
                 assert!(world.value(0, mode, key).await.is_some(), "{mode}: {key}");
             }
             for key in ["plain", "own-ttl"] {

@@ -12,11 +12,8 @@ use crate::requests::{
     scan, txn, update, with_policy,
 };
 
-const MODES: [(&str, Mode); 3] = [
-    ("strong", Mode::Strong),
-    ("mixed", Mode::Mixed),
-    ("eventual", Mode::Eventual),
-];
+const MODES: [(&str, Mode); 3] =
+    [("strong", Mode::Strong), ("mixed", Mode::Mixed), ("eventual", Mode::Eventual)];
 const LEVELS: [&str; 11] = [
     "linearizable",
     "bounded:3s",
@@ -115,11 +112,8 @@ impl RequestKind {
             *request.consistency_mut() = consistency;
             request.untyped()
         }
-        let (mut get, mut scan, mut delete) = (
-            get(keyspace, "k"),
-            scan(keyspace, ""),
-            delete(keyspace, "k"),
-        );
+        let (mut get, mut scan, mut delete) =
+            (get(keyspace, "k"), scan(keyspace, ""), delete(keyspace, "k"));
         match self {
             RequestKind::GetAt => get.at_revision = revision,
             RequestKind::ScanAt => scan.at_revision = revision,
@@ -176,11 +170,7 @@ fn rung(level: &Level) -> v1::Rung {
             rung.staleness_max_ms = u32::try_from(age.as_millis()).unwrap();
             v1::Level::Bounded
         }
-        Level::Eventual {
-            copies,
-            strict,
-            ack,
-        } => {
+        Level::Eventual { copies, strict, ack } => {
             use quorate_types::{Ack, Copies};
             rung.copies = match copies {
                 Copies::One => v1::Copies::One,
@@ -204,15 +194,8 @@ fn rung(level: &Level) -> v1::Rung {
 
 /// Whether the request was rejected without effect, for a reason that identifies the problem.
 fn is_clean_rejection(error: &GatewayError) -> bool {
-    let reasons = [
-        Reason::LevelNotServed,
-        Reason::FieldInvalid,
-        Reason::NotImplemented,
-    ];
-    error.effect() == Effect::None
-        && error
-            .reason()
-            .is_some_and(|reason| reasons.contains(&reason))
+    let reasons = [Reason::LevelNotServed, Reason::FieldInvalid, Reason::NotImplemented];
+    error.effect() == Effect::None && error.reason().is_some_and(|reason| reasons.contains(&reason))
 }
 
 async fn create_keyspaces(world: &TestCluster) {

@@ -75,18 +75,10 @@ fn levels_unsupported_by_the_mode_are_rejected() {
         }
         let refused = async |keyspace: &str, name: &str| {
             let request = get(keyspace, "k").at(name);
-            world
-                .request(1, request)
-                .await
-                .unwrap_err()
-                .reason()
-                .unwrap()
+            world.request(1, request).await.unwrap_err().reason().unwrap()
         };
         assert_eq!(refused("strong", "eventual").await, Reason::LevelNotServed);
-        assert_eq!(
-            refused("eventual", "linearizable").await,
-            Reason::LevelNotServed
-        );
+        assert_eq!(refused("eventual", "linearizable").await, Reason::LevelNotServed);
         assert_eq!(refused("eventual", "stale").await, Reason::LevelNotServed);
         // The level is supported, but requires a token.
         assert_eq!(refused("eventual", "session").await, Reason::FieldInvalid);
@@ -141,18 +133,9 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
         let response = world.call(leader, read(ladder)).await;
         assert_eq!(response.entry.unwrap().value, "v");
         assert_eq!(response.receipt.unwrap().rung, 2);
-        let error = world
-            .request(leader, read("linearizable"))
-            .await
-            .unwrap_err();
-        assert_eq!(
-            (error.code(), error.reason()),
-            (Code::Unavailable, Some(Reason::NoMajority))
-        );
-        let error = world
-            .request(leader, read("bounded:1500"))
-            .await
-            .unwrap_err();
+        let error = world.request(leader, read("linearizable")).await.unwrap_err();
+        assert_eq!((error.code(), error.reason()), (Code::Unavailable, Some(Reason::NoMajority)));
+        let error = world.request(leader, read("bounded:1500")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::StalenessExceeded), "{error}");
         world.network.heal();
     });

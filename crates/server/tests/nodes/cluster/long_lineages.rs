@@ -18,16 +18,11 @@ fn watches_and_outcomes_outlive_the_recorded_lineage() {
     with_cluster(410, async |world| {
         let version = || world.nodes[1].catalog().cluster_version();
         eventually("the version is raised", || version() == CLUSTER_VERSION).await;
-        let options = v1::KeyspaceOptions {
-            history_ms: Some(3_600_000),
-            ..strong("ordered")
-        };
+        let options = v1::KeyspaceOptions { history_ms: Some(3_600_000), ..strong("ordered") };
         world.create(KEYSPACE, options).await;
         let request = watch(KEYSPACE, "");
         // A plain position, as earlier releases issued them.
-        let plain = start_watch(&world, 1, request.clone())
-            .await
-            .resumed(&request);
+        let plain = start_watch(&world, 1, request.clone()).await.resumed(&request);
         assert_eq!(plain.positions[0].key, None);
         split(&world, KEYSPACE, "m").await;
         await_settled(&world).await;
@@ -48,14 +43,8 @@ fn watches_and_outcomes_outlive_the_recorded_lineage() {
         await_settled(&world).await;
         // A retry of a write that was first sent to `right` reaches a range that has forgotten it.
         world.request(0, put_with_id("z", 1)).await.unwrap();
-        let write = RequestId {
-            client: ClientId(99),
-            sequence: 1,
-        };
-        let handle = RequestHandle {
-            range: right,
-            request: write,
-        };
+        let write = RequestId { client: ClientId(99), sequence: 1 };
+        let handle = RequestHandle { range: right, request: write };
         let handle = handle.to_string();
         let outcome = world.request(3, Request::Outcome(v1::OutcomeRequest { handle }));
         let Response::Outcome(outcome) = outcome.await.unwrap() else {
@@ -93,9 +82,8 @@ fn a_session_does_not_wait_for_the_writes_of_a_neighbouring_range() {
             split(&world, KEYSPACE, &format!("m{index:02}")).await;
         }
         tokio::time::sleep(CONVERGENCE).await;
-        for (node, at) in ["linearizable", "session", "eventual:one", "stale"]
-            .into_iter()
-            .enumerate()
+        for (node, at) in
+            ["linearizable", "session", "eventual:one", "stale"].into_iter().enumerate()
         {
             for (key, value) in [("m", "right"), ("a", "left")] {
                 let got = session.get(&world, node, key, at).await.unwrap();

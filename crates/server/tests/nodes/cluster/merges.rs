@@ -35,19 +35,12 @@ fn a_merged_range_inherits_the_state_of_both_parents() {
 
 #[test]
 fn detects_watch_skipping_the_lagging_parent() {
-    assert_bug_detected(
-        Bug::WatchFurthest,
-        "resumed watch",
-        1,
-        check_state_after_merge,
-    );
+    assert_bug_detected(Bug::WatchFurthest, "resumed watch", 1, check_state_after_merge);
 }
 
 #[test]
 fn detects_request_ids_inherited_from_one_parent_only() {
-    assert_bug_detected(Bug::DedupOfLeftOnly, "applied twice", 1, |_| {
-        check_state_after_merge(61)
-    });
+    assert_bug_detected(Bug::DedupOfLeftOnly, "applied twice", 1, |_| check_state_after_merge(61));
 }
 
 fn check_state_after_merge(seed: u64) {
@@ -84,11 +77,7 @@ fn check_state_after_merge(seed: u64) {
             };
             let mut watcher = resume(&world, 2, resumed).await;
             let delivered = watcher.events_until(late).await;
-            assert_eq!(
-                delivered,
-                ["c=missed", "w=missed", "d=late"],
-                "resumed watch: {per_range}"
-            );
+            assert_eq!(delivered, ["c=missed", "w=missed", "d=late"], "resumed watch: {per_range}");
         }
         await_lease_expiry(&world).await;
     });

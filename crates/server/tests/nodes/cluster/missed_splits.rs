@@ -17,22 +17,14 @@ async fn lose_a_replica_during_the_second_split(mode: &str) {
     let leader = world.leader(KEYSPACE, "z").await;
     let (replicas, _) = world.replicas(KEYSPACE, "z");
     // `split` sends its requests to the node at index 1, and `leader` reads the catalog at index 0.
-    let lagging = *replicas
-        .iter()
-        .find(|it| **it != leader && **it > 1)
-        .unwrap();
+    let lagging = *replicas.iter().find(|it| **it != leader && **it > 1).unwrap();
     world.isolate(lagging);
     let parent = split(&world, KEYSPACE, "m").await[1];
     world.put(1, KEYSPACE, "n", "between").await;
 
     let leader = world.leader(KEYSPACE, "z").await;
-    let lost = *replicas
-        .iter()
-        .find(|it| ![leader, lagging].contains(it))
-        .unwrap();
-    let group = world.nodes[leader]
-        .group(quorate_types::RangeId(parent))
-        .unwrap();
+    let lost = *replicas.iter().find(|it| ![leader, lagging].contains(it)).unwrap();
+    let group = world.nodes[leader].group(quorate_types::RangeId(parent)).unwrap();
     let until = deadline();
     world.request_split(leader, KEYSPACE, "t").await.unwrap();
     let has_ended = holds_by(until, 1, async || group.has_ended()).await;

@@ -45,9 +45,7 @@ async fn begin_merge(world: &TestCluster, node: usize) {
 /// The lineage of the first range in a node's catalog.
 fn lineage(world: &TestCluster, node: usize) -> Lineage {
     let catalog = world.nodes[node].catalog();
-    catalog.keyspace(KEYSPACE).unwrap().ranges[0]
-        .lineage
-        .clone()
+    catalog.keyspace(KEYSPACE).unwrap().ranges[0].lineage.clone()
 }
 
 async fn await_old_dots_recorded(world: &TestCluster, node: usize) {
@@ -76,10 +74,7 @@ fn merge_with_isolated_stand_in(seed: u64) {
             with_merge(base, keyspace.id.0, &keyspace.ranges[1].interval.start)
         });
         begun.await.unwrap();
-        eventually("the merge has begun", || {
-            lineage(&world, gateway).is_changing()
-        })
-        .await;
+        eventually("the merge has begun", || lineage(&world, gateway).is_changing()).await;
         let is_over = || world.nodes[gateway].catalog().splitting().is_empty();
         eventually("the merge has ended", is_over).await;
         world.network.heal();
@@ -137,9 +132,7 @@ fn writes_during_a_merge_reach_the_successor() {
 
 #[test]
 fn detects_separate_dot_counters_during_a_merge() {
-    assert_bug_detected(Bug::SeparateDotCounters, "is lost", 1, |_| {
-        isolate_at_end_of_merge(64)
-    });
+    assert_bug_detected(Bug::SeparateDotCounters, "is lost", 1, |_| isolate_at_end_of_merge(64));
 }
 
 fn hints_outlast_their_range(seed: u64) {
@@ -182,9 +175,8 @@ fn gaps_left_by_an_aborted_merge_are_closed() {
             write(&world, node, key).await;
         }
         let (both, merge) = (ranges(&world, node), lineage(&world, node).merge.unwrap());
-        let aborted = world.nodes[node].update_catalog(deadline(), |base| {
-            with_merge_aborted(base, both[0], merge.number)
-        });
+        let aborted = world.nodes[node]
+            .update_catalog(deadline(), |base| with_merge_aborted(base, both[0], merge.number));
         aborted.await.unwrap();
         await_absorbed(&world, node, &keys).await;
         let has_gaps = |range: &_| {

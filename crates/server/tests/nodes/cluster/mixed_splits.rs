@@ -67,11 +67,7 @@ fn isolate_during_split(seed: u64) {
                 "11" => "other",
                 _ => "second",
             };
-            assert_eq!(
-                (&value[..], got.siblings.len()),
-                (expected, 0),
-                "wrong value: {key}"
-            );
+            assert_eq!((&value[..], got.siblings.len()), (expected, 0), "wrong value: {key}");
         }
         assert_eq!(world.value(0, KEYSPACE, "20").await.unwrap(), "first");
         await_settled(&world).await;
@@ -85,12 +81,7 @@ fn writes_on_an_isolated_node_survive_a_split() {
 
 #[test]
 fn detects_successors_losing_overlay_rows() {
-    assert_bug_detected(
-        Bug::SuccessorsWithoutRows,
-        "wrong value",
-        1,
-        isolate_during_split,
-    );
+    assert_bug_detected(Bug::SuccessorsWithoutRows, "wrong value", 1, isolate_during_split);
 }
 
 #[test]
@@ -104,11 +95,7 @@ fn each_increment_counts_once_across_splits_and_merges() {
                 if stop.is_set() {
                     break;
                 }
-                let at = if turn % 5 == 0 {
-                    "linearizable"
-                } else {
-                    "eventual:one"
-                };
+                let at = if turn % 5 == 0 { "linearizable" } else { "eventual:one" };
                 let key = (turn + node) % counts.len();
                 let request = update(KEYSPACE, &format!("{key}0"), Update::Increment(1));
                 world.call(node, request.at(at)).await;
@@ -128,9 +115,7 @@ fn each_increment_counts_once_across_splits_and_merges() {
         merge(&world, "10").await;
         let mut sums = [0; 4];
         for counts in writers.finish().await {
-            sums.iter_mut()
-                .zip(counts)
-                .for_each(|(sum, count)| *sum += count);
+            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         }
         await_settled(&world).await;
         assert!(sums.iter().all(|sum| *sum > 50), "{sums:?}");

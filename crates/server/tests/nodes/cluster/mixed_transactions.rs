@@ -72,12 +72,7 @@ fn a_transaction_survives_concurrent_eventual_writes() {
 
 #[test]
 fn detects_dots_derived_from_the_commit_timestamp() {
-    assert_bug_detected(
-        Bug::DotFromDecision,
-        "wrong committed value",
-        10,
-        both_stores_write,
-    );
+    assert_bug_detected(Bug::DotFromDecision, "wrong committed value", 10, both_stores_write);
 }
 
 #[test]
@@ -89,12 +84,7 @@ fn a_session_replaces_what_its_transaction_has_written() {
         for round in 0..ROUNDS {
             let (first, second) = (format!("{round} in one step"), format!("{round} after it"));
             let request = put_all(&first).at(LINEARIZABLE).in_session(&token);
-            token = world
-                .call(round % 4, request)
-                .await
-                .receipt
-                .unwrap()
-                .session_token;
+            token = world.call(round % 4, request).await.receipt.unwrap().session_token;
             for (at, key) in KEYS.iter().enumerate() {
                 let node = (round + at) % 4;
                 let read = get(KEYSPACE, key).at(ONE).in_session(&token);

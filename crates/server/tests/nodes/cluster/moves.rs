@@ -24,11 +24,7 @@ pub fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, No
 /// Moves a replica, polling until it is done.
 pub async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to: NodeId) {
     let until = deadline();
-    let request = v1::MoveRangeRequest {
-        range: range.0,
-        from: from.0,
-        to: to.0,
-    };
+    let request = v1::MoveRangeRequest { range: range.0, from: from.0, to: to.0 };
     loop {
         let pending = world.gateways[0].admin().move_range(&request, until);
         let response = pending.await.unwrap();
@@ -121,22 +117,12 @@ fn a_node_is_drained_and_removed() {
         fill(&world, "many", "linearizable").await;
         let drained = world.nodes[0].node_id();
         let until = deadline();
-        let removal = v1::RemoveNodeRequest {
-            node: drained.0,
-            force: false,
-        };
+        let removal = v1::RemoveNodeRequest { node: drained.0, force: false };
         let early = world.gateways[1].admin().remove_node(&removal, until).await;
         assert!(early.unwrap_err().to_string().contains("node drain 1"));
-        let request = v1::DrainNodeRequest {
-            node: drained.0,
-            cancel: false,
-        };
+        let request = v1::DrainNodeRequest { node: drained.0, cancel: false };
         loop {
-            let response = world.gateways[1]
-                .admin()
-                .drain_node(&request, until)
-                .await
-                .unwrap();
+            let response = world.gateways[1].admin().drain_node(&request, until).await.unwrap();
             assert!(response.draining);
             if response.done {
                 break;
@@ -147,10 +133,7 @@ fn a_node_is_drained_and_removed() {
         assert_eq!(world.nodes[0].groups().len(), 0);
         check(&world, "many", "linearizable").await;
         // Only three nodes remain for three replicas, so no other can be drained.
-        let next = v1::DrainNodeRequest {
-            node: 2,
-            cancel: false,
-        };
+        let next = v1::DrainNodeRequest { node: 2, cancel: false };
         let refused = world.gateways[1].admin().drain_node(&next, until).await;
         assert!(refused.unwrap_err().to_string().contains("add a node"));
         let removed = world.gateways[1].admin().remove_node(&removal, until).await;

@@ -49,15 +49,10 @@ fn identical_concurrent_requests_all_succeed() {
         let catalog = world.nodes[0].catalog();
         let range = &catalog.keyspace(KEYSPACE).unwrap().ranges[0];
         let NodeId(from) = range.replicas[0];
-        let request = v1::MoveRangeRequest {
-            range: range.id.0,
-            from,
-            to: world.nodes[free].node_id().0,
-        };
+        let request =
+            v1::MoveRangeRequest { range: range.id.0, from, to: world.nodes[free].node_id().0 };
         let is_moved = async |node: usize| {
-            let pending = world.gateways[node]
-                .admin()
-                .move_range(&request, deadline());
+            let pending = world.gateways[node].admin().move_range(&request, deadline());
             pending.await.unwrap().done
         };
         assert_eq!(tokio::join!(is_moved(2), is_moved(3)), (false, false));

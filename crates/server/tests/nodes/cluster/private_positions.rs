@@ -18,12 +18,7 @@ fn reveals_secret(token: &Bytes) -> bool {
 
 /// Writes `count` keys with a prefix, each with a different town.
 async fn put_many(world: &TestCluster, prefix: &str, count: usize) {
-    let put = |index| {
-        op_put(
-            &format!("{prefix}{index}"),
-            &in_town(&format!("secret-{index}")),
-        )
-    };
+    let put = |index| op_put(&format!("{prefix}{index}"), &in_town(&format!("secret-{index}")));
     let operations: Vec<v1::Operation> = (0..count).map(put).collect();
     for operations in operations.chunks(BATCH_OPERATIONS_MAX) {
         let batch = batch(KEYSPACE, operations.to_vec());
@@ -58,16 +53,9 @@ fn query_tokens_hide_the_entries_of_other_keys() {
         set_cluster_version(&world, ClusterVersion(8)).await;
         let plain = first_token().await;
         assert!(reveals_secret(&plain) && !reveals_secret(&encrypted));
-        world.gateways[0]
-            .admin()
-            .finish_upgrade(deadline())
-            .await
-            .unwrap();
+        world.gateways[0].admin().finish_upgrade(deadline()).await.unwrap();
         for page_token in [encrypted, plain] {
-            let rest = v1::QueryRequest {
-                page_token,
-                ..request.clone()
-            };
+            let rest = v1::QueryRequest { page_token, ..request.clone() };
 
             world.call(3, rest.clone()).await;
             let rows = query_all(&world, rest).await;
@@ -82,10 +70,7 @@ fn prefix_deletion_tokens_hide_the_start_of_the_range() {
         world.create(KEYSPACE, strong("ordered")).await;
         split(&world, KEYSPACE, "other/secret").await;
         put_many(&world, "own/", 1_001).await;
-        let request = v1::DeleteRequest {
-            prefix: true,
-            ..delete(KEYSPACE, "own/")
-        };
+        let request = v1::DeleteRequest { prefix: true, ..delete(KEYSPACE, "own/") };
         let step = world.call(0, request).await;
         assert!(!step.next_page_token.is_empty() && !reveals_secret(&step.next_page_token));
     });

@@ -156,10 +156,7 @@ fn the_visibility_estimate_holds_or_is_absent_under_packet_loss() {
     with_cluster(426, async |world| {
         let holders = create(&world, "siblings").await;
         assert_estimates_hold(&world, &holders, "healthy").await;
-        world.network.set_fault_rates(FaultRates {
-            lost_per_mille: 200,
-            ..FaultRates::default()
-        });
+        world.network.set_fault_rates(FaultRates { lost_per_mille: 200, ..FaultRates::default() });
         // Each node must lose a message of its own before it can know.
         measure(&world, &holders, "onset", 30).await;
         let lossy = measure(&world, &holders, "lossy", 200).await;

@@ -58,10 +58,7 @@ fn a_retried_batch_returns_its_original_results() {
 #[test]
 fn a_retried_batch_without_history_reports_collected_reads() {
     with_cluster(96, |world| async move {
-        let options = v1::KeyspaceOptions {
-            history_ms: Some(0),
-            ..v1::KeyspaceOptions::default()
-        };
+        let options = v1::KeyspaceOptions { history_ms: Some(0), ..v1::KeyspaceOptions::default() };
         world.create("short", options).await;
         let numbered = |sequence, operations| {
             batch("short", operations).with_id(world.request_id(7, sequence))

@@ -48,9 +48,8 @@ impl Cluster {
             },
             ..NodeSettings::new(nodes, 1)
         };
-        let cluster = Cluster {
-            nodes: quorate_simulate::Cluster::new(settings, 5, Duration::ZERO),
-        };
+        let cluster =
+            Cluster { nodes: quorate_simulate::Cluster::new(settings, 5, Duration::ZERO) };
         for at in 0..nodes {
             cluster.start(at).await;
         }
@@ -115,13 +114,7 @@ impl Cluster {
             assert!(self.has(mode, "first", level).await, "{mode}");
         }
         write(self.any(), "default", "last", "linearizable").await;
-        assert!(
-            self.any()
-                .raft
-                .confirmed_catalog(deadline())
-                .await
-                .is_some()
-        );
+        assert!(self.any().raft.confirmed_catalog(deadline()).await.is_some());
     }
 }
 
@@ -194,12 +187,9 @@ fn range_that_has_just_grown_to_four_replicas_tolerates_a_failure() {
 
 #[test]
 fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
-    for (mode, splits) in [
-        ("mixed", false),
-        ("mixed", true),
-        ("eventual", false),
-        ("eventual", true),
-    ] {
+    for (mode, splits) in
+        [("mixed", false), ("mixed", true), ("eventual", false), ("eventual", true)]
+    {
         run_simulated(async {
             let cluster = Cluster::bootstrap(4).await;
             let dead = cluster.any().raft.catalog().keyspace(mode).unwrap().ranges[0].replicas[0];
@@ -210,18 +200,12 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
             cluster.nodes.network.heal();
             sleep(REBUILD_AFTER - DETECTION_TIME).await;
             let before = cluster.any().raft.redundancy();
-            assert!(
-                before.under_replicated > 0 && before.unavailable == 0,
-                "{before:?}"
-            );
+            assert!(before.under_replicated > 0 && before.unavailable == 0, "{before:?}");
             cluster.await_repaired().await;
             assert!(!cluster.has(mode, "only-here", level).await);
             write(cluster.any(), mode, "meanwhile", level).await;
             call(cluster.any(), delete(mode, "first").at(level)).await;
-            let split = v1::SplitRangeRequest {
-                keyspace: mode.to_owned(),
-                key: "n".into(),
-            };
+            let split = v1::SplitRangeRequest { keyspace: mode.to_owned(), key: "n".into() };
             while splits
                 && !cluster
                     .any()
@@ -274,17 +258,11 @@ fn lost_node_is_removed_without_a_spare() {
         cluster.stop(0);
         let (gateway, until) = (cluster.any().gateway, deadline());
         let remove = async |node, force| {
-            gateway
-                .boxed()
-                .remove_node(&v1::RemoveNodeRequest { node, force }, deadline())
-                .await
+            gateway.boxed().remove_node(&v1::RemoveNodeRequest { node, force }, deadline()).await
         };
         assert!(remove(1, false).await.is_err() && remove(2, true).await.is_err());
         while let Err(error) = remove(1, true).await {
-            assert!(
-                Instant::now() < until && error.to_string().contains("rebuilding"),
-                "{error}"
-            );
+            assert!(Instant::now() < until && error.to_string().contains("rebuilding"), "{error}");
             sleep(Duration::from_millis(100)).await;
         }
         cluster.assert_survives_loss_of(2).await;
@@ -304,15 +282,9 @@ fn node_that_was_declared_dead_can_still_be_replaced() {
         sleep(REBUILD_AFTER + DETECTION_TIME).await;
         cluster.start(3).await;
         let raft = cluster.any().raft;
-        eventually("the rebuild has begun", || {
-            !raft.catalog().moving().is_empty()
-        })
-        .await;
+        eventually("the rebuild has begun", || !raft.catalog().moving().is_empty()).await;
         let (progress, _) = tokio::sync::mpsc::channel(1);
-        assert_eq!(
-            raft.replace_node(node_id(2), None, progress).await,
-            Ok(node_id(3))
-        );
+        assert_eq!(raft.replace_node(node_id(2), None, progress).await, Ok(node_id(3)));
         cluster.assert_survives_loss_of(0).await;
     });
 }
@@ -341,34 +313,22 @@ fn missed_writes_are_sent_once() {
             options.eventual.hinted_handoff = true;
             options.eventual.background_bytes_per_second = 1 << 20;
         };
-        let restart = async |at| {
-            cluster
-                .nodes
-                .start_with(at, with_hints)
-                .await
-                .unwrap()
-                .unwrap()
-        };
+        let restart = async |at| cluster.nodes.start_with(at, with_hints).await.unwrap().unwrap();
         cluster.stop(0);
         restart(0).await;
         let received = Arc::new(AtomicUsize::new(0));
         let counter = received.clone();
-        cluster
-            .nodes
-            .network
-            .watch(move |_, to, _, envelope, event| {
-                if to == node_id(2) && matches!(event, DeliveryEvent::Delivered) {
-                    counter.fetch_add(
-                        envelope.body.as_ref().map_or(0, |it| it.encoded_len()),
-                        Ordering::Relaxed,
-                    );
-                }
-            });
-        for (mode, level) in [
-            ("mixed", "eventual:quorum"),
-            ("mixed", "eventual:one"),
-            ("eventual", "eventual:one"),
-        ] {
+        cluster.nodes.network.watch(move |_, to, _, envelope, event| {
+            if to == node_id(2) && matches!(event, DeliveryEvent::Delivered) {
+                counter.fetch_add(
+                    envelope.body.as_ref().map_or(0, |it| it.encoded_len()),
+                    Ordering::Relaxed,
+                );
+            }
+        });
+        for (mode, level) in
+            [("mixed", "eventual:quorum"), ("mixed", "eventual:one"), ("eventual", "eventual:one")]
+        {
             cluster.stop(2);
             sleep(DETECTION_TIME).await;
             for key in 0..WRITES {
@@ -380,10 +340,7 @@ fn missed_writes_are_sent_once() {
             restart(2).await;
             sleep(TIMEOUT / 2).await;
             let percent = 100 * received.load(Ordering::Relaxed) / (WRITES * VALUE_BYTES);
-            assert!(
-                (100..160).contains(&percent),
-                "{percent} % in {mode} at {level}"
-            );
+            assert!((100..160).contains(&percent), "{percent} % in {mode} at {level}");
         }
     });
 }

@@ -83,10 +83,8 @@ fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
                 merge(&world, "m").await;
             }
             await_settled(&world).await;
-            let (batch_id, txn_id) = (
-                world.request_id(7, 2 * phase + 1),
-                world.request_id(7, 2 * phase + 2),
-            );
+            let (batch_id, txn_id) =
+                (world.request_id(7, 2 * phase + 1), world.request_id(7, 2 * phase + 2));
             world.call(0, batch(batch_id, "first")).await;
             world.call(0, txn(txn_id, "first")).await;
             sent.push((batch_id, txn_id));

@@ -28,10 +28,7 @@ async fn request_drain(
 ) -> Result<v1::DrainNodeResponse, GatewayError> {
     let request = v1::DrainNodeRequest { node, cancel };
     let deadline = Instant::now() + TIMEOUT;
-    world.gateways[0]
-        .admin()
-        .drain_node(&request, deadline)
-        .await
+    world.gateways[0].admin().drain_node(&request, deadline).await
 }
 
 async fn drain(world: &TestCluster, node: u64) {
@@ -45,12 +42,7 @@ async fn drain(world: &TestCluster, node: u64) {
 /// The voters of the meta range according to its replicas.
 async fn meta_voters(world: &TestCluster) -> Vec<u64> {
     let request = v1::RangesRequest::default();
-    let ranges = world.gateways[0]
-        .admin()
-        .ranges(&request)
-        .await
-        .unwrap()
-        .ranges;
+    let ranges = world.gateways[0].admin().ranges(&request).await.unwrap().ranges;
     let meta = ranges.iter().find(|it| it.id == RangeId::META.0).unwrap();
     let voters = meta.replicas.iter();
     let voters = voters.filter(|it| ["leader", "follower"].contains(&it.role.as_str()));
@@ -70,29 +62,19 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
         assert!(request_drain(&world, 3, false).await.is_err());
 
         // Two of the three remaining nodes are a majority.
-        world
-            .network
-            .partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
+        world.network.partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
         sleep(SETTLE).await;
         set_cluster_version(&world, REGIONS_VERSION).await;
         let finish = async || world.gateways[0].admin().finish_upgrade(deadline()).await;
         let refused = finish().await.unwrap_err().to_string();
         assert!(refused.contains("node 3 is unreachable"), "{refused}");
         world.network.heal();
-        world
-            .network
-            .partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
+        world.network.partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
         sleep(SETTLE).await;
         let status = world.gateways[0].admin().status().await;
-        assert_eq!(
-            status.nodes.iter().filter(|it| is_scaled_down(it)).count(),
-            2
-        );
+        assert_eq!(status.nodes.iter().filter(|it| is_scaled_down(it)).count(), 2);
         assert_eq!(finish().await.unwrap(), CLUSTER_VERSION);
-        let early = request_drain(&world, 4, true)
-            .await
-            .unwrap_err()
-            .to_string();
+        let early = request_drain(&world, 4, true).await.unwrap_err().to_string();
         assert!(early.contains("start it with the new binary"), "{early}");
 
         world.network.heal();
@@ -104,9 +86,7 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
         eventually("the meta range has five voters", has_five).await;
         sleep(SETTLE).await;
         assert_eq!(meta_voters(&world).await, [1, 2, 3, 4, 5]);
-        world
-            .network
-            .partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
+        world.network.partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
         sleep(SETTLE).await;
         set_cluster_version(&world, CLUSTER_VERSION).await;
         world.network.heal();
@@ -148,9 +128,7 @@ fn unreachable_spare_is_not_chosen() {
         let world = start(422, 4).await;
         drain(&world, 4).await;
         request_drain(&world, 4, true).await.unwrap();
-        world
-            .network
-            .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
+        world.network.partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
         sleep(SETTLE).await;
         let replace = async || {
             let (progress, _) = tokio::sync::mpsc::channel(1);
@@ -158,10 +136,7 @@ fn unreachable_spare_is_not_chosen() {
         };
         let epoch = world.nodes[0].catalog().epoch();
         let refused = replace().await;
-        assert!(
-            matches!(refused, Err(ReplaceError::Unsuitable(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(ReplaceError::Unsuitable(_))), "{refused:?}");
         assert_eq!(world.nodes[0].catalog().epoch(), epoch);
         world.network.heal();
         world.isolate(2);

@@ -41,9 +41,7 @@ async fn fill(world: &TestCluster, keyspace: &str) -> Vec<String> {
     let mut keys = Vec::new();
     for number in 0..40 {
         let key = format!("k{number:02}");
-        world
-            .put(number % 4, keyspace, &key, &format!("value {number}"))
-            .await;
+        world.put(number % 4, keyspace, &key, &format!("value {number}")).await;
         keys.push(key);
     }
     world.put(0, keyspace, "other", "x").await;
@@ -56,40 +54,22 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
         world.create("spread", hashed(8)).await;
         for keyspace in ["default", "spread"] {
             let mut expected = fill(&world, keyspace).await;
-            let request = v1::ScanRequest {
-                limit: 7,
-                ..scan(keyspace, "k")
-            };
+            let request = v1::ScanRequest { limit: 7, ..scan(keyspace, "k") };
             let (rows, pages) = scan_all(&world, request.clone()).await;
             assert_eq!(keys(&rows), expected);
             assert_eq!(rows[3].value, "value 3");
             assert_eq!(pages, 6);
-            let keys_only = v1::ScanRequest {
-                keys_only: true,
-                ..request.clone()
-            };
-            assert!(
-                scan_all(&world, keys_only)
-                    .await
-                    .0
-                    .iter()
-                    .all(|row| row.value.is_empty())
-            );
+            let keys_only = v1::ScanRequest { keys_only: true, ..request.clone() };
+            assert!(scan_all(&world, keys_only).await.0.iter().all(|row| row.value.is_empty()));
             let interval = v1::ScanRequest {
                 prefix: Bytes::new(),
                 start: "k05".into(),
                 end: "k08".into(),
                 ..request.clone()
             };
-            assert_eq!(
-                keys(&scan_all(&world, interval).await.0),
-                ["k05", "k06", "k07"]
-            );
+            assert_eq!(keys(&scan_all(&world, interval).await.0), ["k05", "k06", "k07"]);
             expected.reverse();
-            let reverse = v1::ScanRequest {
-                reverse: true,
-                ..request
-            };
+            let reverse = v1::ScanRequest { reverse: true, ..request };
             assert_eq!(keys(&scan_all(&world, reverse).await.0), expected);
             assert_eq!(scan_all(&world, scan(keyspace, "")).await.0.len(), 41);
             assert!(scan_all(&world, scan(keyspace, "zz")).await.0.is_empty());
@@ -101,10 +81,7 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
 fn pages_are_limited_by_bytes() {
     with_cluster(12, |world| async move {
         let expected = fill(&world, "default").await;
-        let request = v1::ScanRequest {
-            bytes_max: 50,
-            ..scan("default", "k")
-        };
+        let request = v1::ScanRequest { bytes_max: 50, ..scan("default", "k") };
         let (rows, pages) = scan_all(&world, request).await;
         assert_eq!(keys(&rows), expected);
         assert!(pages > 5, "{pages} pages");
@@ -117,10 +94,7 @@ fn all_pages_belong_to_one_snapshot() {
         world.create("spread", hashed(8)).await;
         for keyspace in ["default", "spread"] {
             let expected = fill(&world, keyspace).await;
-            let request = v1::ScanRequest {
-                limit: 10,
-                ..scan(keyspace, "k")
-            };
+            let request = v1::ScanRequest { limit: 10, ..scan(keyspace, "k") };
             let first = world.call(0, request.clone()).await;
             for key in &expected {
                 world.put(1, keyspace, key, "changed").await;
@@ -129,10 +103,7 @@ fn all_pages_belong_to_one_snapshot() {
             let mut rows = first.entries;
             let mut page_token = first.next_page_token;
             while !page_token.is_empty() {
-                let request = v1::ScanRequest {
-                    page_token,
-                    ..request.clone()
-                };
+                let request = v1::ScanRequest { page_token, ..request.clone() };
                 let page = world.call(3, request).await;
                 assert_eq!(page.at_revision, first.at_revision);
                 rows.extend(page.entries);
@@ -142,20 +113,11 @@ fn all_pages_belong_to_one_snapshot() {
             assert!(rows.iter().all(|row| row.value.starts_with(b"value")));
             // The snapshot can be read again by its revision, while a new scan sees the new data.
             let at_revision = first.at_revision;
-            let again = v1::ScanRequest {
-                at_revision,
-                ..scan(keyspace, "k")
-            };
+            let again = v1::ScanRequest { at_revision, ..scan(keyspace, "k") };
             assert_eq!(keys(&scan_all(&world, again).await.0), expected);
-            let old = v1::GetRequest {
-                at_revision,
-                ..get(keyspace, "k00")
-            };
+            let old = v1::GetRequest { at_revision, ..get(keyspace, "k00") };
             assert_eq!(world.call(2, old).await.entry.unwrap().value, "value 0");
-            assert_eq!(
-                scan_all(&world, scan(keyspace, "k")).await.0.len(),
-                expected.len() + 1
-            );
+            assert_eq!(scan_all(&world, scan(keyspace, "k")).await.0.len(), expected.len() + 1);
         }
     });
 }
@@ -184,57 +146,30 @@ fn every_strong_level_scans_many_ranges() {
 fn invalid_page_tokens_and_revisions_are_rejected() {
     with_cluster(15, |world| async move {
         fill(&world, "default").await;
-        let first = world
-            .call(
-                0,
-                v1::ScanRequest {
-                    limit: 5,
-                    ..scan("default", "k")
-                },
-            )
-            .await;
+        let first = world.call(0, v1::ScanRequest { limit: 5, ..scan("default", "k") }).await;
         let check = async |request: v1::ScanRequest, reason: Reason| {
             let error = world.request(1, request).await.unwrap_err();
             assert_eq!(error.reason(), Some(reason), "{error}");
         };
         let page_token = first.next_page_token;
-        let other = v1::ScanRequest {
-            page_token: page_token.clone(),
-            ..scan("default", "o")
-        };
+        let other = v1::ScanRequest { page_token: page_token.clone(), ..scan("default", "o") };
         check(other, Reason::PageTokenMismatch).await;
         let truncated = page_token.slice(..page_token.len() - 1);
         check(
-            v1::ScanRequest {
-                page_token: truncated,
-                ..scan("default", "k")
-            },
+            v1::ScanRequest { page_token: truncated, ..scan("default", "k") },
             Reason::PageTokenMismatch,
         )
         .await;
         let future = first.at_revision + 3_600_000_000;
         check(
-            v1::ScanRequest {
-                at_revision: future,
-                ..scan("default", "k")
-            },
+            v1::ScanRequest { at_revision: future, ..scan("default", "k") },
             Reason::RevisionFuture,
         )
         .await;
-        check(
-            v1::ScanRequest {
-                limit: 20_000,
-                ..scan("default", "k")
-            },
-            Reason::FieldInvalid,
-        )
-        .await;
+        check(v1::ScanRequest { limit: 20_000, ..scan("default", "k") }, Reason::FieldInvalid)
+            .await;
         // The limit may change between pages; the snapshot stays the same.
-        let wider = v1::ScanRequest {
-            page_token,
-            limit: 100,
-            ..scan("default", "k")
-        };
+        let wider = v1::ScanRequest { page_token, limit: 100, ..scan("default", "k") };
         assert_eq!(world.call(2, wider).await.entries.len(), 35);
     });
 }
@@ -243,17 +178,11 @@ fn invalid_page_tokens_and_revisions_are_rejected() {
 fn a_scan_of_an_idle_range_outlasts_the_next_write() {
     with_cluster(17, |world| async move {
         let sleep_secs = |seconds| tokio::time::sleep(std::time::Duration::from_secs(seconds));
-        let short = v1::KeyspaceOptions {
-            history_ms: Some(20_000),
-            ..Default::default()
-        };
+        let short = v1::KeyspaceOptions { history_ms: Some(20_000), ..Default::default() };
         world.create("idle", short).await;
         fill(&world, "idle").await;
         sleep_secs(40).await;
-        let mut paged = v1::ScanRequest {
-            limit: 5,
-            ..scan("idle", "k")
-        };
+        let mut paged = v1::ScanRequest { limit: 5, ..scan("idle", "k") };
         paged.page_token = world.call(0, paged.clone()).await.next_page_token;
         world.put(1, "idle", "k05", "later").await;
         sleep_secs(10).await;
@@ -269,30 +198,13 @@ fn a_scan_of_an_idle_range_outlasts_the_next_write() {
 #[test]
 fn without_history_there_is_one_page_of_one_range() {
     with_cluster(16, |world| async move {
-        let plain = v1::KeyspaceOptions {
-            history_ms: Some(0),
-            ..Default::default()
-        };
+        let plain = v1::KeyspaceOptions { history_ms: Some(0), ..Default::default() };
         world.create("plain", plain.clone()).await;
-        world
-            .create(
-                "spread",
-                v1::KeyspaceOptions {
-                    history_ms: Some(0),
-                    ..hashed(4)
-                },
-            )
-            .await;
+        world.create("spread", v1::KeyspaceOptions { history_ms: Some(0), ..hashed(4) }).await;
         let expected = fill(&world, "plain").await;
         fill(&world, "spread").await;
-        assert_eq!(
-            keys(&world.call(1, scan("plain", "k")).await.entries),
-            expected
-        );
-        let paged = v1::ScanRequest {
-            limit: 5,
-            ..scan("plain", "k")
-        };
+        assert_eq!(keys(&world.call(1, scan("plain", "k")).await.entries), expected);
+        let paged = v1::ScanRequest { limit: 5, ..scan("plain", "k") };
         for refused in [paged.clone(), scan("spread", "k")] {
             let error = world.request(1, refused).await.unwrap_err();
             assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
@@ -339,10 +251,7 @@ fn a_prefix_delete_is_paged() {
         for keyspace in ["default", "spread"] {
             fill(&world, keyspace).await;
             assert_eq!(delete_prefix(&world, keyspace, "k", LINEARIZABLE).await, 40);
-            assert_eq!(
-                keys(&scan_all(&world, scan(keyspace, "")).await.0),
-                ["other"]
-            );
+            assert_eq!(keys(&scan_all(&world, scan(keyspace, "")).await.0), ["other"]);
         }
     });
 }
@@ -351,10 +260,7 @@ fn a_prefix_delete_is_paged() {
 #[test]
 fn a_scan_continues_past_thousands_of_invisible_keys() {
     with_cluster(98, |world| async move {
-        let options = v1::KeyspaceOptions {
-            mode: "strong".to_owned(),
-            ..hashed(1)
-        };
+        let options = v1::KeyspaceOptions { mode: "strong".to_owned(), ..hashed(1) };
         world.create("gap", options).await;
         let at_revision = world.put(0, "gap", "z", "last").await.revision;
         for batch in 0..45 {
@@ -362,11 +268,7 @@ fn a_scan_continues_past_thousands_of_invisible_keys() {
             let request = txn("gap", puts.collect());
             world.call(0, request).await;
         }
-        let request = v1::ScanRequest {
-            at_revision,
-            limit: 10,
-            ..scan("gap", "")
-        };
+        let request = v1::ScanRequest { at_revision, limit: 10, ..scan("gap", "") };
         assert_eq!(keys(&scan_all(&world, request).await.0), ["z"]);
     });
 }

@@ -129,9 +129,7 @@ impl History<'_> {
             _ => "eventual:one",
         };
         let uses_context = self.below(3) == 0;
-        let Session {
-            client, last_read, ..
-        } = &mut self.sessions[session];
+        let Session { client, last_read, .. } = &mut self.sessions[session];
         let read = last_read.take().filter(|_| uses_context);
         let key = read.as_ref().map_or(key, |(key, _)| key.clone());
         client.context = read.map(|(_, context)| context);
@@ -201,12 +199,7 @@ impl History<'_> {
         let requests = async {
             let is_decided = || {
                 let catalog = world.nodes[1].catalog();
-                is_merged.get()
-                    || !catalog
-                        .keyspace(KEYSPACE)
-                        .unwrap()
-                        .inactive_ranges
-                        .is_empty()
+                is_merged.get() || !catalog.keyspace(KEYSPACE).unwrap().inactive_ranges.is_empty()
             };
             eventually("the merge is decided", is_decided).await;
             self.isolate();
@@ -222,10 +215,7 @@ fn run(seed: u64) {
     with_cluster(seed, async |world| {
         world.create(KEYSPACE, mixed("siblings")).await;
         world.put(0, KEYSPACE, "ready", "yes").await;
-        let session = |_| Session {
-            client: Client::with_session(),
-            ..Session::default()
-        };
+        let session = |_| Session { client: Client::with_session(), ..Session::default() };
         let mut history = History {
             world: &world,
             rng: SeededRandomness::new(seed),

@@ -33,10 +33,7 @@ pub struct Client {
 
 impl Client {
     pub fn with_session() -> Client {
-        Client {
-            token: NEW_SESSION,
-            ..Client::default()
-        }
+        Client { token: NEW_SESSION, ..Client::default() }
     }
 
     fn prepare<R: Leveled>(&self, request: R, at: &str) -> R {
@@ -297,14 +294,9 @@ fn a_long_session_replaces_its_own_writes_and_no_others() {
                 assert!(found.contains(&"other".to_owned()), "{at}: {found:?}");
                 let own = format!("own/{turn}");
                 if !is_exact {
-                    session
-                        .put_at(&world, nodes.current, &own, "new", at)
-                        .await
-                        .unwrap();
+                    session.put_at(&world, nodes.current, &own, "new", at).await.unwrap();
                 }
-                let got = session
-                    .get(&world, nodes.current, &own, "linearizable")
-                    .await;
+                let got = session.get(&world, nodes.current, &own, "linearizable").await;
                 assert_eq!(sorted_values(&got.unwrap()), ["new"], "{at}");
             }
             assert!(session.token.len() < 300, "{} bytes", session.token.len());
@@ -320,10 +312,7 @@ fn a_write_that_a_stand_in_held_during_a_split_blocks_neither_half() {
             tokio::time::sleep(CONVERGENCE).await;
             let holders = world.replicas(KEYSPACE, "a").0;
             let (up, down, stand_in) = (holders[0], holders[1], world.stand_in(KEYSPACE, "a"));
-            Client::default()
-                .put(&world, up, "m", "first")
-                .await
-                .unwrap();
+            Client::default().put(&world, up, "m", "first").await.unwrap();
             world.isolate(stand_in);
             tokio::time::sleep(CONVERGENCE).await;
             let mut session = Client::with_session();
@@ -366,10 +355,7 @@ fn a_merge_that_loses_a_node_stops_no_session() {
         for second in 0..20 {
             let value = second.to_string();
             for key in ["a", "z"].repeat(20) {
-                session
-                    .put_at(&world, holders[0], key, &value, "eventual")
-                    .await
-                    .unwrap();
+                session.put_at(&world, holders[0], key, &value, "eventual").await.unwrap();
             }
             tokio::time::sleep(TIMEOUT).await;
             for at in ["session", "linearizable"] {

@@ -41,22 +41,14 @@ fn values(got: &v1::GetResponse) -> Vec<&[u8]> {
 #[test]
 fn an_eventual_write_is_seen_at_each_level_at_once() {
     with_cluster(81, |world| async move {
-        let levels = [
-            "session",
-            "linearizable",
-            "stale",
-            "bounded:2000",
-            "eventual:one",
-        ];
+        let levels = ["session", "linearizable", "stale", "bounded:2000", "eventual:one"];
         for (round, at) in levels.iter().cycle().take(20).enumerate() {
             let (key, value) = (format!("k{round}"), format!("v{round}"));
             let node = round % 4;
             let write = ("default", &key[..], &value[..]);
             let written = put_at(&world, node, write, "eventual:one", &NEW_SESSION).await;
             let token = written.session_token;
-            let got = world
-                .call((round + 1) % 4, read("default", &key, at, &token))
-                .await;
+            let got = world.call((round + 1) % 4, read("default", &key, at, &token)).await;
             assert_eq!(values(&got), [value.as_bytes()], "round {round} at {at}");
             let receipt = got.receipt.unwrap();
             assert_eq!(receipt.session_missing, "");
@@ -76,14 +68,8 @@ fn a_write_replaces_what_its_session_has_seen_though_its_node_has_not() {
             let write = ("default", &key[..], "old");
             let token = put_at(&world, first, write, store_levels[old], &NEW_SESSION).await;
             let write = ("default", &key[..], "new");
-            let token = put_at(
-                &world,
-                second,
-                write,
-                store_levels[new],
-                &token.session_token,
-            )
-            .await;
+            let token =
+                put_at(&world, second, write, store_levels[new], &token.session_token).await;
             for (node, at) in [(0, "linearizable"), (1, "eventual:one"), (2, "session")] {
                 let request = read("default", &key, at, &token.session_token);
                 let got = world.call(node, request).await;
@@ -114,9 +100,7 @@ fn an_unmet_session_fails_or_returns_the_best_available() {
             let wire = v1::Error::from(error);
             assert!(!wire.metadata["missing"].is_empty(), "{at}: {wire:?}");
             let best = read("default", "k", at, &token).best_available(true);
-            let best = world
-                .request_with_timeout(holders[1], Duration::from_secs(2), best)
-                .await;
+            let best = world.request_with_timeout(holders[1], Duration::from_secs(2), best).await;
             let best = best.unwrap();
             assert_eq!(values(&best), [b"old"], "{at}");
             let receipt = best.receipt.unwrap();
@@ -124,9 +108,7 @@ fn an_unmet_session_fails_or_returns_the_best_available() {
         }
         // A best-available response does not weaken the session's later guarantees.
         world.network.heal();
-        let got = world
-            .call(holders[1], read("default", "k", "linearizable", &token))
-            .await;
+        let got = world.call(holders[1], read("default", "k", "linearizable", &token)).await;
         assert_eq!(values(&got), [b"new"]);
     });
 }
@@ -184,9 +166,7 @@ fn invalid_session_tokens_are_rejected() {
     with_cluster(86, |world| async move {
         world.create("other", v1::KeyspaceOptions::default()).await;
         let write = ("default", "k", "v");
-        let token = put_at(&world, 0, write, "eventual:one", &NEW_SESSION)
-            .await
-            .session_token;
+        let token = put_at(&world, 0, write, "eventual:one", &NEW_SESSION).await.session_token;
         let mut future = token.to_vec();
         future[0] += 1;
         let mut tampered = token.to_vec();
@@ -202,11 +182,7 @@ fn invalid_session_tokens_are_rejected() {
             for at in ["session", "linearizable", "eventual:one"] {
                 let request = read(keyspace, "k", at, &token);
                 let error = world.request(1, request).await.unwrap_err();
-                assert_eq!(
-                    error.reason(),
-                    Some(Reason::TokenInvalid),
-                    "{word}: {error}"
-                );
+                assert_eq!(error.reason(), Some(Reason::TokenInvalid), "{word}: {error}");
                 assert_eq!(error.code(), Code::InvalidArgument);
                 assert!(error.to_string().contains(word), "{word}: {error}");
             }
@@ -220,14 +196,8 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read() {
         let (holders, _) = world.replicas("default", "k");
         let isolated = holders[0];
         world.isolate(isolated);
-        put_at(
-            &world,
-            holders[1],
-            ("default", "k", "absorbed"),
-            "eventual:one",
-            &NEW_SESSION,
-        )
-        .await;
+        put_at(&world, holders[1], ("default", "k", "absorbed"), "eventual:one", &NEW_SESSION)
+            .await;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         let read_absorbed = async || {
             let request = read("default", "k", LINEARIZABLE, &NEW_SESSION);
@@ -237,26 +207,14 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read() {
         };
         let got = retry(deadline, 20, read_absorbed).await.unwrap();
         let token = got.receipt.unwrap().session_token;
-        let page = scan("default", "")
-            .at(LINEARIZABLE)
-            .in_session(&NEW_SESSION);
+        let page = scan("default", "").at(LINEARIZABLE).in_session(&NEW_SESSION);
         let page = world.call(holders[1], page).await;
         // A scan page does not carry the dots of its values, so a lagging node cannot replace them.
         let blind = put("default", "k", "blind").at(ONE);
         let blind = blind.in_session(&page.receipt.unwrap().session_token);
-        let error = world
-            .request_with_timeout(isolated, SHORT, blind)
-            .await
-            .unwrap_err();
+        let error = world.request_with_timeout(isolated, SHORT, blind).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::NotCaughtUp), "{error}");
-        let token = put_at(
-            &world,
-            isolated,
-            ("default", "k", "new"),
-            "eventual:one",
-            &token,
-        )
-        .await;
+        let token = put_at(&world, isolated, ("default", "k", "new"), "eventual:one", &token).await;
         world.network.heal();
         for at in ["linearizable", "eventual:one"] {
             let request = read("default", "k", at, &token.session_token);

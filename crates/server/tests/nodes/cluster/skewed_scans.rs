@@ -51,11 +51,9 @@ async fn read_ring(world: &TestCluster, node: usize, read: Read) -> [u64; 2] {
     let mut page_token = bytes::Bytes::new();
     loop {
         let request = match read {
-            Read::Scan => Request::Scan(v1::ScanRequest {
-                limit: 5,
-                page_token,
-                ..scan(KEYSPACE, "ring")
-            }),
+            Read::Scan => {
+                Request::Scan(v1::ScanRequest { limit: 5, page_token, ..scan(KEYSPACE, "ring") })
+            }
             Read::Index => Request::Query(v1::QueryRequest {
                 page_token,
                 ..query(KEYSPACE, "Ulm", "linearizable")
@@ -260,17 +258,12 @@ fn one_snapshot_covers_several_keyspaces() {
                     keyspace: name(number),
                     ..v1::KeyspaceInterval::default()
                 });
-                let first = v1::ScanRequest {
-                    snapshot_with: others.collect(),
-                    ..scan(0)
-                };
+                let first = v1::ScanRequest { snapshot_with: others.collect(), ..scan(0) };
                 let first = world.call(node, first).await;
                 let mut numbers = vec![number_in(&first.entries[0])];
                 for number in 1..KEYSPACES {
-                    let request = v1::ScanRequest {
-                        at_revision: first.at_revision,
-                        ..scan(number)
-                    };
+                    let request =
+                        v1::ScanRequest { at_revision: first.at_revision, ..scan(number) };
                     let page = world.call(node, request).await;
                     numbers.push(number_in(&page.entries[0]));
                 }

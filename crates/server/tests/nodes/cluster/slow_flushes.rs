@@ -124,11 +124,7 @@ fn a_follower_that_is_down_does_not_count_as_flushed() {
     with_cluster(2, async |world| {
         let (leader, [first, second]) = create(&world, "strong").await;
         // The split is requested from the second node.
-        let (down, slow) = if first == 1 {
-            (second, first)
-        } else {
-            (first, second)
-        };
+        let (down, slow) = if first == 1 { (second, first) } else { (first, second) };
         world.isolate(down);
         sleep(Duration::from_secs(10)).await;
         build_backlog(&world, leader, &[slow]).await;
@@ -177,10 +173,7 @@ fn a_slow_follower_keeps_its_data_through_a_split() {
             sleep(Duration::from_secs(2)).await;
             world.network.heal();
             sleep(SLOW_SYNC).await;
-            assert!(
-                replica.table().get(b"any").is_ok(),
-                "the replica is deleted"
-            );
+            assert!(replica.table().get(b"any").is_ok(), "the replica is deleted");
             sleep(pause).await;
             assert!(replica.has_ended());
             await_settled(&world).await;

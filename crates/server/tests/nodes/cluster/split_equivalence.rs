@@ -24,11 +24,8 @@ fn request(keyspace: &str, step: u64, levels: &[&str], token: &Bytes) -> Request
         (stable_hash(format!("{step} {name}").as_bytes()) >> 16) as usize % count
     };
     let any_key = |name| KEYS[pick(name, KEYS.len())];
-    let (level, key, value) = (
-        levels[pick("level", levels.len())],
-        any_key("key"),
-        step.to_string(),
-    );
+    let (level, key, value) =
+        (levels[pick("level", levels.len())], any_key("key"), step.to_string());
     let operations = vec![
         op_get(any_key("get")),
         op_delete(any_key("delete")),
@@ -74,19 +71,11 @@ fn request(keyspace: &str, step: u64, levels: &[&str], token: &Bytes) -> Request
 fn describe(response: Response) -> (String, Option<v1::Receipt>) {
     let row = |entry: &v1::KeyValue| format!("{:?}={:?} ", entry.key, entry.value);
     let result = |it: &v1::OperationResult| {
-        format!(
-            "{} {:?} {:?}; ",
-            it.found,
-            it.entry.as_ref().map(row),
-            it.error
-        )
+        format!("{} {:?} {:?}; ", it.found, it.entry.as_ref().map(row), it.error)
     };
     match response {
         Response::Put(it) => (String::new(), it.receipt),
-        Response::Get(it) => (
-            it.entry.iter().chain(&it.siblings).map(row).collect(),
-            it.receipt,
-        ),
+        Response::Get(it) => (it.entry.iter().chain(&it.siblings).map(row).collect(), it.receipt),
         Response::Delete(it) => (it.deleted.to_string(), it.receipt),
         Response::Batch(it) => (it.results.iter().map(result).collect(), it.receipt),
         Response::Txn(it) => (it.results.iter().map(result).collect(), it.receipt),
@@ -98,9 +87,8 @@ fn describe(response: Response) -> (String, Option<v1::Receipt>) {
 async fn transcript(world: &TestCluster, keyspace: &str, levels: &[&str]) -> Vec<String> {
     let (mut token, mut lines) = (NEW_SESSION, Vec::new());
     for step in 0..STEPS {
-        let response = world
-            .request(step as usize % 4, request(keyspace, step, levels, &token))
-            .await;
+        let response =
+            world.request(step as usize % 4, request(keyspace, step, levels, &token)).await;
         let (line, receipt) =
             response.map_or_else(|error| (format!("{:?}", error.reason()), None), describe);
         let staleness_ms = receipt.as_ref().and_then(|receipt| receipt.staleness_ms);
@@ -112,10 +100,9 @@ async fn transcript(world: &TestCluster, keyspace: &str, levels: &[&str]) -> Vec
 
 #[test]
 fn a_split_keyspace_responds_like_a_single_range() {
-    for (mode, levels) in [
-        ("strong", &["linearizable"][..]),
-        ("mixed", &["eventual:one", "eventual"]),
-    ] {
+    for (mode, levels) in
+        [("strong", &["linearizable"][..]), ("mixed", &["eventual:one", "eventual"])]
+    {
         with_cluster(441, async |world| {
             for name in ["whole", "split"] {
                 world.create(name, in_mode(mode)).await;

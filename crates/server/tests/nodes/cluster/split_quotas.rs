@@ -18,11 +18,7 @@ const ROWS_MAX: u64 = 60;
 const ROW_BYTES: u64 = 4 + 7 + 1;
 
 fn quotas() -> [v1::KeyspaceOptions; 2] {
-    let prefix = v1::PrefixQuota {
-        prefix: "a/".to_owned(),
-        max_keys: ROWS_MAX,
-        max_bytes: 0,
-    };
+    let prefix = v1::PrefixQuota { prefix: "a/".to_owned(), max_keys: ROWS_MAX, max_bytes: 0 };
     let [mut by_keys, mut by_bytes] = <[v1::KeyspaceOptions; 2]>::default();
     by_keys.quotas = vec![prefix];
     by_bytes.quota_bytes = Some(ROWS_MAX * ROW_BYTES);
@@ -35,9 +31,7 @@ async fn split_and_limit(world: &TestCluster, count: usize, options: v1::Keyspac
         split(world, KEYSPACE, &format!("a/{range:02}")).await;
     }
     let request = alter_keyspace(KEYSPACE, options);
-    let altered = world.gateways[0]
-        .admin()
-        .alter_keyspace(request, deadline());
+    let altered = world.gateways[0].admin().alter_keyspace(request, deadline());
     altered.await.unwrap();
     sleep(Duration::from_secs(2)).await;
 }
@@ -57,11 +51,7 @@ fn one_of_many_ranges_can_use_all_that_the_others_leave() {
             // The first range keeps an allowance, which the last one must take from it.
             for row in 0..=ROWS_MAX {
                 let key = format!("a/{:02}/{row:02}", if row < 2 { 0 } else { 17 });
-                assert_eq!(
-                    fits(&world, put(KEYSPACE, &key, "v")).await,
-                    row < ROWS_MAX,
-                    "{key}"
-                );
+                assert_eq!(fits(&world, put(KEYSPACE, &key, "v")).await, row < ROWS_MAX, "{key}");
             }
             assert_eq!(ranges(&world, 0).len(), 18);
             assert!(fits(&world, put(KEYSPACE, "a/00/00", "w")).await);

@@ -63,10 +63,7 @@ fn a_split_at_high_latency_blocks_writes_for_a_few_round_trips() {
             () = writes => {}
             _ = split(&world, KEYSPACE, "m") => {}
         }
-        assert!(
-            longest > ONE_WAY * 2 && longest < ONE_WAY * 24,
-            "{longest:?}"
-        );
+        assert!(longest > ONE_WAY * 2 && longest < ONE_WAY * 24, "{longest:?}");
     });
 }
 
@@ -86,13 +83,8 @@ pub async fn await_settled(world: &TestCluster) {
             let held = held.filter(|range| range.replicas.contains(&node.node_id()));
             let mut held: Vec<RangeId> = held.map(|range| range.id).collect();
             held.sort_unstable();
-            let others: Vec<RangeId> = catalog
-                .keyspace("default")
-                .unwrap()
-                .ranges
-                .iter()
-                .map(|r| r.id)
-                .collect();
+            let others: Vec<RangeId> =
+                catalog.keyspace("default").unwrap().ranges.iter().map(|r| r.id).collect();
             let mut open: Vec<RangeId> =
                 node.groups().iter().map(|group| group.range_id()).collect();
             open.retain(|range| *range != RangeId::META && !others.contains(range));
@@ -110,9 +102,7 @@ fn splits_and_merges_are_transparent_to_clients() {
     with_cluster(51, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         for key in 0..60 {
-            world
-                .put(key % 4, KEYSPACE, &format!("{:02}", key), "first")
-                .await;
+            world.put(key % 4, KEYSPACE, &format!("{:02}", key), "first").await;
         }
         let mut watcher = start_watch(&world, 3, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
@@ -158,21 +148,14 @@ fn splits_and_merges_are_transparent_to_clients() {
         for (index, (key, (turn, revision))) in written.iter().enumerate() {
             let response = world.call(index % 4, get(KEYSPACE, key)).await;
             let entry = response.entry.unwrap();
-            assert_eq!(
-                (entry.value, entry.revision),
-                (turn.to_string().into(), *revision)
-            );
+            assert_eq!((entry.value, entry.revision), (turn.to_string().into(), *revision));
         }
         for key in 0..60 {
             let value = world.value(key % 4, KEYSPACE, &format!("{key:02}")).await;
             assert_eq!(value.as_deref(), Some("first"));
         }
         // The watch delivered each write once, in order per key.
-        let last = written
-            .values()
-            .map(|(_, revision)| *revision)
-            .max()
-            .unwrap();
+        let last = written.values().map(|(_, revision)| *revision).max().unwrap();
         watcher.events_until(last).await;
         let mut delivered: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for event in &watcher.events {
@@ -181,10 +164,7 @@ fn splits_and_merges_are_transparent_to_clients() {
             delivered.entry(key).or_default().push(entry.revision);
         }
         for (key, revisions) in &delivered {
-            assert!(
-                revisions.is_sorted_by(|one, next| one < next),
-                "{key}: {revisions:?}"
-            );
+            assert!(revisions.is_sorted_by(|one, next| one < next), "{key}: {revisions:?}");
             assert_eq!(revisions.last(), Some(&written[key].1), "{key}");
         }
         assert_eq!(delivered.len(), written.len());
@@ -206,10 +186,7 @@ fn a_request_routed_before_a_split_reaches_the_successors() {
         let successors = split(&world, KEYSPACE, "15").await;
         assert_eq!(ranges(&world, isolated).len(), 1);
         // The node learns of the split while its requests are in flight.
-        let requests = [
-            get(KEYSPACE, "10").untyped(),
-            put(KEYSPACE, "20", "second").untyped(),
-        ];
+        let requests = [get(KEYSPACE, "10").untyped(), put(KEYSPACE, "20", "second").untyped()];
         let world = Arc::new(world);
         let tasks = requests.map(|request| {
             let world = world.clone();
@@ -239,14 +216,9 @@ pub async fn assert_outcome_known(
 ) {
     let again = world.call(2, put_with_id(key, sequence)).await;
     assert!(again.receipt.unwrap().replayed, "applied twice: {key}");
-    let request = RequestId {
-        client: ClientId(99),
-        sequence,
-    };
+    let request = RequestId { client: ClientId(99), sequence };
     let handle = RequestHandle { range, request };
-    let pending = v1::OutcomeRequest {
-        handle: handle.to_string(),
-    };
+    let pending = v1::OutcomeRequest { handle: handle.to_string() };
     let delivered = world.call(3, pending).await;
     assert_eq!(delivered.state(), State::Applied, "wrong outcome: {key}");
 }
@@ -309,12 +281,7 @@ fn split_concurrently(seed: u64) {
 #[test]
 fn two_nodes_begin_splits_at_the_same_time() {
     split_concurrently(59);
-    assert_bug_detected(
-        Bug::BlindCatalog,
-        "split produced no successor",
-        10,
-        split_concurrently,
-    );
+    assert_bug_detected(Bug::BlindCatalog, "split produced no successor", 10, split_concurrently);
 }
 
 fn check_state_after_split(seed: u64) {
@@ -348,17 +315,10 @@ fn check_state_after_split(seed: u64) {
         world.call(0, show).await;
         assert_outcome_known(&world, ("x", 1), parent).await;
         let late = world.put(0, KEYSPACE, "b", "late").await.revision;
-        let resumed = v1::WatchRequest {
-            positions,
-            ..request
-        };
+        let resumed = v1::WatchRequest { positions, ..request };
         let mut watcher = crate::cluster::watches::resume(&world, 2, resumed).await;
         let delivered = watcher.events_until(late.max(missed)).await;
-        assert_eq!(
-            delivered,
-            ["y=replaced", "y=missed", "b=late"],
-            "resumed watch"
-        );
+        assert_eq!(delivered, ["y=replaced", "y=missed", "b=late"], "resumed watch");
         // A request sent to the parent may have been applied by either successor.
         world.call(0, put_with_id("x", 2)).await;
         assert_outcome_known(&world, ("x", 2), parent).await;
@@ -404,10 +364,7 @@ fn ranges_split_and_merge_automatically_unless_disabled() {
             assert!(started.elapsed() < Duration::from_secs(1_800));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(
-            started.elapsed() > Duration::from_secs(60),
-            "merged too early"
-        );
+        assert!(started.elapsed() > Duration::from_secs(60), "merged too early");
         for key in [0, 100, 200, 300] {
             let found = world.value(0, KEYSPACE, &format!("{key:03}")).await;
             assert_eq!(found.as_ref(), Some(&value), "{key}");
@@ -423,12 +380,7 @@ fn batches_go_through_splits_and_merges() {
 
 #[test]
 fn detects_partial_batch_treated_as_complete_after_a_merge() {
-    assert_bug_detected(
-        Bug::DedupAcrossMergedRanges,
-        "lost batch write",
-        30,
-        check_batches,
-    );
+    assert_bug_detected(Bug::DedupAcrossMergedRanges, "lost batch write", 30, check_batches);
 }
 
 fn check_batches(seed: u64) {
@@ -448,11 +400,7 @@ fn check_batches(seed: u64) {
                     assert_eq!(result.error, None, "{key}, {turns}");
                     let entry = world.call(1, get(KEYSPACE, key)).await.entry.unwrap();
                     let expected = (value.clone().into(), result.revision);
-                    assert_eq!(
-                        (entry.value, entry.revision),
-                        expected,
-                        "lost batch write: {key}"
-                    );
+                    assert_eq!((entry.value, entry.revision), expected, "lost batch write: {key}");
                 }
             }
             turns
@@ -497,18 +445,13 @@ fn a_node_that_missed_a_split_catches_up() {
             world.put(0, KEYSPACE, &format!("{key:02}"), "before").await;
         }
         let (holders, leader) = world.replicas(KEYSPACE, "00");
-        let isolated = holders
-            .into_iter()
-            .find(|node| Some(*node) != leader)
-            .unwrap();
+        let isolated = holders.into_iter().find(|node| Some(*node) != leader).unwrap();
         world.isolate(isolated);
         let gateway = (0..4).find(|node| *node != isolated && *node != 1).unwrap();
         let poll = async || world.request_split(gateway, KEYSPACE, "20").await.unwrap();
         assert!(holds_by(deadline(), 50, async || poll().await.done).await);
         for key in 0..40 {
-            world
-                .put(gateway, KEYSPACE, &format!("{key:02}"), "after")
-                .await;
+            world.put(gateway, KEYSPACE, &format!("{key:02}"), "after").await;
         }
         world.network.heal();
         await_settled(&world).await;
@@ -536,44 +479,21 @@ fn colocated_keys_are_never_split_apart() {
                 split: "auto".to_owned(),
                 together: Some("/".to_owned()),
             };
-            world.gateways[0]
-                .admin()
-                .alter_keyspace(request, deadline())
-                .await
+            world.gateways[0].admin().alter_keyspace(request, deadline()).await
         };
         split(&world, KEYSPACE, "1/5").await;
-        assert!(
-            alter()
-                .await
-                .unwrap_err()
-                .to_string()
-                .contains("range merge 1/5")
-        );
+        assert!(alter().await.unwrap_err().to_string().contains("range merge 1/5"));
         merge(&world, "1/5").await;
         alter().await.unwrap();
         // Each of the three prefixes exceeds the maximum range size.
         for key in 0..300 {
-            world
-                .put(
-                    0,
-                    KEYSPACE,
-                    &format!("{}/{key}", key % 3),
-                    &"v".repeat(1_000),
-                )
-                .await;
+            world.put(0, KEYSPACE, &format!("{}/{key}", key % 3), &"v".repeat(1_000)).await;
         }
         let range_of = |key: String| world.range_of(KEYSPACE, &key);
         let spans = || [0, 1, 2].map(|part| ["", "~"].map(|key| range_of(format!("{part}/{key}"))));
-        eventually("each has a range", || {
-            spans().windows(2).all(|pair| pair[0] != pair[1])
-        })
-        .await;
+        eventually("each has a range", || spans().windows(2).all(|pair| pair[0] != pair[1])).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert!(
-            spans().iter().all(|[first, last]| first == last),
-            "{:?}",
-            spans()
-        );
+        assert!(spans().iter().all(|[first, last]| first == last), "{:?}", spans());
     });
 }
 

@@ -26,10 +26,7 @@ impl WatchStream {
         let (requests, receiver) = mpsc::unbounded_channel();
         let call = client.watch(with_token(token, UnboundedReceiverStream::new(receiver)));
         let responses = call.await.unwrap().into_inner();
-        WatchStream {
-            requests,
-            responses,
-        }
+        WatchStream { requests, responses }
     }
 
     fn send(&self, request: RequestUnion) {
@@ -51,11 +48,7 @@ impl WatchStream {
 
     async fn expect(&mut self, watch_id: i64, canceled: bool) {
         let response = self.responses.message().await.unwrap().unwrap();
-        assert_eq!(
-            (response.watch_id, response.canceled),
-            (watch_id, canceled),
-            "{response:?}"
-        );
+        assert_eq!((response.watch_id, response.canceled), (watch_id, canceled), "{response:?}");
     }
 }
 
@@ -102,10 +95,7 @@ fn a_message_of_many_empty_entries_is_refused_before_it_is_decoded() {
     AuthCluster::run(3, async |guarded| {
         let request = batch("default", vec![v1::Operation::default(); 200_000]);
         let mut client = KvClient::new(guarded.channel().await);
-        let status = client
-            .batch(with_token(&guarded.root, request))
-            .await
-            .unwrap_err();
+        let status = client.batch(with_token(&guarded.root, request)).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("too many entries"), "{status}");
     });

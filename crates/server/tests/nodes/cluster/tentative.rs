@@ -15,10 +15,7 @@ use crate::cluster::world::{TestCluster, eventually, with_cluster};
 use crate::requests::{Leveled, ONE, delete, in_mode, put, text};
 
 fn tentative(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
-    v1::WatchRequest {
-        tentative: true,
-        ..watch(keyspace, prefix)
-    }
+    v1::WatchRequest { tentative: true, ..watch(keyspace, prefix) }
 }
 
 /// Puts at `eventual:one` and returns the write's dot.
@@ -29,10 +26,7 @@ async fn put_at(
     key: &str,
     value: &str,
 ) -> String {
-    world
-        .call(node, put(keyspace, key, value).at(ONE))
-        .await
-        .dot
+    world.call(node, put(keyspace, key, value).at(ONE)).await.dot
 }
 
 async fn delete_at(world: &TestCluster, node: usize, keyspace: &str, key: &'static str) -> String {
@@ -90,10 +84,7 @@ fn a_write_is_reported_when_visible_and_when_committed() {
         }
         assert_eq!(watcher.settled, [replaced, deleted]);
         assert_eq!(watcher.events_in(State::Tentative).len(), 3);
-        assert_eq!(
-            (watcher.events_in(State::Committed).len(), watcher.skipped),
-            (1, 0)
-        );
+        assert_eq!((watcher.events_in(State::Committed).len(), watcher.skipped), (1, 0));
         // A plain watch sees no tentative events, and a resumed watch starts with committed ones.
         while plain.events.is_empty() {
             plain.receive().await;
@@ -114,12 +105,7 @@ fn a_watch_continues_through_a_split_and_a_merge() {
     with_cluster(97, |world| async move {
         world.create(KEYSPACE, v1::KeyspaceOptions::default()).await;
         world.await_filled(KEYSPACE).await;
-        let node = world
-            .replicas(KEYSPACE, "a")
-            .0
-            .into_iter()
-            .find(|it| *it > 1)
-            .unwrap();
+        let node = world.replicas(KEYSPACE, "a").0.into_iter().find(|it| *it > 1).unwrap();
         let mut watcher = start_watch(&world, node, tentative(KEYSPACE, "")).await;
         world.isolate(node);
         let kept = put_at(&world, node, KEYSPACE, "a", "kept").await;
@@ -131,10 +117,7 @@ fn a_watch_continues_through_a_split_and_a_merge() {
         watcher.await_event(State::Committed, &kept).await;
         let has_outcome = |watcher: &Watcher, dot| {
             watcher.settled.contains(dot)
-                || watcher
-                    .events_in(State::Committed)
-                    .iter()
-                    .any(|it| it.dots.contains(dot))
+                || watcher.events_in(State::Committed).iter().any(|it| it.dots.contains(dot))
         };
         for _ in 0..100 {
             if has_outcome(&watcher, &replaced) && has_outcome(&watcher, &deleted) {
@@ -170,8 +153,7 @@ fn a_slow_reader_skips_only_tentative_events() {
             let catalog = world.nodes[at].catalog();
             let (range, _) = catalog.keyspace("default").unwrap().route(b"s/");
             let absorbed = world.nodes[at].group(range.id).unwrap().absorbed_dots().0;
-            dots.iter()
-                .all(|dot| absorbed.contains(dot.parse().unwrap()))
+            dots.iter().all(|dot| absorbed.contains(dot.parse().unwrap()))
         })
         .await;
         let mut committed = BTreeSet::new();
@@ -183,10 +165,7 @@ fn a_slow_reader_skips_only_tentative_events() {
         assert_eq!(committed, dots);
         assert_eq!(watcher.events_in(State::Committed).len(), PUTS);
         let received = watcher.events_in(State::Tentative).len();
-        println!(
-            "{received} of {PUTS} delivered, {} skipped",
-            watcher.skipped
-        );
+        println!("{received} of {PUTS} delivered, {} skipped", watcher.skipped);
         assert!(received < PUTS && watcher.skipped > 0);
     });
 }
@@ -228,19 +207,10 @@ fn watch_options_unsupported_by_the_mode_are_rejected() {
         for (name, mode) in [("strong", "strong"), ("ev", "eventual")] {
             world.create(name, in_mode(mode)).await;
         }
-        let etcd = v1::KeyspaceOptions {
-            api: "etcd".to_owned(),
-            ..in_mode("strong")
-        };
+        let etcd = v1::KeyspaceOptions { api: "etcd".to_owned(), ..in_mode("strong") };
         world.create("etcd", etcd).await;
-        let from = v1::WatchRequest {
-            from_revision: 7,
-            ..tentative("ev", "")
-        };
-        let previous = v1::WatchRequest {
-            previous: true,
-            ..tentative("ev", "")
-        };
+        let from = v1::WatchRequest { from_revision: 7, ..tentative("ev", "") };
+        let previous = v1::WatchRequest { previous: true, ..tentative("ev", "") };
         let cases = [
             (tentative("strong", ""), "omit `tentative`"),
             (tentative("etcd", ""), "serves only the etcd API"),
@@ -252,10 +222,7 @@ fn watch_options_unsupported_by_the_mode_are_rejected() {
             let status = watch_error(&world, request).await;
             let info = status.get_details_error_info().expect("details");
             assert_eq!(info.reason, Reason::FieldInvalid.as_str(), "{status}");
-            assert!(
-                status.message().contains(expected_text),
-                "{expected_text}: {status}"
-            );
+            assert!(status.message().contains(expected_text), "{expected_text}: {status}");
         }
     });
 }

@@ -103,10 +103,7 @@ fn all_or_nothing(seed: u64) {
             assert_eq!(observed, expected, "node {node}");
             if holds {
                 assert_eq!(done.results[1].revision, done.revision);
-                assert_eq!(
-                    done.results[2].entry.as_ref().unwrap().revision,
-                    done.revision
-                );
+                assert_eq!(done.results[2].entry.as_ref().unwrap().revision, done.revision);
                 assert_eq!(done.results[2].entry.as_ref().unwrap().key, "c");
             }
             // A read after the response sees the writes, through any node.
@@ -114,11 +111,7 @@ fn all_or_nothing(seed: u64) {
             for key in ["a", "c"] {
                 for at in 0..4 {
                     let value = world.value(at, KEYSPACE, key).await;
-                    assert_eq!(
-                        value.as_deref(),
-                        Some(expected),
-                        "outdated read: {key} at {at}"
-                    );
+                    assert_eq!(value.as_deref(), Some(expected), "outdated read: {key} at {at}");
                 }
             }
         }
@@ -136,12 +129,7 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
         let request = v1::TxnRequest {
             keyspace: KEYSPACE.to_owned(),
             compare: vec![value_is("a", "old")],
-            then: vec![
-                op_get("b"),
-                op_put("a", "new"),
-                op_put("b", "new"),
-                op_get("b"),
-            ],
+            then: vec![op_get("b"), op_put("a", "new"), op_put("b", "new"), op_get("b")],
             otherwise: vec![op_put("c", "wrong")],
             request_id: Some(v1::RequestId {
                 client: 77,
@@ -159,10 +147,7 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
             (again.succeeded, again.revision, &again.results),
             (true, first.revision, &first.results)
         );
-        assert_eq!(
-            world.value(1, KEYSPACE, "b").await.as_deref(),
-            Some("newer")
-        );
+        assert_eq!(world.value(1, KEYSPACE, "b").await.as_deref(), Some("newer"));
         assert_eq!(world.value(1, KEYSPACE, "c").await.as_deref(), Some("old"));
         await_settled(&world).await;
     });
@@ -172,10 +157,7 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
 fn a_transaction_over_quota_in_one_range_writes_nothing() {
     with_cluster(73, |world| async move {
         for (keyspace, options) in [("strong", strong("hash(8)")), ("mixed", hashed(8))] {
-            let options = v1::KeyspaceOptions {
-                quota_bytes: Some(8 * 1_000),
-                ..options
-            };
+            let options = v1::KeyspaceOptions { quota_bytes: Some(8 * 1_000), ..options };
             world.create(keyspace, options).await;
             // Wait until each range has its share of the quota.
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -220,10 +202,7 @@ async fn transfer(world: Arc<TestCluster>, node: usize, stop: Stop) -> (u64, u64
         if from == to {
             continue;
         }
-        let had = (
-            amount(&world, node, &from).await,
-            amount(&world, node, &to).await,
-        );
+        let had = (amount(&world, node, &from).await, amount(&world, node, &to).await);
         let (Some((had_from, from_money)), Some((had_to, to_money))) = had else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
@@ -238,10 +217,7 @@ async fn transfer(world: Arc<TestCluster>, node: usize, stop: Stop) -> (u64, u64
             ],
             ..Default::default()
         };
-        match world
-            .request_with_timeout(node, REQUEST_TIMEOUT, request)
-            .await
-        {
+        match world.request_with_timeout(node, REQUEST_TIMEOUT, request).await {
             Ok(response) => done += u64::from(response.succeeded),
             Err(error) => unknown += u64::from(error.effect() == Effect::Unknown),
         }
@@ -251,28 +227,16 @@ async fn transfer(world: Arc<TestCluster>, node: usize, stop: Stop) -> (u64, u64
 
 /// The total balance in one snapshot.
 async fn sum(world: &TestCluster, node: usize, read_at: &str) -> Result<u64, GatewayError> {
-    let scan = v1::ScanRequest {
-        limit: 5,
-        ..scan(KEYSPACE, "").at(read_at)
-    };
-    let mut page = world
-        .request_with_timeout(node, REQUEST_TIMEOUT, scan.clone())
-        .await?;
+    let scan = v1::ScanRequest { limit: 5, ..scan(KEYSPACE, "").at(read_at) };
+    let mut page = world.request_with_timeout(node, REQUEST_TIMEOUT, scan.clone()).await?;
     let mut rows = std::mem::take(&mut page.entries);
     while !page.next_page_token.is_empty() {
-        let next = v1::ScanRequest {
-            page_token: page.next_page_token,
-            ..scan.clone()
-        };
-        page = world
-            .request_with_timeout(node, REQUEST_TIMEOUT, next)
-            .await?;
+        let next = v1::ScanRequest { page_token: page.next_page_token, ..scan.clone() };
+        page = world.request_with_timeout(node, REQUEST_TIMEOUT, next).await?;
         rows.append(&mut page.entries);
     }
     assert_eq!(rows.len(), ACCOUNTS);
-    let amounts = rows
-        .iter()
-        .map(|row| std::str::from_utf8(&row.value).unwrap().parse::<u64>());
+    let amounts = rows.iter().map(|row| std::str::from_utf8(&row.value).unwrap().parse::<u64>());
     Ok(amounts.map(Result::unwrap).sum())
 }
 
@@ -348,12 +312,7 @@ fn check_total_balance<Meanwhile>(
         let mut observed: BTreeMap<u64, BTreeSet<Bytes>> = BTreeMap::new();
         for event in watcher.events {
             let entry = event.entry.unwrap();
-            assert!(
-                observed
-                    .entry(entry.revision)
-                    .or_default()
-                    .insert(entry.key)
-            );
+            assert!(observed.entry(entry.revision).or_default().insert(entry.key));
         }
         // Transfers on other ranges may share a revision.
         assert!(observed.values().all(|keys| keys.len() % 2 == 0));
@@ -363,9 +322,7 @@ fn check_total_balance<Meanwhile>(
 #[test]
 fn transfers_over_ranges_keep_the_sum_in_every_snapshot() {
     for (seed, options) in [(74, strong("hash(8)")), (78, hashed(8))] {
-        check_total_balance(seed, options, |_| {
-            tokio::time::sleep(Duration::from_secs(4))
-        });
+        check_total_balance(seed, options, |_| tokio::time::sleep(Duration::from_secs(4)));
     }
 }
 
@@ -403,47 +360,30 @@ pub fn assert_bug_detected(bug: Bug, symptom: &str, seeds: u64, run_seed: impl F
         plant_in_thread(Bugs::default());
         is_detected.then(|| symptom.to_owned())
     });
-    assert!(
-        is_detected,
-        "{bug:?} did not cause {symptom:?} in {seeds} seeds"
-    );
+    assert!(is_detected, "{bug:?} did not cause {symptom:?} in {seeds} seeds");
 }
 
 #[test]
 #[should_panic(expected = "did not cause")]
 fn unrelated_panic_does_not_count_as_detection() {
-    assert_bug_detected(Bug::FinishBelow, "partial transfer", 1, |_| {
-        panic!("the setup timed out")
-    });
+    assert_bug_detected(Bug::FinishBelow, "partial transfer", 1, |_| panic!("the setup timed out"));
 }
 
 fn transfer_without_faults(seed: u64) {
-    check_total_balance(seed, strong("hash(8)"), |_| {
-        tokio::time::sleep(Duration::from_secs(2))
-    });
+    check_total_balance(seed, strong("hash(8)"), |_| tokio::time::sleep(Duration::from_secs(2)));
 }
 
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn detects_reads_that_ignore_locks() {
-    assert_bug_detected(
-        Bug::IgnoreReserved,
-        "partial transfer",
-        30,
-        transfer_without_faults,
-    );
+    assert_bug_detected(Bug::IgnoreReserved, "partial transfer", 30, transfer_without_faults);
     assert_bug_detected(Bug::ReadReserved, "outdated read", 30, all_or_nothing);
 }
 
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn detects_revisions_below_a_committed_transaction() {
-    assert_bug_detected(
-        Bug::FinishBelow,
-        "partial transfer",
-        30,
-        transfer_without_faults,
-    );
+    assert_bug_detected(Bug::FinishBelow, "partial transfer", 30, transfer_without_faults);
 }
 
 #[test]

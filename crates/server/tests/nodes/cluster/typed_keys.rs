@@ -105,14 +105,8 @@ fn a_counter_rejects_puts_and_scans_as_its_sum() {
         }
         let scan = scan("counter", "");
         let rows = world.call(0, scan).await.entries;
-        let rows: Vec<_> = rows
-            .iter()
-            .map(|row| (&row.key[..], &row.value[..]))
-            .collect();
+        let rows: Vec<_> = rows.iter().map(|row| (&row.key[..], &row.value[..])).collect();
         assert_eq!(rows, [(KEY.as_bytes(), &b"5"[..])]);
-        assert_eq!(
-            committed(&world, "counter").await,
-            typed_value::Value::Counter(5)
-        );
+        assert_eq!(committed(&world, "counter").await, typed_value::Value::Counter(5));
     });
 }

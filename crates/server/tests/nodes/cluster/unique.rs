@@ -19,10 +19,7 @@ use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{Call, batch, op_delete, op_put, put, scan, strong, txn};
 
 fn unique() -> v1::Index {
-    v1::Index {
-        unique: true,
-        ..by_town()
-    }
+    v1::Index { unique: true, ..by_town() }
 }
 
 fn put_town(key: &str, town: &str) -> Request {
@@ -133,12 +130,7 @@ fn exactly_one_concurrent_writer_of_a_term_wins() {
 
 #[test]
 fn detects_uniqueness_check_ignoring_in_flight_writes() {
-    assert_bug_detected(
-        Bug::IgnoreClaims,
-        "wrong number of winners",
-        3,
-        race_over_buckets,
-    );
+    assert_bug_detected(Bug::IgnoreClaims, "wrong number of winners", 3, race_over_buckets);
 }
 
 #[test]
@@ -171,11 +163,7 @@ fn an_index_does_not_become_ready_over_a_duplicate_that_came_while_it_was_built(
             world.put(0, KEYSPACE, "eve", &in_town("y")).await;
             let writing = async {
                 tokio::time::sleep(took * moment / 10).await;
-                succeeded(
-                    world
-                        .request(moment as usize % 4, put_town("eve", "x"))
-                        .await,
-                )
+                succeeded(world.request(moment as usize % 4, put_town("eve", "x")).await)
             };
             let (index, is_done) = tokio::join!(build(&world, KEYSPACE, unique()), writing);
             assert_eq!(has_duplicates(&world).await, is_done);

@@ -20,8 +20,7 @@ pub async fn set_cluster_version(world: &TestCluster, version: ClusterVersion) {
     let updated = world.nodes[0].update_catalog(deadline(), |base| {
         let mut next = next_epoch(base);
         next.settings.remove("founded-at-version");
-        next.settings
-            .insert(SETTING_VERSION.to_owned(), version.to_string());
+        next.settings.insert(SETTING_VERSION.to_owned(), version.to_string());
         Ok(next)
     });
     updated.await.unwrap();

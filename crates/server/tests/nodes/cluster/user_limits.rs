@@ -20,12 +20,7 @@ async fn limit(guarded: &AuthCluster, user: &str, requests: u64, bytes: u64) {
         bytes_per_second: Some(bytes),
         ..Default::default()
     });
-    guarded
-        .change(Change::SetLimits(SetLimits {
-            user: user.to_owned(),
-            limits,
-        }))
-        .await;
+    guarded.change(Change::SetLimits(SetLimits { user: user.to_owned(), limits })).await;
 }
 
 #[test]
@@ -37,15 +32,9 @@ fn rate_limits_affect_only_their_user() {
         let mut etcd_client = etcd_client.unwrap();
         let large = "v".repeat(100_000);
         guarded.world.put(0, "default", "large", &large).await;
-        let put = etcd::PutRequest {
-            key: "large".into(),
-            value: large.into(),
-            ..Default::default()
-        };
-        let range = etcd::RangeRequest {
-            key: "large".into(),
-            ..Default::default()
-        };
+        let put =
+            etcd::PutRequest { key: "large".into(), value: large.into(), ..Default::default() };
+        let range = etcd::RangeRequest { key: "large".into(), ..Default::default() };
         for case in ["batch", "get", "etcd-put", "etcd-range"] {
             let token = &guarded.user(case, &["root"]).await;
             let (requests, bytes) = if case == "batch" { (2, 0) } else { (0, 100) };
@@ -55,42 +44,16 @@ fn rate_limits_affect_only_their_user() {
                     let batch = batch("default", vec![op_get("k"); 1000]);
                     kv.batch(with_token(token, batch)).await.unwrap();
                 }
-                "get" => drop(
-                    kv.get(with_token(token, get("default", "large")))
-                        .await
-                        .unwrap(),
-                ),
-                "etcd-put" => drop(
-                    etcd_client
-                        .put(with_token(token, put.clone()))
-                        .await
-                        .unwrap(),
-                ),
-                _ => drop(
-                    etcd_client
-                        .range(with_token(token, range.clone()))
-                        .await
-                        .unwrap(),
-                ),
+                "get" => drop(kv.get(with_token(token, get("default", "large"))).await.unwrap()),
+                "etcd-put" => drop(etcd_client.put(with_token(token, put.clone())).await.unwrap()),
+                _ => drop(etcd_client.range(with_token(token, range.clone())).await.unwrap()),
             }
-            let refused = kv
-                .get(with_token(token, get("default", "k")))
-                .await
-                .unwrap_err();
+            let refused = kv.get(with_token(token, get("default", "k"))).await.unwrap_err();
             assert_eq!(refused.code(), Code::ResourceExhausted, "{case}");
-            assert!(
-                refused.message().contains("quorate user limit"),
-                "{refused}"
-            );
-            let refused = etcd_client
-                .range(with_token(token, range.clone()))
-                .await
-                .unwrap_err();
+            assert!(refused.message().contains("quorate user limit"), "{refused}");
+            let refused = etcd_client.range(with_token(token, range.clone())).await.unwrap_err();
             assert_eq!(refused.message(), "etcdserver: too many requests");
-            assert_eq!(
-                guarded.put(&guarded.limited_user, "own/k", 0).await,
-                Code::Ok
-            );
+            assert_eq!(guarded.put(&guarded.limited_user, "own/k", 0).await, Code::Ok);
             limit(&guarded, case, 0, 0).await;
             assert_eq!(guarded.put(token, "k", 0).await, Code::Ok);
         }
@@ -107,16 +70,10 @@ fn a_watch_pauses_at_the_byte_limit_of_its_user() {
             ..Default::default()
         };
         let mut client = WatchClient::new(guarded.channel().await);
-        let mut events = client
-            .watch(with_token(&guarded.limited_user, watch))
-            .await
-            .unwrap()
-            .into_inner();
+        let mut events =
+            client.watch(with_token(&guarded.limited_user, watch)).await.unwrap().into_inner();
         events.message().await.unwrap().unwrap();
-        guarded
-            .world
-            .put(0, "default", "own/k", &"v".repeat(500_000))
-            .await;
+        guarded.world.put(0, "default", "own/k", &"v".repeat(500_000)).await;
         while events.message().await.unwrap().unwrap().events.is_empty() {}
         guarded.world.put(0, "default", "own/k", "next").await;
         let next = tokio::time::timeout(Duration::from_millis(500), events.message());
@@ -127,17 +84,8 @@ fn a_watch_pauses_at_the_byte_limit_of_its_user() {
 #[test]
 fn unauthenticated_requests_have_a_small_size_limit() {
     AuthCluster::run(79, async |guarded| {
-        let login = v1::LoginRequest {
-            user: "u".repeat(20_000),
-            password: "p".to_owned(),
-        };
-        let refused = AccessClient::new(guarded.channel().await)
-            .login(login)
-            .await
-            .unwrap_err();
-        assert!(
-            refused.message().contains("at most 16384 bytes"),
-            "{refused}"
-        );
+        let login = v1::LoginRequest { user: "u".repeat(20_000), password: "p".to_owned() };
+        let refused = AccessClient::new(guarded.channel().await).login(login).await.unwrap_err();
+        assert!(refused.message().contains("at most 16384 bytes"), "{refused}");
     });
 }

@@ -17,11 +17,7 @@ type Change = (u64, String);
 
 /// With the default progress interval, idle ranges close no revision unless the merge asks them to.
 fn watch_from(from_revision: u64) -> v1::WatchRequest {
-    v1::WatchRequest {
-        from_revision,
-        progress_interval_ms: 0,
-        ..watch(KEYSPACE, "")
-    }
+    v1::WatchRequest { from_revision, progress_interval_ms: 0, ..watch(KEYSPACE, "") }
 }
 
 async fn create_two_ranges(world: &TestCluster) {
@@ -46,9 +42,7 @@ async fn next_changes(watcher: &mut Watcher) -> Vec<Change> {
         watcher.receive().await;
     }
     let entries = watcher.events.drain(..).filter_map(|event| event.entry);
-    entries
-        .map(|it| (it.revision, String::from_utf8_lossy(&it.key).into_owned()))
-        .collect()
+    entries.map(|it| (it.revision, String::from_utf8_lossy(&it.key).into_owned())).collect()
 }
 
 /// Reads up to the key `end`, and checks that no revision is divided between messages.
@@ -57,10 +51,7 @@ async fn changes_until_end(mut watcher: Watcher) -> Vec<Change> {
     while all.last().is_none_or(|(_, key)| key != "end") {
         let changes = next_changes(&mut watcher).await;
         let last = all.last();
-        assert!(
-            last.is_none_or(|last| last.0 < changes[0].0),
-            "{changes:?} after {last:?}"
-        );
+        assert!(last.is_none_or(|last| last.0 < changes[0].0), "{changes:?} after {last:?}");
         all.extend(changes);
     }
     all
@@ -209,17 +200,11 @@ fn only_a_per_range_watch_continues_while_one_range_has_no_majority() {
         let (kept, lost): (Vec<_>, Vec<_>) = keys.partition(is_kept);
         assert!(!kept.is_empty() && !lost.is_empty());
         let mut ordered = start_watch(&world, 0, watch_from(0)).await;
-        let request = v1::WatchRequest {
-            per_range: true,
-            ..watch_from(0)
-        };
+        let request = v1::WatchRequest { per_range: true, ..watch_from(0) };
         let mut per_range = start_watch(&world, 0, request).await;
         world.partition(&[0, 1], &[2, 3]);
         let timeout = Duration::from_secs(10);
-        let errors = tokio::join!(
-            ordered.error_within(timeout),
-            per_range.error_within(timeout)
-        );
+        let errors = tokio::join!(ordered.error_within(timeout), per_range.error_within(timeout));
         assert!(matches!(errors, (Some(_), None)), "{errors:?}");
         let written = write(&world, &[&kept[0]], "v").await;
         assert_eq!(next_changes(&mut per_range).await, written);
@@ -235,18 +220,12 @@ fn every_watch_at_an_isolated_node_ends_within_ten_seconds() {
         let mut watchers = Vec::new();
         for node in 0..4 {
             for (per_range, tentative) in [(false, false), (true, false), (false, true)] {
-                let request = v1::WatchRequest {
-                    per_range,
-                    tentative,
-                    ..watch_from(0)
-                };
+                let request = v1::WatchRequest { per_range, tentative, ..watch_from(0) };
                 watchers.push(start_watch(&world, node, request).await);
             }
         }
         for expected in [None, Some(tonic::Code::Unavailable)] {
-            let errors = watchers
-                .iter_mut()
-                .map(|it| it.error_within(Duration::from_secs(10)));
+            let errors = watchers.iter_mut().map(|it| it.error_within(Duration::from_secs(10)));
             for (watcher, error) in join_all(errors).await.into_iter().enumerate() {
                 assert_eq!(error.map(|it| it.code()), expected, "watcher {watcher}");
             }

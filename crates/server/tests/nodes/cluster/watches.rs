@@ -135,10 +135,7 @@ const WRITTEN: [&str; 5] = ["k1=a", "k2=b", "k1=c", "-k1", "k1=d"];
 fn every_node_delivers_live_and_historical_events() {
     with_cluster(71, |world| async move {
         world.create("spread", hashed(4)).await;
-        let bare = v1::KeyspaceOptions {
-            history_ms: Some(0),
-            ..v1::KeyspaceOptions::default()
-        };
+        let bare = v1::KeyspaceOptions { history_ms: Some(0), ..v1::KeyspaceOptions::default() };
         world.create("bare", bare).await;
         for keyspace in ["default", "spread", "bare"] {
             world.put(0, keyspace, "k0", "before").await;
@@ -189,9 +186,7 @@ fn a_watch_resumes_at_another_node() {
             let (mut events, mut wanted) = (Vec::new(), Vec::new());
             for number in 0..40 {
                 let key = format!("n/{:02}", number % 7);
-                world
-                    .put(number % 4, keyspace, &key, &number.to_string())
-                    .await;
+                world.put(number % 4, keyspace, &key, &number.to_string()).await;
                 wanted.push(format!("{key}={number}"));
                 if number % 3 == 0 {
                     watcher.receive().await;
@@ -213,10 +208,7 @@ fn a_watch_resumes_at_another_node() {
 fn keys_intervals_and_filters() {
     with_cluster(73, |world| async move {
         let (first, _) = write_some(&world, "default").await;
-        let all = v1::WatchRequest {
-            from_revision: first,
-            ..watch("default", "")
-        };
+        let all = v1::WatchRequest { from_revision: first, ..watch("default", "") };
         let collect_events = |request: v1::WatchRequest, count: usize| {
             let world = &world;
             async move {
@@ -228,27 +220,13 @@ fn keys_intervals_and_filters() {
                 watcher.events_until(complete).await
             }
         };
-        let key = v1::WatchRequest {
-            key: "k2".into(),
-            ..all.clone()
-        };
+        let key = v1::WatchRequest { key: "k2".into(), ..all.clone() };
         assert_eq!(collect_events(key, 1).await, ["k2=b"]);
-        let interval = v1::WatchRequest {
-            start: "k2".into(),
-            end: "p".into(),
-            ..all.clone()
-        };
+        let interval = v1::WatchRequest { start: "k2".into(), end: "p".into(), ..all.clone() };
         assert_eq!(collect_events(interval, 2).await, ["other=x", "k2=b"]);
-        let deletes = v1::WatchRequest {
-            no_puts: true,
-            ..all.clone()
-        };
+        let deletes = v1::WatchRequest { no_puts: true, ..all.clone() };
         assert_eq!(collect_events(deletes, 1).await, ["-k1"]);
-        let puts = v1::WatchRequest {
-            no_deletes: true,
-            prefix: "k1".into(),
-            ..all.clone()
-        };
+        let puts = v1::WatchRequest { no_deletes: true, prefix: "k1".into(), ..all.clone() };
         assert_eq!(collect_events(puts, 3).await, ["k1=a", "k1=c", "k1=d"]);
     });
 }
@@ -258,22 +236,15 @@ fn keys_intervals_and_filters() {
 fn a_batch_reports_each_key_once() {
     with_cluster(74, |world| async move {
         let mut watcher = start_watch(&world, 2, watch("default", "b/")).await;
-        let then = vec![
-            op_put("b/2", "x"),
-            op_put("b/1", "y"),
-            op_delete("b/3"),
-            op_put("b/4", "z"),
-        ];
+        let then =
+            vec![op_put("b/2", "x"), op_put("b/1", "y"), op_delete("b/3"), op_put("b/4", "z")];
         let request = txn("default", then);
         world.call(0, request).await;
         let last = world.put(0, "default", "b/9", "end").await.revision;
         let wanted = ["b/1=y", "b/2=x", "b/4=z", "b/9=end"];
         assert_eq!(watcher.events_until(last).await, wanted);
         let first = watcher.events[0].entry.as_ref().unwrap().revision;
-        let again = v1::WatchRequest {
-            from_revision: first,
-            ..watch("default", "b/")
-        };
+        let again = v1::WatchRequest { from_revision: first, ..watch("default", "b/") };
         let mut history = start_watch(&world, 0, again).await;
         assert_eq!(history.events_until(last).await, wanted);
     });
@@ -324,11 +295,7 @@ fn invalid_watch_requests_are_rejected() {
         let eventual = in_mode("eventual");
         world.create("ev", eventual).await;
         let default = || watch("default", "k");
-        let position = |range| v1::WatchPosition {
-            range,
-            revision: written,
-            key: None,
-        };
+        let position = |range| v1::WatchPosition { range, revision: written, key: None };
         let range_id = world.range_of("default", "k");
         let range = range_id.0;
         let floors = || world.nodes.iter().filter_map(|node| node.group(range_id));
@@ -338,76 +305,47 @@ fn invalid_watch_requests_are_rejected() {
         .await;
         let cases = [
             (
-                v1::WatchRequest {
-                    from_revision: 5,
-                    ..default()
-                },
+                v1::WatchRequest { from_revision: 5, ..default() },
                 Reason::RevisionCollected,
                 "the oldest revision that can be watched",
             ),
             (
-                v1::WatchRequest {
-                    from_revision: written + 10_000_000,
-                    ..default()
-                },
+                v1::WatchRequest { from_revision: written + 10_000_000, ..default() },
                 Reason::RevisionFuture,
                 "future",
             ),
             (
-                v1::WatchRequest {
-                    no_puts: true,
-                    no_deletes: true,
-                    ..default()
-                },
+                v1::WatchRequest { no_puts: true, no_deletes: true, ..default() },
                 Reason::FieldInvalid,
                 "filter out all events",
             ),
             (
-                v1::WatchRequest {
-                    key: "k".into(),
-                    ..default()
-                },
+                v1::WatchRequest { key: "k".into(), ..default() },
                 Reason::FieldInvalid,
                 "but not both",
             ),
             (
-                v1::WatchRequest {
-                    start: "z".into(),
-                    end: "a".into(),
-                    ..watch("default", "")
-                },
+                v1::WatchRequest { start: "z".into(), end: "a".into(), ..watch("default", "") },
                 Reason::FieldInvalid,
                 "greater than the start",
             ),
             (
-                v1::WatchRequest {
-                    start: "z".into(),
-                    ..default()
-                },
+                v1::WatchRequest { start: "z".into(), ..default() },
                 Reason::FieldInvalid,
                 "do not overlap",
             ),
             (
-                v1::WatchRequest {
-                    positions: vec![position(99)],
-                    ..default()
-                },
+                v1::WatchRequest { positions: vec![position(99)], ..default() },
                 Reason::FieldInvalid,
                 "start again without positions",
             ),
             (
-                v1::WatchRequest {
-                    positions: vec![position(range), position(range)],
-                    ..default()
-                },
+                v1::WatchRequest { positions: vec![position(range), position(range)], ..default() },
                 Reason::FieldInvalid,
                 "twice",
             ),
             (
-                v1::WatchRequest {
-                    progress_interval_ms: 5,
-                    ..default()
-                },
+                v1::WatchRequest { progress_interval_ms: 5, ..default() },
                 Reason::FieldInvalid,
                 "between 100 and 600000",
             ),
@@ -417,23 +355,14 @@ fn invalid_watch_requests_are_rejected() {
             let status = watch_error(&world, request.clone()).await;
             let info = status.get_details_error_info().expect("details");
             assert_eq!(info.reason, reason.as_str(), "{request:?}: {status}");
-            assert!(
-                status.message().contains(expected_text),
-                "{expected_text}: {status}"
-            );
+            assert!(status.message().contains(expected_text), "{expected_text}: {status}");
         }
-        let collected = v1::WatchRequest {
-            from_revision: 5,
-            ..default()
-        };
+        let collected = v1::WatchRequest { from_revision: 5, ..default() };
         let status = watch_error(&world, collected).await;
         let info = status.get_details_error_info().unwrap();
         // A watch can start at the revision in the error.
         let first = info.metadata["first_revision"].parse().unwrap();
-        let from_first = v1::WatchRequest {
-            from_revision: first,
-            ..default()
-        };
+        let from_first = v1::WatchRequest { from_revision: first, ..default() };
         let mut watcher = start_watch(&world, 0, from_first).await;
         assert_eq!(watcher.events_until(written).await, ["k=v"]);
     });
@@ -464,15 +393,9 @@ fn a_dropped_keyspace_ends_its_watches() {
     with_cluster(78, |world| async move {
         world.create("gone", v1::KeyspaceOptions::default()).await;
         let mut watcher = start_watch(&world, 3, watch("gone", "")).await;
-        let request = v1::DropKeyspaceRequest {
-            name: "gone".to_owned(),
-        };
+        let request = v1::DropKeyspaceRequest { name: "gone".to_owned() };
         let deadline = tokio::time::Instant::now() + TIMEOUT;
-        world.gateways[0]
-            .admin()
-            .drop_keyspace(request, deadline)
-            .await
-            .unwrap();
+        world.gateways[0].admin().drop_keyspace(request, deadline).await.unwrap();
         let status = loop {
             match watcher.messages.next().await.expect("an error") {
                 Ok(message) => assert!(message.events.is_empty()),
@@ -508,10 +431,7 @@ fn a_watch_continues_after_a_partition() {
                 }
             }
         }
-        assert_eq!(
-            watcher.events_until(last).await,
-            ["c/1=a", "c/2=b", "c/3=c"]
-        );
+        assert_eq!(watcher.events_until(last).await, ["c/1=a", "c/2=b", "c/3=c"]);
     });
 }
 
@@ -520,10 +440,8 @@ fn a_watch_continues_after_a_partition() {
 #[test]
 fn a_watch_of_an_idle_range_survives_a_brief_disconnect() {
     with_cluster(80, |world| async move {
-        let options = v1::KeyspaceOptions {
-            history_ms: Some(60_000),
-            ..v1::KeyspaceOptions::default()
-        };
+        let options =
+            v1::KeyspaceOptions { history_ms: Some(60_000), ..v1::KeyspaceOptions::default() };
         world.create("rests", options).await;
         for was_idle in [false, true] {
             let request = watch("rests", "r/");
@@ -546,22 +464,14 @@ fn a_watch_of_an_idle_range_survives_a_brief_disconnect() {
             // After an idle period, the floor stays at the last earlier change for a minute after this
             // write.
             let has_risen = |floor| {
-                if was_idle {
-                    floor == before
-                } else {
-                    floor > written - 60_000_000
-                }
+                if was_idle { floor == before } else { floor > written - 60_000_000 }
             };
             eventually("the floor has risen", || {
                 floors().all(|group| has_risen(group.table().floor()))
             })
             .await;
             let mut watcher = start_watch(&world, 2, resumed).await;
-            assert_eq!(
-                watcher.events_until(written).await,
-                ["r/1=now"],
-                "{was_idle}"
-            );
+            assert_eq!(watcher.events_until(written).await, ["r/1=now"], "{was_idle}");
         }
     });
 }

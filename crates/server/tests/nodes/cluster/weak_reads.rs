@@ -20,15 +20,7 @@ fn scan_at(text: &str) -> v1::ScanRequest {
 /// Creates a keyspace with an index, a history of 5 s, and the keys `a` and `z`.
 async fn create(world: &TestCluster, options: v1::KeyspaceOptions) {
     let history_ms = Some(5_000);
-    world
-        .create(
-            KEYSPACE,
-            v1::KeyspaceOptions {
-                history_ms,
-                ..options
-            },
-        )
-        .await;
+    world.create(KEYSPACE, v1::KeyspaceOptions { history_ms, ..options }).await;
     build(world, KEYSPACE, by_town()).await;
     for key in ["a", "z"] {
         world.put(0, KEYSPACE, key, &in_town("Oslo")).await;
@@ -45,10 +37,8 @@ async fn keep_writing(world: &TestCluster, key: &str) {
 
 /// Checks that a scan, an index query and an aggregate each find `keys` keys. Returns their revisions.
 async fn check_reads(world: &TestCluster, node: usize, text: &str, keys: usize) -> Vec<u64> {
-    let aggregate = v1::AggregateRequest {
-        keyspace: KEYSPACE.to_owned(),
-        ..v1::AggregateRequest::default()
-    };
+    let aggregate =
+        v1::AggregateRequest { keyspace: KEYSPACE.to_owned(), ..v1::AggregateRequest::default() };
     let requests = [
         Request::Scan(scan_at(text)),
         Request::Query(query(KEYSPACE, "", text).in_session(&NEW_SESSION)),
@@ -59,11 +49,9 @@ async fn check_reads(world: &TestCluster, node: usize, text: &str, keys: usize) 
         let (found, at, receipt) = match world.request(node, request.clone()).await {
             Ok(Response::Scan(it)) => (it.entries.len(), it.at_revision, it.receipt),
             Ok(Response::Query(it)) => (it.entries.len(), it.at_revision, it.receipt),
-            Ok(Response::Aggregate(it)) => (
-                it.groups.iter().map(|it| it.keys as usize).sum(),
-                it.at_revision,
-                it.receipt,
-            ),
+            Ok(Response::Aggregate(it)) => {
+                (it.groups.iter().map(|it| it.keys as usize).sum(), it.at_revision, it.receipt)
+            }
             other => panic!("{request:?}: {other:?}"),
         };
         assert_eq!(found, keys, "{request:?}");
@@ -76,10 +64,7 @@ async fn check_reads(world: &TestCluster, node: usize, text: &str, keys: usize) 
 fn check_bound(receipt: &v1::Receipt) {
     let level = receipt.level.unwrap();
     if level.level() == v1::Level::Bounded {
-        assert!(
-            receipt.staleness_ms.unwrap() <= u64::from(level.staleness_max_ms),
-            "{receipt:?}"
-        );
+        assert!(receipt.staleness_ms.unwrap() <= u64::from(level.staleness_max_ms), "{receipt:?}");
     }
 }
 
@@ -96,10 +81,7 @@ fn an_idle_range_leaves_a_recent_snapshot_for_a_minority() {
         world.isolate(node);
         for text in ["stale", "session", "linearizable@250 > stale"] {
             let revisions = check_reads(&world, node, text, 3).await;
-            assert!(
-                revisions.iter().all(|at| *at >= last),
-                "{text}: {revisions:?}"
-            );
+            assert!(revisions.iter().all(|at| *at >= last), "{text}: {revisions:?}");
         }
     });
 }
@@ -145,11 +127,7 @@ fn a_replica_that_is_moving_in_reports_no_key_as_absent() {
         world.network.set_base_latency(Duration::from_millis(10));
         let (range, held, free) = holders(&world, KEYSPACE);
         let node = node_index(free);
-        let is_filling = || {
-            world.nodes[node]
-                .group(range)
-                .is_some_and(|it| it.is_filling())
-        };
+        let is_filling = || world.nodes[node].group(range).is_some_and(|it| it.is_filling());
         let reads = async {
             eventually("the new replica is open", is_filling).await;
             let world = &world;
@@ -175,9 +153,7 @@ fn a_replica_that_missed_the_creation_of_its_range_reports_no_key_as_absent() {
             sleep(Duration::from_secs(10)).await;
             // More than one append holds.
             for number in 0..40 {
-                world
-                    .put(0, KEYSPACE, &number.to_string(), &"v".repeat(200 << 10))
-                    .await;
+                world.put(0, KEYSPACE, &number.to_string(), &"v".repeat(200 << 10)).await;
             }
             sleep(Duration::from_secs(1)).await;
             world.network.set_base_latency(Duration::from_millis(10));
@@ -206,10 +182,7 @@ fn every_page_states_the_level_and_bound_of_its_snapshot() {
             check_reads(&world, node, text, 2).await;
         }
         for expected in [v1::Level::Bounded, v1::Level::Stale] {
-            let mut request = v1::ScanRequest {
-                limit: 1,
-                ..scan_at("bounded:1000 > stale")
-            };
+            let mut request = v1::ScanRequest { limit: 1, ..scan_at("bounded:1000 > stale") };
             for _ in 0..2 {
                 let page = world.call(node, request.clone()).await;
                 let receipt = page.receipt.unwrap();

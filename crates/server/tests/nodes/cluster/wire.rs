@@ -22,11 +22,7 @@ use crate::requests::{get, hashed, new_keyspace, put};
 async fn start_grpc(world: &TestCluster, node: usize) -> (std::net::SocketAddr, Channel) {
     let (listener, address) = listener().await;
     let handler = grpc_handler(&world.gateways[node]).unwrap();
-    tokio::spawn(serve_grpc(
-        handler,
-        listener.into(),
-        Box::pin(std::future::pending()),
-    ));
+    tokio::spawn(serve_grpc(handler, listener.into(), Box::pin(std::future::pending())));
     (address, connect(address).await)
 }
 
@@ -60,20 +56,14 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
     let large = put("default", "k", &"v".repeat(2 << 20));
     let status = kv.put(large).await.unwrap_err();
     let details = status.get_error_details();
-    assert_eq!(
-        details.bad_request().unwrap().field_violations[0].field,
-        "value"
-    );
+    assert_eq!(details.bad_request().unwrap().field_violations[0].field, "value");
 
     let mut invalid = Request::new(get("default", "k"));
-    invalid
-        .metadata_mut()
-        .insert("grpc-timeout", "-1S".parse().unwrap());
+    invalid.metadata_mut().insert("grpc-timeout", "-1S".parse().unwrap());
     let status = kv.get(invalid).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     let mut long = Request::new(get("default", "k"));
-    long.metadata_mut()
-        .insert("grpc-timeout", "99999999H".parse().unwrap());
+    long.metadata_mut().insert("grpc-timeout", "99999999H".parse().unwrap());
     assert!(kv.get(long).await.unwrap_err().message().contains("3600 s"));
 
     let large = put("default", "k", &"v".repeat(25 << 20));
@@ -87,11 +77,9 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
 
 /// Malformed input does not close the port for other clients.
 async fn garbage_does_no_harm(address: std::net::SocketAddr) {
-    for garbage in [
-        &b"GET / HTTP/1.1\r\n\r\n"[..],
-        &[0xff; 4096],
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0",
-    ] {
+    for garbage in
+        [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0"]
+    {
         let mut socket = TcpStream::connect(address).await.unwrap();
         // The server may close at once.
         let _ = socket.write_all(garbage).await;
@@ -106,53 +94,29 @@ async fn operators_see_the_cluster(channel: Channel) {
     let created = admin.create_keyspace(new_keyspace("spread", hashed(4)));
     let created = created.await.unwrap().into_inner();
     assert_eq!(created.keyspace.unwrap().ranges.len(), 4);
-    let status = admin
-        .status(v1::StatusRequest {})
-        .await
-        .unwrap()
-        .into_inner();
+    let status = admin.status(v1::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.nodes.len(), 4);
     assert!(status.nodes.iter().all(|node| node.reachable));
-    let request = v1::RangesRequest {
-        keyspace: "spread".to_owned(),
-        hash: true,
-        sizes: true,
-    };
+    let request = v1::RangesRequest { keyspace: "spread".to_owned(), hash: true, sizes: true };
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     let ranges = loop {
-        let ranges = admin
-            .ranges(request.clone())
-            .await
-            .unwrap()
-            .into_inner()
-            .ranges;
+        let ranges = admin.ranges(request.clone()).await.unwrap().into_inner().ranges;
         if ranges.iter().all(|range| range.leader > 0) {
             break ranges;
         }
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "ranges without leaders: {ranges:?}"
-        );
+        assert!(tokio::time::Instant::now() < deadline, "ranges without leaders: {ranges:?}");
     };
     assert_eq!(ranges.len(), 4);
     for range in &ranges {
         assert_eq!(range.replicas.len(), 3);
-        assert!(
-            range
-                .replicas
-                .iter()
-                .all(|replica| !replica.hash.is_empty())
-        );
+        assert!(range.replicas.iter().all(|replica| !replica.hash.is_empty()));
     }
     let ring = admin.ring(v1::RingRequest {}).await.unwrap().into_inner();
     let share: f64 = ring.shares.iter().map(|share| share.share).sum();
     assert!((share - 1.0).abs() < 0.01);
     let gone = v1::ReplaceNodeRequest { node: 9, with: 0 };
     let mut steps = admin.replace_node(gone).await.unwrap().into_inner();
-    assert_eq!(
-        steps.message().await.unwrap_err().code(),
-        Code::InvalidArgument
-    );
+    assert_eq!(steps.message().await.unwrap_err().code(), Code::InvalidArgument);
 }
 
 async fn health_is_reported(channel: Channel) {
@@ -160,9 +124,7 @@ async fn health_is_reported(channel: Channel) {
     use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus};
     let mut health = HealthClient::new(channel);
     for service in ["", "quorate.v1.Kv", "quorate.v1.Admin"] {
-        let request = HealthCheckRequest {
-            service: service.to_owned(),
-        };
+        let request = HealthCheckRequest { service: service.to_owned() };
         let response = health.check(request).await.unwrap().into_inner();
         assert_eq!(response.status(), ServingStatus::Serving, "{service}");
     }

@@ -80,11 +80,7 @@ fn adjust(options: &mut NodeOptions) {
         fill_step_bytes: 1 << 16,
         ..LogOptions::default()
     };
-    options.engine = EngineOptions {
-        files: 1,
-        cache_bytes: 1 << 20,
-        ..Default::default()
-    };
+    options.engine = EngineOptions { files: 1, cache_bytes: 1 << 20, ..Default::default() };
     let raft = options.raft.clone();
     options.raft = RaftNodeOptions {
         bootstrap: raft.bootstrap,
@@ -102,10 +98,7 @@ impl TestCluster {
 
     pub async fn with_nodes(seed: u64, limits: Limits, count: usize) -> TestCluster {
         seed_thread(Some(seed));
-        let settings = NodeSettings {
-            limits,
-            ..NodeSettings::new(count, seed)
-        };
+        let settings = NodeSettings { limits, ..NodeSettings::new(count, seed) };
         let cluster = Cluster::new(settings, count, Duration::ZERO);
         for at in cluster.all() {
             cluster.start_with(at, adjust).await.unwrap().unwrap();
@@ -135,10 +128,7 @@ impl TestCluster {
             let mut held = ranges.filter(|range| range.replicas.contains(&node.node_id()));
             held.all(|range| node.group(range.id).is_some_and(|it| !it.is_filling()))
         };
-        eventually("the replicas are filled", || {
-            self.nodes.iter().all(is_filled)
-        })
-        .await;
+        eventually("the replicas are filled", || self.nodes.iter().all(is_filled)).await;
     }
 
     pub async fn create(&self, name: &str, options: v1::KeyspaceOptions) -> v1::Keyspace {
@@ -247,10 +237,7 @@ impl TestCluster {
 
     /// The leader of a key's range, once there is one.
     pub async fn leader(&self, keyspace: &str, key: &str) -> usize {
-        eventually("there is a leader", || {
-            self.replicas(keyspace, key).1.is_some()
-        })
-        .await;
+        eventually("there is a leader", || self.replicas(keyspace, key).1.is_some()).await;
         self.replicas(keyspace, key).1.unwrap()
     }
 

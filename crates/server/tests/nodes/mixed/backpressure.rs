@@ -36,10 +36,7 @@ fn eventual_writers_are_held_back_while_the_disk_is_behind() {
                 }
             }
         }
-        assert!(
-            accepted > 0 && refused > 0,
-            "{accepted} taken, {refused} refused"
-        );
+        assert!(accepted > 0 && refused > 0, "{accepted} taken, {refused} refused");
         // The disk catches up by itself.
         tokio::time::sleep(REQUEST_TIMEOUT).await;
         write(&world, "afterwards".to_owned()).await.unwrap();

@@ -25,9 +25,7 @@ impl TestCluster {
     /// The overlay row count of each running primary, or `None` if one cannot report it yet.
     pub fn overlay_rows(&self) -> Option<Vec<(usize, u64)>> {
         let (range, primaries) = self.range();
-        let running = primaries
-            .into_iter()
-            .filter_map(|at| Some((at, self.process(at)?)));
+        let running = primaries.into_iter().filter_map(|at| Some((at, self.process(at)?)));
         running
             .map(|(at, process)| {
                 let report = process.eventual.report(range).ok()?;
@@ -164,9 +162,7 @@ impl TestCluster {
 pub async fn await_converged(world: &SharedCluster) {
     world.await_drained().await;
     let deadline = Instant::now() + EQUAL_WITHIN;
-    world
-        .check_by(deadline, 50, async || world.difference())
-        .await;
+    world.check_by(deadline, 50, async || world.difference()).await;
 }
 
 /// Waits for convergence, then checks all keys.
@@ -269,17 +265,14 @@ impl KeyChecker<'_> {
         };
         let is_delete = after.1.is_empty() && self.writes().any(may_delete);
         if is_put && after.1.len() > 1 {
-            self.problems
-                .push(format!("the strong write at {revision} left {:?}", after.1));
+            self.problems.push(format!("the strong write at {revision} left {:?}", after.1));
         }
         for dot in after.1.difference(&before.1) {
             if seen_before.contains(dot) && self.all_values {
-                self.problems
-                    .push(format!("{dot} came back into the log at {revision}"));
+                self.problems.push(format!("{dot} came back into the log at {revision}"));
             }
             if dot.actor == Actor::LOG && *dot != own && self.all_values {
-                self.problems
-                    .push(format!("{dot} is new to the log at {revision}"));
+                self.problems.push(format!("{dot} is new to the log at {revision}"));
             }
         }
         let gone: Vec<Dot> = before.1.difference(&after.1).copied().collect();
@@ -288,8 +281,7 @@ impl KeyChecker<'_> {
         } else if self.all_values {
             for dot in gone {
                 if !self.may_be_replaced(dot) {
-                    self.problems
-                        .push(format!("{dot} left the log at {revision} without a cause"));
+                    self.problems.push(format!("{dot} left the log at {revision} without a cause"));
                 }
             }
         }
@@ -354,10 +346,7 @@ impl KeyChecker<'_> {
         let points: Vec<_> = self.ledger.strong_operations.iter().filter(ours).collect();
         for later in &points {
             let earlier = points.iter().filter(|point| point.ended < later.started);
-            let floor = earlier
-                .filter_map(|point| point.revision)
-                .max()
-                .unwrap_or(0);
+            let floor = earlier.filter_map(|point| point.revision).max().unwrap_or(0);
             let is_valid = match later.revision {
                 Some(revision) => revision >= floor,
                 None => self.was_absent_after(floor),

@@ -98,11 +98,7 @@ impl Client {
             2 => [QUORUM, "eventual:quorum,strict"],
             _ => [ALL, "eventual:all,strict"],
         };
-        if self.world.percent(30) {
-            strict
-        } else {
-            sloppy
-        }
+        if self.world.percent(30) { strict } else { sloppy }
     }
 
     fn timeout(&self) -> Duration {
@@ -119,24 +115,19 @@ impl Client {
         let committed = !is_eventual(level);
         let mut ledger = self.world.ledger.lock();
         if let Some(problem) = ledger.check_read(key, &result, committed) {
-            self.world
-                .report_violation(format!("{level} at {at}: {problem}"));
+            self.world.report_violation(format!("{level} at {at}: {problem}"));
         }
         if self.world.settings.conflict.is_none() {
             let context = self.world.decode_context(key, &result.context);
             if let Some(problem) = ledger.check_context(key, &result, &context) {
-                self.world
-                    .report_violation(format!("{level} at {at}: {problem}"));
+                self.world.report_violation(format!("{level} at {at}: {problem}"));
             }
         }
         ledger.note(|| {
             let dots: Vec<String> = result.values.keys().map(ToString::to_string).collect();
             let context =
                 crate::mixed::ledger::format_dots(&self.world.decode_context(key, &result.context));
-            format!(
-                "{key} {level} at {at} by {}: {dots:?}, {context}",
-                result.node
-            )
+            format!("{key} {level} at {at} by {}: {dots:?}, {context}", result.node)
         });
         let seen = self.last_read_from(&ledger, key, &result);
         if level == LINEARIZABLE {
@@ -160,11 +151,7 @@ impl Client {
             let known_dots = ledger.dots_of(key);
             dots.extend(known_dots.filter(|dot| context.contains(*dot)));
         }
-        LastRead {
-            context: result.context.clone(),
-            dots,
-            revision: result.revision,
-        }
+        LastRead { context: result.context.clone(), dots, revision: result.revision }
     }
 
     fn next_value(&mut self) -> String {
@@ -244,10 +231,7 @@ impl Client {
         let strong = intent.level == LINEARIZABLE;
         let replaces = intent.seen.dots.clone();
         let number =
-            world
-                .ledger
-                .lock()
-                .begin(&intent.key, value, replaces, strong, intent.expected);
+            world.ledger.lock().begin(&intent.key, value, replaces, strong, intent.expected);
         let started = Instant::now();
         let mut lost = false;
         for _ in 0..ATTEMPTS_MAX {
@@ -288,15 +272,11 @@ impl Client {
                     .await;
             }
             (Some(value), None) => {
-                world
-                    .put_within(at, key, value, level_and_timeout, write_context)
-                    .await
+                world.put_within(at, key, value, level_and_timeout, write_context).await
             }
             (None, expected) => {
                 let expected = expected.unwrap_or(0);
-                world
-                    .delete(at, key, level_and_timeout, expected, write_context)
-                    .await
+                world.delete(at, key, level_and_timeout, expected, write_context).await
             }
         };
         stored.map(Some)

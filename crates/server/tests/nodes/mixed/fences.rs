@@ -42,10 +42,7 @@ async fn trial(world: &TestCluster, key: &str, counts: &Counts) {
     let Outcome::Done(stored) = put.await else {
         return tokio::time::sleep(PAUSE).await;
     };
-    counts
-        .acknowledged
-        .borrow_mut()
-        .push((key.to_owned(), stored.dot));
+    counts.acknowledged.borrow_mut().push((key.to_owned(), stored.dot));
     let level = match world.random_below(8) {
         0 => LINEARIZABLE,
         _ => FENCED,
@@ -77,10 +74,7 @@ async fn trials(world: SharedCluster, counts: Rc<Counts>) {
             turn += 1;
         }
     };
-    let forever = Storm {
-        faults: u64::MAX,
-        ..Storm::ALL
-    };
+    let forever = Storm { faults: u64::MAX, ..Storm::ALL };
     tokio::select! {
         _ = join_all((0..CLIENTS).map(client)) => {}
         () = faults(&world, forever) => {}
@@ -103,8 +97,5 @@ fn a_fence_misses_nothing_that_a_majority_acknowledged() {
     let (fenced, plain) = (counts.fenced.get(), counts.plain.get());
     let missed = counts.plain_missed.get();
     println!("{fenced} fenced reads missed nothing; {missed} of {plain} without a fence did");
-    assert!(
-        missed > 0,
-        "control failed: no unfenced read missed a write"
-    );
+    assert!(missed > 0, "control failed: no unfenced read missed a write");
 }

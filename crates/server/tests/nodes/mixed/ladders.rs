@@ -141,10 +141,7 @@ fn ladders_serve_during_partitions_and_recover() {
                 world.report_violation(format!("node {at}'s log has failed: {error}"));
             }
         }
-        assert!(
-            rungs.get(&1).is_some_and(|results| *results > 0),
-            "{rungs:?}"
-        );
+        assert!(rungs.get(&1).is_some_and(|results| *results > 0), "{rungs:?}");
         world.await_drained().await;
         for key in &keys {
             let shown = world.read(world.random_node(), key, LINEARIZABLE).await;

@@ -32,10 +32,7 @@ async fn grant(world: &TestCluster, at: usize) -> Outcome<u64> {
 }
 
 fn put_request(world: &TestCluster, key: &str, lease: u64, level: Level) -> v1::PutRequest {
-    v1::PutRequest {
-        lease,
-        ..put(world.keyspace(), key, &leased_value(key)).at(level)
-    }
+    v1::PutRequest { lease, ..put(world.keyspace(), key, &leased_value(key)).at(level) }
 }
 
 /// The value written with a lease.
@@ -78,9 +75,7 @@ fn lease_expiry_deletes_only_leased_values() {
         let lease = grant(&world, leader).await.unwrap();
         let since = Instant::now();
         for key in keys {
-            put_leased(&world, world.random_node(), key, lease)
-                .await
-                .unwrap();
+            put_leased(&world, world.random_node(), key, lease).await.unwrap();
         }
         // An eventual write that has not seen the leased value, one that has, and a strong write.
         let nothing = WriteContext::empty();
@@ -96,12 +91,7 @@ fn lease_expiry_deletes_only_leased_values() {
         world.isolate(isolated);
         put_unleased(isolated, "late", ONE, &nothing).await;
         let deadline = since + TTL + GONE_WITHIN;
-        assert!(
-            world
-                .await_values(leader, "alone", strong, &[], deadline)
-                .await,
-            "never expired"
-        );
+        assert!(world.await_values(leader, "alone", strong, &[], deadline).await, "never expired");
         assert!(since.elapsed() >= TTL, "gone after {:?}", since.elapsed());
         world.network.heal();
         world.await_overlays_empty(EMPTY_WITHIN).await;
@@ -150,8 +140,7 @@ async fn one_key(world: &TestCluster, key: String, keys: &Keys) {
         1 => Some(WriteContext::empty()),
         _ => {
             let read = world.read(world.random_node(), &key, ONE).await;
-            read.done()
-                .map(|read_values| WriteContext::from_read(&read_values))
+            read.done().map(|read_values| WriteContext::from_read(&read_values))
         }
     };
     let Some(write_context) = write_context else {

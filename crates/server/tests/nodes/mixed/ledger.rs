@@ -235,9 +235,7 @@ impl Ledger {
             let before = self.versions.entry(version).or_insert_with(|| dots.clone());
             if *before != dots {
                 let revision = read.revision;
-                return Some(format!(
-                    "{key} at {revision} shows {before:?}, and {dots:?}"
-                ));
+                return Some(format!("{key} at {revision} shows {before:?}, and {dots:?}"));
             }
         }
         None

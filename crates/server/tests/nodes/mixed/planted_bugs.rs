@@ -7,17 +7,12 @@ use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::Settings;
 
 /// The ways in which the checks report a lost write.
-const LOST_WRITE: [&str; 3] = [
-    "was lost without being replaced",
-    "is in the context but not returned",
-    "without a cause",
-];
+const LOST_WRITE: [&str; 3] =
+    ["was lost without being replaced", "is in the context but not returned", "without a cause"];
 
 fn assert_detected(seeds: u64, bug: Bug, parameters: Storm) {
     let settings = Settings::with_bug(bug);
-    assert_bug_detected(seeds, &settings, &LOST_WRITE, |world| {
-        storm(world, parameters)
-    });
+    assert_bug_detected(seeds, &settings, &LOST_WRITE, |world| storm(world, parameters));
 }
 
 #[test]

@@ -23,18 +23,14 @@ fn a_new_unchanged_overlay_row_is_counted() {
     assert_no_violations(1, Settings::default(), |world: SharedCluster| async move {
         let at = world.primaries()[0];
         let ledger = world.ledger.clone();
-        ledger
-            .lock()
-            .begin(KEY, Some("value"), [].into(), true, None);
+        ledger.lock().begin(KEY, Some("value"), [].into(), true, None);
         let write_context = WriteContext::default();
         let put = world.put(at, KEY, "value", LINEARIZABLE, &write_context);
         put.await.unwrap();
         for primary in world.primaries() {
             world.read(primary, KEY, ONE).await.unwrap();
         }
-        world
-            .eventually("trees are built", || world.overlay_rows().is_some())
-            .await;
+        world.eventually("trees are built", || world.overlay_rows().is_some()).await;
         // The delete has an empty context, so it removes nothing.
         let write_context = WriteContext::empty();
         let delete = world.delete(at, KEY, (ONE, REQUEST_TIMEOUT), 0, &write_context);
@@ -108,16 +104,12 @@ fn a_put_with_a_request_id_has_one_dot_after_coordinator_loss() {
         assert_no_violations(delay, Settings::default(), |world| async move {
             let primaries = world.primaries();
             let outside = world.stand_in();
-            let write_context = WriteContext {
-                id: Some(world.request_id(7, 1)),
-                ..WriteContext::empty()
-            };
+            let write_context =
+                WriteContext { id: Some(world.request_id(7, 1)), ..WriteContext::empty() };
             let breaking = async {
                 tokio::time::sleep(Duration::from_micros(200 * (delay + 1))).await;
                 for primary in &primaries {
-                    world
-                        .network
-                        .break_connections(node_id(outside), node_id(*primary));
+                    world.network.break_connections(node_id(outside), node_id(*primary));
                 }
             };
             let put = world.put(outside, KEY, "value", ONE, &write_context);
@@ -138,10 +130,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 fn clock_wait_settings() -> Settings {
     // Avoid snapshots, which would take longer than the clock merge waits.
-    let mut settings = Settings {
-        purge_entries: 100_000,
-        ..Settings::default()
-    };
+    let mut settings = Settings { purge_entries: 100_000, ..Settings::default() };
     // Timely hinted handoff would hide the bug.
     settings.eventual.hinted_handoff = false;
     settings
@@ -154,9 +143,7 @@ fn clock_wait_settings() -> Settings {
 fn a_row_created_during_a_clock_merge_erases_nothing() {
     // Repair waits for two seconds out of every few, so one of these heals falls within a wait.
     for heal in (10..KEYS).step_by(4) {
-        assert_no_violations(heal, clock_wait_settings(), |world| {
-            run_clock_wait(world, heal)
-        });
+        assert_no_violations(heal, clock_wait_settings(), |world| run_clock_wait(world, heal));
     }
 }
 
@@ -186,10 +173,7 @@ async fn run_clock_wait(world: SharedCluster, heal: u64) {
         };
         let number = begun(key);
         let stored = world.must_put(at, key, value, ONE, &write_context).await;
-        world
-            .ledger
-            .lock()
-            .record_acknowledged(number, stored.dot, 0);
+        world.ledger.lock().record_acknowledged(number, stored.dot, 0);
     };
     for key in &keys {
         put(leader, key, &format!("old {key}")).await;
@@ -232,29 +216,17 @@ fn a_large_follower_overlay_drains_during_leader_writes() {
         background_bytes_per_second: 128 << 10,
         ..EventualOptions::default()
     };
-    let settings = Settings {
-        eventual,
-        memory_bytes: 8 << 20,
-        purge_entries: 100_000,
-        ..defaults
-    };
+    let settings = Settings { eventual, memory_bytes: 8 << 20, purge_entries: 100_000, ..defaults };
     assert_no_violations(1, settings, |world| async move {
         let (leader, [follower, _]) = world.followers().await;
         let (write_context, value) = (WriteContext::default(), "v".repeat(2_000));
         world.isolate(follower);
         // This put and delete leave a trace only in the clock.
-        world
-            .must_put(follower, "gone", "v", ONE, &write_context)
-            .await;
-        world
-            .delete(follower, "gone", (ONE, REQUEST_TIMEOUT), 0, &write_context)
-            .await
-            .unwrap();
+        world.must_put(follower, "gone", "v", ONE, &write_context).await;
+        world.delete(follower, "gone", (ONE, REQUEST_TIMEOUT), 0, &write_context).await.unwrap();
         for number in 0..ROWS {
             let key = format!("far-{number}");
-            world
-                .must_put(follower, &key, &value, ONE, &write_context)
-                .await;
+            world.must_put(follower, &key, &value, ONE, &write_context).await;
         }
         tokio::time::sleep(Duration::from_secs(10)).await;
         world.network.heal();

@@ -123,10 +123,7 @@ pub struct WriteContext {
 
 impl WriteContext {
     pub fn from_read(read: &ReadResult) -> WriteContext {
-        WriteContext {
-            context: Some(read.context.clone()),
-            id: None,
-        }
+        WriteContext { context: Some(read.context.clone()), id: None }
     }
 
     pub fn attach<Write: Causal + Retryable>(&self, write: Write) -> Write {
@@ -134,10 +131,7 @@ impl WriteContext {
     }
 
     pub fn empty() -> WriteContext {
-        WriteContext {
-            context: Some(Bytes::new()),
-            id: None,
-        }
+        WriteContext { context: Some(Bytes::new()), id: None }
     }
 }
 
@@ -182,8 +176,7 @@ impl TestCluster {
     }
 
     pub async fn read(&self, at: usize, key: &str, level: Level) -> Outcome<ReadResult> {
-        self.read_within(at, key, level, 0, Duration::from_secs(2))
-            .await
+        self.read_within(at, key, level, 0, Duration::from_secs(2)).await
     }
 
     /// Reads at `revision`, or the latest version if it is 0.
@@ -210,8 +203,7 @@ impl TestCluster {
         write_context: &WriteContext,
     ) -> Outcome<WriteResult> {
         let timeout = Duration::from_secs(2);
-        self.put_within(at, key, value, (level, timeout), write_context)
-            .await
+        self.put_within(at, key, value, (level, timeout), write_context).await
     }
 
     /// A put that must succeed.
@@ -290,10 +282,7 @@ impl TestCluster {
         let request = compare_and_set(self.keyspace(), key, state, value);
         let request = request.at(LINEARIZABLE).with_id(write_context.id);
         let set = self.request(at, timeout, request).await;
-        set.map(|set| {
-            set.succeeded
-                .then(|| WriteResult::from_response("", set.revision))
-        })
+        set.map(|set| set.succeeded.then(|| WriteResult::from_response("", set.revision)))
     }
 
     /// A request ID, so that the write can be retried.
@@ -315,11 +304,8 @@ impl TestCluster {
             return Dots::new();
         }
         let (cluster, identity) = self.binding.get().unwrap();
-        let binding = Binding {
-            cluster: cluster.as_bytes(),
-            keyspace: identity,
-            key: key.as_bytes(),
-        };
+        let binding =
+            Binding { cluster: cluster.as_bytes(), keyspace: identity, key: key.as_bytes() };
         Sealed(context.clone()).open(&binding).unwrap()
     }
 

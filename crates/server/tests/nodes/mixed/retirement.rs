@@ -46,9 +46,7 @@ async fn restart_repeatedly(world: SharedCluster) {
     }
     world.heal_all().await;
     let deadline = Instant::now() + TIMEOUT;
-    world
-        .check_by(deadline, 500, async || large_clock(&world))
-        .await;
+    world.check_by(deadline, 500, async || large_clock(&world)).await;
     world.await_drained().await;
 }
 
@@ -59,9 +57,7 @@ fn large_clock(world: &SharedCluster) -> Option<String> {
         let log_clock = Clock::from_dots(world.group(at)?.absorbed_dots().0);
         [eventual_clock, log_clock].into_iter().find_map(|clock| {
             let incarnations = clock.dots().actors();
-            let incarnations = incarnations
-                .filter(|(actor, _)| *actor != Actor::LOG)
-                .count();
+            let incarnations = incarnations.filter(|(actor, _)| *actor != Actor::LOG).count();
             let bytes = clock.encode().len();
             (incarnations > NODES || bytes > CLOCK_MAX_BYTES)
                 .then(|| format!("a clock of node {at} has {incarnations} actors in {bytes} bytes"))
@@ -76,9 +72,7 @@ fn clocks_stay_small_across_restarts() {
 
 #[test]
 fn retiring_incarnations_loses_nothing() {
-    run_seeds(&eager_retirement(Bugs::default()), |world| {
-        storm(world, Storm::ALL)
-    });
+    run_seeds(&eager_retirement(Bugs::default()), |world| storm(world, Storm::ALL));
 }
 
 /// Isolated nodes write, crash before replicating, and restart. Each round leaves an incarnation to retire,
@@ -102,10 +96,8 @@ async fn write_while_isolated(world: SharedCluster) {
     world.heal_all().await;
     world.await_drained().await;
     for key in kept {
-        for (at, level) in world
-            .primaries()
-            .into_iter()
-            .flat_map(|at| [(at, ONE), (at, LINEARIZABLE)])
+        for (at, level) in
+            world.primaries().into_iter().flat_map(|at| [(at, ONE), (at, LINEARIZABLE)])
         {
             let result = world.read(at, &key, level).await.done();
             if result.is_none_or(|result| result.values.len() != 1) {

@@ -45,17 +45,11 @@ async fn churn(world: SharedCluster, stop: Stop) {
         let key = format!("{}-more", stable_key(world.random_below(STABLE_KEYS)));
         let (at, write_context) = (world.random_node(), WriteContext::default());
         let level = [ONE, QUORUM, LINEARIZABLE][world.random_below(3) as usize];
-        let number = world
-            .ledger
-            .lock()
-            .begin(&key, Some("more"), [].into(), false, None);
+        let number = world.ledger.lock().begin(&key, Some("more"), [].into(), false, None);
         if world.percent(60) {
             world.put(at, &key, "more", level, &write_context).await;
         } else {
-            world
-                .delete(at, &key, (level, REQUEST_TIMEOUT), 0, &write_context)
-                .await
-                .done();
+            world.delete(at, &key, (level, REQUEST_TIMEOUT), 0, &write_context).await.done();
         }
         world.ledger.lock().record_no_effect(number);
         tokio::time::sleep(Duration::from_millis(world.random_below(30))).await;
@@ -119,17 +113,11 @@ fn an_eventual_scan_reports_tentative_values() {
         }
         world.isolate(at);
         for key in ["b", "c"] {
-            world
-                .must_put(at, key, "tentative", ONE, &write_context)
-                .await;
+            world.must_put(at, key, "tentative", ONE, &write_context).await;
         }
         let request = scan(world.keyspace(), "").at(ONE);
         let page = world.request(at, REQUEST_TIMEOUT, request).await.unwrap();
-        let rows: Vec<_> = page
-            .entries
-            .iter()
-            .map(|row| (row.key.clone(), row.siblings))
-            .collect();
+        let rows: Vec<_> = page.entries.iter().map(|row| (row.key.clone(), row.siblings)).collect();
         let expected = [("a", 0), ("b", 1), ("c", 0)];
         let expected =
             expected.map(|(key, siblings)| (Bytes::from_static(key.as_bytes()), siblings));

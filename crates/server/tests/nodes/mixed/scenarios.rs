@@ -30,8 +30,7 @@ impl TestCluster {
 
     /// A linearizable put without a context.
     async fn overwrite(&self, at: usize, value: &str) {
-        self.write(at, value, LINEARIZABLE, &WriteContext::default())
-            .await;
+        self.write(at, value, LINEARIZABLE, &WriteContext::default()).await;
     }
 
     /// Waits until a read shows just these values.
@@ -100,9 +99,7 @@ fn an_eventual_put_replaces_the_strong_value_that_it_has_seen() {
     scenario(|world| async move {
         world.overwrite(0, "strong").await;
         let result = world.must_read(1, LINEARIZABLE).await;
-        world
-            .write(2, "later", ONE, &WriteContext::from_read(&result))
-            .await;
+        world.write(2, "later", ONE, &WriteContext::from_read(&result)).await;
         world.assert_converges_to(&["later"]).await;
     });
 }
@@ -144,15 +141,9 @@ fn a_strong_put_counts_what_its_client_had_not_seen() {
         };
         assert_eq!(unseen(&WriteContext::default()).await, 0);
         let result = world.must_read(0, LINEARIZABLE).await;
-        assert_eq!(
-            unseen(&WriteContext::from_read(&result)).await,
-            0,
-            "it was seen"
-        );
-        let retried = WriteContext {
-            id: Some(world.request_id(7, 1)),
-            ..WriteContext::from_read(&result)
-        };
+        assert_eq!(unseen(&WriteContext::from_read(&result)).await, 0, "it was seen");
+        let retried =
+            WriteContext { id: Some(world.request_id(7, 1)), ..WriteContext::from_read(&result) };
         assert_eq!(unseen(&retried).await, 1, "previous put not seen");
         assert_eq!(unseen(&retried).await, 1, "same count on retry");
         assert_eq!(unseen(&WriteContext::empty()).await, 1, "nothing was seen");
@@ -167,9 +158,7 @@ fn writes_on_both_sides_of_a_partition_are_siblings() {
         let (leader, [minority, _]) = world.followers().await;
         let base = world.must_read(minority, LINEARIZABLE).await;
         world.isolate(minority);
-        world
-            .write(minority, "tentative", ONE, &WriteContext::from_read(&base))
-            .await;
+        world.write(minority, "tentative", ONE, &WriteContext::from_read(&base)).await;
         world.overwrite(leader, "strong").await;
         world.network.heal();
         world.assert_converges_to(&["strong", "tentative"]).await;
@@ -280,9 +269,7 @@ fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
         let kept = world.must_read(lagging, ONE).await;
         world.isolate(lagging);
         // The isolated node accepts a write too.
-        world
-            .write(lagging, "tentative", ONE, &WriteContext::from_read(&kept))
-            .await;
+        world.write(lagging, "tentative", ONE, &WriteContext::from_read(&kept)).await;
         let last = world.group(lagging).unwrap().applied().index;
         for count in 0..120 {
             let (key, value) = (format!("filler-{}", count % 7), count.to_string());

@@ -194,10 +194,7 @@ impl Session {
         self.record_receipt(got.receipt.as_ref());
         let level = got.receipt.as_ref().unwrap().level;
         let level = level.map_or(0, |rung| rung.level);
-        let has_context = got
-            .receipt
-            .as_ref()
-            .is_some_and(|receipt| !receipt.context.is_empty());
+        let has_context = got.receipt.as_ref().is_some_and(|receipt| !receipt.context.is_empty());
         let shown = ReadResult::from_response(got, LINEARIZABLE);
         // The context covers a prefix of the log, including replaced values that the read omits.
         let context = has_context.then(|| self.world.decode_context(key, &shown.context));
@@ -233,9 +230,8 @@ impl Session {
             for dot in &live {
                 let replaced = shared.replaces.get(dot).into_iter().flatten();
                 for old in replaced.filter(|old| live.contains(old)) {
-                    violations.push(format!(
-                        "{label}: {dot} does not replace {old}, which it followed"
-                    ));
+                    violations
+                        .push(format!("{label}: {dot} does not replace {old}, which it followed"));
                 }
             }
         }
@@ -246,8 +242,7 @@ impl Session {
         history.log.push(format!("{label} shows {shown:?}"));
         if !violations.is_empty() {
             let log = &history.log[history.log.len().saturating_sub(LOG_LINES_SHOWN)..];
-            self.world
-                .report_violation(format!("{violations:?} after {log:#?}"));
+            self.world.report_violation(format!("{violations:?} after {log:#?}"));
         }
     }
 }
@@ -272,11 +267,7 @@ async fn storm_of_sessions(world: SharedCluster, shared: Arc<Mutex<SharedState>>
     sessions.finish().await;
 }
 
-const STORM: Storm = Storm {
-    faults: 8,
-    pause_max_millis: 20,
-    ..Storm::ALL
-};
+const STORM: Storm = Storm { faults: 8, pause_max_millis: 20, ..Storm::ALL };
 
 #[test]
 fn sessions_hold_across_gateways_levels_and_stores() {

@@ -34,12 +34,8 @@ impl Storm {
         single_link: false,
     };
     /// Partitions long enough for repair to fetch what the log does not deliver.
-    pub const LONG: Storm = Storm {
-        faults: 3,
-        pause_max_millis: 400,
-        fault_interval_max_millis: 7_000,
-        ..Storm::ALL
-    };
+    pub const LONG: Storm =
+        Storm { faults: 3, pause_max_millis: 400, fault_interval_max_millis: 7_000, ..Storm::ALL };
     /// Repair between primaries, one of which cannot reach the Raft leader.
     pub const SINGLE_LINK: Storm = Storm {
         keys: 12,
@@ -50,13 +46,8 @@ impl Storm {
         single_link: true,
     };
     /// Many writes while rows are absorbed and trimmed.
-    pub const BUSY: Storm = Storm {
-        keys: 5,
-        clients: 8,
-        faults: 3,
-        pause_max_millis: 25,
-        ..Storm::ALL
-    };
+    pub const BUSY: Storm =
+        Storm { keys: 5, clients: 8, faults: 3, pause_max_millis: 25, ..Storm::ALL };
 }
 
 /// A scheduled power failure happens within this many mutating disk operations.
@@ -119,11 +110,8 @@ async fn inject_fault(world: &SharedCluster, storm: Storm, stopped: Option<usize
             planned = Some(at);
         }
     }
-    let millis = if world.percent(20) {
-        0
-    } else {
-        world.random_below(storm.fault_interval_max_millis)
-    };
+    let millis =
+        if world.percent(20) { 0 } else { world.random_below(storm.fault_interval_max_millis) };
     tokio::time::sleep(Duration::from_millis(millis)).await;
     if let Some(at) = planned {
         world.cut_power(at);
@@ -172,9 +160,7 @@ fn both_stores_agree_after_long_partitions() {
 
 #[test]
 fn repair_does_not_run_ahead_of_the_log() {
-    run_seeds(&Settings::default(), |world| {
-        storm(world, Storm::SINGLE_LINK)
-    });
+    run_seeds(&Settings::default(), |world| storm(world, Storm::SINGLE_LINK));
 }
 
 #[test]

@@ -37,10 +37,7 @@ fn add(counter: &AtomicU64, more: usize) {
 
 impl TentativeChecker {
     pub fn new(counts: &Counts) -> TentativeChecker {
-        TentativeChecker {
-            counts: counts.clone(),
-            ..TentativeChecker::default()
-        }
+        TentativeChecker { counts: counts.clone(), ..TentativeChecker::default() }
     }
 
     /// Resets the state for a new stream.
@@ -62,10 +59,7 @@ impl TentativeChecker {
                 if !self.all_committed.insert(dot.clone()) {
                     violations.push(format!("{dot} is committed twice"));
                 }
-                add(
-                    &self.counts.committed,
-                    usize::from(self.tentative.contains(dot)),
-                );
+                add(&self.counts.committed, usize::from(self.tentative.contains(dot)));
                 if !self.committed.insert(dot.clone()) {
                     violations.push(format!("{dot} is committed after it was settled"));
                 }

@@ -109,13 +109,7 @@ async fn remove(world: &SharedCluster, model: &SharedModel, client: u64, sequenc
     let one = &all[world.random_below(all.len() as u64) as usize];
     let removing = (Update::Remove(vec![one.clone()]), any_level(world));
     model.lock().removed.insert(one.clone());
-    let _any = change(
-        world,
-        (client, sequence),
-        removing,
-        WriteContext::from_read(&result),
-    )
-    .await;
+    let _any = change(world, (client, sequence), removing, WriteContext::from_read(&result)).await;
 }
 
 /// A linearizable read shows all that was committed before it began.
@@ -135,9 +129,7 @@ async fn check_strong_read(world: &SharedCluster, model: &SharedModel) {
             "a strong read shows {sum}, expected {committed} to {attempted}"
         ));
     }
-    let mut kept = committed_added
-        .iter()
-        .filter(|one| !model.removed.contains(*one));
+    let mut kept = committed_added.iter().filter(|one| !model.removed.contains(*one));
     if let Some(lost) = kept.find(|one| !set.contains(*one)) {
         world.report_violation(format!("a strong read lacks {lost:?}: {set:?}"));
     }

@@ -95,11 +95,7 @@ impl Watcher {
             tentative_checker.start_stream();
         }
         // Number of messages to read before disconnecting.
-        let mut left = if self.world.percent(30) {
-            self.world.random_below(20)
-        } else {
-            u64::MAX
-        };
+        let mut left = if self.world.percent(30) { self.world.random_below(20) } else { u64::MAX };
         while left > 0 && !stop.is_set() {
             left -= 1;
             let message = tokio::select! {
@@ -128,16 +124,15 @@ impl Watcher {
     }
 
     fn report_violation(&self, problem: &str) {
-        self.world
-            .report_violation(format!("watcher {} {problem}", self.number));
+        self.world.report_violation(format!("watcher {} {problem}", self.number));
     }
 
     fn handle_message(&mut self, mut message: v1::WatchResponse) {
         self.world.count_response();
         let tentative_checker = self.tentative_checker.as_mut();
-        for wrong in tentative_checker.map_or(Vec::new(), |tentative_checker| {
-            tentative_checker.check_message(&mut message)
-        }) {
+        for wrong in tentative_checker
+            .map_or(Vec::new(), |tentative_checker| tentative_checker.check_message(&mut message))
+        {
             self.report_violation(&format!("found that {wrong}"));
         }
         for event in message.events {
@@ -154,13 +149,11 @@ impl Watcher {
         for position in message.positions {
             self.positions.insert(position.range, position);
         }
-        self.start_revision
-            .get_or_insert(match self.request.from_revision {
-                0 => message.complete_revision,
-                _ => 0,
-            });
-        self.complete
-            .store(message.complete_revision, Ordering::Relaxed);
+        self.start_revision.get_or_insert(match self.request.from_revision {
+            0 => message.complete_revision,
+            _ => 0,
+        });
+        self.complete.store(message.complete_revision, Ordering::Relaxed);
     }
 
     /// Compares the received events with the committed history up to a revision.
@@ -181,10 +174,8 @@ impl Watcher {
 impl Watcher {
     /// Checks that each eventual write that was visible in the log appeared in a committed event.
     fn check_dots(&self, visible_dots: &BTreeSet<String>) {
-        let Some(tentative_checker) = self
-            .tentative_checker
-            .as_ref()
-            .filter(|_| self.request.from_revision > 0)
+        let Some(tentative_checker) =
+            self.tentative_checker.as_ref().filter(|_| self.request.from_revision > 0)
         else {
             return;
         };
@@ -219,11 +210,7 @@ impl TestCluster {
     async fn visible_dots(&self, keys: &[String]) -> BTreeSet<String> {
         let mut visible_dots = BTreeSet::new();
         for key in keys {
-            let dots = self
-                .history(key)
-                .await
-                .into_iter()
-                .flat_map(|(_, live)| live);
+            let dots = self.history(key).await.into_iter().flat_map(|(_, live)| live);
             let named = dots.filter(|dot| dot.actor != Actor::LOG);
             visible_dots.extend(named.map(|dot| dot.to_string()));
         }
@@ -235,12 +222,9 @@ impl TestCluster {
 async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts>) {
     let watchers = (0..WATCHERS).map(|at| Watcher::new(&world, at, counts.as_ref()));
     let watchers: Vec<Watcher> = watchers.collect();
-    let tentative_checker = watchers
-        .iter()
-        .filter_map(|it| it.tentative_checker.as_ref());
-    let open: Vec<_> = tentative_checker
-        .map(|tentative_checker| tentative_checker.pending.clone())
-        .collect();
+    let tentative_checker = watchers.iter().filter_map(|it| it.tentative_checker.as_ref());
+    let open: Vec<_> =
+        tentative_checker.map(|tentative_checker| tentative_checker.pending.clone()).collect();
     let complete: Vec<_> = watchers.iter().map(|it| it.complete.clone()).collect();
     let watching = Workers::spawn(&world, watchers, |_, watcher, stop| watcher.run(stop));
     let clients = start_clients(&world, storm);
@@ -277,16 +261,12 @@ async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts
 
 #[test]
 fn each_version_comes_once_and_in_order() {
-    run_seeds(&Settings::default(), |world| {
-        watched_storm(world, Storm::ALL, None)
-    });
+    run_seeds(&Settings::default(), |world| watched_storm(world, Storm::ALL, None));
 }
 
 #[test]
 fn each_version_comes_once_while_many_are_written() {
-    run_seeds(&Settings::default(), |world| {
-        watched_storm(world, Storm::BUSY, None)
-    });
+    run_seeds(&Settings::default(), |world| watched_storm(world, Storm::BUSY, None));
 }
 
 /// A write of the eventual store is told once as tentative and once as committed.
@@ -294,9 +274,7 @@ fn each_version_comes_once_while_many_are_written() {
 fn each_write_is_reported_once_as_tentative_and_then_resolved() {
     let counts = Counts::default();
     for storm in [Storm::ALL, Storm::BUSY] {
-        run_seeds(&Settings::default(), |world| {
-            watched_storm(world, storm, Some(counts.clone()))
-        });
+        run_seeds(&Settings::default(), |world| watched_storm(world, storm, Some(counts.clone())));
     }
     let all = [&counts.tentative, &counts.committed, &counts.settled];
     let [tentative, committed, settled] = all.map(|count| count.load(Ordering::Relaxed));
@@ -314,12 +292,9 @@ fn assert_detected(bug: Bug) {
 #[test]
 fn detects_tentative_event_after_commit() {
     let settings = Settings::with_bug(Bug::WatchCommittedAsTentative);
-    assert_bug_detected(
-        400,
-        &settings,
-        &["tentative after it was committed"],
-        |world| watched_storm(world, Storm::BUSY, Some(Counts::default())),
-    );
+    assert_bug_detected(400, &settings, &["tentative after it was committed"], |world| {
+        watched_storm(world, Storm::BUSY, Some(Counts::default()))
+    });
 }
 
 #[test]

@@ -68,17 +68,11 @@ impl Default for Settings {
 
 impl Settings {
     pub fn with_bug(bug: Bug) -> Settings {
-        Settings {
-            planted: bug.into(),
-            ..Settings::default()
-        }
+        Settings { planted: bug.into(), ..Settings::default() }
     }
 
     pub fn with_conflict(conflict: &'static str) -> Settings {
-        Settings {
-            conflict: Some(conflict),
-            ..Settings::default()
-        }
+        Settings { conflict: Some(conflict), ..Settings::default() }
     }
 
     fn node_settings(&self, seed: u64, ledger: Arc<Mutex<Ledger>>) -> NodeSettings {
@@ -216,8 +210,7 @@ impl TestCluster {
             let at = node_index(*agreed?);
             self.process(at).map(|_| at)
         };
-        self.eventually("there is a leader", || agreed_leader().is_some())
-            .await;
+        self.eventually("there is a leader", || agreed_leader().is_some()).await;
         agreed_leader().unwrap()
     }
 
@@ -259,9 +252,7 @@ impl TestCluster {
     /// Adds a timestamped line to the trace.
     pub fn note(&self, description: impl FnOnce() -> String) {
         let at = self.clock(0).now().0.saturating_sub(EPOCH.0);
-        self.ledger
-            .lock()
-            .note(|| format!("-- {at} {}", description()));
+        self.ledger.lock().note(|| format!("-- {at} {}", description()));
     }
 
     pub fn violations(&self) -> Vec<String> {

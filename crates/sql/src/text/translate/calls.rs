@@ -80,20 +80,10 @@ fn argument_type(name: &str, position: usize) -> Type {
 impl Translator<'_> {
     /// Translates the rest of a call, after its opening parenthesis.
     pub(super) fn call(&mut self, name: &str) -> Result<Expr> {
-        let prefix = self
-            .input
-            .take_any(&["distinct", "all", "*"])
-            .unwrap_or_default();
-        let mut arguments = if self.input.is_at(")") {
-            Vec::new()
-        } else {
-            self.list(Self::expression)?
-        };
-        let order = if self.input.take("order by") {
-            self.order_by(&[])?
-        } else {
-            String::new()
-        };
+        let prefix = self.input.take_any(&["distinct", "all", "*"]).unwrap_or_default();
+        let mut arguments =
+            if self.input.is_at(")") { Vec::new() } else { self.list(Self::expression)? };
+        let order = if self.input.take("order by") { self.order_by(&[])? } else { String::new() };
         self.input.expect(")")?;
         if name == "current_schemas" {
             let implicit = arguments
@@ -101,21 +91,12 @@ impl Translator<'_> {
                 .filter(|it| it.sql.eq_ignore_ascii_case("true"))
                 .map(|_| "pg_catalog");
             return Ok(Expr::array(
-                implicit
-                    .chain(["public"])
-                    .map(|it| Expr::constant(it.into(), TEXT))
-                    .collect(),
+                implicit.chain(["public"]).map(|it| Expr::constant(it.into(), TEXT)).collect(),
             ));
         }
         let ty = self.signature(name, &mut arguments)?;
-        let is_word = name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        let name = if is_word {
-            sqlite_name(name).to_owned()
-        } else {
-            quote_name(name)
-        };
+        let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let name = if is_word { sqlite_name(name).to_owned() } else { quote_name(name) };
         let mut sql = format!("{name}({prefix} {}{order})", joined(&arguments));
         if self.input.take("filter ( where") {
             sql += &format!(" FILTER (WHERE {})", self.condition()?.sql);

@@ -59,32 +59,20 @@ impl Translator<'_> {
         }
         let mut modifiers = Vec::new();
         if self.input.take("(") {
-            modifiers = self.list(|this| {
-                this.input
-                    .next()?
-                    .text
-                    .parse()
-                    .map_err(|_| this.input.error())
-            })?;
+            modifiers =
+                self.list(|this| this.input.next()?.text.parse().map_err(|_| this.input.error()))?;
             self.input.expect(")")?;
         }
         if !self.input.take("without time zone") && self.input.take("with time zone") {
             name += "tz";
         }
-        Ok(TypeName {
-            name,
-            modifiers,
-            is_array: self.input.take("[ ]"),
-        })
+        Ok(TypeName { name, modifiers, is_array: self.input.take("[ ]") })
     }
 
     pub(super) fn cast_to_named_type(&mut self, mut operand: Expr) -> Result<Expr> {
         let (target, column) = (self.type_name()?, operand.column.take());
         // Postgres names `age::text` as `age`.
-        Ok(Expr {
-            column,
-            ..self.cast_to(operand, &target)?
-        })
+        Ok(Expr { column, ..self.cast_to(operand, &target)? })
     }
 
     /// Translates the rest of `CAST(x AS type)`, which truncates to an integer as in SQLite.
@@ -94,19 +82,13 @@ impl Translator<'_> {
         let target = self.type_name()?;
         self.input.expect(")")?;
         if target.name == "blob" {
-            return Ok(Expr::new(
-                format!("CAST({} AS BLOB)", operand.sql),
-                Type::Of(Kind::Blob),
-            ));
+            return Ok(Expr::new(format!("CAST({} AS BLOB)", operand.sql), Type::Of(Kind::Blob)));
         }
         if kind_of_type(&target.name) == Some(Kind::Integer) && !target.is_array {
             self.resolve(&mut operand, INTEGER)?;
             operand = operand.call("trunc", Type::Number);
         }
-        Ok(Expr {
-            column: None,
-            ..self.cast_to(operand, &target)?
-        })
+        Ok(Expr { column: None, ..self.cast_to(operand, &target)? })
     }
 
     pub(super) fn cast_to(&mut self, operand: Expr, target: &TypeName) -> Result<Expr> {
@@ -152,17 +134,9 @@ impl Translator<'_> {
     /// Casts an expression. Constants are converted now, so that the planner sees their values.
     pub(super) fn cast(&mut self, operand: Expr, kind: Kind) -> Result<Expr> {
         self.infer(&operand, kind.postgres());
-        let ty = if kind == Kind::Numeric {
-            REAL
-        } else {
-            Type::Of(kind)
-        };
+        let ty = if kind == Kind::Numeric { REAL } else { Type::Of(kind) };
         self.uses_time_zone |= (operand.ty == TIMESTAMPTZ) != (ty == TIMESTAMPTZ);
-        let cast = match (
-            kind,
-            &operand.form,
-            operand.untyped_text().and_then(number::parse),
-        ) {
+        let cast = match (kind, &operand.form, operand.untyped_text().and_then(number::parse)) {
             (Kind::Numeric, _, Some(long @ Cell::Text(_))) => Expr::number(long),
             (Kind::Numeric, _, Some(number)) => Expr::constant(number, ty),
             (Kind::Text, Form::Member(_), _) => return Ok(operand.spelled()),
@@ -180,10 +154,7 @@ impl Translator<'_> {
             (Kind::Text, ..) => Expr::new(format!("CAST({} AS TEXT)", operand.sql), ty),
             _ => operand.call(&format!("cast_{}", kind.postgres().name()), ty),
         };
-        Ok(Expr {
-            parameter: operand.parameter,
-            ..cast
-        })
+        Ok(Expr { parameter: operand.parameter, ..cast })
     }
 
     /// The elements of an array constant or parameter, or `None` if the array is NULL.
@@ -219,11 +190,7 @@ impl Translator<'_> {
         let Some(elements) = self.elements(array, kind)? else {
             return Ok(Expr::constant(Cell::Null, JSON));
         };
-        elements
-            .into_iter()
-            .map(|it| self.cast(it, kind))
-            .collect::<Result<_>>()
-            .map(Expr::array)
+        elements.into_iter().map(|it| self.cast(it, kind)).collect::<Result<_>>().map(Expr::array)
     }
 
     /// Gives an untyped constant the type `ty`. A string literal that is not a number or a boolean stays
@@ -237,19 +204,14 @@ impl Translator<'_> {
         let resolved = match (kind, cell) {
             (_, Cell::Null) => Ok(Expr::constant(Cell::Null, ty)),
             (Kind::Json, _) => Ok(Expr::constant(cell.clone(), ty)),
-            (Kind::Integer | Kind::Real | Kind::Numeric, Cell::Text(text)) => number::parse(text)
-                .map(Expr::number)
-                .ok_or_else(|| invalid(cell, "number")),
+            (Kind::Integer | Kind::Real | Kind::Numeric, Cell::Text(text)) => {
+                number::parse(text).map(Expr::number).ok_or_else(|| invalid(cell, "number"))
+            }
             _ => self.cast(expr.clone(), kind),
         };
         match resolved {
             Err(_) if expr.parameter.is_none() && ty.is_number() => expr.ty = TEXT,
-            resolved => {
-                *expr = Expr {
-                    parameter: expr.parameter,
-                    ..resolved?
-                }
-            }
+            resolved => *expr = Expr { parameter: expr.parameter, ..resolved? },
         }
         Ok(())
     }

@@ -32,8 +32,7 @@ fn is_driver_time(expr: &Expr) -> bool {
     let text = expr.untyped_text().filter(|text| {
         expr.parameter.is_some() && text.contains([' ', 'T']) && !text.ends_with('Z')
     });
-    text.and_then(Time::parse)
-        .is_some_and(|time| time.offset.is_some())
+    text.and_then(Time::parse).is_some_and(|time| time.offset.is_some())
 }
 
 fn is_stored(expr: &Expr) -> bool {
@@ -41,8 +40,7 @@ fn is_stored(expr: &Expr) -> bool {
 }
 
 fn is_key(expr: &Expr) -> bool {
-    expr.as_column()
-        .is_some_and(|it| it.is_stored && it.name == "key")
+    expr.as_column().is_some_and(|it| it.is_stored && it.name == "key")
 }
 
 impl Translator<'_> {
@@ -56,12 +54,7 @@ impl Translator<'_> {
         let (not, operator) = match operator {
             "not" => ("NOT", self.input.next()?.name()),
             "!~" | "!~*" => ("NOT", operator[1..].to_owned()),
-            "operator" => (
-                "",
-                self.input
-                    .expect("( pg_catalog . ~ )")
-                    .map(|()| "~".to_owned())?,
-            ),
+            "operator" => ("", self.input.expect("( pg_catalog . ~ )").map(|()| "~".to_owned())?),
             _ => ("", operator.to_owned()),
         };
         match operator.as_str() {
@@ -84,14 +77,7 @@ impl Translator<'_> {
             "in" if !self.input.take("(") => {
                 let mut table = Relation::default();
                 let sql = format!("SELECT * FROM {}", self.named_table(&mut table)?);
-                self.in_query(
-                    left,
-                    not,
-                    Select {
-                        sql,
-                        columns: table.columns,
-                    },
-                )
+                self.in_query(left, not, Select { sql, columns: table.columns })
             }
             "in" if self.input.is_at_query() => self.in_subquery(left, not),
             "in" => {
@@ -239,11 +225,7 @@ impl Translator<'_> {
         values.iter_mut().for_each(|it| it.column = None);
         self.make_comparable(&mut left, "=", &mut values)?;
         values.append(&mut alternatives);
-        Ok(condition(format!(
-            "{} {not} IN ({})",
-            left.sql,
-            joined(&values)
-        )))
+        Ok(condition(format!("{} {not} IN ({})", left.sql, joined(&values))))
     }
 
     fn in_subquery(&mut self, left: Expr, not: &str) -> Result<Expr> {
@@ -262,10 +244,7 @@ impl Translator<'_> {
         };
         let values: Vec<Expr> = query.columns.into_iter().enumerate().map(value).collect();
         if values.is_empty() {
-            return Ok(condition(format!(
-                "+({} {not} IN ({}))",
-                left.sql, query.sql
-            )));
+            return Ok(condition(format!("+({} {not} IN ({}))", left.sql, query.sql)));
         }
         let table = format!("WITH \"#in\"({}) AS ({})", joined(&values), query.sql);
         let mut right = <[Expr; 1]>::try_from(values).unwrap_or_else(|values| [Expr::row(values)]);
@@ -291,10 +270,7 @@ impl Translator<'_> {
             ("<>" | "!=", true) => "NOT",
             _ => {
                 let feature = format!("{operator} {}", if is_all { "ALL" } else { "ANY" });
-                return Err(SqlError::unsupported(
-                    feature,
-                    "use = ANY, <> ALL or EXISTS",
-                ));
+                return Err(SqlError::unsupported(feature, "use = ANY, <> ALL or EXISTS"));
             }
         };
         if self.input.is_at_query() {
@@ -329,10 +305,7 @@ impl Translator<'_> {
         };
         if self.input.take("escape") {
             let escape = self.above(Precedence::Order)?.sql;
-            sql += &format!(
-                " ESCAPE {}({escape})",
-                if operator == "ilike" { "lower" } else { "" }
-            );
+            sql += &format!(" ESCAPE {}({escape})", if operator == "ilike" { "lower" } else { "" });
         } else if is_catalog_name && operator == "like" {
             sql += r" ESCAPE '\'";
         }

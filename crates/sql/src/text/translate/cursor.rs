@@ -5,17 +5,8 @@ use crate::error::SqlError;
 use crate::text::tokens::{Token, join};
 
 /// Keywords that end a `SELECT` list.
-const CLAUSES: [&str; 9] = [
-    "from",
-    "where",
-    "group",
-    "having",
-    "order",
-    "limit",
-    "union",
-    "intersect",
-    "except",
-];
+const CLAUSES: [&str; 9] =
+    ["from", "where", "group", "having", "order", "limit", "union", "intersect", "except"];
 /// Other keywords that are not an alias unless `AS` precedes them.
 const NOT_ALIASES: [&str; 14] = [
     "cross", "full", "inner", "join", "left", "natural", "not", "offset", "on", "right", "using",
@@ -23,15 +14,9 @@ const NOT_ALIASES: [&str; 14] = [
 ];
 /// Postgres syntax that has no translation, and the alternative.
 const UNSUPPORTED: [(&str, &str); 13] = [
-    (
-        "at time zone",
-        "times are in UTC; datetime(x, '+2 hours') shifts one",
-    ),
+    ("at time zone", "times are in UTC; datetime(x, '+2 hours') shifts one"),
     ("between symmetric", "write the lower bound first"),
-    (
-        "distinct on",
-        "filter on row_number() OVER (PARTITION BY …)",
-    ),
+    ("distinct on", "filter on row_number() OVER (PARTITION BY …)"),
     ("except all", "use EXCEPT or NOT EXISTS"),
     ("extract (", "use strftime(), as in strftime('%Y', x)::int"),
     ("fetch first", "use LIMIT"),
@@ -54,14 +39,8 @@ pub(super) struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(tokens: &'a [Token]) -> Self {
-        let words = (0..tokens.len())
-            .filter(|at| !tokens[*at].is_space())
-            .collect();
-        Self {
-            tokens,
-            words,
-            position: 0,
-        }
+        let words = (0..tokens.len()).filter(|at| !tokens[*at].is_space()).collect();
+        Self { tokens, words, position: 0 }
     }
 
     fn word(&self, position: usize) -> Option<&'a Token> {
@@ -95,8 +74,7 @@ impl<'a> Cursor<'a> {
     }
 
     pub(super) fn is_at_query(&self) -> bool {
-        self.peek(0)
-            .is_some_and(|token| token.is_any(&["select", "with", "values"]))
+        self.peek(0).is_some_and(|token| token.is_any(&["select", "with", "values"]))
     }
 
     /// Consumes a phrase if it comes next.
@@ -156,11 +134,7 @@ impl<'a> Cursor<'a> {
         let (mut depth, mut at) = (0, self.position);
         while let Some(token) = self.word(at) {
             depth += token.nesting();
-            let continues = || {
-                ["distinct", "as"]
-                    .iter()
-                    .any(|word| self.matches(at - 1, word))
-            };
+            let continues = || ["distinct", "as"].iter().any(|word| self.matches(at - 1, word));
             if depth < 0 || (depth == 0 && token.is_any(&CLAUSES) && !continues()) {
                 break;
             }

@@ -54,11 +54,7 @@ impl Translator<'_> {
 
     /// Parses a list, which may be empty, and its closing bracket.
     pub(super) fn expressions_until(&mut self, close: &str) -> Result<Vec<Expr>> {
-        let list = if self.input.is_at(close) {
-            Vec::new()
-        } else {
-            self.list(Self::expression)?
-        };
+        let list = if self.input.is_at(close) { Vec::new() } else { self.list(Self::expression)? };
         self.input.expect(close).map(|()| list)
     }
 
@@ -149,10 +145,7 @@ impl Translator<'_> {
             }
             _ => return self.arithmetic(left, operator, right),
         };
-        Ok(Expr::new(
-            format!("{} {operator} {}", left.sql, right.sql),
-            ty,
-        ))
+        Ok(Expr::new(format!("{} {operator} {}", left.sql, right.sql), ty))
     }
 
     fn postfix(&mut self, left: Expr, operator: &str) -> Result<Expr> {
@@ -161,11 +154,7 @@ impl Translator<'_> {
             "collate" => Ok(match self.input.path()?.concat().as_str() {
                 "default" | "C" => left,
                 name => {
-                    let ty = if left.ty == Type::Untyped {
-                        TEXT
-                    } else {
-                        left.ty
-                    };
+                    let ty = if left.ty == Type::Untyped { TEXT } else { left.ty };
                     Expr::new(format!("{} COLLATE {}", left.sql, quote_name(name)), ty)
                 }
             }),
@@ -180,11 +169,7 @@ impl Translator<'_> {
                     ));
                 };
                 let element = elements.into_iter().nth(position.wrapping_sub(1));
-                Ok(
-                    element.map_or(Expr::constant(Cell::Null, Type::Null), |it| {
-                        it.call("", it.ty)
-                    }),
-                )
+                Ok(element.map_or(Expr::constant(Cell::Null, Type::Null), |it| it.call("", it.ty)))
             }
             _ => Err(SqlError::unsupported(
                 format!("the operator {operator}"),
@@ -204,10 +189,7 @@ impl Translator<'_> {
             }
             if matches!(operand.form, Form::Concatenation) {
                 let hint = "SQLite and Postgres group them differently: add parentheses";
-                return Err(SqlError::unsupported(
-                    format!("|| next to {operator}"),
-                    hint,
-                ));
+                return Err(SqlError::unsupported(format!("|| next to {operator}"), hint));
             }
         }
         self.resolve(&mut left, arithmetic_type(right.ty))?;
@@ -219,10 +201,7 @@ impl Translator<'_> {
         {
             right = self.cast(right, Kind::Real)?;
         }
-        Ok(Expr::new(
-            format!("calculate({}, '{operator}', {})", left.sql, right.sql),
-            ty,
-        ))
+        Ok(Expr::new(format!("calculate({}, '{operator}', {})", left.sql, right.sql), ty))
     }
 
     /// SQLite reads the text `true` as the number 0.

@@ -86,10 +86,7 @@ impl Statement {
         let mut translator = Translator::new(self, &[], tables);
         let heading = translator.heading()?;
         let query = translator.query(None)?;
-        translator.finish(
-            format!("{} {}", heading.sql(), query.sql),
-            heading.rename(query.columns),
-        )
+        translator.finish(format!("{} {}", heading.sql(), query.sql), heading.rename(query.columns))
     }
 }
 

@@ -26,10 +26,7 @@ impl Translator<'_> {
         let word = token.text.to_ascii_lowercase();
         Ok(match word.as_str() {
             "(" => self.parenthesized()?,
-            "null" => Expr {
-                sql: token.text.clone(),
-                ..Expr::constant(Cell::Null, Type::Null)
-            },
+            "null" => Expr { sql: token.text.clone(), ..Expr::constant(Cell::Null, Type::Null) },
             "true" | "false" => Expr::new(&token.text, Type::Condition),
             "current_date" => Expr::new(word, Type::Of(Kind::Date)),
             "current_time" => Expr::new(word, TEXT),
@@ -71,17 +68,12 @@ impl Translator<'_> {
     }
 
     fn parameter(&mut self, token: &Token) -> Result<Expr> {
-        let index = token.text[1..]
-            .parse::<usize>()
-            .ok()
-            .and_then(|it| it.checked_sub(1));
+        let index = token.text[1..].parse::<usize>().ok().and_then(|it| it.checked_sub(1));
         let parameter = index.and_then(|index| self.parameters.get(index));
         let parameter = parameter
             .ok_or_else(|| SqlError::Invalid(format!("there is no parameter {}", token.text)))?;
-        let mut expr = Expr::constant(
-            parameter.text.clone().map_or(Cell::Null, Cell::Text),
-            Type::Untyped,
-        );
+        let mut expr =
+            Expr::constant(parameter.text.clone().map_or(Cell::Null, Cell::Text), Type::Untyped);
         expr.parameter = index;
         let declared = parameter.declared.as_ref().map_or("text", PgType::name);
         let element = declared.strip_prefix('_');
@@ -113,16 +105,10 @@ impl Translator<'_> {
     }
 
     fn case(&mut self) -> Result<Expr> {
-        let mut subject = (!self.input.is_at("when"))
-            .then(|| self.expression())
-            .transpose()?;
+        let mut subject = (!self.input.is_at("when")).then(|| self.expression()).transpose()?;
         let (mut tests, mut results) = (Vec::new(), Vec::new());
         while self.input.take("when") {
-            tests.push(if subject.is_some() {
-                self.expression()?
-            } else {
-                self.condition()?
-            });
+            tests.push(if subject.is_some() { self.expression()? } else { self.condition()? });
             self.input.expect("then")?;
             results.push(self.expression()?);
         }
@@ -153,10 +139,7 @@ fn literal(token: &Token) -> Result<Expr> {
         b'x' | b'X' => Expr::new(sql, Type::Of(Kind::Blob)),
         _ => match number::parse(&sql.replace('_', "")) {
             Some(long @ Cell::Text(_)) => Expr::number(long),
-            Some(cell) => Expr {
-                sql,
-                ..Expr::number(cell)
-            },
+            Some(cell) => Expr { sql, ..Expr::number(cell) },
             // Hexadecimal, or a mistake that SQLite reports.
             None => Expr::new(sql, INTEGER),
         },

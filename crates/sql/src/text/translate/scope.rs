@@ -6,9 +6,7 @@ use super::{Result, Translator};
 use crate::error::SqlError;
 use crate::text::quote_name;
 
-const JOIN_WORDS: [&str; 7] = [
-    "natural", "left", "right", "full", "outer", "inner", "cross",
-];
+const JOIN_WORDS: [&str; 7] = ["natural", "left", "right", "full", "outer", "inner", "cross"];
 
 /// A column of a table, view or subquery.
 #[derive(Clone, Debug)]
@@ -68,25 +66,15 @@ impl Scope {
             .iter()
             .filter(move |it| table.is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
         relations.flat_map(move |relation| {
-            let is_merged = |name: &str| {
-                relation
-                    .merged
-                    .iter()
-                    .any(|it| it.eq_ignore_ascii_case(name))
-            };
-            relation
-                .columns
-                .iter()
-                .filter(move |it| table.is_some() || !is_merged(&it.name))
+            let is_merged =
+                |name: &str| relation.merged.iter().any(|it| it.eq_ignore_ascii_case(name));
+            relation.columns.iter().filter(move |it| table.is_some() || !is_merged(&it.name))
         })
     }
 
     /// The columns of `*` or `table.*`.
     pub(super) fn star(&self, table: Option<&str>) -> Vec<Attribute> {
-        self.columns(table)
-            .filter(|it| !it.is_hidden)
-            .cloned()
-            .collect()
+        self.columns(table).filter(|it| !it.is_hidden).cloned().collect()
     }
 }
 
@@ -95,9 +83,7 @@ fn find<'s>(
     mut columns: impl Iterator<Item = &'s Attribute> + Clone,
     name: &str,
 ) -> Result<Option<&'s Attribute>> {
-    let mut alike = columns
-        .clone()
-        .filter(|it| it.spelling.eq_ignore_ascii_case(name));
+    let mut alike = columns.clone().filter(|it| it.spelling.eq_ignore_ascii_case(name));
     let exact = alike.clone().find(|it| it.spelling == name);
     match (exact, alike.next()) {
         (Some(exact), _) => Ok(Some(exact)),
@@ -114,19 +100,12 @@ fn find<'s>(
 }
 
 pub(super) fn quoted(names: &[String], separator: &str) -> String {
-    names
-        .iter()
-        .map(|name| quote_name(name))
-        .collect::<Vec<_>>()
-        .join(separator)
+    names.iter().map(|name| quote_name(name)).collect::<Vec<_>>().join(separator)
 }
 
 /// The memory that a copy of the columns takes.
 pub(super) fn size_bytes(columns: &[Attribute]) -> usize {
-    columns
-        .iter()
-        .map(|it| size_of::<Attribute>() + 2 * it.name.len())
-        .sum()
+    columns.iter().map(|it| size_of::<Attribute>() + 2 * it.name.len()).sum()
 }
 
 impl Translator<'_> {
@@ -137,11 +116,7 @@ impl Translator<'_> {
     /// Resolves `column` or `table.column`.
     pub(super) fn column(&mut self, mut path: Vec<String>) -> Result<Expr> {
         let relations = self.scopes.iter().flat_map(|it| &it.relations);
-        self.charge(
-            relations
-                .map(|it| 1 + it.columns.len() * (1 + it.merged.len()))
-                .sum(),
-        )?;
+        self.charge(relations.map(|it| 1 + it.columns.len() * (1 + it.merged.len())).sum())?;
         let name = path.pop().unwrap_or_default();
         let table = path.last().map(String::as_str);
         let mut found = None;
@@ -154,9 +129,7 @@ impl Translator<'_> {
                 break;
             }
         }
-        let mut column = found
-            .cloned()
-            .unwrap_or_else(|| Attribute::new(&name, Type::Dynamic));
+        let mut column = found.cloned().unwrap_or_else(|| Attribute::new(&name, Type::Dynamic));
         if column.spelling == name && column.name != name {
             column.title = Some(name);
         }
@@ -250,12 +223,9 @@ impl Translator<'_> {
         if let Some(alias) = self.input.alias()? {
             sql += &format!(" AS {}", quote_name(&alias));
             relation.name = alias;
-            relation.columns.extend(
-                self.scope()
-                    .relations
-                    .drain(first..)
-                    .flat_map(|it| it.columns),
-            );
+            relation
+                .columns
+                .extend(self.scope().relations.drain(first..).flat_map(|it| it.columns));
         }
         self.input.take("not indexed");
         self.charge(sql.len() + size_bytes(&relation.columns) + self.ctes.len())?;
@@ -266,21 +236,14 @@ impl Translator<'_> {
     /// Translates a table's name or a table-valued function.
     pub(super) fn named_table(&mut self, relation: &mut Relation) -> Result<String> {
         let path = self.input.path()?;
-        let name = path
-            .last()
-            .map(|it| it.to_ascii_lowercase())
-            .unwrap_or_default();
+        let name = path.last().map(|it| it.to_ascii_lowercase()).unwrap_or_default();
         let mut sql = quoted(&path, ".");
         if self.input.take("(") {
             let mut arguments = self.expressions_until(")")?;
             self.signature(&name, &mut arguments)?;
             sql += &format!("({})", super::types::joined(&arguments));
         }
-        relation.columns = match self
-            .ctes
-            .iter()
-            .rfind(|it| it.name.eq_ignore_ascii_case(&name))
-        {
+        relation.columns = match self.ctes.iter().rfind(|it| it.name.eq_ignore_ascii_case(&name)) {
             Some(cte) => cte.columns.clone(),
             None => (self.tables)(&path.join(".").to_ascii_lowercase())?,
         };

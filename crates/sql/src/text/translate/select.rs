@@ -38,11 +38,7 @@ impl Heading {
     }
 
     fn relation(&self, columns: Vec<Attribute>) -> Relation {
-        Relation {
-            name: self.name.clone(),
-            columns: self.rename(columns),
-            merged: Vec::new(),
-        }
+        Relation { name: self.name.clone(), columns: self.rename(columns), merged: Vec::new() }
     }
 }
 
@@ -61,10 +57,7 @@ impl Translator<'_> {
                 sql = format!("{with} {} ", this.list(Self::cte)?.join(", "));
             }
             this.scopes.push(Scope::default());
-            let Select {
-                sql: first,
-                mut columns,
-            } = this.select(&[])?;
+            let Select { sql: first, mut columns } = this.select(&[])?;
             sql += &first;
             this.ctes.extend(cte.map(|it| it.relation(columns.clone())));
             sql += &this.set_operations(&mut columns)?;
@@ -84,10 +77,7 @@ impl Translator<'_> {
 
     fn cte(&mut self) -> Result<String> {
         let heading = self.heading()?;
-        let option = self
-            .input
-            .take_any(&["materialized", "not materialized"])
-            .unwrap_or_default();
+        let option = self.input.take_any(&["materialized", "not materialized"]).unwrap_or_default();
         self.input.expect("(")?;
         let query = self.query(Some(&heading))?;
         self.input.expect(")")?;
@@ -98,15 +88,11 @@ impl Translator<'_> {
     fn set_operations(&mut self, columns: &mut [Attribute]) -> Result<String> {
         let (mut sql, mut previous) = (String::new(), "intersect");
         while let Some(operator) =
-            self.input
-                .take_any(&["union all", "union", "intersect", "except"])
+            self.input.take_any(&["union all", "union", "intersect", "except"])
         {
             if operator == "intersect" && previous != operator {
                 let hint = "SQLite and Postgres group them differently: use a subquery";
-                return Err(SqlError::unsupported(
-                    "INTERSECT after UNION or EXCEPT",
-                    hint,
-                ));
+                return Err(SqlError::unsupported("INTERSECT after UNION or EXCEPT", hint));
             }
             previous = operator;
             *self.scope() = Scope::default();
@@ -123,10 +109,7 @@ impl Translator<'_> {
                         operator.to_uppercase(),
                         column.name
                     );
-                    return Err(SqlError::unsupported(
-                        feature,
-                        "cast both sides to one type",
-                    ));
+                    return Err(SqlError::unsupported(feature, "cast both sides to one type"));
                 }
                 (column.ty, column.is_stored, column.is_lowercase) = (common, false, false);
             }
@@ -140,20 +123,11 @@ impl Translator<'_> {
         if self.input.take("values") {
             return self.values();
         }
-        if self
-            .input
-            .take_any(&["insert", "update", "delete", "replace"])
-            .is_some()
-        {
-            return Err(read_only_error(
-                "tables may not be modified: a query that writes",
-            ));
+        if self.input.take_any(&["insert", "update", "delete", "replace"]).is_some() {
+            return Err(read_only_error("tables may not be modified: a query that writes"));
         }
         self.input.expect("select")?;
-        let quantifier = self
-            .input
-            .take_any(&["distinct", "all"])
-            .unwrap_or_default();
+        let quantifier = self.input.take_any(&["distinct", "all"]).unwrap_or_default();
         // The tables come first, because they determine the types of the items.
         let (start, end) = (self.input.position, self.input.end_of_select_list());
         self.input.position = end;
@@ -201,14 +175,8 @@ impl Translator<'_> {
             let ty = self.unify(rows.iter_mut().map(|row| &mut row[at]))?;
             columns.push(Attribute::new(&format!("column{}", at + 1), ty));
         }
-        let rows: Vec<String> = rows
-            .iter()
-            .map(|row| format!("({})", joined(row)))
-            .collect();
-        Ok(Select {
-            sql: format!("VALUES {}", rows.join(", ")),
-            columns,
-        })
+        let rows: Vec<String> = rows.iter().map(|row| format!("({})", joined(row))).collect();
+        Ok(Select { sql: format!("VALUES {}", rows.join(", ")), columns })
     }
 
     /// Translates an item of the `SELECT` list, and appends its columns.
@@ -237,9 +205,7 @@ impl Translator<'_> {
         let (source, alias) = (self.input.source(start), self.input.alias()?);
         let is_column = expr.as_column().is_some();
         let mut needs_alias = alias.is_some() || (!is_column && source != expr.sql);
-        let mut column = expr
-            .column
-            .map_or_else(|| Attribute::new(&source, expr.ty), |it| *it);
+        let mut column = expr.column.map_or_else(|| Attribute::new(&source, expr.ty), |it| *it);
         if let Some(alias) = alias {
             (column.name, column.spelling, column.title) = (alias.clone(), alias, None);
         }
@@ -265,11 +231,7 @@ impl Translator<'_> {
     /// Translates a term of `GROUP BY` or `ORDER BY`, where a parameter is not a column's position.
     fn term(&mut self) -> Result<String> {
         let Expr { sql, parameter, .. } = self.expression()?;
-        Ok(if parameter.is_some() {
-            format!("coalesce({sql}, NULL)")
-        } else {
-            sql
-        })
+        Ok(if parameter.is_some() { format!("coalesce({sql}, NULL)") } else { sql })
     }
 
     /// Translates the terms after `ORDER BY`. A name alone refers to one of `outputs`, if it can.
@@ -280,17 +242,11 @@ impl Translator<'_> {
             let name = first
                 .filter(|it| it.is_name() && this.input.position == start + 1)
                 .map(|it| it.unquoted());
-            if let Some(at) = outputs
-                .iter()
-                .position(|it| Some(&it.spelling) == name.as_ref())
-            {
+            if let Some(at) = outputs.iter().position(|it| Some(&it.spelling) == name.as_ref()) {
                 sql = (at + 1).to_string();
             }
             let direction = this.input.take_any(&["asc", "desc"]).unwrap_or_default();
-            let nulls = this
-                .input
-                .take_any(&["nulls first", "nulls last"])
-                .unwrap_or_default();
+            let nulls = this.input.take_any(&["nulls first", "nulls last"]).unwrap_or_default();
             Ok(format!("{sql} {direction} {nulls}"))
         })?;
         Ok(format!(" ORDER BY {}", terms.join(", ")))
@@ -310,10 +266,9 @@ impl Translator<'_> {
                 return Ok(match (limit, offset) {
                     (None, None) => String::new(),
                     (Some(limit), None) => format!(" LIMIT {limit}"),
-                    (limit, Some(offset)) => format!(
-                        " LIMIT {} OFFSET {offset}",
-                        limit.as_deref().unwrap_or("-1")
-                    ),
+                    (limit, Some(offset)) => {
+                        format!(" LIMIT {} OFFSET {offset}", limit.as_deref().unwrap_or("-1"))
+                    }
                 });
             }
         }

@@ -17,10 +17,8 @@ fn translate(text: &str, values: &[Option<&str>]) -> Result<Translation> {
         ("doc", Kind::Text),
     ];
     let columns = columns.map(|(name, kind)| Attribute::new(name, Type::Of(kind)));
-    let parameter = |text: &Option<&str>| Parameter {
-        text: text.map(str::to_owned),
-        declared: None,
-    };
+    let parameter =
+        |text: &Option<&str>| Parameter { text: text.map(str::to_owned), declared: None };
     let parameters: Vec<_> = values.iter().map(parameter).collect();
     Statement::generated(text).translate(&parameters, &|_| Ok(columns.to_vec()))
 }
@@ -69,10 +67,7 @@ fn casts_and_operators_match_postgres() {
     for (expression, expected) in [
         ("CAST(made AS date)", "2026-03-01"),
         ("made::timestamp with time zone", "2026-03-02 01:30:00+00"),
-        (
-            "timestamp '2026-01-01T10:00:00.250'",
-            "2026-01-01 10:00:00.25",
-        ),
+        ("timestamp '2026-01-01T10:00:00.250'", "2026-01-01 10:00:00.25"),
         ("CAST('Yes' AS boolean)::text", "true"),
         ("1 + 2.5::int", "4"),
         ("1.005::numeric(9, 2)", "1.01"),
@@ -92,10 +87,7 @@ fn casts_and_operators_match_postgres() {
         ("NULL !~ 'b'", ""),
         (r"'\x00ff'::bytea", r"\x00ff"),
         (r"E'a\\b\'''c'", r"a\b''c"),
-        (
-            "split_part('a/b/c', '/', 2) || split_part('a/b/c', '/', -1)",
-            "bc",
-        ),
+        ("split_part('a/b/c', '/', 2) || split_part('a/b/c', '/', -1)", "bc"),
     ] {
         assert_eq!(
             evaluate(expression, "").unwrap().trim_end_matches(".0"),
@@ -137,10 +129,7 @@ fn types_are_known_without_rows() {
                 SELECT * FROM c, (SELECT avg(age), max(made::date), age = ANY ($3) FROM t) LIMIT $4";
     let found = translate(text, &[None; 4]).unwrap();
     let kinds: Vec<_> = found.columns.iter().filter_map(|it| it.ty.kind()).collect();
-    assert_eq!(
-        kinds,
-        [Kind::Integer, Kind::Real, Kind::Date, Kind::Boolean]
-    );
+    assert_eq!(kinds, [Kind::Integer, Kind::Real, Kind::Date, Kind::Boolean]);
     assert_eq!(
         found.parameters,
         [PgType::INT8, PgType::BOOL, PgType::INT8_ARRAY, PgType::INT8].map(Some)

@@ -41,10 +41,7 @@ impl Type {
 
     /// Whether SQLite represents the values as numbers.
     pub(super) fn is_number(self) -> bool {
-        matches!(
-            self.kind(),
-            Some(Kind::Boolean | Kind::Integer | Kind::Real)
-        )
+        matches!(self.kind(), Some(Kind::Boolean | Kind::Integer | Kind::Real))
     }
 
     pub(super) fn is_boolean(self) -> bool {
@@ -105,13 +102,7 @@ pub(super) enum Form {
 
 impl Expr {
     pub(super) fn new(sql: impl Into<String>, ty: Type) -> Expr {
-        Expr {
-            sql: sql.into(),
-            ty,
-            form: Form::Other,
-            parameter: None,
-            column: None,
-        }
+        Expr { sql: sql.into(), ty, form: Form::Other, parameter: None, column: None }
     }
 
     pub(super) fn with_form(self, form: Form) -> Expr {
@@ -119,9 +110,7 @@ impl Expr {
     }
 
     pub(super) fn constant(cell: Cell, ty: Type) -> Expr {
-        Expr::new(cell.literal(), ty)
-            .collated()
-            .with_form(Form::Constant(cell))
+        Expr::new(cell.literal(), ty).collated().with_form(Form::Constant(cell))
     }
 
     /// A constant from the result of `number::parse`.
@@ -180,17 +169,11 @@ impl Expr {
     }
 
     pub(super) fn as_column(&self) -> Option<&super::Attribute> {
-        self.column
-            .as_deref()
-            .filter(|_| matches!(self.form, Form::Column))
+        self.column.as_deref().filter(|_| matches!(self.form, Form::Column))
     }
 }
 
 /// The SQL of the expressions, separated by commas.
 pub(super) fn joined(expressions: &[Expr]) -> String {
-    expressions
-        .iter()
-        .map(|it| it.sql.as_str())
-        .collect::<Vec<_>>()
-        .join(", ")
+    expressions.iter().map(|it| it.sql.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -79,9 +79,7 @@ impl Simulation {
             return false;
         }
         let (sender, receiver) = (&self.nodes[from], &self.nodes[to]);
-        let needed = *repair
-            .needed
-            .get_or_insert(sender.durable().index.max(receiver.table.index));
+        let needed = *repair.needed.get_or_insert(sender.durable().index.max(receiver.table.index));
         if receiver.durable().index < needed && !self.config.has(PlantedBug::MergeBeforeFlush) {
             // Either keep waiting, or leave the base to the next repair.
             return self.random.unit() < 0.3;
@@ -121,10 +119,7 @@ impl Simulation {
             return Ok(());
         }
         let leader = &self.nodes[self.random.below(PRIMARIES)];
-        self.closing = Some(PendingClose {
-            leader: leader.actor(),
-            finished,
-        });
+        self.closing = Some(PendingClose { leader: leader.actor(), finished });
         Ok(())
     }
 
@@ -134,10 +129,7 @@ impl Simulation {
         let Some(closing) = self.closing.take() else {
             return Ok(());
         };
-        let leader = self
-            .nodes
-            .iter()
-            .position(|node| node.actor() == closing.leader);
+        let leader = self.nodes.iter().position(|node| node.actor() == closing.leader);
         let Some(leader) = leader else { return Ok(()) };
         self.absorb_all(leader)?;
         self.commit(Entry::Close(closing.finished))
@@ -163,10 +155,7 @@ impl Simulation {
 
     /// The finished incarnations and the removed disks. No node holds a hint from them.
     pub fn finished(&self) -> ClosedIncarnations {
-        let nodes = self
-            .nodes
-            .iter()
-            .map(|node| (node.disk_id, node.incarnation));
+        let nodes = self.nodes.iter().map(|node| (node.disk_id, node.incarnation));
         let stand_ins = self.stand_ins.iter().map(|at| (at.disk_id, at.incarnation));
         let left = self.left.iter().map(|disk_id| (*disk_id, u32::MAX));
         let mut real = Clock::default();

@@ -88,22 +88,14 @@ impl Simulation {
         }
         // The other dots in its context were replaced by other writes.
         let replaced = view.live().map(|(dot, _)| *dot);
-        let replaced: Dots = replaced
-            .filter(|dot| planned.context.contains(*dot))
-            .collect();
+        let replaced: Dots = replaced.filter(|dot| planned.context.contains(*dot)).collect();
         let replaced_dots = self.oracle.replaced_dots(key, &replaced);
         let dot = self.next_dot(at);
         let seen = ClientContext {
             exact: expand_issued(&planned.context, &self.issued),
             real: planned.context,
         };
-        let write = Write {
-            key,
-            replaced_dots,
-            value: Some(value),
-            counted,
-            expiry: None,
-        };
+        let write = Write { key, replaced_dots, value: Some(value), counted, expiry: None };
         self.oracle.add(dot, write);
         self.build_message(key, dot, Some(value), &seen)
     }
@@ -122,14 +114,10 @@ impl Simulation {
             .expect("it is within limits")
             .remove(0);
         let folded = view.live().map(|(dot, _)| *dot);
-        let folded: Dots = folded
-            .filter(|dot| planned.context.contains(*dot))
-            .collect();
+        let folded: Dots = folded.filter(|dot| planned.context.contains(*dot)).collect();
         if self.config.has(PlantedBug::FoldOthers) {
             let kind = self.config.kind;
-            let all = view
-                .live()
-                .map(|(_, value)| kind.decode_value(&value.payload));
+            let all = view.live().map(|(_, value)| kind.decode_value(&value.payload));
             let sum = amount + i64::try_from(all.sum::<u64>()).expect("small amounts");
             planned.context = view.context().clone();
             planned.value = Some(Part::Amount(sum).encode());
@@ -147,10 +135,7 @@ impl Simulation {
             at if at < PRIMARIES => self.nodes[at].actor(),
             at => {
                 let stand_in = &self.stand_ins[at - PRIMARIES];
-                Actor {
-                    disk: stand_in.disk_id,
-                    start: stand_in.incarnation,
-                }
+                Actor { disk: stand_in.disk_id, start: stand_in.incarnation }
             }
         }
     }
@@ -213,15 +198,7 @@ impl Simulation {
             author: Author::NONE,
             basis: None,
         };
-        Message {
-            key,
-            exact: ExactDelta {
-                dot,
-                context: exact,
-                value,
-            },
-            real: delta,
-        }
+        Message { key, exact: ExactDelta { dot, context: exact, value }, real: delta }
     }
 
     /// Proposes the strong attempt of a ladder, which commits soon, late or never.
@@ -256,10 +233,7 @@ impl Simulation {
         for at in holders {
             match *at {
                 at if at < PRIMARIES => self.nodes[at].accept(message),
-                _ => self.hints.push(Hint {
-                    message: message.clone(),
-                    held_by: BTreeSet::new(),
-                }),
+                _ => self.hints.push(Hint { message: message.clone(), held_by: BTreeSet::new() }),
             }
         }
         for at in (0..PRIMARIES).filter(|at| !holders.contains(at)) {

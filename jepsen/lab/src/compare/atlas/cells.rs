@@ -49,12 +49,7 @@ pub(super) fn role_name(role: usize) -> char {
 
 impl Cell {
     fn new(name: impl Into<String>, state: ClusterState) -> Self {
-        Self {
-            name: name.into(),
-            state,
-            degradation: LinkFault::default(),
-            is_idle: false,
-        }
+        Self { name: name.into(), state, degradation: LinkFault::default(), is_idle: false }
     }
 
     pub(super) fn group(&self) -> &str {
@@ -68,10 +63,7 @@ impl Cell {
 }
 
 fn partitioned(nodes: usize, links: impl IntoIterator<Item = (usize, usize)>) -> ClusterState {
-    ClusterState {
-        blocked: links.into_iter().collect(),
-        ..ClusterState::healthy(nodes)
-    }
+    ClusterState { blocked: links.into_iter().collect(), ..ClusterState::healthy(nodes) }
 }
 
 /// Orders the states of three nodes by which are isolated: none, a follower, the leader, or all.
@@ -114,18 +106,10 @@ fn five_nodes(name: &str, cliques: &str) -> Cell {
 
 /// All cells, in the order of the heat map.
 pub(super) fn all() -> Vec<Cell> {
-    let frozen = |role| ClusterState {
-        down: BTreeSet::from([role]),
-        ..ClusterState::healthy(3)
-    };
-    let stalled = |role| ClusterState {
-        stalled: BTreeSet::from([role]),
-        ..ClusterState::healthy(3)
-    };
-    let idle = |name, state| Cell {
-        is_idle: true,
-        ..Cell::new(name, state)
-    };
+    let frozen = |role| ClusterState { down: BTreeSet::from([role]), ..ClusterState::healthy(3) };
+    let stalled =
+        |role| ClusterState { stalled: BTreeSet::from([role]), ..ClusterState::healthy(3) };
+    let idle = |name, state| Cell { is_idle: true, ..Cell::new(name, state) };
     let degraded = |name, loss_percent, delay_ms| Cell {
         degradation: LinkFault {
             loss_percent,
@@ -157,10 +141,7 @@ pub(super) fn select(names: &[String]) -> Result<Vec<Cell>, LabError> {
         name.eq_ignore_ascii_case(&cell.name) || name.eq_ignore_ascii_case(cell.group())
     };
     let mut cells = all();
-    if let Some(unknown) = names
-        .iter()
-        .find(|name| !cells.iter().any(|cell| matches(cell, name)))
-    {
+    if let Some(unknown) = names.iter().find(|name| !cells.iter().any(|cell| matches(cell, name))) {
         let named = cells.iter().filter(|cell| cell.group() != LINK_GROUP);
         let named: Vec<&str> = named.map(|cell| cell.name.as_str()).collect();
         let hint = format!(

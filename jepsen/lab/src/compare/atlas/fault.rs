@@ -60,9 +60,8 @@ impl DiskStall {
             message: "failed to stall the disk",
             source,
         };
-        let process = node
-            .process_id()
-            .ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))?;
+        let process =
+            node.process_id().ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))?;
         let log = dir.join(format!("strace-{}.log", node.id));
         let file = std::fs::File::create(&log).map_err(|error| LabError::file(&log, error))?;
         let tracer = strace()
@@ -96,10 +95,8 @@ impl<'a> Fault<'a> {
         dir: &Path,
     ) -> Result<Self, LabError> {
         let traffic_before = affected_traffic(target).await?;
-        let blocked = cell.state.blocked.iter().map(|&(from, to)| Link {
-            from: nodes[from],
-            to: nodes[to],
-        });
+        let blocked =
+            cell.state.blocked.iter().map(|&(from, to)| Link { from: nodes[from], to: nodes[to] });
         // Links are blocked one node at a time. Among five nodes, B can be the only one that reaches a majority, and
         // Raft cannot elect it if it has missed the leader's last entry. So B loses the leader last.
         if let [a, b, _, _, ..] = *nodes {
@@ -109,32 +106,19 @@ impl<'a> Fault<'a> {
         }
         target.hosts().cut(&blocked.collect()).await?;
         if cell.degradation != LinkFault::default() {
-            let links = nodes
-                .iter()
-                .flat_map(|&from| nodes.iter().map(move |&to| Link { from, to }));
+            let links =
+                nodes.iter().flat_map(|&from| nodes.iter().map(move |&to| Link { from, to }));
             let links = links.filter(|link| link.from != link.to);
-            target
-                .hosts()
-                .strain(&links.map(|link| (link, cell.degradation)).collect())
-                .await?;
+            target.hosts().strain(&links.map(|link| (link, cell.degradation)).collect()).await?;
         }
         for &role in &cell.state.down {
             process(target, nodes[role]).await?.pause()?;
         }
         let mut stalls = Vec::new();
         for &role in &cell.state.stalled {
-            stalls.push(DiskStall::start(
-                &*process(target, nodes[role]).await?,
-                dir,
-            )?);
+            stalls.push(DiskStall::start(&*process(target, nodes[role]).await?, dir)?);
         }
-        Ok(Self {
-            target,
-            cell,
-            nodes,
-            traffic_before,
-            stalls,
-        })
+        Ok(Self { target, cell, nodes, traffic_before, stalls })
     }
 
     /// Ends the fault. Returns a description of each part that had no observable effect.

@@ -44,10 +44,7 @@ pub(super) struct Metric {
 const TIME_LEGEND: [&str; 4] = ["up to 0.5 s", "up to 2 s", "up to 4 s", "longer"];
 
 fn grade_time(ms: u64) -> (usize, String) {
-    (
-        [500, 2_000, 4_000].partition_point(|limit| *limit < ms),
-        time(ms as f64),
-    )
+    ([500, 2_000, 4_000].partition_point(|limit| *limit < ms), time(ms as f64))
 }
 
 pub(super) const METRICS: [Metric; 4] = [
@@ -58,15 +55,8 @@ pub(super) const METRICS: [Metric; 4] = [
         legend: ["all", "80 % or more", "less", "none"],
         grade: |stream| {
             let calls = stream.after_grace;
-            let grades = [
-                calls.ok == calls.total,
-                calls.is_served(),
-                calls.ok > 0,
-                true,
-            ];
-            let grade = grades
-                .iter()
-                .position(|applies| *applies && calls.total > 0)?;
+            let grades = [calls.ok == calls.total, calls.is_served(), calls.ok > 0, true];
+            let grade = grades.iter().position(|applies| *applies && calls.total > 0)?;
             Some((grade, calls.to_string()))
         },
     },
@@ -89,11 +79,7 @@ pub(super) const METRICS: [Metric; 4] = [
         title: "Lost acknowledged writes",
         operation: Some(OperationKind::Write),
         legend: ["none", "", "", "one or more"],
-        grade: |stream| {
-            stream
-                .lost
-                .map(|lost| (if lost == 0 { 0 } else { 3 }, lost.to_string()))
-        },
+        grade: |stream| stream.lost.map(|lost| (if lost == 0 { 0 } else { 3 }, lost.to_string())),
     },
 ];
 
@@ -110,10 +96,8 @@ struct Canvas {
 
 impl Canvas {
     fn text(&mut self, x: usize, y: usize, class: &str, text: &str) {
-        self.shapes += &format!(
-            "<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{}</text>",
-            escape(text)
-        );
+        self.shapes +=
+            &format!("<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{}</text>", escape(text));
     }
 
     fn fill(&mut self, grade: usize, x: usize, y: usize, width: usize) {
@@ -129,11 +113,8 @@ impl Canvas {
     fn legend(&mut self, metric: &Metric) {
         self.text(8, 22, "head", metric.title);
         let mut x = LABELS_WIDTH;
-        for (grade, label) in metric
-            .legend
-            .iter()
-            .enumerate()
-            .filter(|(_, label)| !label.is_empty())
+        for (grade, label) in
+            metric.legend.iter().enumerate().filter(|(_, label)| !label.is_empty())
         {
             self.fill(grade, x, 10, 11);
             self.text(x + 16, 22, "soft", label);
@@ -178,11 +159,7 @@ impl Canvas {
             let part = edge(stream.role + 1) - left - 1;
             self.fill(grade, left, y, part);
             if part >= VALUE_WIDTH_MIN {
-                let class = if matches!(grade, 1 | 2) {
-                    "small on-bad"
-                } else {
-                    "small on-holder"
-                };
+                let class = if matches!(grade, 1 | 2) { "small on-bad" } else { "small on-holder" };
                 self.text(left + 4, y + 11, class, &format!("{role}: {value}"));
             }
             tooltip += &format!("\n{role}: {value} {}", stream.error_list());
@@ -207,9 +184,7 @@ impl Canvas {
         cells: &[Cell],
         mut y: usize,
     ) -> usize {
-        let columns = cells
-            .iter()
-            .zip((LABELS_WIDTH..).step_by(self.box_width + COLUMN_GAP));
+        let columns = cells.iter().zip((LABELS_WIDTH..).step_by(self.box_width + COLUMN_GAP));
         for (cell, x) in columns.clone() {
             self.column_header(cell, x, y);
         }
@@ -234,11 +209,7 @@ impl Canvas {
 pub(super) fn render(atlas: &Atlas, metric: &Metric, has_tooltips: bool) -> String {
     let cells = atlas.cells();
     let mut rows = atlas.rows();
-    rows.retain(|row| {
-        metric
-            .operation
-            .is_none_or(|operation| operation == row.operation)
-    });
+    rows.retain(|row| metric.operation.is_none_or(|operation| operation == row.operation));
     let bands = cells.len().div_ceil(BAND_COLUMNS_MAX).max(1);
     let columns = cells.len().div_ceil(bands).max(1);
     let mut canvas = Canvas {
@@ -249,16 +220,12 @@ pub(super) fn render(atlas: &Atlas, metric: &Metric, has_tooltips: bool) -> Stri
     canvas.legend(metric);
     let y = cells.chunks(columns).fold(LEGEND_HEIGHT, |y, band| {
         let mut rows = rows.clone();
-        rows.retain(|row| {
-            band.iter()
-                .any(|cell| !atlas.streams(*row, &cell.name).is_empty())
-        });
+        rows.retain(|row| band.iter().any(|cell| !atlas.streams(*row, &cell.name).is_empty()));
         canvas.band(atlas, metric, &rows, band, y)
     });
     let paths = GRADE_CLASSES.iter().zip(&canvas.grades);
-    let paths: Vec<String> = paths
-        .map(|(class, data)| format!("<path class=\"{class}\" d=\"{data}\"/>"))
-        .collect();
+    let paths: Vec<String> =
+        paths.map(|(class, data)| format!("<path class=\"{class}\" d=\"{data}\"/>")).collect();
 
     format!(
         "<div class=\"scroll\"><svg width=\"{WIDTH}\" height=\"{y}\" viewBox=\"0 0 {WIDTH} {y}\" role=\"img\" \

@@ -36,12 +36,7 @@ fn schedule(interval: Duration, stagger: f64, length: Duration) -> impl Iterator
 
 impl<'a> Load<'a> {
     pub(super) fn new(target: &'a dyn Target, prefix: &'a str) -> Self {
-        Self {
-            target,
-            prefix,
-            epoch: Instant::now(),
-            calls: AtomicUsize::new(0),
-        }
+        Self { target, prefix, epoch: Instant::now(), calls: AtomicUsize::new(0) }
     }
 
     pub(super) fn now(&self) -> Moment {
@@ -58,11 +53,7 @@ impl<'a> Load<'a> {
         let probes = self.target.probes();
         let calls = FuturesUnordered::new();
         for (index, probe) in probes.iter().enumerate() {
-            let interval = if probe.is_linearizable {
-                LINEARIZABLE_INTERVAL
-            } else {
-                INTERVAL
-            };
+            let interval = if probe.is_linearizable { LINEARIZABLE_INTERVAL } else { INTERVAL };
             for (position, &node) in nodes.iter().enumerate() {
                 let stagger =
                     (position * probes.len() + index) as f64 / (nodes.len() * probes.len()) as f64;
@@ -98,15 +89,7 @@ impl<'a> Load<'a> {
         let side = Side::Majority;
         let is_write = level.act == OperationKind::Write;
         let overwrites = level.reference_store == Some(StoreKind::Strong) && turn.is_multiple_of(2);
-        let key = if is_write && !overwrites {
-            Key::Own {
-                probe,
-                side,
-                number,
-            }
-        } else {
-            REGISTER
-        };
+        let key = if is_write && !overwrites { Key::Own { probe, side, number } } else { REGISTER };
         let call = Call {
             probe,
             side: None,
@@ -116,14 +99,6 @@ impl<'a> Load<'a> {
         };
         let begin = self.now();
         let result = self.target.perform(&call).await;
-        result.into_sample(
-            &call,
-            side,
-            key,
-            Span {
-                begin,
-                end: self.now(),
-            },
-        )
+        result.into_sample(&call, side, key, Span { begin, end: self.now() })
     }
 }

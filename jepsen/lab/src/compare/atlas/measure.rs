@@ -67,15 +67,10 @@ pub(super) async fn measure(
     let recording = Recording {
         cell,
         probes: target.probes(),
-        services: (0..target.probes().len())
-            .map(|probe| target.service(probe))
-            .collect(),
+        services: (0..target.probes().len()).map(|probe| target.service(probe)).collect(),
         nodes,
         replica_sets,
-        fault: Span {
-            begin,
-            end: after(fault_time),
-        },
+        fault: Span { begin, end: after(fault_time) },
         grace_end: after(grace),
         samples,
         ledger,
@@ -125,11 +120,7 @@ async fn warm_up(
 async fn exited_nodes(target: &dyn Target, nodes: &[usize]) -> Vec<String> {
     let mut exited = Vec::new();
     for &node in nodes {
-        if target
-            .process(node)
-            .await
-            .is_some_and(|mut process| !process.is_running())
-        {
+        if target.process(node).await.is_some_and(|mut process| !process.is_running()) {
             exited.push(format!("the process of node {node} exited"));
         }
     }
@@ -145,14 +136,9 @@ async fn find_lost(
     // A store without linearizable reads may still lag at other nodes.
     let topology = target.standing().await.map_err(|error| error.to_string())?;
     let node = topology.leader.unwrap_or(1);
-    let keys = ledger
-        .keys()
-        .into_iter()
-        .filter(|key| ledger.acknowledged(*key) > 0);
+    let keys = ledger.keys().into_iter().filter(|key| ledger.acknowledged(*key) > 0);
     let reads = keys.map(async |key| {
-        let values = target
-            .last(node, &load.key_name(key), FinalReadLevel::Committed)
-            .await;
+        let values = target.last(node, &load.key_name(key), FinalReadLevel::Committed).await;
         values.map(|values| ledger.lost(key, &values, None))
     });
     let mut reads = futures::stream::iter(reads).buffer_unordered(FINAL_READ_CONCURRENCY);

@@ -102,10 +102,8 @@ impl Atlas {
         );
         html += "<th>longest gap<th>staleness<th>lost writes<tbody>";
         for group in rows.chunk_by(|one, next| one.heading() == next.heading()) {
-            let mut start = format!(
-                "<tr class=\"first\"><td class=\"left\"><b>{}</b>",
-                group[0].heading()
-            );
+            let mut start =
+                format!("<tr class=\"first\"><td class=\"left\"><b>{}</b>", group[0].heading());
             for row in group {
                 let totals = self.totals(*row, &cells);
                 html += &std::mem::replace(&mut start, "<tr><td>".to_owned());
@@ -138,29 +136,19 @@ impl Atlas {
                 stores.push(&measurement.store);
             }
         }
-        stores
-            .into_iter()
-            .map(|store| self.headline(store) + &self.standing(store))
-            .collect()
+        stores.into_iter().map(|store| self.headline(store) + &self.standing(store)).collect()
     }
 
     fn headline(&self, store: &str) -> String {
-        let own: Vec<&Measurement> = self
-            .measurements
-            .iter()
-            .filter(|it| it.store == store)
-            .collect();
+        let own: Vec<&Measurement> =
+            self.measurements.iter().filter(|it| it.store == store).collect();
         let cells = self.cell_names();
         let (mut losses, mut is_checked) = (Vec::new(), false);
         for row in self.rows().into_iter().filter(|row| row.store == store) {
             let lost = self.totals(row, &cells).lost;
             is_checked |= lost.is_some();
             if let Some(count @ 1..) = lost {
-                let note = if row.may_lose_writes {
-                    ", as that level permits"
-                } else {
-                    ""
-                };
+                let note = if row.may_lose_writes { ", as that level permits" } else { "" };
                 losses.push(format!("{} at {}{note}", writes_lost(count), row.level));
             }
         }
@@ -182,33 +170,17 @@ impl Atlas {
 
     /// Empty for Quorate itself, and if Quorate was not measured.
     fn standing(&self, store: &str) -> String {
-        let pairs: Vec<_> = self
-            .pairs()
-            .filter(|(_, other)| other.store == store)
-            .collect();
+        let pairs: Vec<_> = self.pairs().filter(|(_, other)| other.store == store).collect();
         let Some((_, first)) = pairs.first() else {
             return String::new();
         };
         let is_linearizable = first.streams.iter().any(|it| it.is_linearizable);
         format!(
             " For {}, Quorate is ahead in {} of the faults and behind in {}. It has a longer gap in {}.",
-            if is_linearizable {
-                "linearizable requests"
-            } else {
-                "requests at any level"
-            },
-            pairs
-                .iter()
-                .filter_map(|(own, other)| advantage(own, other, is_linearizable))
-                .count(),
-            pairs
-                .iter()
-                .filter_map(|(own, other)| advantage(other, own, is_linearizable))
-                .count(),
-            pairs
-                .iter()
-                .filter_map(|(own, other)| shorter_gap(other, own))
-                .count(),
+            if is_linearizable { "linearizable requests" } else { "requests at any level" },
+            pairs.iter().filter_map(|(own, other)| advantage(own, other, is_linearizable)).count(),
+            pairs.iter().filter_map(|(own, other)| advantage(other, own, is_linearizable)).count(),
+            pairs.iter().filter_map(|(own, other)| shorter_gap(other, own)).count(),
         )
     }
 }

@@ -57,14 +57,7 @@ impl StorePlan {
     /// The number of nodes and the hosts that a cell needs. Cells with the same layout share a cluster.
     pub(super) fn layout(&self, cell: &Cell) -> (usize, HostsKind) {
         let has_delay = !cell.degradation.delay.is_zero();
-        (
-            cell.state.nodes,
-            if has_delay {
-                HostsKind::Proxy
-            } else {
-                self.base.hosts
-            },
-        )
+        (cell.state.nodes, if has_delay { HostsKind::Proxy } else { self.base.hosts })
     }
 
     /// The plan of a cluster that starts with `cell`. Every node has a replica, as in etcd.
@@ -136,43 +129,23 @@ impl AtlasPlan {
                 other => other?,
             };
             let mut cells = Vec::new();
-            let wanted = if base.options.adapter.is_some() {
-                &for_adapters
-            } else {
-                &selected
-            };
+            let wanted = if base.options.adapter.is_some() { &for_adapters } else { &selected };
             for cell in wanted {
                 match unsupported(&base, cell) {
-                    Some(reason) => skipped.push(format!(
-                        "{} on {}: {reason}",
-                        cell.name,
-                        base.options.label()
-                    )),
+                    Some(reason) => {
+                        skipped.push(format!("{} on {}: {reason}", cell.name, base.options.label()))
+                    }
                     None => cells.push(cell.clone()),
                 }
             }
             let grace = options.grace.max(base.options.failover_time());
             let fault_time = shared.partition_time - options.grace + grace;
-            stores.push(StorePlan {
-                base,
-                cells,
-                grace,
-                fault_time,
-            });
+            stores.push(StorePlan { base, cells, grace, fault_time });
         }
-        if stores
-            .iter()
-            .flat_map(|store| &store.cells)
-            .any(|cell| !cell.state.stalled.is_empty())
-        {
+        if stores.iter().flat_map(|store| &store.cells).any(|cell| !cell.state.stalled.is_empty()) {
             check_strace().await?;
         }
-        let plan = Self {
-            shared,
-            options,
-            stores,
-            skipped,
-        };
+        let plan = Self { shared, options, stores, skipped };
         match plan.measurements() {
             0 => Err(LabError::refused(
                 "none of the selected cells can run",
@@ -189,12 +162,7 @@ impl AtlasPlan {
 
     /// The command line that repeats this atlas.
     pub(super) fn command(&self) -> String {
-        let targets: Vec<&str> = self
-            .options
-            .targets
-            .iter()
-            .map(|kind| kind.name())
-            .collect();
+        let targets: Vec<&str> = self.options.targets.iter().map(|kind| kind.name()).collect();
         let mut command = format!(
             "quorate jepsen compare --all-partitions --target {} --before {} --cut-time {} --grace {} \
              --call-timeout {} --jobs {} --hosts {}",

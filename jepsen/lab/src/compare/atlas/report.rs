@@ -37,10 +37,7 @@ impl Atlas {
             ("Quorate is behind", self.losses()),
             ("Failed checks", self.violations()),
             ("Inconclusive", self.inconclusive_reasons()),
-            (
-                "Quorate has a longer gap, or is behind at a weaker level",
-                self.shortfalls(),
-            ),
+            ("Quorate has a longer gap, or is behind at a weaker level", self.shortfalls()),
             ("Quorate is ahead", self.wins()),
             ("Skipped", self.skipped.clone()),
         ];
@@ -49,9 +46,8 @@ impl Atlas {
 
     /// The findings and the verdict, for a terminal.
     pub fn summary(&self) -> String {
-        let lists = self
-            .findings()
-            .map(|(title, lines)| format!("{title}:\n  {}\n", lines.join("\n  ")));
+        let lists =
+            self.findings().map(|(title, lines)| format!("{title}:\n  {}\n", lines.join("\n  ")));
         format!(
             "{}\n{}.\n{}",
             String::from_iter(lists),
@@ -74,20 +70,14 @@ impl Atlas {
     pub fn html(&self) -> String {
         let outcome = self.outcome().name();
         let mut page = head(&format!("Availability atlas: {outcome}"), WIDE_STYLE);
-        let anchors = METRICS
-            .iter()
-            .map(|metric| metric.name)
-            .chain(["findings", "method"]);
-        let links: Vec<String> = anchors
-            .map(|name| format!("<a href=\"#{name}\">{name}</a>"))
-            .collect();
+        let anchors = METRICS.iter().map(|metric| metric.name).chain(["findings", "method"]);
+        let links: Vec<String> =
+            anchors.map(|name| format!("<a href=\"#{name}\">{name}</a>")).collect();
         page += &format!(
             "<body><header><h1>Availability atlas <b class=\"badge {outcome}\">{outcome}</b></h1>\
              {}<p class=\"lead\">{}</p></header><main><section id=\"overview\">{}</section>",
             String::from_iter(
-                self.headlines()
-                    .iter()
-                    .map(|line| format!("<p>{}</p>", escape(line)))
+                self.headlines().iter().map(|line| format!("<p>{}</p>", escape(line)))
             ),
             links.join(" · "),
             self.overview()
@@ -101,19 +91,13 @@ impl Atlas {
         }
         let mut findings = String::new();
         for (title, lines) in self.findings() {
-            let items = lines
-                .iter()
-                .map(|line| format!("<li>{}</li>", escape(line)));
+            let items = lines.iter().map(|line| format!("<li>{}</li>", escape(line)));
             findings += &format!("<h3>{title}</h3><ul>{}</ul>", String::from_iter(items));
         }
         page += &section(
             "findings",
             "Findings",
-            if findings.is_empty() {
-                "<p>None.</p>"
-            } else {
-                &findings
-            },
+            if findings.is_empty() { "<p>None.</p>" } else { &findings },
         );
         let method = format!(
             "<p>Every node has a replica, and gets its own stream of calls at each level, without retries. A node \
@@ -162,10 +146,7 @@ impl Atlas {
         write(RESULTS, format!("{}\n", self.to_json()))?;
         write(CSV, self.csv())?;
         for metric in &METRICS {
-            write(
-                &format!("{}.svg", metric.name),
-                standalone_svg(&render(self, metric, false)),
-            )?;
+            write(&format!("{}.svg", metric.name), standalone_svg(&render(self, metric, false)))?;
         }
         write("report.html", self.html())
     }

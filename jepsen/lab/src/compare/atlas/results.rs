@@ -80,22 +80,16 @@ impl Tally {
 
     /// Whether the same share failed instead.
     pub(super) fn is_refused(self) -> bool {
-        Self {
-            ok: self.total - self.ok,
-            ..self
-        }
-        .is_served()
+        Self { ok: self.total - self.ok, ..self }.is_served()
     }
 }
 
 impl FromIterator<bool> for Tally {
     fn from_iter<I: IntoIterator<Item = bool>>(results: I) -> Self {
-        results
-            .into_iter()
-            .fold(Self::default(), |tally, is_ok| Self {
-                ok: tally.ok + usize::from(is_ok),
-                total: tally.total + 1,
-            })
+        results.into_iter().fold(Self::default(), |tally, is_ok| Self {
+            ok: tally.ok + usize::from(is_ok),
+            total: tally.total + 1,
+        })
     }
 }
 
@@ -108,12 +102,7 @@ impl fmt::Display for Tally {
 impl Stream {
     /// For example, "write linearizable at B".
     pub(super) fn name(&self) -> String {
-        format!(
-            "{} {} at {}",
-            self.operation,
-            self.level,
-            role_name(self.role)
-        )
+        format!("{} {} at {}", self.operation, self.level, role_name(self.role))
     }
 
     pub(super) fn error_list(&self) -> String {
@@ -125,9 +114,7 @@ impl Measurement {
     /// The streams of a level, one per running node.
     pub(super) fn streams_of(&self, operation: OperationKind, level: &str) -> Vec<&Stream> {
         let streams = self.streams.iter();
-        streams
-            .filter(|it| it.operation == operation && it.level == level)
-            .collect()
+        streams.filter(|it| it.operation == operation && it.level == level).collect()
     }
 
     /// The nodes that served linearizable requests, followed by a line for each problem.
@@ -169,11 +156,7 @@ pub(super) struct Row<'a> {
 impl Row<'_> {
     /// The name of its group of rows.
     pub(super) fn heading(&self) -> String {
-        let promise = if self.is_linearizable {
-            "Linearizable"
-        } else {
-            "Weaker"
-        };
+        let promise = if self.is_linearizable { "Linearizable" } else { "Weaker" };
         format!("{promise} {}s", self.operation)
     }
 }
@@ -202,10 +185,7 @@ impl Atlas {
 
     /// The streams of a row in one cell; empty if it was not measured.
     pub(super) fn streams(&self, row: Row<'_>, cell: &str) -> Vec<&Stream> {
-        let found = self
-            .measurements
-            .iter()
-            .find(|it| it.store == row.store && it.cell == cell);
+        let found = self.measurements.iter().find(|it| it.store == row.store && it.cell == cell);
         found.map_or_else(Vec::new, |it| it.streams_of(row.operation, row.level))
     }
 }

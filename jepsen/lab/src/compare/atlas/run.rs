@@ -53,17 +53,11 @@ pub async fn run_atlas(
     let mut results = Vec::new();
     // An adapter runs alone, because its processes could take the CPU from the other stores.
     let is_built_in = |store: &StorePlan| store.base.options.adapter.is_none();
-    for stores in plan
-        .stores
-        .chunk_by(|one, next| is_built_in(one) && is_built_in(next))
-    {
+    for stores in plan.stores.chunk_by(|one, next| is_built_in(one) && is_built_in(next)) {
         if stop.peek().is_some() {
             break;
         }
-        let queues: Vec<_> = stores
-            .iter()
-            .map(|store| RefCell::new(store.cells.iter()))
-            .collect();
+        let queues: Vec<_> = stores.iter().map(|store| RefCell::new(store.cells.iter())).collect();
         let mut workers = Vec::new();
         for (store, queue) in stores.iter().zip(&queues) {
             workers.extend(

@@ -25,11 +25,7 @@ pub(super) fn render(cell: &Cell, x: usize, y: usize, size: usize) -> String {
         let (sin, cos) = (TAU * role as f64 / state.nodes as f64).sin_cos();
         (-RADIUS * sin, -RADIUS * cos)
     };
-    let class = if cell.degradation == LinkFault::default() {
-        "wire"
-    } else {
-        "gone"
-    };
+    let class = if cell.degradation == LinkFault::default() { "wire" } else { "gone" };
     let mut svg = format!(
         "<g class=\"sketch\" transform=\"translate({x} {y}) scale({:.2})\" text-anchor=\"middle\">",
         size as f64 / SIZE

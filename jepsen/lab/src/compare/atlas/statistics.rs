@@ -56,11 +56,8 @@ impl Recording<'_> {
                 let mut stream = self.stream(probe, role);
                 let problems = self.check_stream(probe, &stream);
                 stream.has_violation = !problems.is_empty();
-                violations.extend(
-                    problems
-                        .iter()
-                        .map(|problem| format!("{}: {problem}", stream.name())),
-                );
+                violations
+                    .extend(problems.iter().map(|problem| format!("{}: {problem}", stream.name())));
                 streams.push(stream);
             }
             violations.extend(self.check_readiness(role));
@@ -70,16 +67,9 @@ impl Recording<'_> {
             violations.push(format!("{count} values were read that were never written"));
         }
         // This includes the writes that a frozen node acknowledged earlier, which belong to no stream.
-        let durable = self
-            .samples
-            .iter()
-            .filter(|call| !self.probes[call.probe].may_lose_writes);
+        let durable = self.samples.iter().filter(|call| !self.probes[call.probe].may_lose_writes);
         let is_lost = |value: &i64| self.lost.as_ref().is_some_and(|lost| lost.contains(value));
-        if let count @ 1.. = durable
-            .filter_map(|call| call.written)
-            .filter(is_lost)
-            .count()
-        {
+        if let count @ 1.. = durable.filter_map(|call| call.written).filter(is_lost).count() {
             violations.push(format!("{count} acknowledged writes were lost"));
         }
         Measurement {
@@ -96,25 +86,16 @@ impl Recording<'_> {
 
     fn stream(&self, probe: usize, role: usize) -> Stream {
         let operation = self.probes[probe].act;
-        let all = self
-            .samples
-            .iter()
-            .filter(|call| call.probe == probe && call.node == self.nodes[role]);
-        let mut calls: Vec<&Sample> = all
-            .clone()
-            .filter(|call| call.begin >= self.fault.begin)
-            .collect();
+        let all =
+            self.samples.iter().filter(|call| call.probe == probe && call.node == self.nodes[role]);
+        let mut calls: Vec<&Sample> =
+            all.clone().filter(|call| call.begin >= self.fault.begin).collect();
         calls.sort_by_key(|call| call.begin);
         let checked = calls.iter().filter(|call| call.begin >= self.grace_end);
-        let reads = calls
-            .iter()
-            .filter(|call| operation == OperationKind::Read && call.is_done());
+        let reads = calls.iter().filter(|call| operation == OperationKind::Read && call.is_done());
         let ages = reads.map(|call| self.ledger.staleness(call.key, &call.read, call.begin).age);
         let written = all.filter_map(|call| call.written);
-        let lost = self
-            .lost
-            .as_ref()
-            .filter(|_| operation == OperationKind::Write);
+        let lost = self.lost.as_ref().filter(|_| operation == OperationKind::Write);
         Stream {
             operation,
             level: self.probes[probe].level.clone(),
@@ -132,9 +113,7 @@ impl Recording<'_> {
     }
 
     fn reports_of(&self, role: usize) -> impl Iterator<Item = &SelfReport> {
-        self.reports
-            .iter()
-            .filter(move |report| report.node == self.nodes[role])
+        self.reports.iter().filter(move |report| report.node == self.nodes[role])
     }
 
     fn check_stream(&self, probe: usize, stream: &Stream) -> Vec<String> {
@@ -143,9 +122,8 @@ impl Recording<'_> {
         if let Some(service) = self.services[probe] {
             let obligation = self.cell.state.obligation(stream.role, &replicas, service);
             problems.extend(check_service(obligation, stream));
-            let claims = self
-                .reports_of(stream.role)
-                .filter_map(|report| report.levels.get(&probe));
+            let claims =
+                self.reports_of(stream.role).filter_map(|report| report.levels.get(&probe));
             let problem = check_claims(explain_obligation(obligation, stream.after_grace), claims);
             problems
                 .extend(problem.map(|problem| {
@@ -154,9 +132,7 @@ impl Recording<'_> {
         } else if stream.is_linearizable && stream.operation == OperationKind::Write {
             // Another store's client may call any node, so it must fail only if no node can reach a majority.
             let must_refuse = |role: &usize| {
-                self.cell
-                    .state
-                    .obligation(*role, &replicas, Service::LinearizableWrite)
+                self.cell.state.obligation(*role, &replicas, Service::LinearizableWrite)
                     == Obligation::Refuse
             };
             if replicas.iter().all(must_refuse) {
@@ -169,21 +145,17 @@ impl Recording<'_> {
     fn check_readiness(&self, role: usize) -> Vec<String> {
         let state = &self.cell.state;
         let writes = self.replica_sets.iter().map(|ids| {
-            let replicas: Vec<usize> = (0..state.nodes)
-                .filter(|role| ids.contains(&self.nodes[*role]))
-                .collect();
+            let replicas: Vec<usize> =
+                (0..state.nodes).filter(|role| ids.contains(&self.nodes[*role])).collect();
             state.obligation(role, &replicas, Service::LinearizableWrite)
         });
         let writes: Vec<Obligation> = writes.collect();
         let obligations = readiness_obligations(&writes, state.stalled.contains(&role));
-        let problems = READINESS_PATHS
-            .iter()
-            .enumerate()
-            .filter_map(|(index, path)| {
-                let claims = self.reports_of(role).map(|report| &report.readiness[index]);
-                let problem = check_claims(obligations[index], claims)?;
-                Some(format!("{path} at {}: {problem}", role_name(role)))
-            });
+        let problems = READINESS_PATHS.iter().enumerate().filter_map(|(index, path)| {
+            let claims = self.reports_of(role).map(|report| &report.readiness[index]);
+            let problem = check_claims(obligations[index], claims)?;
+            Some(format!("{path} at {}: {problem}", role_name(role)))
+        });
         problems.collect()
     }
 }

@@ -38,11 +38,7 @@ fn call(probe: usize, node: usize, second: i64) -> Sample {
         key: Key::Shared { probe: 0, round: 0 },
         begin: at_ms(begin_ms),
         end: at_ms(begin_ms + 10),
-        outcome: if is_served {
-            CallOutcome::Done { rung: 0 }
-        } else {
-            CallOutcome::Refused
-        },
+        outcome: if is_served { CallOutcome::Done { rung: 0 } } else { CallOutcome::Refused },
         may_apply: false,
         written: (probe == WRITE).then_some(second * 10 + node as i64),
         read: Vec::from_iter((probe == READ && is_served).then_some(second * 10 + FOLLOWER as i64)),
@@ -51,11 +47,7 @@ fn call(probe: usize, node: usize, second: i64) -> Sample {
 }
 
 fn report(node: usize) -> SelfReport {
-    let claim = if node == LEADER {
-        Err("no majority".to_owned())
-    } else {
-        Ok(())
-    };
+    let claim = if node == LEADER { Err("no majority".to_owned()) } else { Ok(()) };
     SelfReport {
         node,
         levels: BTreeMap::from([(WRITE, claim.clone())]),
@@ -76,16 +68,10 @@ fn measure(change: impl FnOnce(&mut Recording<'_>)) -> Measurement {
     let mut recording = Recording {
         cell: &cells[0],
         probes: &probes,
-        services: vec![
-            Some(Service::LinearizableWrite),
-            Some(Service::LinearizableRead),
-        ],
+        services: vec![Some(Service::LinearizableWrite), Some(Service::LinearizableRead)],
         nodes: vec![LEADER, FOLLOWER, 2],
         replica_sets: vec![vec![1, 2, 3]],
-        fault: Span {
-            begin: at_ms(0),
-            end: at_ms(10_000),
-        },
+        fault: Span { begin: at_ms(0), end: at_ms(10_000) },
         grace_end: at_ms(5_000),
         samples: calls.collect(),
         ledger: Ledger::default(),
@@ -94,14 +80,8 @@ fn measure(change: impl FnOnce(&mut Recording<'_>)) -> Measurement {
     };
     change(&mut recording);
     recording.ledger = Ledger::from_samples(&recording.samples);
-    recording.measurement(
-        if recording.services[0].is_some() {
-            "Quorate"
-        } else {
-            "other"
-        }
-        .to_owned(),
-    )
+    recording
+        .measurement(if recording.services[0].is_some() { "Quorate" } else { "other" }.to_owned())
 }
 
 /// Changes the calls of one stream in the last two seconds.
@@ -113,25 +93,16 @@ fn change_calls(recording: &mut Recording<'_>, probe: usize, node: usize, change
 }
 
 fn atlas(measurements: Vec<Measurement>) -> Atlas {
-    Atlas {
-        measurements,
-        ..Atlas::default()
-    }
+    Atlas { measurements, ..Atlas::default() }
 }
 
 #[test]
 fn cells_cover_every_link_state_once() {
-    let states: BTreeSet<_> = select("links")
-        .into_iter()
-        .map(|cell| cell.state.blocked)
-        .collect();
+    let states: BTreeSet<_> = select("links").into_iter().map(|cell| cell.state.blocked).collect();
     assert_eq!(states.len(), 64);
     let names: BTreeSet<_> = cells::all().into_iter().map(|cell| cell.name).collect();
     assert_eq!((names.len(), cells::all().len()), (84, 84));
-    assert_eq!(
-        select("five/one-link")[0].state.blocked,
-        BTreeSet::from([(0, 1), (1, 0)])
-    );
+    assert_eq!(select("five/one-link")[0].state.blocked, BTreeSet::from([(0, 1), (1, 0)]));
     let error = cells::select(&["ring".to_owned()]).unwrap_err();
     assert!(error.hint().contains("five/ring"), "{error}");
 }
@@ -143,11 +114,7 @@ fn an_election_within_the_grace_period_is_only_a_gap() {
         measurement.summary(),
         "links/AB-AC on Quorate, linearizable reads at BC, linearizable writes at BC"
     );
-    let gaps: Vec<u64> = measurement
-        .streams
-        .iter()
-        .map(|stream| stream.gap_ms)
-        .collect();
+    let gaps: Vec<u64> = measurement.streams.iter().map(|stream| stream.gap_ms).collect();
     assert_eq!(gaps, [10_000, 9_500, 2_010, 2_010, 2_010, 2_010]);
     assert_eq!(atlas(vec![measurement]).outcome(), Outcome::Held);
 }
@@ -164,39 +131,24 @@ fn each_planted_error_is_reported() {
         assert_eq!(atlas.outcome(), Outcome::Broken);
     };
     check("read linearizable at B: must be served, but 3 of 5", |it| {
-        change_calls(it, READ, FOLLOWER, |call| {
-            call.outcome = CallOutcome::NoResponse
-        });
+        change_calls(it, READ, FOLLOWER, |call| call.outcome = CallOutcome::NoResponse);
     });
     check("write linearizable at A: must be refused", |it| {
-        change_calls(it, WRITE, LEADER, |call| {
-            call.outcome = CallOutcome::Done { rung: 0 }
-        });
+        change_calls(it, WRITE, LEADER, |call| call.outcome = CallOutcome::Done { rung: 0 });
     });
-    check(
-        "at B: missed a write that was acknowledged 1490 ms earlier",
-        |it| {
-            change_calls(it, READ, FOLLOWER, |call| call.read = vec![71]);
-        },
-    );
-    check("never written", |it| {
-        change_calls(it, READ, FOLLOWER, |call| call.read.push(-1))
+    check("at B: missed a write that was acknowledged 1490 ms earlier", |it| {
+        change_calls(it, READ, FOLLOWER, |call| call.read = vec![71]);
     });
-    check("1 acknowledged writes were lost", |it| {
-        it.lost = Some(BTreeSet::from([91]))
-    });
+    check("never written", |it| change_calls(it, READ, FOLLOWER, |call| call.read.push(-1)));
+    check("1 acknowledged writes were lost", |it| it.lost = Some(BTreeSet::from([91])));
     check("at A: served 0 of 5, but explain wrongly", |it| {
         it.reports[LEADER - 1].levels = report(FOLLOWER).levels
     });
     check("at B: served 5 of 5, but explain", |it| {
         it.reports[FOLLOWER - 1].levels = report(LEADER).levels
     });
-    check("/readyz?linearizable at A", |it| {
-        it.reports[LEADER - 1].readiness[1] = Ok(())
-    });
-    check("/readyz at B", |it| {
-        it.reports[FOLLOWER - 1].readiness[0] = Err(String::new())
-    });
+    check("/readyz?linearizable at A", |it| it.reports[LEADER - 1].readiness[1] = Ok(()));
+    check("/readyz at B", |it| it.reports[FOLLOWER - 1].readiness[0] = Err(String::new()));
 }
 
 #[test]
@@ -215,9 +167,7 @@ fn stores_are_compared_node_by_node() {
 #[test]
 fn an_unconfirmed_fault_is_inconclusive() {
     let mut measurement = measure(|_| {});
-    measurement
-        .inconclusive
-        .push("the fault affected no traffic".to_owned());
+    measurement.inconclusive.push("the fault affected no traffic".to_owned());
     assert_eq!(atlas(vec![measurement]).outcome(), Outcome::Open);
 }
 

@@ -19,18 +19,15 @@ pub(super) fn check_staleness(guarantee: StalenessGuarantee, stream: &Stream) ->
         StalenessGuarantee::Bounded { age_ms } => age_ms,
     };
     let age_ms = stream.staleness_ms.filter(|age_ms| *age_ms > bound_ms)?;
-    Some(format!(
-        "missed a write that was acknowledged {age_ms} ms earlier"
-    ))
+    Some(format!("missed a write that was acknowledged {age_ms} ms earlier"))
 }
 
 pub(super) fn check_service(obligation: Obligation, stream: &Stream) -> Option<String> {
     let calls = stream.after_grace;
     match obligation {
-        Obligation::Serve if !calls.is_served() => Some(format!(
-            "must be served, but {calls} calls were ({})",
-            stream.error_list()
-        )),
+        Obligation::Serve if !calls.is_served() => {
+            Some(format!("must be served, but {calls} calls were ({})", stream.error_list()))
+        }
         Obligation::Refuse if calls.ok > 0 => {
             Some(format!("must be refused, but {calls} calls were served"))
         }
@@ -73,9 +70,7 @@ pub(super) fn check_claims<'a>(
     match obligation {
         Obligation::Serve if !tally.is_served() => {
             let reason = claims.iter().find_map(|claim| claim.as_ref().err())?;
-            Some(format!(
-                "reported available in only {tally} checks ({reason})"
-            ))
+            Some(format!("reported available in only {tally} checks ({reason})"))
         }
         Obligation::Refuse if tally.ok > 0 && !tally.is_refused() => {
             Some(format!("wrongly reported available in {tally} checks"))
@@ -110,10 +105,7 @@ pub(super) fn advantage(
     });
     let streams = Vec::from_iter(ahead.map(Stream::name)).join(", ");
     (!streams.is_empty()).then(|| {
-        format!(
-            "{}: {} serves, and {} does not: {streams}",
-            one.cell, one.store, other.store
-        )
+        format!("{}: {} serves, and {} does not: {streams}", one.cell, one.store, other.store)
     })
 }
 
@@ -121,9 +113,7 @@ pub(super) fn advantage(
 pub(super) fn shorter_gap(one: &Measurement, other: &Measurement) -> Option<String> {
     let served = one.streams.iter().filter(|it| it.after_grace.is_served());
     let gaps = served.filter_map(|stream| {
-        let rivals = rivals(stream, other)
-            .into_iter()
-            .filter(|it| it.after_grace.is_served());
+        let rivals = rivals(stream, other).into_iter().filter(|it| it.after_grace.is_served());
         let gap_ms = rivals.map(|it| it.gap_ms).min()?;
         (gap_ms > stream.gap_ms + GAP_DIFFERENCE_MIN_MS).then_some((stream, gap_ms))
     });
@@ -142,9 +132,7 @@ impl Atlas {
     /// Each measurement of Quorate, with each of another store in the same cell.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&Measurement, &Measurement)> {
         let all = &self.measurements;
-        let pairs = all
-            .iter()
-            .flat_map(move |own| all.iter().map(move |other| (own, other)));
+        let pairs = all.iter().flat_map(move |own| all.iter().map(move |other| (own, other)));
         pairs.filter(|(own, other)| {
             own.cell == other.cell
                 && own.has_obligations
@@ -155,16 +143,12 @@ impl Atlas {
 
     /// The cells in which another store serves linearizable requests at a node where Quorate does not.
     pub(super) fn losses(&self) -> Vec<String> {
-        self.pairs()
-            .filter_map(|(own, other)| advantage(other, own, true))
-            .collect()
+        self.pairs().filter_map(|(own, other)| advantage(other, own, true)).collect()
     }
 
     /// The opposite of [`Atlas::losses`].
     pub(super) fn wins(&self) -> Vec<String> {
-        self.pairs()
-            .filter_map(|(own, other)| advantage(own, other, true))
-            .collect()
+        self.pairs().filter_map(|(own, other)| advantage(own, other, true)).collect()
     }
 
     /// Where another store does better without failing the run: at a weaker level, or with a shorter gap.
@@ -177,9 +161,7 @@ impl Atlas {
 
     fn problems(&self, list: fn(&Measurement) -> &[String]) -> Vec<String> {
         let lines = self.measurements.iter().flat_map(|it| {
-            list(it)
-                .iter()
-                .map(move |problem| format!("{} on {}: {problem}", it.cell, it.store))
+            list(it).iter().map(move |problem| format!("{} on {}: {problem}", it.cell, it.store))
         });
         lines.collect()
     }
@@ -189,11 +171,7 @@ impl Atlas {
     }
 
     pub(super) fn inconclusive_reasons(&self) -> Vec<String> {
-        [
-            self.inconclusive.clone(),
-            self.problems(|it| &it.inconclusive),
-        ]
-        .concat()
+        [self.inconclusive.clone(), self.problems(|it| &it.inconclusive)].concat()
     }
 
     /// Broken if a check failed or Quorate lost a cell; otherwise open if a cell was not measured.

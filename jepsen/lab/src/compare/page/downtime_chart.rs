@@ -22,12 +22,7 @@ fn horizontal_scale(stores: &[&Comparison]) -> LogScale {
     let parts = rows.flat_map(|row| &row.sides);
     let longest = parts.map(|part| part.silence_ms.max(part.first_after_heal_ms.unwrap_or(0.0)));
     let longest = longest.fold(MIN_MS * 10.0, f64::max);
-    LogScale {
-        bottom: 0.0,
-        height: -WIDTH,
-        min_ms: MIN_MS,
-        max_ms: next_power_of_ten(longest),
-    }
+    LogScale { bottom: 0.0, height: -WIDTH, min_ms: MIN_MS, max_ms: next_power_of_ten(longest) }
 }
 
 pub(super) fn render(stores: &[&Comparison]) -> String {

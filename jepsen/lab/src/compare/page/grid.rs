@@ -88,11 +88,7 @@ fn cell(svg: &mut String, x: f64, y: f64, phase: &Phase) {
          class=\"{class}\" fill-opacity=\"{opacity:.2}\"/>"
     );
     let has_latency = phase.p50_ms.is_some();
-    let base = if has_latency {
-        y + 14.5
-    } else {
-        y + CELL.1 / 2.0 + 3.5
-    };
+    let base = if has_latency { y + 14.5 } else { y + CELL.1 / 2.0 + 3.5 };
     let _ = write!(
         svg,
         "<text x=\"{middle}\" y=\"{base}\" text-anchor=\"middle\" class=\"head {label}\">{}</text>",

@@ -43,19 +43,13 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     );
     for store in &stores {
         page += &summary::headline(store);
-        let store_suffix = if others.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", escape(&store.name()))
-        };
+        let store_suffix =
+            if others.is_empty() { String::new() } else { format!(" ({})", escape(&store.name())) };
         for (label, texts) in [("Broken", &store.breaches), ("Inconclusive", &store.doubts)] {
             for text in texts {
                 // Writing to a string does not fail.
-                let _ = write!(
-                    page,
-                    "<p class=\"alarm\">{label}{store_suffix}: {}</p>",
-                    escape(text)
-                );
+                let _ =
+                    write!(page, "<p class=\"alarm\">{label}{store_suffix}: {}</p>", escape(text));
             }
         }
     }
@@ -70,11 +64,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     page += "<main>";
     page += &section("nodes", "Topology", &render_each(nodes::render));
     page += &section("said", "Summary", &render_each(summary::render));
-    page += &section(
-        "grid",
-        "Availability by level and side",
-        &grid::render(&stores),
-    );
+    page += &section("grid", "Availability by level and side", &grid::render(&stores));
     page += &section("darkness", "Downtime", &downtime_chart::render(&stores));
     page += &section("lanes", "Timeline", &render_each(timeline::render));
     page += &section("numbers", "Statistics", &render_each(tables::render));
@@ -95,10 +85,7 @@ pub(super) fn svg_files(stores: &[&Comparison]) -> [(&'static str, String); 4] {
 
 /// Extracts a section's chart as a standalone SVG, with embedded styles and no legend.
 pub(super) fn standalone_svg(section: &str) -> String {
-    let from = section
-        .split_once("<div class=\"scroll\"><svg")
-        .unwrap_or_default()
-        .1;
+    let from = section.split_once("<div class=\"scroll\"><svg").unwrap_or_default().1;
     let chart = from.split_once("</svg>").unwrap_or_default().0;
     let (attributes, shapes) = chart.split_once('>').unwrap_or_default();
     let style = style::chart_styles();

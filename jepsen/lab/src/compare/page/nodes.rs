@@ -17,10 +17,7 @@ fn position(side: Side, number: usize, count: usize) -> (f64, f64) {
     };
     let angle = std::f64::consts::TAU * (number as f64 + 0.25) / count as f64;
     let radius = if count == 1 { 0.0 } else { 50.0 };
-    (
-        middle + radius * 1.5 * angle.cos(),
-        92.0 + radius * angle.sin(),
-    )
+    (middle + radius * 1.5 * angle.cos(), 92.0 + radius * angle.sin())
 }
 
 pub(super) fn render(comparison: &Comparison) -> String {
@@ -49,21 +46,13 @@ pub(super) fn render(comparison: &Comparison) -> String {
     }
     for (node, _, (x, y)) in &positions {
         let is_primary = cut.primaries.contains(node);
-        let (class, label) = if is_primary {
-            ("holder", "on-holder")
-        } else {
-            ("outsider", "")
-        };
-        let _ = write!(
-            svg,
-            "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{RADIUS}\" class=\"{class}\"/>"
-        );
+        let (class, label) = if is_primary { ("holder", "on-holder") } else { ("outsider", "") };
+        let _ =
+            write!(svg, "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{RADIUS}\" class=\"{class}\"/>");
         if cut.leader == Some(*node) {
             let radius = RADIUS + 4.5;
-            let _ = write!(
-                svg,
-                "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{radius}\" class=\"crown\"/>"
-            );
+            let _ =
+                write!(svg, "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"{radius}\" class=\"crown\"/>");
         }
         let _ = write!(
             svg,

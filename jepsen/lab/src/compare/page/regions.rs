@@ -17,19 +17,11 @@ const COLUMN_WIDTH: f64 = 270.0;
 const HEAD_HEIGHT: f64 = 66.0;
 const ROW_HEIGHT: f64 = 38.0;
 /// Axis ticks, spanning four decades.
-const TICKS: [(f64, &str); 5] = [
-    (0.1, ""),
-    (1.0, "1 ms"),
-    (10.0, "10 ms"),
-    (100.0, "100 ms"),
-    (1000.0, "1 s"),
-];
+const TICKS: [(f64, &str); 5] =
+    [(0.1, ""), (1.0, "1 ms"), (10.0, "10 ms"), (100.0, "100 ms"), (1000.0, "1 s")];
 /// The phases that are drawn, from top to bottom, with their CSS classes.
-const BARS: [(Phase, &str); 3] = [
-    (Phase::Local, "lower"),
-    (Phase::Wan, "done"),
-    (Phase::Partitioned, "refused"),
-];
+const BARS: [(Phase, &str); 3] =
+    [(Phase::Local, "lower"), (Phase::Wan, "done"), (Phase::Partitioned, "refused")];
 
 /// Renders the whole page.
 pub(in crate::compare) fn html(stats: &RegionResults) -> String {
@@ -42,11 +34,7 @@ pub(in crate::compare) fn html(stats: &RegionResults) -> String {
         format!("<tr>{}</tr>", cells.collect::<String>())
     };
     let head = line("th", &REGION_HEADINGS.map(str::to_owned));
-    let rows: String = stats
-        .table()
-        .iter()
-        .map(|cells| line("td", cells))
-        .collect();
+    let rows: String = stats.table().iter().map(|cells| line("td", cells)).collect();
     let table = format!(
         "<div class=\"scroll\"><table>{head}{rows}</table></div><p class=\"note\">{REGION_LEGEND}</p>"
     );
@@ -57,11 +45,7 @@ pub(in crate::compare) fn html(stats: &RegionResults) -> String {
          <h1>Quorate in three regions <b class=\"badge {outcome}\">{outcome}</b></h1>\
          <p class=\"lead\">{}</p></header><main>{}{}</main></body></html>\n",
         escape(&stats.summary()),
-        section(
-            "latency",
-            "Latency by level and region",
-            &render_chart(stats)
-        ),
+        section("latency", "Latency by level and region", &render_chart(stats)),
         section("numbers", "Statistics", &table),
     )
 }
@@ -80,18 +64,12 @@ fn latency_x(region: usize, ms: f64) -> f64 {
 }
 
 fn text(x: f64, y: f64, class: &str, label: &str) -> String {
-    format!(
-        "<text x=\"{x:.0}\" y=\"{y:.0}\" class=\"{class}\">{}</text>",
-        escape(label)
-    )
+    format!("<text x=\"{x:.0}\" y=\"{y:.0}\" class=\"{class}\">{}</text>", escape(label))
 }
 
 fn render_chart(stats: &RegionResults) -> String {
     let calls: Vec<&[Row]> = stats.rows.chunks(REGIONS.len()).collect();
-    let (width, height) = (
-        column_x(REGIONS.len()),
-        HEAD_HEIGHT + ROW_HEIGHT * calls.len() as f64,
-    );
+    let (width, height) = (column_x(REGIONS.len()), HEAD_HEIGHT + ROW_HEIGHT * calls.len() as f64);
     let mut shapes = draw_header(height);
     for (index, rows) in calls.into_iter().enumerate() {
         let top = HEAD_HEIGHT + ROW_HEIGHT * index as f64;
@@ -109,12 +87,7 @@ fn render_chart(stats: &RegionResults) -> String {
                 shapes += &bar(&row.phases[phase as usize], region, y, class);
             }
             let share = row.phases[Phase::Partitioned as usize].share();
-            shapes += &text(
-                column_x(region) + AXIS_WIDTH + 14.0,
-                top + 23.0,
-                "soft",
-                &share,
-            );
+            shapes += &text(column_x(region) + AXIS_WIDTH + 14.0, top + 23.0, "soft", &share);
         }
     }
     format!(
@@ -131,33 +104,14 @@ fn draw_header(height: f64) -> String {
         shapes += &format!("<circle cx=\"{x}\" cy=\"10\" r=\"4\" class=\"{class}\"/>");
         shapes += &text(x + 9.0, 14.0, "soft", phase.label());
     }
-    shapes += &text(
-        NAMES_WIDTH + 300.0,
-        14.0,
-        "soft",
-        "%: calls served during the partition",
-    );
+    shapes += &text(NAMES_WIDTH + 300.0, 14.0, "soft", "%: calls served during the partition");
     for (region, name) in REGIONS.iter().enumerate() {
-        let role = if region == LEADER_REGION {
-            ": has leaders, gets isolated"
-        } else {
-            ""
-        };
-        shapes += &text(
-            column_x(region),
-            40.0,
-            "head",
-            &format!("from {name}{role}"),
-        );
+        let role = if region == LEADER_REGION { ": has leaders, gets isolated" } else { "" };
+        shapes += &text(column_x(region), 40.0, "head", &format!("from {name}{role}"));
         for (ms, label) in TICKS {
             let x = latency_x(region, ms);
             shapes += &format!("<path class=\"axis\" d=\"M{x:.0} {HEAD_HEIGHT}V{height}\"/>");
-            shapes += &text(
-                x - 3.0 * label.len() as f64,
-                HEAD_HEIGHT - 6.0,
-                "soft small",
-                label,
-            );
+            shapes += &text(x - 3.0 * label.len() as f64, HEAD_HEIGHT - 6.0, "soft small", label);
         }
     }
     shapes

@@ -48,9 +48,7 @@ impl LogScale {
     /// The powers of ten within the scale's range.
     pub(super) fn ticks(&self) -> Vec<f64> {
         let powers = (0..9).map(|power| 10_f64.powi(power - 1));
-        powers
-            .filter(|ms| (self.min_ms..=self.max_ms).contains(ms))
-            .collect()
+        powers.filter(|ms| (self.min_ms..=self.max_ms).contains(ms)).collect()
     }
 }
 
@@ -58,21 +56,12 @@ impl LogScale {
 pub(super) fn level_names(row: &Row, middle: f64) -> String {
     let rungs: Vec<&str> = row.level.split(" > ").collect();
     let first = middle + 4.0 - 7.5 * (rungs.len() - 1) as f64;
-    let mut svg = format!(
-        "<text x=\"0\" y=\"{first:.1}\" class=\"soft\">{}</text>",
-        row.act
-    );
+    let mut svg = format!("<text x=\"0\" y=\"{first:.1}\" class=\"soft\">{}</text>", row.act);
     for (number, rung) in rungs.iter().enumerate() {
-        let (y, sign) = (
-            first + 15.0 * number as f64,
-            if number > 0 { "&gt; " } else { "" },
-        );
+        let (y, sign) = (first + 15.0 * number as f64, if number > 0 { "&gt; " } else { "" });
         let rung = escape(rung);
         // Writing to a string does not fail.
-        let _ = write!(
-            svg,
-            "<text x=\"42\" y=\"{y:.1}\" class=\"mono\">{sign}{rung}</text>"
-        );
+        let _ = write!(svg, "<text x=\"42\" y=\"{y:.1}\" class=\"mono\">{sign}{rung}</text>");
     }
     svg
 }
@@ -129,11 +118,7 @@ mod tests {
 
     #[test]
     fn time_scale_is_linear_with_few_ticks() {
-        let scale = TimeScale {
-            left: 10.0,
-            width: 100.0,
-            total_ms: 45_000.0,
-        };
+        let scale = TimeScale { left: 10.0, width: 100.0, total_ms: 45_000.0 };
         assert_eq!(scale.position(0.0), 10.0);
         assert_eq!(scale.position(22_500.0), 60.0);
         assert_eq!(scale.position(99_000.0), 110.0);
@@ -142,17 +127,9 @@ mod tests {
 
     #[test]
     fn log_scale_has_one_step_per_decade() {
-        let scale = LogScale {
-            bottom: 30.0,
-            height: 30.0,
-            min_ms: 1.0,
-            max_ms: 1_000.0,
-        };
+        let scale = LogScale { bottom: 30.0, height: 30.0, min_ms: 1.0, max_ms: 1_000.0 };
         let rounded = |ms| (scale.position(ms) * 1e6).round() / 1e6;
-        assert_eq!(
-            [0.0, 1.0, 10.0, 100.0, 5_000.0].map(rounded),
-            [30.0, 30.0, 20.0, 10.0, 0.0]
-        );
+        assert_eq!([0.0, 1.0, 10.0, 100.0, 5_000.0].map(rounded), [30.0, 30.0, 20.0, 10.0, 0.0]);
         assert_eq!(scale.ticks(), [1.0, 10.0, 100.0, 1_000.0]);
         assert_eq!(next_power_of_ten(1_001.0), 10_000.0);
         assert_eq!(next_power_of_ten(0.0), 1.0);

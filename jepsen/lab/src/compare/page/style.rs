@@ -59,7 +59,5 @@ pub(super) fn inline_light_colours(text: String) -> String {
     let light = STYLE.split('}').next().unwrap_or_default().split(';');
     light
         .filter_map(|declaration| declaration.split_once(':'))
-        .fold(text, |text, (name, colour)| {
-            text.replace(&format!("var({name})"), colour)
-        })
+        .fold(text, |text, (name, colour)| text.replace(&format!("var({name})"), colour))
 }

@@ -51,24 +51,17 @@ pub(super) fn store_names(stores: &[&Comparison]) -> String {
 
 /// A line that counts a store's lost writes by level.
 pub(super) fn headline(store: &Comparison) -> String {
-    let losses = store
-        .rows
-        .iter()
-        .filter_map(|row| match row.written.as_ref()?.lost {
-            0 => None,
-            lost => Some(format!("<b>{}</b> at {}", writes_lost(lost), level(row))),
-        });
+    let losses = store.rows.iter().filter_map(|row| match row.written.as_ref()?.lost {
+        0 => None,
+        lost => Some(format!("<b>{}</b> at {}", writes_lost(lost), level(row))),
+    });
     let losses = match Vec::from_iter(losses) {
         _ if store.ledger.last_reads == 0 => "writes were not checked".to_owned(),
         none if none.is_empty() => writes_lost(0),
         losses if store.breaches.is_empty() => list(&losses) + ", where durability is not promised",
         losses => list(&losses),
     };
-    format!(
-        "<p><b>{}</b> ({}): {losses}.</p>",
-        escape(&store.setup.target),
-        store.partition_name()
-    )
+    format!("<p><b>{}</b> ({}): {losses}.</p>", escape(&store.setup.target), store.partition_name())
 }
 
 pub(super) fn render(comparison: &Comparison) -> String {
@@ -103,9 +96,7 @@ fn availability(comparison: &Comparison, side: Side, act: OperationKind) -> Opti
     let always = rows_of_kind().filter(|row| {
         served_during_partition(row, side).is_some_and(|share| share >= AVAILABLE_MIN_SHARE)
     });
-    let always: Vec<String> = always
-        .map(|row| level(row) + &outage_note(row, side))
-        .collect();
+    let always: Vec<String> = always.map(|row| level(row) + &outage_note(row, side)).collect();
     let never = named(&|share| share <= UNAVAILABLE_MAX_SHARE);
     let between = rows_of_kind().filter_map(|row| {
         let share = served_during_partition(row, side)
@@ -183,10 +174,7 @@ fn recovery(comparison: &Comparison) -> Option<String> {
 }
 
 fn stalest_read(comparison: &Comparison) -> Option<String> {
-    let reads = comparison
-        .rows
-        .iter()
-        .filter(|row| row.act == OperationKind::Read);
+    let reads = comparison.rows.iter().filter(|row| row.act == OperationKind::Read);
     let stalest_read = reads.flat_map(|row| {
         Side::BOTH.into_iter().flat_map(move |side| {
             let behind = part(row, side).behind.iter().flatten();
@@ -217,10 +205,7 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
             ledger.acknowledged, ledger.keys, ledger.last_reads
         ),
     )];
-    let written = comparison
-        .rows
-        .iter()
-        .filter_map(|row| row.written.as_ref());
+    let written = comparison.rows.iter().filter_map(|row| row.written.as_ref());
     let contended: usize = written.map(|written| written.contended_keys).sum();
     if ledger.conflicts > 0 {
         sentences.push((
@@ -240,9 +225,7 @@ fn repair(comparison: &Comparison) -> Option<String> {
     if bytes.is_empty() {
         return None;
     }
-    let parts = bytes
-        .iter()
-        .map(|(label, bytes)| format!("{label} {}", format_bytes(*bytes)));
+    let parts = bytes.iter().map(|(label, bytes)| format!("{label} {}", format_bytes(*bytes)));
     let parts: Vec<String> = parts.collect();
     Some(format!(
         "To converge, the nodes transferred {} outside the Raft log: {}.",

@@ -47,17 +47,11 @@ fn start_row(row: &Row, side: Side) -> String {
         Side::Majority => (" class=\"first\"", format!("{} {}", row.act, level(row))),
         Side::Minority => ("", String::new()),
     };
-    format!(
-        "<tr{class}><td class=\"left\">{name}</td><td class=\"left\">{}</td>",
-        side.name()
-    )
+    format!("<tr{class}><td class=\"left\">{name}</td><td class=\"left\">{}</td>", side.name())
 }
 
 fn cells(cells: &[String]) -> String {
-    cells
-        .iter()
-        .map(|cell| format!("<td>{cell}</td>"))
-        .collect()
+    cells.iter().map(|cell| format!("<td>{cell}</td>")).collect()
 }
 
 fn calls(comparison: &Comparison) -> String {
@@ -96,11 +90,7 @@ fn calls(comparison: &Comparison) -> String {
 
 fn call_cells(part: &SideStats) -> String {
     let phase_cells = |phase: &Phase| {
-        [
-            percent(phase.served()),
-            time_or_dash(phase.p50_ms),
-            time_or_dash(phase.p99_ms),
-        ]
+        [percent(phase.served()), time_or_dash(phase.p50_ms), time_or_dash(phase.p99_ms)]
     };
     let mut all: Vec<String> = part.phases.iter().flat_map(phase_cells).collect();
     all.push(time(part.silence_ms));
@@ -165,11 +155,7 @@ fn writes(comparison: &Comparison) -> String {
         let Some(written) = &row.written else {
             continue;
         };
-        let class = if written.lost > 0 {
-            " class=\"worst\""
-        } else {
-            ""
-        };
+        let class = if written.lost > 0 { " class=\"worst\"" } else { "" };
         // Writing to a string does not fail.
         let _ = write!(
             rows,
@@ -184,14 +170,7 @@ fn writes(comparison: &Comparison) -> String {
     }
     table(
         "Acknowledged writes, verified by the final reads.",
-        &[
-            "level",
-            "sides",
-            "acknowledged",
-            "lost",
-            "contended keys",
-            "in conflict",
-        ],
+        &["level", "sides", "acknowledged", "lost", "contended keys", "in conflict"],
         &rows,
     )
 }
@@ -222,9 +201,5 @@ fn problems(comparison: &Comparison) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    table(
-        "Errors of calls that were not served.",
-        &["level", "side", ERRORS_HEADING],
-        &rows,
-    )
+    table("Errors of calls that were not served.", &["level", "side", ERRORS_HEADING], &rows)
 }

@@ -88,10 +88,7 @@ fn comparison() -> Comparison {
             leader: Some(3),
             proof: Some("12 held up".to_owned()),
         },
-        rows: vec![
-            row(OperationKind::Read, "stale"),
-            row(OperationKind::Write, "linearizable"),
-        ],
+        rows: vec![row(OperationKind::Read, "stale"), row(OperationKind::Write, "linearizable")],
         ledger: WriteTotals {
             acknowledged: 200,
             lost: 0,
@@ -100,9 +97,7 @@ fn comparison() -> Comparison {
             last_reads: 27,
             conflicts: 2,
         },
-        repair: Repair {
-            bytes: BTreeMap::from([("repair".to_owned(), 2_048)]),
-        },
+        repair: Repair { bytes: BTreeMap::from([("repair".to_owned(), 2_048)]) },
         recovered_ms: Some(300.0),
     }
 }
@@ -131,10 +126,7 @@ fn grid_shows_availability_by_level_and_side() {
     // Two levels, two sides, three phases; the minority side is unavailable during the partition.
     assert_eq!(grid.matches("class=\"good\"").count(), 10, "{grid}");
     assert_eq!(grid.matches("class=\"bad\"").count(), 2, "{grid}");
-    assert!(
-        grid.contains("0 % of 100 calls served, 100 refused"),
-        "{grid}"
-    );
+    assert!(grid.contains("0 % of 100 calls served, 100 refused"), "{grid}");
 }
 
 #[test]
@@ -160,20 +152,14 @@ fn svg_and_csv_files_are_standalone() {
     let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
     for name in ["availability.svg", "downtime.svg", "calls.svg", "nodes.svg"] {
         let svg = read(name);
-        assert!(
-            svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n"),
-            "{svg}"
-        );
+        assert!(svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n"), "{svg}");
         assert_eq!(svg.matches("<svg").count(), 1, "{svg}");
         assert!(!svg.contains("var("), "{svg}");
     }
     let phases = read("availability.csv");
     assert_eq!(phases.lines().count(), 1 + 2 * 12, "{phases}");
     assert!(phases.contains("\n\"an \"\"other\"\"\","), "{phases}");
-    assert!(
-        phases.contains(",minority,cut,100,0,0,100,0,,\n"),
-        "{phases}"
-    );
+    assert!(phases.contains(",minority,cut,100,0,0,100,0,,\n"), "{phases}");
     assert!(read("calls.csv").contains(",majority,500,0,2,1,2,"));
 }
 
@@ -182,14 +168,8 @@ fn summary_matches_the_metrics() {
     let mut comparison = comparison();
     let summary = |comparison: &Comparison| section(&html(comparison, &[]), "said").to_owned();
     let text = summary(&comparison);
-    assert!(
-        text.contains("writes \u{2013} unavailable: <code>linearizable</code>."),
-        "{text}"
-    );
-    assert!(
-        text.contains("separated the leader from the majority"),
-        "{text}"
-    );
+    assert!(text.contains("writes \u{2013} unavailable: <code>linearizable</code>."), "{text}");
+    assert!(text.contains("separated the leader from the majority"), "{text}");
     assert!(text.contains("none were lost"), "{text}");
     assert!(text.contains("1.9 s behind, by 7 writes"), "{text}");
     assert!(text.contains("2 KiB"), "{text}");
@@ -223,10 +203,6 @@ fn results_round_trip() {
     let text = comparison.to_json().to_string();
     assert_eq!(Comparison::parse(&text), Ok(comparison));
     let other = text.replace("\"format\":1", "\"format\":9");
-    assert!(
-        Comparison::parse(&other)
-            .unwrap_err()
-            .contains("format version 9")
-    );
+    assert!(Comparison::parse(&other).unwrap_err().contains("format version 9"));
     assert!(Comparison::parse("{").is_err());
 }

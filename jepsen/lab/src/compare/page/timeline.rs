@@ -34,13 +34,7 @@ struct Lanes<'a> {
 }
 
 pub(super) fn render(comparison: &Comparison) -> String {
-    let all_series = || {
-        comparison
-            .rows
-            .iter()
-            .flat_map(|row| &row.sides)
-            .map(|part| &part.course)
-    };
+    let all_series = || comparison.rows.iter().flat_map(|row| &row.sides).map(|part| &part.course);
     let scale_max =
         |values: &mut dyn Iterator<Item = f64>| next_power_of_ten(values.fold(10.0, f64::max));
     let lanes = Lanes {
@@ -176,11 +170,7 @@ impl Lanes<'_> {
             row.act
         );
         for (number, rung) in row.level.split(" > ").enumerate() {
-            let rung = if number > 0 {
-                format!("> {rung}")
-            } else {
-                rung.to_owned()
-            };
+            let rung = if number > 0 { format!("> {rung}") } else { rung.to_owned() };
             let _ = write!(
                 svg,
                 "<text x=\"0\" y=\"{:.1}\" class=\"mono\">{}</text>",
@@ -250,9 +240,7 @@ impl Lanes<'_> {
                 // Keep the band visible even if all latencies are equal.
                 let (low, high) = (
                     y_scale.position(*median),
-                    y_scale
-                        .position(*slowest)
-                        .min(y_scale.position(*median) - 0.6),
+                    y_scale.position(*slowest).min(y_scale.position(*median) - 0.6),
                 );
                 let _ = write!(band, "M{x:.1} {low:.1}H{next:.1}V{high:.1}H{x:.1}Z");
             }
@@ -265,12 +253,8 @@ impl Lanes<'_> {
     }
 
     fn ages(&self, svg: &mut String, series: &TimeSeries, panel: TimeScale, y: f64, height: f64) {
-        let y_scale = LogScale {
-            bottom: y + height,
-            height,
-            min_ms: AGE_MIN_MS,
-            max_ms: self.age_max_ms,
-        };
+        let y_scale =
+            LogScale { bottom: y + height, height, min_ms: AGE_MIN_MS, max_ms: self.age_max_ms };
         draw_grid(svg, panel, y_scale);
         let columns = columns(series, panel);
         for (ages, class) in series.behind_ms.iter().zip(["strong", "late"]) {
@@ -328,12 +312,8 @@ fn line(values: &[Option<f64>], columns: &[(f64, f64)], y_scale: LogScale) -> St
     for (value, (x, next)) in values.iter().zip(columns) {
         if let Some(ms) = value {
             let step = if pen_is_down { 'L' } else { 'M' };
-            let _ = write!(
-                path,
-                "{step}{:.1} {:.1}",
-                f64::midpoint(*x, *next),
-                y_scale.position(*ms)
-            );
+            let _ =
+                write!(path, "{step}{:.1} {:.1}", f64::midpoint(*x, *next), y_scale.position(*ms));
         }
         pen_is_down = value.is_some();
     }
@@ -357,12 +337,7 @@ fn draw_outcomes(svg: &mut String, series: &TimeSeries, panel: TimeScale, y: f64
             bottom = top;
         }
     }
-    let fills = [
-        "class=\"done\"",
-        "class=\"lower\"",
-        "class=\"refused\"",
-        "fill=\"url(#hatch)\"",
-    ];
+    let fills = ["class=\"done\"", "class=\"lower\"", "class=\"refused\"", "fill=\"url(#hatch)\""];
     for (path, fill) in paths.iter().zip(fills) {
         if !path.is_empty() {
             let _ = write!(svg, "<path d=\"{path}\" {fill}/>");

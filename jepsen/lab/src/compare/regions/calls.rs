@@ -28,26 +28,16 @@ pub(super) struct Probe {
 }
 
 const fn get(level: &'static str) -> Probe {
-    Probe {
-        is_write: false,
-        level,
-        is_leased: false,
-    }
+    Probe { is_write: false, level, is_leased: false }
 }
 
 const fn put(level: &'static str) -> Probe {
-    Probe {
-        is_write: true,
-        ..get(level)
-    }
+    Probe { is_write: true, ..get(level) }
 }
 
 pub(super) const PROBES: [Probe; 11] = [
     get("linearizable"),
-    Probe {
-        is_leased: true,
-        ..get("linearizable")
-    },
+    Probe { is_leased: true, ..get("linearizable") },
     get("bounded:10s"),
     get("stale"),
     get("eventual:local_quorum"),
@@ -94,9 +84,7 @@ pub(super) fn as_csv(calls: &[Call]) -> String {
         let (name, region) = (PROBES[call.probe].name(), REGIONS[call.region]);
         let rung = call.rung.map(|rung| rung.to_string()).unwrap_or_default();
         let (phase, since, took) = (phase.name(), since.as_millis(), call.took.as_micros());
-        Some(format!(
-            "\"{name}\",{region},{phase},{since},{took},{rung}\n"
-        ))
+        Some(format!("\"{name}\",{region},{phase},{since},{took},{rung}\n"))
     });
     "call,region,phase,began_ms,took_us,rung\n".to_owned() + &lines.collect::<String>()
 }
@@ -158,36 +146,20 @@ impl Callers {
         } else {
             READ_KEY.to_owned()
         };
-        let started = self
-            .phase
-            .borrow()
-            .map(|(phase, since)| (phase, since.elapsed()));
+        let started = self.phase.borrow().map(|(phase, since)| (phase, since.elapsed()));
         let begin = Instant::now();
         let rung = perform(client, kind, key.clone()).await.ok();
-        Call {
-            probe,
-            region,
-            started,
-            took: begin.elapsed(),
-            rung,
-            key,
-        }
+        Call { probe, region, started, took: begin.elapsed(), rung, key }
     }
 }
 
 async fn perform(client: &Client, probe: Probe, key: String) -> Result<u32, ClientError> {
     let ladder: Option<Ladder> = Some(probe.level.parse().expect("the built-in levels are valid"));
     if probe.is_write {
-        let options = WriteOptions {
-            ladder,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions { ladder, ..WriteOptions::default() };
         Ok(client.put_with(key, "1", options).await?.receipt.rung)
     } else {
-        let options = ReadOptions {
-            ladder,
-            ..ReadOptions::default()
-        };
+        let options = ReadOptions { ladder, ..ReadOptions::default() };
         Ok(client.get_with(key, options).await?.receipt.rung)
     }
 }

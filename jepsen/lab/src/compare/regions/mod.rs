@@ -101,11 +101,8 @@ pub async fn compare_regions(
     prepare_output_dir(dir, CALLS)?;
     on_stage(Stage::Starting);
     let mut stop = std::pin::pin!(stop);
-    let cluster = unless_stopped(
-        Cluster::start_in_regions(NODES, dir, &plan.program),
-        &mut stop,
-    )
-    .await?;
+    let cluster =
+        unless_stopped(Cluster::start_in_regions(NODES, dir, &plan.program), &mut stop).await?;
     let result = unless_stopped(run_phases(&plan, &cluster, on_stage), stop).await;
     cluster.close().await;
     let (calls, problems, lost) = result?;
@@ -137,11 +134,7 @@ async fn run_phases(
     let mut streams = JoinSet::new();
     for probe in 0..PROBES.len() {
         for region in 0..REGIONS.len() {
-            streams.spawn(
-                callers
-                    .clone()
-                    .stream(probe, region, interval, options.seed),
-            );
+            streams.spawn(callers.clone().stream(probe, region, interval, options.seed));
         }
     }
     let run_phase = async |phase: Option<Phase>, time: Duration| {
@@ -194,9 +187,7 @@ async fn prepare(cluster: &Cluster) -> Result<Client, LabError> {
 fn leader_region_links() -> BTreeSet<Link> {
     let links = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| Link { from, to }));
     let is_in_leader_region = |node| region_of(node) == LEADER_REGION;
-    links
-        .filter(|link| is_in_leader_region(link.from) != is_in_leader_region(link.to))
-        .collect()
+    links.filter(|link| is_in_leader_region(link.from) != is_in_leader_region(link.to)).collect()
 }
 
 /// Counts the acknowledged writes that a linearizable scan does not find. Each write has its own key.

@@ -63,10 +63,7 @@ impl PhaseStats {
             served_lower: served().filter(|(call, _)| call.rung > Some(0)).count(),
             p50_ms: per_mille(took.clone(), 500).map(ms),
             p99_ms: per_mille(took, 990).map(ms),
-            first_served_ms: served()
-                .map(|(call, since)| *since + call.took)
-                .min()
-                .map(ms),
+            first_served_ms: served().map(|(call, since)| *since + call.took).min().map(ms),
         }
     }
 
@@ -99,11 +96,8 @@ pub struct RegionResults {
 impl RegionResults {
     pub(super) fn from_calls(calls: &[Call], problems: Vec<String>, lost: usize) -> Self {
         let row = |probe: usize, region: usize| {
-            let stream_calls = || {
-                calls
-                    .iter()
-                    .filter(|call| (call.probe, call.region) == (probe, region))
-            };
+            let stream_calls =
+                || calls.iter().filter(|call| (call.probe, call.region) == (probe, region));
             Row {
                 call: PROBES[probe].name(),
                 region: REGIONS[region],
@@ -122,10 +116,7 @@ impl RegionResults {
 
     /// The longest time until any level was served again in the remaining regions; `None` if one never was.
     fn failover_ms(&self) -> Option<f64> {
-        let remaining = self
-            .rows
-            .iter()
-            .filter(|row| row.region != REGIONS[LEADER_REGION]);
+        let remaining = self.rows.iter().filter(|row| row.region != REGIONS[LEADER_REGION]);
         let mut firsts =
             remaining.map(|row| row.phases[Phase::Partitioned as usize].first_served_ms);
         firsts.try_fold(0.0, |longest: f64, first| Some(longest.max(first?)))
@@ -150,11 +141,7 @@ impl RegionResults {
             let [near, far, cut, healed] = &row.phases;
             let is_first = row.region == REGIONS[0];
             let mut cells = vec![
-                if is_first {
-                    row.call.clone()
-                } else {
-                    String::new()
-                },
+                if is_first { row.call.clone() } else { String::new() },
                 row.region.to_owned(),
             ];
             cells.extend(
@@ -162,11 +149,7 @@ impl RegionResults {
                     .iter()
                     .flat_map(|entry| [format_ms(entry.p50_ms), format_ms(entry.p99_ms)]),
             );
-            cells.extend([
-                cut.share(),
-                format_ms(cut.first_served_ms),
-                format_ms(healed.p99_ms),
-            ]);
+            cells.extend([cut.share(), format_ms(cut.first_served_ms), format_ms(healed.p99_ms)]);
             cells
         };
         self.rows.iter().map(cells).collect()
@@ -221,18 +204,9 @@ mod tests {
         let mut calls = calls_during_partition(400);
         calls[1].took = Duration::from_millis(1600);
         let results = RegionResults::from_calls(&calls, Vec::new(), 0);
-        assert_eq!(
-            (results.failover_ms(), results.outcome()),
-            (Some(2000.0), Outcome::Held)
-        );
-        assert_eq!(
-            RegionResults::from_calls(&calls, Vec::new(), 1).outcome(),
-            Outcome::Broken
-        );
+        assert_eq!((results.failover_ms(), results.outcome()), (Some(2000.0), Outcome::Held));
+        assert_eq!(RegionResults::from_calls(&calls, Vec::new(), 1).outcome(), Outcome::Broken);
         calls[1].rung = None;
-        assert_eq!(
-            RegionResults::from_calls(&calls, Vec::new(), 0).outcome(),
-            Outcome::Open
-        );
+        assert_eq!(RegionResults::from_calls(&calls, Vec::new(), 0).outcome(), Outcome::Open);
     }
 }

@@ -107,10 +107,7 @@ pub(in crate::cli) struct LocationArgs {
 impl LocationArgs {
     pub(super) fn open(&self, create: bool) -> Result<Archive, CliError> {
         let key = match &self.key_file {
-            Some(path) => Some(Key::from_file(&input::read_file(
-                path,
-                KEY_FILE_MAX_BYTES,
-            )?)?),
+            Some(path) => Some(Key::from_file(&input::read_file(path, KEY_FILE_MAX_BYTES)?)?),
             None => None,
         };
         Ok(Archive::open(&self.url, key, create)?)
@@ -206,11 +203,7 @@ impl RestoreArgs {
             at: self.at.map(|point| point.at),
             is_wall_time: self.at.is_some_and(|point| point.is_wall_time),
             keyspaces: keyspaces.collect::<Result<_, CliError>>()?,
-            prefix: self
-                .prefix
-                .as_deref()
-                .map(input::argument)
-                .unwrap_or_default(),
+            prefix: self.prefix.as_deref().map(input::argument).unwrap_or_default(),
             counts_keys: self.dry_run,
             ignores_digests: self.ignore_digests,
         })
@@ -254,14 +247,10 @@ impl FromArgMatches for ExplicitKeyspaces {
 impl Args for ExplicitKeyspaces {
     fn augment_args(command: clap::Command) -> clap::Command {
         command.arg(
-            Arg::new(KEYSPACE)
-                .long(KEYSPACE)
-                .value_name("NAME")
-                .action(ArgAction::Append)
-                .help(
-                    "Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
+            Arg::new(KEYSPACE).long(KEYSPACE).value_name("NAME").action(ArgAction::Append).help(
+                "Only this keyspace, or OLD=NEW to rename it in a restore; may be repeated \
                     [default: all]",
-                ),
+            ),
         )
     }
 

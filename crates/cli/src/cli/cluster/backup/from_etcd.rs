@@ -53,10 +53,7 @@ impl EtcdArgs {
     fn source(&self) -> Result<Source, CliError> {
         let identity = self.cert.as_ref().zip(self.key.as_ref());
         let identity = identity.map(|(cert, key)| input::read_identity(cert, key, PEM_MAX_BYTES));
-        let ca = self
-            .cacert
-            .as_deref()
-            .map(|path| input::read_pem(path, PEM_MAX_BYTES));
+        let ca = self.cacert.as_deref().map(|path| input::read_pem(path, PEM_MAX_BYTES));
         let password = self.etcd_password_file.as_deref().map(password::from_file);
         let login = self.etcd_user.clone().zip(password.transpose()?);
         Ok(Source::new(
@@ -96,10 +93,8 @@ pub(in crate::cli) async fn run(
         }
         None => {
             let source = args.source()?;
-            let switch = (
-                wait_for_switch_signal(&meter),
-                args.switch_after.unwrap_or(Duration::MAX),
-            );
+            let switch =
+                (wait_for_switch_signal(&meter), args.switch_after.unwrap_or(Duration::MAX));
             import_live(&admin, &source, keyspace, switch, &meter).await?
         }
     };

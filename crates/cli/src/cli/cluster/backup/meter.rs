@@ -27,19 +27,14 @@ impl ProgressMeter {
             .with_style(style)
             .with_prefix(label);
         bar.enable_steady_tick(REDRAW_INTERVAL);
-        ProgressMeter {
-            bar,
-            bytes: AtomicU64::new(0),
-        }
+        ProgressMeter { bar, bytes: AtomicU64::new(0) }
     }
 }
 
 impl Observer for ProgressMeter {
     fn on_progress(&self, rows: u64, bytes: u64) {
         self.bar.inc(rows);
-        self.bar.set_message(table::bytes(
-            self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,
-        ));
+        self.bar.set_message(table::bytes(self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes));
     }
 
     fn on_message(&self, text: &str) {

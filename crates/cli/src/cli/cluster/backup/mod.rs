@@ -26,29 +26,16 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
     let Session { client, mut output } = session;
     let (admin, output) = (client.admin(), &mut output);
     match command {
-        BackupCommand::Create {
-            save,
-            full,
-            full_every,
-        } => {
+        BackupCommand::Create { save, full, full_every } => {
             let archive = save.place.open(true)?;
             let full_every = if full { Duration::ZERO } else { full_every };
             let saved = save
-                .saver(
-                    admin,
-                    &archive,
-                    full_every,
-                    &ProgressMeter::show("saving", None),
-                )?
+                .saver(admin, &archive, full_every, &ProgressMeter::show("saving", None))?
                 .create()
                 .await?;
             print::saved(&saved, &archive, output)?;
         }
-        BackupCommand::Follow {
-            save,
-            every,
-            full_every,
-        } => {
+        BackupCommand::Follow { save, every, full_every } => {
             let (archive, meter) = (save.place.open(true)?, ProgressMeter::show("saving", None));
             let saver = save.saver(admin, &archive, full_every, &meter)?;
             let mut signals = stop_signals()?;
@@ -58,15 +45,10 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
             }
         }
         BackupCommand::List { place } => print::list(place.open(false)?.list().await?, output)?,
-        BackupCommand::Describe { place, id } => print::describe(
-            &place.open(false)?.choose(id.as_deref(), None, &[]).await?,
-            output,
-        )?,
-        BackupCommand::Verify {
-            place,
-            id,
-            secret_keys,
-        } => {
+        BackupCommand::Describe { place, id } => {
+            print::describe(&place.open(false)?.choose(id.as_deref(), None, &[]).await?, output)?
+        }
+        BackupCommand::Verify { place, id, secret_keys } => {
             let keys = secret_keys.map(|file| {
                 quorate_server::secret_keys::read(&file)
                     .map_err(|error| CliError::file("read", &file, error))
@@ -76,41 +58,27 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
         }
         BackupCommand::Restore(args) => {
             let (choice, archive) = (args.choice()?, args.place.open(false)?);
-            let plan = Plan::prepare(
-                &admin,
-                &archive,
-                &choice,
-                &ProgressMeter::show("checking", None),
-            )
-            .await?;
+            let plan =
+                Plan::prepare(&admin, &archive, &choice, &ProgressMeter::show("checking", None))
+                    .await?;
             let mut users = None;
             if !args.dry_run {
                 let rows = plan.keyspaces.iter().map(|planned| planned.rows).sum();
-                users = Some(
-                    plan.run(&admin, &ProgressMeter::show("restoring", Some(rows)))
-                        .await?,
-                );
+                users =
+                    Some(plan.run(&admin, &ProgressMeter::show("restoring", Some(rows))).await?);
             }
             print::restored(&plan, users, output)?;
         }
-        BackupCommand::Expire {
-            place,
-            older_than,
-            dry_run,
-        } => {
+        BackupCommand::Expire { place, older_than, dry_run } => {
             let archive = place.open(false)?;
-            let expired = archive
-                .expired(SystemClock.now().saturating_sub(older_than))
-                .await?;
+            let expired = archive.expired(SystemClock.now().saturating_sub(older_than)).await?;
             for id in expired.iter().filter(|_| !dry_run) {
                 archive.remove(id).await?;
             }
             let verb = if dry_run { "would remove" } else { "removed" };
             let text = format!("{verb} {} backup(s) {}", expired.len(), expired.join(" "));
-            output.text_or_json(
-                text.trim_end(),
-                &json!({"expired": expired, "dry_run": dry_run}),
-            )?;
+            output
+                .text_or_json(text.trim_end(), &json!({"expired": expired, "dry_run": dry_run}))?;
         }
     }
     output.flush()
@@ -124,11 +92,8 @@ async fn verify(
 ) -> Result<(), CliError> {
     let mut needed = std::collections::BTreeMap::new();
     let (mut good, mut problems) = (Vec::new(), Vec::new());
-    for (id, found) in archive
-        .list()
-        .await?
-        .into_iter()
-        .filter(|(id, _)| only.is_none_or(|only| only == id))
+    for (id, found) in
+        archive.list().await?.into_iter().filter(|(id, _)| only.is_none_or(|only| only == id))
     {
         let checked = match found {
             Ok(Some(backup)) => {
@@ -172,14 +137,9 @@ async fn verify(
     if output.is_json() {
         output.json(&json!({"good": good, "problems": problems, "secret_keys": needed}))?;
     } else {
-        good.iter()
-            .try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;
+        good.iter().try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;
         problems.iter().for_each(|problem| output.notice(problem));
     }
     output.flush()?;
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(CliError::Reported(Exit::DataLoss))
-    }
+    if problems.is_empty() { Ok(()) } else { Err(CliError::Reported(Exit::DataLoss)) }
 }

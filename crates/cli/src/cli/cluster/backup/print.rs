@@ -41,17 +41,12 @@ fn as_json(backup: &Backup) -> Value {
 }
 
 pub(super) fn saved(
-    BackupResult {
-        backup,
-        previous: before,
-    }: &BackupResult,
+    BackupResult { backup, previous: before }: &BackupResult,
     archive: &Archive,
     output: &mut Output,
 ) -> Result<(), CliError> {
     let (last, earlier) = (&backup.last, before.clone().unwrap_or_default());
-    last.left_out
-        .iter()
-        .for_each(|item| output.notice(&format!("not included: {item}")));
+    last.left_out.iter().for_each(|item| output.notice(&format!("not included: {item}")));
     let text = format!(
         "saved {} keyspace(s) as of {} to {}/{}: {} {}key version(s), {}",
         backup.catalog.keyspaces.len(),
@@ -96,28 +91,14 @@ pub(super) fn list(listed: Vec<BackupListing>, output: &mut Output) -> Result<()
         }
     }
     output.text_or_json(
-        table(
-            &[
-                "id",
-                "last moment",
-                "keyspaces",
-                "versions",
-                "size",
-                "cluster",
-            ],
-            rows,
-        ),
+        table(&["id", "last moment", "keyspaces", "versions", "size", "cluster"], rows),
         &json!({"backups": objects}),
     )
 }
 
 pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliError> {
     let Backup { id, last, catalog } = backup;
-    let names: Vec<&str> = catalog
-        .keyspaces
-        .iter()
-        .map(|keyspace| &*keyspace.name)
-        .collect();
+    let names: Vec<&str> = catalog.keyspaces.iter().map(|keyspace| &*keyspace.name).collect();
     let mut lines = vec![
         format!(
             "backup {id} of cluster {}: {} key version(s), {}",
@@ -127,23 +108,15 @@ pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliEr
         ),
         format!("keyspaces: {}", names.join(", ")),
     ];
-    lines.extend(
-        last.spans
-            .iter()
-            .map(|span| match span.through - span.from {
-                0 => format!("restores {}", format_time(span.from)),
-                _ => format!(
-                    "restores any point in time from {} to {}",
-                    format_time(span.from),
-                    format_time(span.through)
-                ),
-            }),
-    );
-    lines.extend(
-        last.left_out
-            .iter()
-            .map(|item| format!("not included: {item}")),
-    );
+    lines.extend(last.spans.iter().map(|span| match span.through - span.from {
+        0 => format!("restores {}", format_time(span.from)),
+        _ => format!(
+            "restores any point in time from {} to {}",
+            format_time(span.from),
+            format_time(span.through)
+        ),
+    }));
+    lines.extend(last.left_out.iter().map(|item| format!("not included: {item}")));
     lines.extend(backup.known_problem().map(|it| format!("warning: {it}")));
     output.text_or_json(lines.join("\n"), &as_json(backup))
 }
@@ -154,16 +127,8 @@ pub(super) fn restored(
     users: Option<u32>,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let verb = if users.is_some() {
-        "restored"
-    } else {
-        "would restore"
-    };
-    let mut lines = vec![format!(
-        "{verb} {} from backup {}",
-        plan.at().to_rfc3339(),
-        plan.id
-    )];
+    let verb = if users.is_some() { "restored" } else { "would restore" };
+    let mut lines = vec![format!("{verb} {} from backup {}", plan.at().to_rfc3339(), plan.id)];
     let mut keyspaces = Vec::new();
     for planned in &plan.keyspaces {
         let (name, rows) = (&planned.keyspace.name, planned.rows);
@@ -173,10 +138,7 @@ pub(super) fn restored(
             TargetState::Interrupted => "replaces an interrupted restore",
             TargetState::Done => "is already restored and is left unchanged",
         };
-        let keys = planned
-            .keys()
-            .map(|keys| format!("{keys} key(s) in "))
-            .unwrap_or_default();
+        let keys = planned.keys().map(|keys| format!("{keys} key(s) in ")).unwrap_or_default();
         let as_of = if planned.as_of == plan.at() {
             String::new()
         } else {

@@ -59,10 +59,11 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
         .ancestors()
         .find_map(|dir| dir.canonicalize().ok())
         .unwrap_or_default();
-    if args.dirs.iter().any(|dir| {
-        dir.canonicalize()
-            .is_ok_and(|dir| existing_ancestor.starts_with(dir))
-    }) {
+    if args
+        .dirs
+        .iter()
+        .any(|dir| dir.canonicalize().is_ok_and(|dir| existing_ancestor.starts_with(dir)))
+    {
         return Err(CliError::usage(
             "--to is inside a directory that is being salvaged",
             "specify a directory outside of it",
@@ -74,17 +75,9 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
     let meter = ProgressMeter::show("salvaging", None);
     let salvage = Salvage::open(&args.dirs, &work.path().join("copies"), &meter).await?;
     let cluster = salvage.catalog().saved().cluster;
-    let old_node_count = salvage
-        .catalog()
-        .nodes()
-        .iter()
-        .filter(|node| !node.removed)
-        .count();
-    let nodes = args.nodes.unwrap_or(
-        u16::try_from(old_node_count)
-            .unwrap_or(u16::MAX)
-            .min(DEV_NODES_MAX),
-    );
+    let old_node_count = salvage.catalog().nodes().iter().filter(|node| !node.removed).count();
+    let nodes =
+        args.nodes.unwrap_or(u16::try_from(old_node_count).unwrap_or(u16::MAX).min(DEV_NODES_MAX));
     let mut topology = Topology::plan(nodes, 0, 0, &[], work.path())?;
     topology.nodes.iter_mut().for_each(|node| node.etcd = None);
     let mut signals = stop_signals()?;
@@ -105,15 +98,8 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
         fs::rename(&node.dir, to.join(node.dir.file_name().unwrap_or_default()))
             .map_err(write_error)?;
     }
-    File::open(to)
-        .and_then(|dir| dir.sync_all())
-        .map_err(write_error)?;
-    report(
-        &losses,
-        may_lack_keyspaces,
-        (&cluster, nodes, to),
-        &mut output,
-    )
+    File::open(to).and_then(|dir| dir.sync_all()).map_err(write_error)?;
+    report(&losses, may_lack_keyspaces, (&cluster, nodes, to), &mut output)
 }
 
 fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec<Child>> {
@@ -121,10 +107,7 @@ fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec
     let started = topology.nodes.iter().map(|node| {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(
-            topology
-                .arguments(node)
-                .iter()
-                .filter(|argument| !argument.starts_with("--cluster=")),
+            topology.arguments(node).iter().filter(|argument| !argument.starts_with("--cluster=")),
         );
         command.args(["--stdin-watch", &format!("--cluster={cluster}")]);
         // Variables in the environment are meant for other nodes.
@@ -185,11 +168,7 @@ fn report(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let keys = |loss: &RangeLoss| {
-        format!(
-            "{}..{}",
-            loss.keys.0.escape_ascii(),
-            loss.keys.1.escape_ascii()
-        )
+        format!("{}..{}", loss.keys.0.escape_ascii(), loss.keys.1.escape_ascii())
     };
     let rows = losses.iter().map(|loss| {
         [
@@ -201,11 +180,7 @@ fn report(
         ]
     });
     let mut lines = vec![
-        table(
-            &["keyspace", "range", "keys", "replicas", "may have lost"],
-            rows,
-        )
-        .to_string(),
+        table(&["keyspace", "range", "keys", "replicas", "may have lost"], rows).to_string(),
         String::new(),
     ];
     if losses.iter().any(|loss| loss.writes_after.is_some()) {

@@ -97,10 +97,7 @@ impl From<PeerEntry> for PeerOptions {
 /// Parses an array of strings with the same rules as the flag's values.
 fn list<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(array: D) -> Result<Vec<T>, D::Error> {
     let items = Vec::<String>::deserialize(array)?;
-    items
-        .iter()
-        .map(|item| item.parse().map_err(D::Error::custom))
-        .collect()
+    items.iter().map(|item| item.parse().map_err(D::Error::custom)).collect()
 }
 
 /// Parses a region name with the same rules as the flag.

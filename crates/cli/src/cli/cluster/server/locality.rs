@@ -33,10 +33,7 @@ impl FromStr for Locality {
     fn from_str(text: &str) -> Result<Locality, String> {
         let mut locality = Locality::default();
         for part in text.split(',') {
-            match part
-                .split_once('=')
-                .map(|(tier, name)| (tier.trim(), name.trim()))
-            {
+            match part.split_once('=').map(|(tier, name)| (tier.trim(), name.trim())) {
                 Some(("region", name)) if locality.region.is_empty() => {
                     locality.region = region(name)?
                 }
@@ -64,19 +61,9 @@ mod tests {
 
     #[test]
     fn tiers_come_in_any_order_and_others_are_refused() {
-        let expected = Locality {
-            region: "eu".to_owned(),
-            zone: Some("a".to_owned()),
-        };
+        let expected = Locality { region: "eu".to_owned(), zone: Some("a".to_owned()) };
         assert_eq!("zone=a, region=eu".parse(), Ok(expected));
-        for invalid in [
-            "",
-            "eu",
-            "region=",
-            "region=EU",
-            "rack=1",
-            "region=eu,region=us",
-        ] {
+        for invalid in ["", "eu", "region=", "region=EU", "rack=1", "region=eu,region=us"] {
             assert!(invalid.parse::<Locality>().is_err(), "{invalid}");
         }
     }

@@ -247,9 +247,7 @@ fn reexec_without_huge_pages() {
         return;
     };
     let mut command = std::process::Command::new(program);
-    command
-        .args(std::env::args_os().skip(1))
-        .env(HUGE_PAGES_VARIABLE, "0");
+    command.args(std::env::args_os().skip(1)).env(HUGE_PAGES_VARIABLE, "0");
     if std::env::var_os(PURGE_DELAY_VARIABLE).is_none() {
         command.env(PURGE_DELAY_VARIABLE, PURGE_DELAY_MS);
     }
@@ -294,11 +292,10 @@ impl ServerArgs {
             Some(path) => file::read(path)?,
             None => ServerFile::default(),
         };
-        let listen = self.listen.or(file.listen).unwrap_or_else(|| {
-            LISTEN_DEFAULT
-                .parse()
-                .expect("the default address is valid")
-        });
+        let listen = self
+            .listen
+            .or(file.listen)
+            .unwrap_or_else(|| LISTEN_DEFAULT.parse().expect("the default address is valid"));
         let mut peers = if self.peers.is_empty() {
             file.peers.into_iter().map(PeerOptions::from).collect()
         } else {
@@ -308,16 +305,11 @@ impl ServerArgs {
             peers.retain(|peer| peer.id != id);
         }
         let id = self.id_from_name.or(self.id).or(file.id);
-        let (locality, file_locality) = (
-            self.locality.unwrap_or_default(),
-            file.locality.unwrap_or_default(),
-        );
+        let (locality, file_locality) =
+            (self.locality.unwrap_or_default(), file.locality.unwrap_or_default());
         let options = ServerOptions {
             id: id.ok_or_else(|| missing_flag_error("--id"))?,
-            dir: self
-                .dir
-                .or(file.dir)
-                .ok_or_else(|| missing_flag_error("--dir"))?,
+            dir: self.dir.or(file.dir).ok_or_else(|| missing_flag_error("--dir"))?,
             http_listen: match self.http_listen.or(file.http_listen) {
                 Some(address) => address,
                 None => next_port(&listen)?,
@@ -344,11 +336,7 @@ impl ServerArgs {
             clock_offset_file: self.clock_offset_file,
             disk_fault_file: self.disk_fault_file,
             kept_entries: self.kept_entries,
-            region: if locality.region.is_empty() {
-                file_locality.region
-            } else {
-                locality.region
-            },
+            region: if locality.region.is_empty() { file_locality.region } else { locality.region },
             region_bytes_per_second: self
                 .region_bytes_per_second
                 .or(file.region_bytes_per_second)
@@ -358,25 +346,15 @@ impl ServerArgs {
                 .or(locality.zone)
                 .or(file.zone)
                 .or(file_locality.zone)
-                .or_else(|| {
-                    std::env::var(ZONE_VARIABLE)
-                        .ok()
-                        .filter(|zone| !zone.is_empty())
-                })
+                .or_else(|| std::env::var(ZONE_VARIABLE).ok().filter(|zone| !zone.is_empty()))
                 .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
             weight: self.weight.or(file.weight).unwrap_or(1),
-            cluster: self
-                .cluster
-                .or(file.cluster)
-                .unwrap_or_else(|| CLUSTER_DEFAULT.to_owned()),
+            cluster: self.cluster.or(file.cluster).unwrap_or_else(|| CLUSTER_DEFAULT.to_owned()),
             join: self.join || file.join,
             insecure: self.insecure || file.insecure,
             certs_dir: self.certs_dir.or(file.certs_dir),
             stdin_watch: self.stdin_watch,
-            election_ms: self
-                .election_ms
-                .or(file.election_ms)
-                .unwrap_or(ELECTION_DEFAULT_MS),
+            election_ms: self.election_ms.or(file.election_ms).unwrap_or(ELECTION_DEFAULT_MS),
             phi_max: self
                 .phi_max
                 .or(file.phi_max)
@@ -435,10 +413,7 @@ fn jwt_source(
         (Some(file), Some(issuer)) => (file, issuer),
         (None, None) if audience.is_none() && user_claim.is_none() => return Ok(None),
         _ => {
-            return Err(CliError::usage(
-                "JWTs need both --jwt-keys and --jwt-issuer",
-                HINT,
-            ));
+            return Err(CliError::usage("JWTs need both --jwt-keys and --jwt-issuer", HINT));
         }
     };
     if let Err(error) = jwt_keys::read(&file) {
@@ -485,17 +460,10 @@ fn parse_numbered_name(name: &str) -> Result<u64, String> {
 fn parse_peer(text: &str) -> Result<PeerOptions, String> {
     const EXPECTED: &str = "expected ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
     let mut parts = text.split(',');
-    let (id, address) = parts
-        .next()
-        .and_then(|first| first.split_once('='))
-        .ok_or(EXPECTED)?;
+    let (id, address) = parts.next().and_then(|first| first.split_once('=')).ok_or(EXPECTED)?;
     let mut peer = PeerOptions {
-        id: id
-            .parse()
-            .map_err(|_| format!("invalid node ID `{id}`; {EXPECTED}"))?,
-        address: address
-            .parse()
-            .map_err(|problem| format!("{problem}; {EXPECTED}"))?,
+        id: id.parse().map_err(|_| format!("invalid node ID `{id}`; {EXPECTED}"))?,
+        address: address.parse().map_err(|problem| format!("{problem}; {EXPECTED}"))?,
         region: String::new(),
         zone: ZONE_DEFAULT.to_owned(),
         weight: 1,
@@ -505,9 +473,8 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
             Some(("region", name)) => peer.region = locality::region(name)?,
             Some(("zone", zone)) if !zone.is_empty() => zone.clone_into(&mut peer.zone),
             Some(("weight", weight)) => {
-                peer.weight = weight
-                    .parse()
-                    .map_err(|_| format!("invalid weight `{weight}`; {EXPECTED}"))?;
+                peer.weight =
+                    weight.parse().map_err(|_| format!("invalid weight `{weight}`; {EXPECTED}"))?;
             }
             _ => return Err(format!("unknown setting `{part}`; {EXPECTED}")),
         }
@@ -519,10 +486,7 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
 fn parse_progress_interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text).map_err(|error| error.to_string())?;
     if interval < PROGRESS_INTERVAL_MIN {
-        Err(format!(
-            "the minimum is {}",
-            format_duration(PROGRESS_INTERVAL_MIN)
-        ))
+        Err(format!("the minimum is {}", format_duration(PROGRESS_INTERVAL_MIN)))
     } else {
         Ok(interval)
     }
@@ -541,11 +505,7 @@ mod tests {
     use super::*;
 
     fn args() -> ServerArgs {
-        ServerArgs {
-            id: Some(1),
-            dir: Some(PathBuf::from("data")),
-            ..ServerArgs::default()
-        }
+        ServerArgs { id: Some(1), dir: Some(PathBuf::from("data")), ..ServerArgs::default() }
     }
 
     #[test]
@@ -609,11 +569,9 @@ mod tests {
         let error = node.clone().resolve().unwrap_err();
         assert!(error.hint().unwrap().contains("--advertise"), "{error}");
         assert_eq!(error.exit().code(), 2);
-        for (advertised, is_valid) in [
-            ("[::]:7450", false),
-            ("node-1:0", false),
-            ("node-1:1", true),
-        ] {
+        for (advertised, is_valid) in
+            [("[::]:7450", false), ("node-1:0", false), ("node-1:1", true)]
+        {
             node.advertise = Some(advertised.parse().unwrap());
             assert_eq!(node.clone().resolve().is_ok(), is_valid, "{advertised}");
         }
@@ -633,13 +591,7 @@ mod tests {
     fn node_ids_are_unique_and_nonzero() {
         let mut twice = args();
         twice.peers = vec![parse_peer("1=127.0.0.1:7452").unwrap()];
-        assert!(
-            twice
-                .resolve()
-                .unwrap_err()
-                .to_string()
-                .contains("given twice")
-        );
+        assert!(twice.resolve().unwrap_err().to_string().contains("given twice"));
         let mut zero = args();
         zero.id = Some(0);
         assert!(zero.resolve().is_err());
@@ -655,38 +607,25 @@ mod tests {
              [[peers]]\nid = 2\naddress = \"127.0.0.1:7452\"\n",
         )
         .unwrap();
-        let options = ServerArgs {
-            config: Some(path.clone()),
-            id: Some(3),
-            ..ServerArgs::default()
-        }
-        .resolve()
-        .unwrap();
+        let options =
+            ServerArgs { config: Some(path.clone()), id: Some(3), ..ServerArgs::default() }
+                .resolve()
+                .unwrap();
         assert_eq!(
             (options.id, options.dir.to_str(), options.peers.len()),
             (3, Some("elsewhere"), 1)
         );
         std::fs::write(&path, "etcd-watch-progress-notify-interval = \"50ms\"").unwrap();
-        let too_short = ServerArgs {
-            config: Some(path.clone()),
-            ..args()
-        };
+        let too_short = ServerArgs { config: Some(path.clone()), ..args() };
         let error = too_short.resolve().unwrap_err().to_string();
         assert!(error.contains("the minimum is 100ms"), "{error}");
         std::fs::write(&path, "etcd-watch-progress-notify-interval = \"5s\"").unwrap();
-        let valid = ServerArgs {
-            config: Some(path.clone()),
-            ..args()
-        };
+        let valid = ServerArgs { config: Some(path.clone()), ..args() };
         let options = valid.resolve().unwrap();
         assert_eq!(options.etcd_progress_interval, Duration::from_secs(5));
         std::fs::write(&path, "idd = 7").unwrap();
-        let error = ServerArgs {
-            config: Some(path),
-            ..ServerArgs::default()
-        }
-        .resolve()
-        .unwrap_err();
+        let error =
+            ServerArgs { config: Some(path), ..ServerArgs::default() }.resolve().unwrap_err();
         assert!(error.to_string().contains("idd"), "{error}");
     }
 }

@@ -121,16 +121,12 @@ impl Row {
     /// A column's numeric value, for sorting in descending order. Node IDs are negated so that they ascend.
     fn number(&self, column: Column) -> f64 {
         let rates = self.rates.unwrap_or_default();
-        let gauge = |name| {
-            self.sample
-                .as_ref()
-                .map_or(0.0, |sample| sample.gauge(name))
-        };
+        let gauge = |name| self.sample.as_ref().map_or(0.0, |sample| sample.gauge(name));
         match column {
             Column::Node => -(self.node.id as f64),
-            Column::State => f64::from(u8::from(
-                !self.node.reachable || !self.node.trouble.is_empty(),
-            )),
+            Column::State => {
+                f64::from(u8::from(!self.node.reachable || !self.node.trouble.is_empty()))
+            }
             Column::Requests => rates.requests,
             Column::Failed => rates.failed,
             Column::ReadP50 => rates.read_p50.unwrap_or(0.0),
@@ -201,20 +197,13 @@ struct Order {
 
 impl Order {
     fn from_args(args: &TopArgs) -> Order {
-        Order {
-            column: args.sort,
-            is_reversed: false,
-        }
+        Order { column: args.sort, is_reversed: false }
     }
 
     fn sort(self, rows: &mut [Row]) {
         rows.sort_by(|a, b| {
             let order = b.number(self.column).total_cmp(&a.number(self.column));
-            let order = if self.is_reversed {
-                order.reverse()
-            } else {
-                order
-            };
+            let order = if self.is_reversed { order.reverse() } else { order };
             order.then_with(|| a.node.id.cmp(&b.node.id))
         });
     }
@@ -252,11 +241,7 @@ impl NodePoller {
                 None => self.last.remove(&node.id),
             };
             let rates = sample.as_ref().zip(before);
-            rows.push(Row {
-                rates: rates.map(|(now, before)| now.since(&before)),
-                node,
-                sample,
-            });
+            rows.push(Row { rates: rates.map(|(now, before)| now.since(&before)), node, sample });
         }
         Ok(rows)
     }
@@ -268,11 +253,7 @@ pub(in crate::cli) async fn run(
     session: Session,
 ) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let mut nodes = NodePoller {
-        client,
-        auth,
-        last: HashMap::new(),
-    };
+    let mut nodes = NodePoller { client, auth, last: HashMap::new() };
     // Report errors at startup in the same way as other commands.
     nodes.poll().await?;
     if !output.is_terminal() || output.is_json() || args.count.is_some() {
@@ -349,12 +330,7 @@ async fn run_interactive(
 fn render_table(rows: &[Row]) -> String {
     let columns = Column::value_variants();
     let headers: Vec<&str> = columns.iter().map(|column| column.header()).collect();
-    let cells = |row: &Row| {
-        columns
-            .iter()
-            .map(|column| row.cell(*column))
-            .collect::<Vec<_>>()
-    };
+    let cells = |row: &Row| columns.iter().map(|column| row.cell(*column)).collect::<Vec<_>>();
     table(&headers, rows.iter().map(cells))
 }
 
@@ -363,16 +339,9 @@ mod tests {
     use super::*;
 
     fn row(id: u64, requests: f64) -> Row {
-        let rates = Rates {
-            requests,
-            ..Rates::default()
-        };
+        let rates = Rates { requests, ..Rates::default() };
         Row {
-            node: NodeStatus {
-                id,
-                reachable: true,
-                ..NodeStatus::default()
-            },
+            node: NodeStatus { id, reachable: true, ..NodeStatus::default() },
             sample: None,
             rates: Some(rates),
         }
@@ -382,19 +351,13 @@ mod tests {
     fn rows_sort_by_load_then_node_id() {
         let mut rows = [row(1, 5.0), row(2, 9.0), row(3, 5.0)];
         let ids = |rows: &[Row]| rows.iter().map(|row| row.node.id).collect::<Vec<_>>();
-        let mut order = Order {
-            column: Column::Requests,
-            is_reversed: false,
-        };
+        let mut order = Order { column: Column::Requests, is_reversed: false };
         order.sort(&mut rows);
         assert_eq!(ids(&rows), [2, 1, 3]);
         order.is_reversed = true;
         order.sort(&mut rows);
         assert_eq!(ids(&rows), [1, 3, 2]);
-        order = Order {
-            column: Column::Node,
-            is_reversed: false,
-        };
+        order = Order { column: Column::Node, is_reversed: false };
         order.sort(&mut rows);
         assert_eq!(ids(&rows), [1, 2, 3]);
     }

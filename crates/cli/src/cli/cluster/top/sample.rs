@@ -67,9 +67,8 @@ impl Sample {
     pub(super) fn since(&self, earlier: &Sample) -> Rates {
         let seconds = (self.at - earlier.at).as_secs_f64().max(f64::EPSILON);
         let all = self.total_increase(earlier, REQUESTS, |_| true);
-        let served = self.total_increase(earlier, REQUESTS, |labels| {
-            label(labels, "code") == Some("OK")
-        });
+        let served =
+            self.total_increase(earlier, REQUESTS, |labels| label(labels, "code") == Some("OK"));
         let is_read = |labels: &str| label(labels, "op").is_some_and(|op| READS.contains(&op));
         let quantile = |fraction, name, filter: &dyn Fn(&str) -> bool| {
             quantile(fraction, &self.buckets(earlier, name, filter))
@@ -124,11 +123,7 @@ fn increase(earlier: &Sample, name: &str, labels: &str, value: f64) -> f64 {
     let before = earlier.values.get(name).into_iter().flatten();
     let before = before.filter(|(known, _)| known == labels);
     let before = before.map(|(_, value)| *value).next().unwrap_or(0.0);
-    if value < before {
-        value
-    } else {
-        value - before
-    }
+    if value < before { value } else { value - before }
 }
 
 /// Looks up a label's value in a comma-separated list.

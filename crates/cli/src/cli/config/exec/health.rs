@@ -30,33 +30,27 @@ pub(super) enum Health {
 /// The changes in the health of a command that has just started.
 pub(super) fn changes(args: &ExecArgs, variables: Variables) -> impl Stream<Item = Health> {
     let started_at = Instant::now();
-    futures::stream::unfold(
-        (Health::Unknown, variables),
-        move |(last, variables)| async move {
-            let mut failures = 0_u32;
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                failures = if passes_check(args, &variables).await {
-                    0
-                } else {
-                    failures.saturating_add(1)
-                };
-                let health = match last {
-                    _ if failures == 0 => Health::Healthy,
-                    Health::Healthy if failures < FAILURES_MAX => Health::Healthy,
-                    Health::Unknown | Health::Starting
-                        if started_at.elapsed() < args.health_timeout =>
-                    {
-                        Health::Starting
-                    }
-                    _ => Health::Unhealthy,
-                };
-                if health != last {
-                    return Some((health, (health, variables)));
+    futures::stream::unfold((Health::Unknown, variables), move |(last, variables)| async move {
+        let mut failures = 0_u32;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            failures =
+                if passes_check(args, &variables).await { 0 } else { failures.saturating_add(1) };
+            let health = match last {
+                _ if failures == 0 => Health::Healthy,
+                Health::Healthy if failures < FAILURES_MAX => Health::Healthy,
+                Health::Unknown | Health::Starting
+                    if started_at.elapsed() < args.health_timeout =>
+                {
+                    Health::Starting
                 }
+                _ => Health::Unhealthy,
+            };
+            if health != last {
+                return Some((health, (health, variables)));
             }
-        },
-    )
+        }
+    })
 }
 
 async fn passes_check(args: &ExecArgs, variables: &Variables) -> bool {
@@ -71,10 +65,7 @@ async fn passes_check(args: &ExecArgs, variables: &Variables) -> bool {
     let Ok(mut child) = tokio::process::Command::from(shell).spawn() else {
         return false;
     };
-    let _group = child
-        .id()
-        .and_then(|id| Pid::from_raw(id.try_into().ok()?))
-        .map(ProcessGroup);
+    let _group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).map(ProcessGroup);
     let limit = args.health_timeout.clamp(CHECK_INTERVAL, CHECK_TIMEOUT);
     matches!(timeout(limit, child.wait()).await, Ok(Ok(status)) if status.success())
 }

@@ -93,10 +93,9 @@ struct Version {
 pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), CliError> {
     let Session { client, output } = session;
     let startup = args.cached.read(&client, args.prefix(), &output).await?;
-    let version = cached::convert(&startup, !args.restart, &output, |values| {
-        args.version(values, &output)
-    })
-    .await?;
+    let version =
+        cached::convert(&startup, !args.restart, &output, |values| args.version(values, &output))
+            .await?;
     if !args.restart {
         let (program, arguments) = args
             .command
@@ -129,10 +128,8 @@ impl ExecArgs {
 
     fn version(&self, values: &ConfigValues, output: &Output) -> Result<Version, CliError> {
         let merged = self.cached.merge_layers(values);
-        let keys = merged
-            .iter()
-            .filter(|(key, _)| !key.is_empty())
-            .map(|(key, value)| (&key[..], value));
+        let keys =
+            merged.iter().filter(|(key, _)| !key.is_empty()).map(|(key, value)| (&key[..], value));
         let mut variables = variables(keys, !self.no_upcase)
             .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
         variables.retain(|name, value| {
@@ -145,10 +142,7 @@ impl ExecArgs {
             }
             !is_omitted
         });
-        Ok(Version {
-            values: values.clone(),
-            variables,
-        })
+        Ok(Version { values: values.clone(), variables })
     }
 
     /// Sets up COMMAND's environment.

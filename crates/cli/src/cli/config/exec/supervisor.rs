@@ -176,8 +176,7 @@ impl Supervisor<'_> {
             match self.args.version(&self.received, self.output) {
                 Ok(version) => self.wanted = version,
                 Err(error) => {
-                    self.output
-                        .notice(&format!("not restarting COMMAND: {error}"));
+                    self.output.notice(&format!("not restarting COMMAND: {error}"));
                     self.live.reject(&self.received, &error.to_string());
                 }
             }
@@ -220,13 +219,9 @@ impl Supervisor<'_> {
         let has_alternative = self.wanted.variables != run.version.variables;
         if has_alternative {
             let is_fallback = self.live.last_good().as_ref() == Some(&self.wanted.values);
-            let next = if is_fallback {
-                "last version that worked"
-            } else {
-                "current configuration"
-            };
-            self.output
-                .notice(&format!("warning: {reason}; restarting with the {next}"));
+            let next =
+                if is_fallback { "last version that worked" } else { "current configuration" };
+            self.output.notice(&format!("warning: {reason}; restarting with the {next}"));
         }
         has_alternative
     }

@@ -229,16 +229,12 @@ fn invalid_flag_error(name: &str, error: &FlagError) -> CliError {
 async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     if args.name.is_empty() || args.name.contains('/') {
-        return Err(CliError::usage(
-            "a flag name must not be empty or contain `/`",
-            "",
-        ));
+        return Err(CliError::usage("a flag name must not be empty or contain `/`", ""));
     }
     let key = args.at.key(&args.name);
     let existing = client.get(key.clone()).await?.entry;
     let (flag, source) = wanted(&args, existing.as_ref())?;
-    flag.validate()
-        .map_err(|error| invalid_flag_error(&args.name, &error))?;
+    flag.validate().map_err(|error| invalid_flag_error(&args.name, &error))?;
     let text = format_full_precision(&json!(flag), source.as_ref());
     let expect = existing.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
     let set = client.compare_and_set(key, expect, text, WriteOptions::default());
@@ -289,9 +285,7 @@ fn wanted(args: &SetArgs, existing: Option<&Entry>) -> Result<(Flag, Option<Node
     }
     let mut source = existing.and_then(|entry| parse_stored(&entry.value));
     let existing = existing.map(|entry| Flag::parse(&entry.value));
-    let existing = existing
-        .transpose()
-        .map_err(|error| invalid_flag_error(&args.name, &error))?;
+    let existing = existing.transpose().map_err(|error| invalid_flag_error(&args.name, &error))?;
     let mut flag = match (&args.value, args.percent, existing) {
         (Some(text), _, existing) => {
             let kind = args.kind.or(existing.as_ref().map(|flag| flag.kind));
@@ -299,10 +293,7 @@ fn wanted(args: &SetArgs, existing: Option<&Entry>) -> Result<(Flag, Option<Node
             source = (!value.is_string())
                 .then(|| single_entry_map("variants", single_entry_map("value", as_node(text))));
             let flag = constant_flag(value, existing);
-            Flag {
-                kind: kind.unwrap_or(flag.kind),
-                ..flag
-            }
+            Flag { kind: kind.unwrap_or(flag.kind), ..flag }
         }
         (None, Some(percent), existing) => percentage_flag(percent, existing)?,
         (None, None, Some(existing)) if args.enable || args.disable => existing,
@@ -314,11 +305,7 @@ fn wanted(args: &SetArgs, existing: Option<&Entry>) -> Result<(Flag, Option<Node
             return Err(CliError::usage("nothing to set", hint));
         }
     };
-    flag.enabled = if args.enable {
-        true
-    } else {
-        flag.enabled && !args.disable
-    };
+    flag.enabled = if args.enable { true } else { flag.enabled && !args.disable };
     Ok((flag, source))
 }
 
@@ -335,10 +322,7 @@ fn constant_flag(value: Value, existing: Option<Flag>) -> Flag {
 fn percentage_flag(percent: f64, existing: Option<Flag>) -> Result<Flag, CliError> {
     let mut flag = existing.unwrap_or_else(|| Flag::constant(false.into()));
     let variant_name = |wanted: bool| {
-        let found = flag
-            .variants
-            .iter()
-            .find(|(_, value)| **value == Value::Bool(wanted));
+        let found = flag.variants.iter().find(|(_, value)| **value == Value::Bool(wanted));
         found.map(|(name, _)| name.clone())
     };
     let (Some(on), Some(off)) = (variant_name(true), variant_name(false)) else {
@@ -427,11 +411,7 @@ fn check_evaluation(
         Some((FlagErrorCode::FlagNotFound, _)) => Err(flag_not_found(&args.name)),
         Some((code, problem)) => {
             let message = format!("{code}: {problem}");
-            Err(CliError::refused(
-                Exit::Failed,
-                message,
-                "pass --default VALUE to use a fallback",
-            ))
+            Err(CliError::refused(Exit::Failed, message, "pass --default VALUE to use a fallback"))
         }
         None if evaluation.value.is_none() => {
             output.notice("the flag is disabled: applications use their own default");
@@ -456,14 +436,10 @@ async fn explain(args: GetArgs, session: Session) -> Result<(), CliError> {
         let value = evaluation
             .value
             .as_ref()
-            .map_or("none".to_owned(), |value| {
-                value_line(value, source.as_ref())
-            });
+            .map_or("none".to_owned(), |value| value_line(value, source.as_ref()));
         let variant = evaluation.variant.as_deref().unwrap_or("none");
         let reason = evaluation.reason;
-        output.line(format_args!(
-            "value {value}, variant {variant}, reason {reason}"
-        ))?;
+        output.line(format_args!("value {value}, variant {variant}, reason {reason}"))?;
     }
     output.flush()?;
     check_evaluation(&args, &evaluation, &output)
@@ -511,14 +487,7 @@ fn row(name: String, flag: Result<Flag, FlagError>) -> [String; 6] {
         ],
         Err(error) => {
             let dash = || "-".to_owned();
-            [
-                name,
-                dash(),
-                dash(),
-                dash(),
-                dash(),
-                format!("invalid flag: {error}"),
-            ]
+            [name, dash(), dash(), dash(), dash(), format!("invalid flag: {error}")]
         }
     }
 }

@@ -50,9 +50,7 @@ pub(super) async fn delete(args: DeleteArgs, session: Session) -> Result<(), Cli
 pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = args.at.key(&args.name);
-    let found = client
-        .history_with_authors(key, args.limit, ReadOptions::default())
-        .await?;
+    let found = client.history_with_authors(key, args.limit, ReadOptions::default()).await?;
     if found.history.entries.is_empty() {
         return Err(flag_not_found(&args.name));
     }

@@ -66,9 +66,7 @@ pub(in crate::cli) struct RenderArgs {
 }
 
 fn parse_mode(text: &str) -> Result<u32, &'static str> {
-    let mode = u32::from_str_radix(text, 8)
-        .ok()
-        .filter(|mode| (0o400..=0o777).contains(mode));
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| (0o400..=0o777).contains(mode));
     mode.ok_or("expected octal permissions that let the owner read, such as 0600")
 }
 
@@ -91,26 +89,16 @@ pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<()
     let replaced = file.replace(&content.text)?;
     let Some(command) = &args.on_change else {
         if startup.receipt.cached_age.is_none() {
-            args.warn_of_exposed_secret(&file, &content, &client, &output)
-                .await;
+            args.warn_of_exposed_secret(&file, &content, &client, &output).await;
         }
         return print_result(&mut output, &args.out, replaced);
     };
     let signals = ForwardedSignals::for_command()?;
     print_result(&mut output, &args.out, replaced)?;
     let live = startup.follow(true);
-    Reloader {
-        args: &args,
-        command,
-        client,
-        output,
-        signals,
-        live,
-        file,
-        has_warned: false,
-    }
-    .run()
-    .await
+    Reloader { args: &args, command, client, output, signals, live, file, has_warned: false }
+        .run()
+        .await
 }
 
 impl RenderArgs {
@@ -131,9 +119,7 @@ impl RenderArgs {
             into_text(template).map_err(|error| CliError::usage(format!("{name}: {error}"), ""))?;
         let (prefix, merged) = (self.prefix(), self.cached.merge_layers(values));
         let full_key = |name: &Bytes| Bytes::from([&prefix[..], name].concat());
-        let by_key = merged
-            .iter()
-            .map(|(name, value)| (full_key(name), value.clone()));
+        let by_key = merged.iter().map(|(name, value)| (full_key(name), value.clone()));
         let rendering = render(&name, &template, &prefix, by_key.collect()).map_err(|error| {
             let hint = format!("{} is unchanged", self.out.display());
             CliError::refused(Exit::Failed, error.to_string(), hint)
@@ -145,10 +131,7 @@ impl RenderArgs {
         let used = merged.keys().filter(|name| {
             let key = String::from_utf8_lossy(&full_key(name)).into_owned();
             rendering.keys.contains(&key)
-                || rendering
-                    .prefixes
-                    .iter()
-                    .any(|listed| key.starts_with(listed))
+                || rendering.prefixes.iter().any(|listed| key.starts_with(listed))
         });
         let sources = used.filter_map(|name| {
             let mut keys = self.cached.source_keys(&prefix, name).into_iter();

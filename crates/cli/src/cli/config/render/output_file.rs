@@ -71,10 +71,7 @@ impl OutputFile {
 
     /// The content that last worked, while a reload is pending.
     pub(super) fn last_loaded(&self) -> Option<Vec<u8>> {
-        self.marker
-            .as_ref()?
-            .strip_prefix(MARKER_HEADER)
-            .map(<[u8]>::to_vec)
+        self.marker.as_ref()?.strip_prefix(MARKER_HEADER).map(<[u8]>::to_vec)
     }
 
     pub(super) fn record_reload(&mut self) {

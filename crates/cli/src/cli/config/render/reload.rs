@@ -91,15 +91,11 @@ impl Reloader<'_> {
         let content = match written {
             Ok(content) => content,
             Err(error) => {
-                self.output.notice(&format!(
-                    "{} is unchanged: {error}",
-                    self.args.out.display()
-                ));
+                self.output.notice(&format!("{} is unchanged: {error}", self.args.out.display()));
                 // Any key may fix the template.
                 self.live.set_used_keys(&[]);
                 // The error itself may quote a secret value.
-                self.live
-                    .report(values, Err("failed to render or write the file"));
+                self.live.report(values, Err("failed to render or write the file"));
                 // The file may hold an earlier version that has not been loaded yet.
                 self.reload().await?;
                 return Ok(Some(RETRY_DELAY_MAX));
@@ -107,8 +103,7 @@ impl Reloader<'_> {
         };
         self.live.set_used_keys(&content.dependencies);
         let (is_staged, failure) = (self.live.is_staged(values), self.reload().await?);
-        self.live
-            .report(values, failure.as_deref().map_or(Ok(()), Err));
+        self.live.report(values, failure.as_deref().map_or(Ok(()), Err));
         // After a failure with staged values, the applied ones are delivered next.
         let has_reverted = failure.is_some() && !is_staged && self.revert(&content.text).await?;
         if !self.has_warned {
@@ -117,13 +112,7 @@ impl Reloader<'_> {
                 .warn_of_exposed_secret(&self.file, &content, &self.client, &self.output)
                 .await;
         }
-        Ok(failure.map(|_| {
-            if has_reverted {
-                REJECTED_RETRY_DELAY_MAX
-            } else {
-                RETRY_DELAY_MAX
-            }
-        }))
+        Ok(failure.map(|_| if has_reverted { REJECTED_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX }))
     }
 
     /// Returns to the last content that worked, and returns whether it still does. If not, the failure has another
@@ -199,10 +188,6 @@ impl Reloader<'_> {
                 }
             }
         };
-        if is_stopping {
-            Err(Stop::Signal)
-        } else {
-            Ok(exit)
-        }
+        if is_stopping { Err(Stop::Signal) } else { Ok(exit) }
     }
 }

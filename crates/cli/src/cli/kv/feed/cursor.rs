@@ -73,19 +73,9 @@ impl Cursor {
     ) -> Cursor {
         let ranges = positions
             .into_iter()
-            .map(|position| {
-                (
-                    position.range,
-                    position.revision,
-                    position.key.map(PositionKey),
-                )
-            })
+            .map(|position| (position.range, position.revision, position.key.map(PositionKey)))
             .collect();
-        Cursor {
-            keys,
-            resolved,
-            ranges,
-        }
+        Cursor { keys, resolved, ranges }
     }
 
     pub(super) fn positions(&self) -> Vec<WatchPosition> {
@@ -101,10 +91,7 @@ impl Cursor {
 
     /// Formats the cursor as a checkpoint line.
     pub(super) fn to_checkpoint(&self) -> String {
-        format!(
-            "{CHECKPOINT_PREFIX}\"revision\":{},\"cursor\":\"{self}\"}}\n",
-            self.resolved
-        )
+        format!("{CHECKPOINT_PREFIX}\"revision\":{},\"cursor\":\"{self}\"}}\n", self.resolved)
     }
 
     /// Parses a checkpoint line, including its newline. Returns `None` for other or incomplete lines.
@@ -133,9 +120,7 @@ impl FromStr for Cursor {
         let read = || {
             let bytes = URL_SAFE_NO_PAD.decode(text.trim()).ok()?;
             let (json, hash) = bytes.split_last_chunk()?;
-            serde_json::from_slice(json)
-                .ok()
-                .filter(|_| stable_hash(json).to_be_bytes() == *hash)
+            serde_json::from_slice(json).ok().filter(|_| stable_hash(json).to_be_bytes() == *hash)
         };
         read().ok_or("the cursor is corrupt, or is not the `cursor` of a feed's `resolved` line")
     }

@@ -81,10 +81,7 @@ impl EndpointArgs {
         }
         builder.build().map_err(|error| {
             let problem = format!("failed to set up TLS: {}", chain(&error));
-            CliError::usage(
-                problem,
-                "check --to-ca-file, --to-cert-file and --to-key-file",
-            )
+            CliError::usage(problem, "check --to-ca-file, --to-cert-file and --to-key-file")
         })
     }
 }

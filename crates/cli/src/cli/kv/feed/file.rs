@@ -42,11 +42,7 @@ impl FeedFile {
     ///
     /// Fails on I/O errors, or if the file is in use or is not a feed.
     pub(super) fn open(path: &Path) -> io::Result<(FeedFile, Option<Cursor>)> {
-        let file = File::options()
-            .read(true)
-            .append(true)
-            .create(true)
-            .open(path)?;
+        let file = File::options().read(true).append(true).create(true).open(path)?;
         file.try_lock().map_err(|error| match error {
             std::fs::TryLockError::WouldBlock => {
                 io::Error::other("another feed is writing to the file")
@@ -61,10 +57,7 @@ impl FeedFile {
             path: path.to_owned(),
             file,
             length: length.unwrap_or(0),
-            checkpoint: cursor
-                .as_ref()
-                .map(Cursor::to_checkpoint)
-                .unwrap_or_default(),
+            checkpoint: cursor.as_ref().map(Cursor::to_checkpoint).unwrap_or_default(),
         };
         Ok((opened, cursor))
     }
@@ -140,10 +133,7 @@ impl FeedFile {
         if self.file.metadata()?.len() > self.length {
             self.file.set_len(self.length)?;
         }
-        for lines in [changes, checkpoint]
-            .into_iter()
-            .filter(|lines| !lines.is_empty())
-        {
+        for lines in [changes, checkpoint].into_iter().filter(|lines| !lines.is_empty()) {
             self.file.write_all(lines.as_bytes())?;
             self.file.sync_data()?;
             self.length += lines.len() as u64;
@@ -171,9 +161,7 @@ fn last_checkpoint(file: &File) -> io::Result<Option<(u64, Cursor)>> {
             end -= line.len() as u64;
         }
     }
-    Err(io::Error::other(
-        "the file does not contain a feed; specify a new file",
-    ))
+    Err(io::Error::other("the file does not contain a feed; specify a new file"))
 }
 
 #[cfg(test)]
@@ -186,11 +174,7 @@ mod tests {
     use super::*;
 
     fn checkpoint(revision: u64) -> String {
-        let keys = FeedScope {
-            keyspace: "k".to_owned(),
-            id: 1,
-            prefix: "".into(),
-        };
+        let keys = FeedScope { keyspace: "k".to_owned(), id: 1, prefix: "".into() };
         Cursor::new(keys, Revision(revision), Vec::new()).to_checkpoint()
     }
 

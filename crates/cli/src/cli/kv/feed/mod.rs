@@ -89,16 +89,12 @@ impl Sink {
     /// Opens the sink, and returns its cursor if it stores one.
     fn open(args: &FeedArgs) -> Result<(Sink, Option<Cursor>), CliError> {
         Ok(match args.to.as_deref() {
-            Some(address) if address.contains("://") => (
-                Sink::Endpoint(Endpoint::new(address, &args.endpoint)?.into()),
-                None,
-            ),
+            Some(address) if address.contains("://") => {
+                (Sink::Endpoint(Endpoint::new(address, &args.endpoint)?.into()), None)
+            }
             _ if args.endpoint.is_set() => {
                 let hint = "specify an http:// or https:// URL in --to";
-                return Err(CliError::usage(
-                    "headers and certificates require a URL",
-                    hint,
-                ));
+                return Err(CliError::usage("headers and certificates require a URL", hint));
             }
             None | Some("-") => (Sink::Output, None),
             Some(path) => {
@@ -160,22 +156,13 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
         None => load_fallback_cursor(fallback_path.as_deref(), &keys, &output)?.map(Start::After),
     };
     let (options, mut resolved) = initial_watch(&keys, start)?;
-    let mut watch = client
-        .watch_per_range(WatchOptions {
-            previous: args.previous,
-            ..options
-        })
-        .await?;
+    let mut watch =
+        client.watch_per_range(WatchOptions { previous: args.previous, ..options }).await?;
     // The first batch is empty. Its checkpoint marks the point from which no change is missed.
     let mut changes = String::new();
     loop {
         let cursor = Cursor::new(keys.clone(), resolved, watch.positions());
-        sink.deliver(
-            std::mem::take(&mut changes),
-            &cursor.to_checkpoint(),
-            &mut output,
-        )
-        .await?;
+        sink.deliver(std::mem::take(&mut changes), &cursor.to_checkpoint(), &mut output).await?;
         if let Some(path) = &args.cursor {
             write_file(path, format!("{cursor}\n").as_bytes())?;
         }
@@ -193,16 +180,9 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
             let batch = watch.next_batch().await?;
             resolved = resolved.max(batch.complete);
             changes.extend(
-                batch
-                    .events
-                    .iter()
-                    .map(|event| format!("{}\n", Value::from(json::event(event)))),
+                batch.events.iter().map(|event| format!("{}\n", Value::from(json::event(event)))),
             );
-            let interval = if changes.is_empty() {
-                args.resolved
-            } else {
-                BATCH_INTERVAL
-            };
+            let interval = if changes.is_empty() { args.resolved } else { BATCH_INTERVAL };
             if changes.len() >= BATCH_BYTES || delivered.elapsed() >= interval {
                 break;
             }
@@ -222,11 +202,7 @@ async fn feed_scope(client: &Client, args: &FeedArgs) -> Result<FeedScope, CliEr
     Ok(FeedScope {
         keyspace: keyspace.name,
         id: keyspace.id,
-        prefix: args
-            .prefix
-            .as_deref()
-            .map(input::argument)
-            .unwrap_or_default(),
+        prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
     })
 }
 
@@ -273,19 +249,11 @@ fn initial_watch(
     match start {
         None => Ok((options, Revision::ZERO)),
         Some(Start::At(revision)) => Ok((options.from(revision), Revision::ZERO)),
-        Some(Start::After(cursor)) if cursor.keys == *keys => Ok((
-            WatchOptions {
-                positions: cursor.positions(),
-                ..options
-            },
-            cursor.resolved,
-        )),
+        Some(Start::After(cursor)) if cursor.keys == *keys => {
+            Ok((WatchOptions { positions: cursor.positions(), ..options }, cursor.resolved))
+        }
         Some(Start::After(cursor)) => {
-            let FeedScope {
-                keyspace,
-                id,
-                prefix,
-            } = cursor.keys;
+            let FeedScope { keyspace, id, prefix } = cursor.keys;
             let prefix = prefix.escape_ascii();
             let problem = format!(
                 "the cursor belongs to other keys: `{prefix}` in keyspace {keyspace} (id {id})"

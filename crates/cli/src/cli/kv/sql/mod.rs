@@ -130,11 +130,7 @@ async fn serve(
     session: Session,
     output: &Output,
 ) -> Result<(), CliError> {
-    let password = args
-        .password_file
-        .as_deref()
-        .map(password::from_file)
-        .transpose()?;
+    let password = args.password_file.as_deref().map(password::from_file).transpose()?;
     if password.as_deref() == Some("") {
         return Err(CliError::usage(
             "the password is empty",

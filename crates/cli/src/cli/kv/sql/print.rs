@@ -31,10 +31,7 @@ pub(super) async fn rows(rows: &mut Rows, output: &mut Output) -> Result<(), Cli
 async fn lines(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
     let columns = rows.columns().to_vec();
     let mut batch = rows.next().await?.unwrap_or_default();
-    let layout = Layout {
-        raw_csv: output.raw_csv,
-        ..Layout::new(output.format, columns, &batch)
-    };
+    let layout = Layout { raw_csv: output.raw_csv, ..Layout::new(output.format, columns, &batch) };
     if let Some(header) = layout.header() {
         output.line(header)?;
     }
@@ -58,11 +55,7 @@ async fn parquet(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
 }
 
 fn warn_of_siblings(receipt: &QueryReceipt, output: &Output) {
-    for read in receipt
-        .reads
-        .iter()
-        .filter(|read| read.rows_with_siblings > 0)
-    {
+    for read in receipt.reads.iter().filter(|read| read.rows_with_siblings > 0) {
         output.notice(&format!(
             "warning: {} row(s) of {} show the newest of several concurrent values: WHERE siblings > 0 \
              finds them",
@@ -105,34 +98,21 @@ impl Layout {
     fn new(format: Format, mut columns: Vec<Column>, first: &[Row]) -> Self {
         // Make names unique, because JSON parsers keep only one of two members with the same name.
         for index in (0..columns.len()).filter(|_| format == Format::Json) {
-            while columns[..index]
-                .iter()
-                .any(|other| other.name == columns[index].name)
-            {
+            while columns[..index].iter().any(|other| other.name == columns[index].name) {
                 columns[index].name.push('_');
             }
         }
         let width = |(index, column): (usize, &Column)| {
-            let cells = first
-                .iter()
-                .map(|row| display_cell(&row[index], column).chars().count());
+            let cells = first.iter().map(|row| display_cell(&row[index], column).chars().count());
             let cells = cells.filter(|width| *width <= WIDTH_MAX_CHARS);
             cells.fold(column.name.chars().count(), usize::max)
         };
         let widths = columns.iter().enumerate().map(width).collect();
-        Self {
-            format,
-            columns,
-            widths,
-            raw_csv: false,
-        }
+        Self { format, columns, widths, raw_csv: false }
     }
 
     fn header(&self) -> Option<String> {
-        let names = self
-            .columns
-            .iter()
-            .map(|column| Cell::Text(column.name.clone()));
+        let names = self.columns.iter().map(|column| Cell::Text(column.name.clone()));
         (self.format != Format::Json).then(|| self.line(&names.collect::<Row>()))
     }
 
@@ -149,10 +129,9 @@ impl Layout {
                 let fields = cells.map(|(cell, column)| csv_field(cell, column, self.raw_csv));
                 fields.collect::<Vec<_>>().join(",")
             }
-            Format::Json | Format::Parquet => format!(
-                "{{{}}}",
-                cells.map(json_member).collect::<Vec<_>>().join(",")
-            ),
+            Format::Json | Format::Parquet => {
+                format!("{{{}}}", cells.map(json_member).collect::<Vec<_>>().join(","))
+            }
         }
     }
 }
@@ -229,28 +208,19 @@ mod tests {
 
     fn check(format: Format, expected: &[&str]) {
         let columns = [("b", Kind::Text), ("a", Kind::Boolean), ("a", Kind::Json)];
-        let columns = columns.map(|(name, kind)| Column {
-            name: name.to_owned(),
-            kind,
-        });
+        let columns = columns.map(|(name, kind)| Column { name: name.to_owned(), kind });
         let rows = [
             vec!["x,\"\x1b".into(), Cell::Integer(1), "[1,\n2]".into()],
             vec!["".into(), Cell::Null, Cell::Bytes(vec![255])],
         ];
         let layout = Layout::new(format, columns.to_vec(), &rows);
-        let lines = layout
-            .header()
-            .into_iter()
-            .chain(rows.iter().map(|row| layout.line(row)));
+        let lines = layout.header().into_iter().chain(rows.iter().map(|row| layout.line(row)));
         assert_eq!(lines.collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn csv_marks_formulas_as_text() {
-        let column = Column {
-            name: "c".to_owned(),
-            kind: Kind::Text,
-        };
+        let column = Column { name: "c".to_owned(), kind: Kind::Text };
         let field = |text: &str, is_raw| csv_field(&text.into(), &column, is_raw);
         for formula in ["=1+1", "+A1", "-2+3", "@SUM(A1)", "\t=1", "'=1"] {
             assert_eq!(field(formula, false), format!("'{formula}"));
@@ -266,20 +236,10 @@ mod tests {
     fn each_format_keeps_rows_apart_and_null_apart_from_empty() {
         check(
             Format::Text,
-            &[
-                "b          a     a",
-                r#"x,"\u{1b}  true  [1,\n2]"#,
-                r"           NULL  \xff",
-            ],
+            &["b          a     a", r#"x,"\u{1b}  true  [1,\n2]"#, r"           NULL  \xff"],
         );
-        check(
-            Format::Csv,
-            &["b,a,a", "\"x,\"\"\x1b\",true,\"[1,\n2]\"", r#""",,\xff"#],
-        );
+        check(Format::Csv, &["b,a,a", "\"x,\"\"\x1b\",true,\"[1,\n2]\"", r#""",,\xff"#]);
         let first = r#"{"b":"x,\"\u001b","a":true,"a_":[1, 2]}"#;
-        check(
-            Format::Json,
-            &[first, r#"{"b":"","a":null,"a__base64":"/w=="}"#],
-        );
+        check(Format::Json, &[first, r#"{"b":"","a":null,"a__base64":"/w=="}"#]);
     }
 }

@@ -48,15 +48,9 @@ impl Input {
 
 pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), CliError> {
     let failed = |error: ReadlineError| {
-        CliError::refused(
-            Exit::Failed,
-            format!("failed to read from the terminal: {error}"),
-            "",
-        )
+        CliError::refused(Exit::Failed, format!("failed to read from the terminal: {error}"), "")
     };
-    let config = Config::builder()
-        .auto_add_history(true)
-        .completion_type(CompletionType::List);
+    let config = Config::builder().auto_add_history(true).completion_type(CompletionType::List);
     let mut editor =
         Editor::<NameCompleter, DefaultHistory>::with_config(config.build()).map_err(failed)?;
     output.notice("End statements with a semicolon. Press Tab to complete names, or type `help`.");
@@ -133,11 +127,7 @@ fn candidates(before: &str, names: &[String]) -> (usize, Vec<String>) {
     let matching = matching.filter(|name| !name.contains(char::is_control));
     let quote_if_needed = |name: &str| {
         let is_plain = name.chars().all(is_word_char) && !name.starts_with(char::is_numeric);
-        if is_plain {
-            name.to_owned()
-        } else {
-            quote_name(name)
-        }
+        if is_plain { name.to_owned() } else { quote_name(name) }
     };
     let mut found: Vec<String> = matching.map(quote_if_needed).collect();
     found.sort();
@@ -167,14 +157,8 @@ mod tests {
     #[test]
     fn only_statements_need_a_semicolon() {
         assert_eq!(Input::parse("select ';'"), None);
-        assert_eq!(
-            Input::parse("select\n1;"),
-            Some(Input::Sql("select\n1;".to_owned()))
-        );
-        assert_eq!(
-            Input::parse("\\d users"),
-            Some(Input::Sql("DESCRIBE users".to_owned()))
-        );
+        assert_eq!(Input::parse("select\n1;"), Some(Input::Sql("select\n1;".to_owned())));
+        assert_eq!(Input::parse("\\d users"), Some(Input::Sql("DESCRIBE users".to_owned())));
         assert_eq!(Input::parse("exit;"), Some(Input::Quit));
         assert_eq!(Input::parse("\\x"), Some(Input::Help));
     }

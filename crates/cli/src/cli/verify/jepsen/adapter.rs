@@ -48,11 +48,7 @@ pub(in crate::cli) struct CheckAdapterArgs {
     #[arg(long, value_name = "HOSTS")]
     hosts: Option<HostsKind>,
     /// Directory for the logs
-    #[arg(
-        long,
-        value_name = "DIR",
-        default_value = "quorate-jepsen/check-adapter"
-    )]
+    #[arg(long, value_name = "DIR", default_value = "quorate-jepsen/check-adapter")]
     dir: PathBuf,
 }
 
@@ -71,11 +67,9 @@ pub(super) fn select(
     client: Option<String>,
 ) -> Result<Option<ForeignStore>, CliError> {
     match node.zip(client) {
-        Some((node, client)) => Ok(Some(ForeignStore::from_commands(
-            "adapter".to_owned(),
-            node,
-            client,
-        ))),
+        Some((node, client)) => {
+            Ok(Some(ForeignStore::from_commands("adapter".to_owned(), node, client)))
+        }
         None => file.map(read).transpose(),
     }
 }
@@ -93,17 +87,10 @@ pub(super) async fn check(args: CheckAdapterArgs, mut output: Output) -> Result<
     };
     let on_passed = |step: &str| {
         // A closed output must not prevent the cleanup.
-        let _ = output.text_or_json(
-            format!("ok      {step}"),
-            &json!({"step": step, "ok": true}),
-        );
+        let _ = output.text_or_json(format!("ok      {step}"), &json!({"step": step, "ok": true}));
         let _ = output.flush();
     };
-    let Some(failure) = check
-        .run(on_passed, signals.next())
-        .await
-        .map_err(lab_error)?
-    else {
+    let Some(failure) = check.run(on_passed, signals.next()).await.map_err(lab_error)? else {
         return Ok(());
     };
     let (step, problem) = (failure.step, failure.problem);

@@ -20,31 +20,16 @@ pub(super) struct AtlasArgs {
     #[arg(long, conflicts_with_all = ["regions", "nodes", "replication", "cut", "leader", "after", "rate", "seed", "beside"])]
     pub(super) all_partitions: bool,
     /// Run only these cells of the atlas (links/AB-BA, five/ring) or groups (links, node, idle, net, five)
-    #[arg(
-        long,
-        value_name = "CELL[,…]",
-        value_delimiter = ',',
-        requires = "all_partitions"
-    )]
+    #[arg(long, value_name = "CELL[,…]", value_delimiter = ',', requires = "all_partitions")]
     cells: Vec<String>,
     /// Run these cells or groups for adapters, instead of --cells
-    #[arg(
-        long,
-        value_name = "CELL[,…]",
-        value_delimiter = ',',
-        requires = "all_partitions"
-    )]
+    #[arg(long, value_name = "CELL[,…]", value_delimiter = ',', requires = "all_partitions")]
     adapter_cells: Vec<String>,
     /// Time from the start of each fault of the atlas until service is checked; an adapter can declare more
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration, requires = "all_partitions")]
     grace: Duration,
     /// Number of clusters per store that run cells of the atlas concurrently
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 2,
-        requires = "all_partitions"
-    )]
+    #[arg(long, value_name = "N", default_value_t = 2, requires = "all_partitions")]
     jobs: usize,
 }
 
@@ -75,18 +60,12 @@ pub(super) async fn run(
     let plan = AtlasPlan::new(shared, options).await.map_err(lab_error)?;
     output.notice("starting the clusters; Ctrl-C stops the run and reports the finished cells");
     let on_progress = |text: &str| text.lines().for_each(|line| output.notice(line));
-    let atlas = run_atlas(&plan, on_progress, stop)
-        .await
-        .map_err(lab_error)?;
+    let atlas = run_atlas(&plan, on_progress, stop).await.map_err(lab_error)?;
     if output.is_json() {
         output.json(&atlas.to_json())?;
     } else {
         output.line(table(&Atlas::HEADINGS, atlas.table()))?;
-        output.line(format!(
-            "\n{}\nreport: {}",
-            atlas.summary(),
-            report.display()
-        ))?;
+        output.line(format!("\n{}\nreport: {}", atlas.summary(), report.display()))?;
     }
     output.flush()?;
     exit_for(atlas.outcome())

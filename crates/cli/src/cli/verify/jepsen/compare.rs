@@ -95,12 +95,7 @@ pub(in crate::cli) struct CompareArgs {
     #[arg(long, value_name = "COMMAND", requires = "node")]
     client: Option<String>,
     /// For --target adapter: the store's name in the report
-    #[arg(
-        long,
-        value_name = "NAME",
-        default_value = "adapter",
-        requires = "node"
-    )]
+    #[arg(long, value_name = "NAME", default_value = "adapter", requires = "node")]
     name: String,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
@@ -109,20 +104,10 @@ pub(in crate::cli) struct CompareArgs {
     #[arg(long, value_name = "N")]
     replication: Option<u8>,
     /// Shape of the partition: halves, or leader to isolate the leader
-    #[arg(
-        long,
-        value_name = "CUT[,…]",
-        default_value = "halves",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "CUT[,…]", default_value = "halves", value_delimiter = ',')]
     cut: Vec<PartitionShape>,
     /// Side of the partition that has the leader: minority or majority
-    #[arg(
-        long,
-        value_name = "SIDE[,…]",
-        default_value = "minority",
-        value_delimiter = ','
-    )]
+    #[arg(long, value_name = "SIDE[,…]", default_value = "minority", value_delimiter = ',')]
     leader: Vec<LeaderSide>,
     /// Time to run before the partition
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
@@ -167,11 +152,8 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
     }
-    let mut adapters = args
-        .adapter
-        .iter()
-        .map(|path| adapter::read(path))
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut adapters =
+        args.adapter.iter().map(|path| adapter::read(path)).collect::<Result<Vec<_>, _>>()?;
     if !adapters.is_empty() && !args.target.contains(&TargetKind::Adapter) {
         args.target.push(TargetKind::Adapter);
     }
@@ -188,11 +170,7 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
     let cases: Vec<CompareOptions> = partitions
         .iter()
         .flat_map(|&(cut, leader)| {
-            stores.iter().map(move |store| CompareOptions {
-                cut,
-                leader,
-                ..store.clone()
-            })
+            stores.iter().map(move |store| CompareOptions { cut, leader, ..store.clone() })
         })
         .collect();
     // Validate all cases before running any of them.
@@ -213,10 +191,9 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
             signals.next().await;
             is_stopped = true;
         };
-        let comparison = with_progress(plan.load_time(), async |on_stage| {
-            compare(plan, on_stage, stop).await
-        })
-        .await?;
+        let comparison =
+            with_progress(plan.load_time(), async |on_stage| compare(plan, on_stage, stop).await)
+                .await?;
         show(&comparison, cases.len() > 1, &mut output)?;
         all.push(comparison);
         if is_stopped {
@@ -227,18 +204,12 @@ pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(),
         write_report(&first.dir, &all[0], &[&all[1..], &earlier].concat()).map_err(lab_error)?;
     }
     if !output.is_json() {
-        output.line(format!(
-            "report: {}",
-            first.dir.join("report.html").display()
-        ))?;
+        output.line(format!("report: {}", first.dir.join("report.html").display()))?;
     }
     output.flush()?;
     let has_outcome = |outcome: &Outcome| all.iter().any(|result| result.outcome() == *outcome);
     exit_for(
-        [Outcome::Broken, Outcome::Open]
-            .into_iter()
-            .find(has_outcome)
-            .unwrap_or(Outcome::Held),
+        [Outcome::Broken, Outcome::Open].into_iter().find(has_outcome).unwrap_or(Outcome::Held),
     )
 }
 
@@ -249,14 +220,10 @@ async fn run_regions(
 ) -> Result<(), CliError> {
     let report = options.dir.join("report.html");
     let hosts = Some(HostsKind::Proxy);
-    let plan = ComparePlan::new(CompareOptions { hosts, ..options })
-        .await
-        .map_err(lab_error)?;
+    let plan = ComparePlan::new(CompareOptions { hosts, ..options }).await.map_err(lab_error)?;
     let load = regions_load_time(&plan);
-    let figures = with_progress(load, async |on_stage| {
-        compare_regions(plan, on_stage, stop).await
-    })
-    .await?;
+    let figures =
+        with_progress(load, async |on_stage| compare_regions(plan, on_stage, stop).await).await?;
     if output.is_json() {
         output.json(&figures.to_json())?;
     } else {
@@ -274,11 +241,7 @@ fn partitions(args: &CompareArgs) -> Vec<(PartitionShape, LeaderSide)> {
     for &cut in &args.cut {
         for &side in &args.leader {
             // An isolated leader is always in the minority.
-            let side = if cut == PartitionShape::Leader {
-                LeaderSide::Minority
-            } else {
-                side
-            };
+            let side = if cut == PartitionShape::Leader { LeaderSide::Minority } else { side };
             if !cases.contains(&(cut, side)) {
                 cases.push((cut, side));
             }

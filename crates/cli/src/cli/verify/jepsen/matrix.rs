@@ -204,31 +204,20 @@ fn row(number: usize, cell: &Cell, result: &Result<Results, LabError>) -> Vec<St
     match result {
         Ok(results) => {
             let (calls, served_percent) = results.calls();
-            let notes: Vec<String> = results
-                .findings()
-                .into_iter()
-                .chain(results.inconclusive_reasons())
-                .collect();
+            let notes: Vec<String> =
+                results.findings().into_iter().chain(results.inconclusive_reasons()).collect();
             let seed = results.plan().options().seed;
             row.extend([
                 results.outcome().name().to_owned(),
                 calls.to_string(),
                 format!("{served_percent:.0}%"),
                 results.faults_proven().to_string(),
-                format!("seed {seed} {}", notes.join("; "))
-                    .trim_end()
-                    .to_owned(),
+                format!("seed {seed} {}", notes.join("; ")).trim_end().to_owned(),
             ]);
         }
         Err(error) => {
             let none = || "-".to_owned();
-            row.extend([
-                Outcome::Open.name().to_owned(),
-                none(),
-                none(),
-                none(),
-                chain(error),
-            ]);
+            row.extend([Outcome::Open.name().to_owned(), none(), none(), none(), chain(error)]);
         }
     }
     row

@@ -119,12 +119,7 @@ pub(in crate::cli) struct RunArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 25)]
     served_min: u8,
     /// Test another store: shell command that starts a node, run on the node's host
-    #[arg(
-        long,
-        value_name = "COMMAND",
-        requires = "client",
-        conflicts_with = "matrix"
-    )]
+    #[arg(long, value_name = "COMMAND", requires = "client", conflicts_with = "matrix")]
     node: Option<String>,
     /// Test another store: command that starts a client, which communicates in JSON lines
     #[arg(long, value_name = "COMMAND", requires = "node")]
@@ -182,13 +177,9 @@ fn plant(name: &str) -> Result<String, String> {
 
 /// Extra command-line arguments for the nodes.
 fn node_arguments(args: &RunArgs) -> Vec<String> {
-    let kept = args
-        .kept_entries
-        .map(|kept| format!("--kept-entries={kept}"));
+    let kept = args.kept_entries.map(|kept| format!("--kept-entries={kept}"));
     #[cfg(feature = "planted-faults")]
-    let kept = kept
-        .into_iter()
-        .chain(args.plant.as_ref().map(|name| format!("--plant={name}")));
+    let kept = kept.into_iter().chain(args.plant.as_ref().map(|name| format!("--plant={name}")));
     kept.into_iter().collect()
 }
 
@@ -226,25 +217,17 @@ fn requested_matrix(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
 pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = Interrupts::listen()?;
     if let Some(matrix) = requested_matrix(&args)? {
-        let matrix_options = matrix::MatrixOptions {
-            time: args.time,
-            jobs: args.jobs.into(),
-            base: options(args)?,
-        };
+        let matrix_options =
+            matrix::MatrixOptions { time: args.time, jobs: args.jobs.into(), base: options(args)? };
         return matrix::run(matrix, matrix_options, &mut signals, output).await;
     }
     let plan = Plan::new(options(args)?).await.map_err(lab_error)?;
-    let results = quorate_lab::run(plan, signals.next())
-        .await
-        .map_err(lab_error)?;
+    let results = quorate_lab::run(plan, signals.next()).await.map_err(lab_error)?;
     if output.is_json() {
         output.json(&results.to_json())?;
     } else {
         output.line(results.to_text().trim_end())?;
-        output.line(format!(
-            "report: {}",
-            results.dir().join("report.html").display()
-        ))?;
+        output.line(format!("report: {}", results.dir().join("report.html").display()))?;
     }
     output.flush()?;
     matrix::exit_for(results.outcome())

@@ -151,11 +151,7 @@ fn fault(text: &str) -> Result<FaultSelection, String> {
     let number = number.parse().map_err(|_| {
         "expected comma-separated numbers such as 3,7 or 3@500ms+200ms, or none".to_owned()
     })?;
-    Ok(FaultSelection {
-        number,
-        at,
-        duration: duration_override,
-    })
+    Ok(FaultSelection { number, at, duration: duration_override })
 }
 
 /// Formats a fault for `--faults`, with its start and duration if they differ from the generated ones.
@@ -211,11 +207,7 @@ impl SimulateArgs {
     /// Returns a requested fault number that none of the seeds has, with the first seed's fault count.
     pub(super) fn missing_fault(&self) -> Option<(usize, usize)> {
         let chosen = &self.faults.as_ref()?.0;
-        let all = Options {
-            only: None,
-            time: None,
-            ..self.options()
-        };
+        let all = Options { only: None, time: None, ..self.options() };
         let count = |seed| Plan::from_seed(seed, &all).faults.len();
         let highest = chosen.iter().map(|chosen| chosen.number).max()?;
         let has_fault = |seed| highest < count(seed);
@@ -226,11 +218,7 @@ impl SimulateArgs {
     /// Formats the command that replays a plan, with only the flags that differ from the seed's defaults.
     pub(super) fn command(&self, plan: &Plan) -> String {
         let generated = |nodes| {
-            let options = Options {
-                family: self.scenario,
-                nodes,
-                ..Options::default()
-            };
+            let options = Options { family: self.scenario, nodes, ..Options::default() };
             Plan::from_seed(plan.seed, &options)
         };
         // A smaller replica count follows from the node count and needs no flag.
@@ -239,21 +227,11 @@ impl SimulateArgs {
         let mut push_if = |differs: bool, word: &dyn Fn() -> String| {
             words.extend(differs.then(word));
         };
-        push_if(plan.execution_seed != plan.seed, &|| {
-            format!("--course {}", plan.execution_seed)
-        });
-        push_if(self.scenario != Family::All, &|| {
-            format!("--scenario {}", self.scenario.name())
-        });
-        push_if(plan.nodes != generated(None).nodes, &|| {
-            format!("--nodes {}", plan.nodes)
-        });
-        push_if(plan.clients != baseline.clients, &|| {
-            format!("--clients {}", plan.clients)
-        });
-        push_if(plan.time != baseline.time, &|| {
-            format!("--time {}ms", plan.time.as_millis())
-        });
+        push_if(plan.execution_seed != plan.seed, &|| format!("--course {}", plan.execution_seed));
+        push_if(self.scenario != Family::All, &|| format!("--scenario {}", self.scenario.name()));
+        push_if(plan.nodes != generated(None).nodes, &|| format!("--nodes {}", plan.nodes));
+        push_if(plan.clients != baseline.clients, &|| format!("--clients {}", plan.clients));
+        push_if(plan.time != baseline.time, &|| format!("--time {}ms", plan.time.as_millis()));
         push_if(plan.workloads != baseline.workloads, &|| {
             let names = plan.workloads.iter().map(|work| work.name().to_owned());
             format!("--work {}", with_commas(names))
@@ -268,10 +246,7 @@ impl SimulateArgs {
                     let generated = baseline.faults.iter().find(same);
                     format_fault(fault, generated.unwrap_or(fault))
                 };
-                format!(
-                    "--faults {}",
-                    with_commas(plan.faults.iter().map(generated))
-                )
+                format!("--faults {}", with_commas(plan.faults.iter().map(generated)))
             }
         });
         push_if(plan.settings != baseline.settings, &|| {
@@ -327,10 +302,7 @@ mod tests {
         let missing = |command| parse_command(command).missing_fault();
         let (number, count) = missing("quorate simulate --seeds 7 --faults 0,900").unwrap();
         assert_eq!(number, 900);
-        let last = format!(
-            "quorate simulate --seeds 7 --time 1s --faults {}",
-            count - 1
-        );
+        let last = format!("quorate simulate --seeds 7 --time 1s --faults {}", count - 1);
         assert_eq!(missing(&last), None);
         assert_eq!(missing("quorate simulate --seeds 7 --faults none"), None);
         assert_eq!(missing("quorate simulate --seeds 7"), None);

@@ -29,10 +29,7 @@ pub(super) fn report_failure(args: &SimulateArgs, played: &SeedResult, output: &
         return;
     }
     let shrunk_plan = shrink_plan(args, &plan, problems, output);
-    output.notice(&format!(
-        "smaller: {} --trace=telling",
-        args.command(&shrunk_plan)
-    ));
+    output.notice(&format!("smaller: {} --trace=telling", args.command(&shrunk_plan)));
     let running = RunHandle::new(true);
     let outcome = quorate_simulate::run(&shrunk_plan, &running);
     for line in running.summary(&outcome.violations) {
@@ -43,20 +40,13 @@ pub(super) fn report_failure(args: &SimulateArgs, played: &SeedResult, output: &
 fn shrink_plan(args: &SimulateArgs, plan: &Plan, problems: &[String], output: &Output) -> Plan {
     let started = Instant::now();
     let deadline = started + args.shrink_time;
-    let bar = if output.is_json() {
-        ProgressBar::hidden()
-    } else {
-        ProgressBar::new_spinner()
-    };
+    let bar = if output.is_json() { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     bar.enable_steady_tick(TICK);
     bar.set_message("shrinking");
     let budget = Budget { runs_max: RUNS_MAX };
     let run_with_deadline = |plan: &Plan| run_with_deadline(plan, deadline);
     let on_progress = |plan: &Plan, runs: u64| {
-        bar.set_message(format!(
-            "shrinking: {} after {runs} runs",
-            describe_size(plan)
-        ));
+        bar.set_message(format!("shrinking: {} after {runs} runs", describe_size(plan)));
     };
     let shrunk = quorate_simulate::shrink(plan, problems, budget, run_with_deadline, on_progress);
     bar.finish_and_clear();

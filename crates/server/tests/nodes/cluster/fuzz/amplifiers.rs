@@ -25,10 +25,7 @@ fn alias_chain(first: &str, anchors: usize, aliases: usize, depth: usize) -> Str
     let mut text = format!("a0: &a0 {first}\n");
     for anchor in 1..anchors {
         let inner = vec![format!("*a{}", anchor - 1); aliases].join(",");
-        text += &format!(
-            "a{anchor}: &a{anchor} {}\n",
-            nested("[", &inner, "]", depth)
-        );
+        text += &format!("a{anchor}: &a{anchor} {}\n", nested("[", &inner, "]", depth));
     }
     text
 }
@@ -47,21 +44,13 @@ fn random_document(rng: &mut SeededRng, form: Form) -> String {
         (Form::Json, _) => format!("{{\"{name}\":[{}1]}}", "[{}],".repeat(count)),
         (Form::Toml, 0..=2) => {
             let key = vec!["a"; depth].join(".");
-            format!(
-                "[{key}]\nb = {}",
-                nested(&format!("{{{key} = "), &scalar, "}", count.min(78))
-            )
+            format!("[{key}]\nb = {}", nested(&format!("{{{key} = "), &scalar, "}", count.min(78)))
         }
         (Form::Toml, _) => format!("{name} = [{}{{}}]", "{a = {}},".repeat(count)),
         (Form::Yaml, 0 | 1) => alias_chain(&scalar, count.min(60), *pick(rng, &[1, 2, 9]), depth),
         (Form::Yaml, 2) => {
-            let merge = |n| {
-                format!(
-                    "m{}: &m{} {{<<: [*m{n}, *m{n}], k{n}: [*m{n}]}}\n",
-                    n + 1,
-                    n + 1
-                )
-            };
+            let merge =
+                |n| format!("m{}: &m{} {{<<: [*m{n}, *m{n}], k{n}: [*m{n}]}}\n", n + 1, n + 1);
             format!("m0: &m0 {{k: {scalar}}}\n") + &(0..count).map(merge).collect::<String>()
         }
         (Form::Yaml, 3) => format!("? {name}\n: [{}]\n", "no,".repeat(count * 10)),
@@ -103,10 +92,7 @@ async fn create(world: &TestCluster, name: &str, schema: &Value) -> Result<(), G
     options.schemas[0].schema = schema.to_string();
     let request = new_keyspace(name, options);
     let deadline = Instant::now() + TIMEOUT;
-    world.gateways[0]
-        .admin()
-        .create_keyspace(request, deadline)
-        .await?;
+    world.gateways[0].admin().create_keyspace(request, deadline).await?;
     world.await_keyspace(name).await.unwrap();
     Ok(())
 }
@@ -139,10 +125,7 @@ fn recursive_schemas_accept_valid_values_and_refuse_others() {
     capped(|| {
         with_cluster(1, |world| async move {
             create(&world, "rules", &rules).await.unwrap();
-            let wide = format!(
-                r#"{{"op":"or","args":[{}]}}"#,
-                vec![rule(4, "1"); 500].join(",")
-            );
+            let wide = format!(r#"{{"op":"or","args":[{}]}}"#, vec![rule(4, "1"); 500].join(","));
             for valid in [rule(3, "1"), rule(63, "1"), wide] {
                 assert_eq!(refusal(&world, "rules", "a", &valid).await, None);
             }
@@ -152,9 +135,7 @@ fn recursive_schemas_accept_valid_values_and_refuse_others() {
                 ("a.yaml", 63, "does not match the schema"),
             ] {
                 let leaf = if key == "a" { "\"x\"" } else { "no" };
-                let message = refusal(&world, "rules", key, &rule(depth, leaf))
-                    .await
-                    .unwrap();
+                let message = refusal(&world, "rules", key, &rule(depth, leaf)).await.unwrap();
                 assert!(message.contains(expected), "{message}");
             }
             let message = refusal(&world, "rules", "a.yaml", &alias_chain("1", 60, 1, 120)).await;
@@ -172,11 +153,7 @@ fn schemas_that_expand_without_bound_are_refused() {
     };
     let resource = |name: String, level: usize| {
         let next = ["a", "b"].map(|name| json!({ "$ref": format!("{name}{}", level + 1) }));
-        let items = if level < 20 {
-            json!({ "allOf": next })
-        } else {
-            json!(true)
-        };
+        let items = if level < 20 { json!({ "allOf": next }) } else { json!(true) };
         // The examples make the compiler reach its limit after fewer copies.
         let resource = json!({"$id": name, "items": items, "examples": vec![0; 700]});
         (name, resource)
@@ -184,24 +161,14 @@ fn schemas_that_expand_without_bound_are_refused() {
     let resources =
         (0..=20).flat_map(|level| ["a", "b"].map(|name| resource(format!("{name}{level}"), level)));
     let scopes = json!({"$ref": "a0", "$defs": resources.collect::<Map<_, _>>()});
-    let patterns: Vec<_> = (100..200)
-        .map(|n| json!({ "pattern": format!(r"\p{{L}}{{{n}}}x") }))
-        .collect();
+    let patterns: Vec<_> =
+        (100..200).map(|n| json!({ "pattern": format!(r"\p{{L}}{{{n}}}x") })).collect();
     let long_names =
         json!({"properties": {"n".repeat(30_000): {"allOf": vec![json!({}); 10_000]}}});
     let schemas = [
-        (
-            definition_chain(60, json!(true), twice("allOf")),
-            "references expand",
-        ),
-        (
-            definition_chain(60, json!(false), twice("anyOf")),
-            "references expand",
-        ),
-        (
-            definition_chain(1_500, json!(true), |next| next),
-            "chain of more than",
-        ),
+        (definition_chain(60, json!(true), twice("allOf")), "references expand"),
+        (definition_chain(60, json!(false), twice("anyOf")), "references expand"),
+        (definition_chain(1_500, json!(true), |next| next), "chain of more than"),
         (definition_chain(40, json!(true), unevaluated), "too large"),
         (scopes, "too large"),
         (long_names, "too large"),
@@ -242,32 +209,16 @@ fn expensive_values_end_with_a_verdict() {
             nested("[", "1", "]", 60),
             Some("too many steps"),
         ),
-        (
-            long_cycle,
-            nested("[", "1", "]", 126),
-            Some("recurses too deeply"),
-        ),
-        (
-            json!({"allOf": [{"$ref": "#"}, {"$ref": "#"}]}),
-            "1".to_owned(),
-            None,
-        ),
+        (long_cycle, nested("[", "1", "]", 126), Some("recurses too deeply")),
+        (json!({"allOf": [{"$ref": "#"}, {"$ref": "#"}]}), "1".to_owned(), None),
         (json!({"uniqueItems": true}), colliding, None),
-        (
-            json!({"multipleOf": 1e-300}),
-            "1e999999999".to_owned(),
-            None,
-        ),
+        (json!({"multipleOf": 1e-300}), "1e999999999".to_owned(), None),
         (
             json!({"additionalProperties": {"items": {"type": "string"}}}),
             long_paths,
             Some("does not match the schema"),
         ),
-        (
-            json!({"not": {"pattern": r"^(a|aa)+\1b"}}),
-            "a".repeat(60),
-            Some("too expensive"),
-        ),
+        (json!({"not": {"pattern": r"^(a|aa)+\1b"}}), "a".repeat(60), Some("too expensive")),
     ];
     capped(|| {
         with_cluster(1, |world| async move {
@@ -288,12 +239,7 @@ fn expensive_values_end_with_a_verdict() {
 
 fn random_schema(rng: &mut SeededRng) -> Value {
     let length = *pick(rng, &[1, 4, 10, 40]);
-    let last = [
-        json!(true),
-        json!(false),
-        json!({"type": "integer"}),
-        json!({"$ref": "#"}),
-    ];
+    let last = [json!(true), json!(false), json!({"type": "integer"}), json!({"$ref": "#"})];
     definition_chain(length, pick(rng, &last).clone(), |next| {
         let back = json!({ "$ref": format!("#/$defs/{}", rng.below(length as u64)) });
         let other = if rng.percent(20) { back } else { next.clone() };

@@ -22,11 +22,7 @@ fn run_in_child(test: impl FnOnce()) -> Option<Output> {
     let mut child = Command::new("sh");
     child.args(["-c", &format!("{limits} && exec \"$0\" \"$@\"")]);
     child.arg(std::env::current_exe().unwrap());
-    child.args([
-        std::thread::current().name().unwrap(),
-        "--exact",
-        "--nocapture",
-    ]);
+    child.args([std::thread::current().name().unwrap(), "--exact", "--nocapture"]);
     Some(child.env(CHILD_VARIABLE, "1").output().unwrap())
 }
 
@@ -35,10 +31,8 @@ pub fn capped(test: impl FnOnce()) {
     let Some(output) = run_in_child(test) else {
         return;
     };
-    let (stdout, stderr) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
+    let (stdout, stderr) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("{stdout}{stderr}");
     assert!(output.status.success(), "{}", output.status);
     assert!(stdout.contains("1 passed"), "the child ran no test");

@@ -10,18 +10,8 @@ use quorate_types::rng::SeededRng;
 use super::{mutated, pick};
 
 const DEPTH_MAX: usize = 5;
-const NUMBERS: [u64; 10] = [
-    1,
-    1,
-    2,
-    3,
-    5000,
-    5000,
-    u32::MAX as u64,
-    i64::MAX as u64,
-    1 << 63,
-    u64::MAX,
-];
+const NUMBERS: [u64; 10] =
+    [1, 1, 2, 3, 5000, 5000, u32::MAX as u64, i64::MAX as u64, 1 << 63, u64::MAX];
 const KEYS: [&str; 4] = ["own/", "own/a", "own/b", "own/c"];
 /// Fields that hold opaque tokens issued by a node.
 const TOKEN_FIELDS: [&str; 3] = ["session_token", "page_token", "context"];
@@ -36,19 +26,13 @@ pub struct MessageGenerator {
 
 impl MessageGenerator {
     pub fn new(seed: u64, keyspaces: &'static [&'static str]) -> MessageGenerator {
-        MessageGenerator {
-            rng: SeededRng::new(seed),
-            keyspaces,
-            tokens: BTreeMap::new(),
-        }
+        MessageGenerator { rng: SeededRng::new(seed), keyspaces, tokens: BTreeMap::new() }
     }
 
     /// Records the tokens in a response.
     pub fn record_tokens(&mut self, response: &DynamicMessage) {
         for (field, value) in response.fields() {
-            let kind = TOKEN_FIELDS
-                .into_iter()
-                .find(|kind| field.name().ends_with(kind));
+            let kind = TOKEN_FIELDS.into_iter().find(|kind| field.name().ends_with(kind));
             match (value, kind) {
                 (Value::Message(inner), _) => self.record_tokens(inner),
                 (Value::Bytes(token), Some(kind)) => drop(self.tokens.insert(kind, token.clone())),
@@ -67,9 +51,7 @@ impl MessageGenerator {
         let mut message = DynamicMessage::new(kind.clone());
         let choice = self.rng.next_u64() as usize;
         for field in kind.fields().filter(|field| !field.is_map()) {
-            let oneof = field
-                .containing_oneof()
-                .filter(|oneof| oneof.fields().len() > 1);
+            let oneof = field.containing_oneof().filter(|oneof| oneof.fields().len() > 1);
             let is_set = match (oneof, field.name(), field.kind()) {
                 (Some(oneof), ..) => {
                     oneof.fields().nth(choice % oneof.fields().len()).as_ref() == Some(&field)
@@ -126,9 +108,7 @@ impl MessageGenerator {
             // Layout: version, length, checksum, key binding, dots.
             Some(token) if field == "context" => {
                 let body = mutated(rng, &token[6..]);
-                [&[token[0], (body.len() + 4) as u8][..], &sum(&body), &body]
-                    .concat()
-                    .into()
+                [&[token[0], (body.len() + 4) as u8][..], &sum(&body), &body].concat().into()
             }
             // Layout: version, kind, cluster, body, checksum.
             Some(token) => {

@@ -42,11 +42,7 @@ fn each_seed(run_seed: impl Fn(u64)) {
 
 /// Fails if a task has panicked, and prints the input.
 fn assert_no_panic(input: &impl std::fmt::Debug) {
-    assert_eq!(
-        PANICS.get(),
-        0,
-        "a task has panicked at or before input {input:?}"
-    );
+    assert_eq!(PANICS.get(), 0, "a task has panicked at or before input {input:?}");
 }
 
 fn pick<'a, T>(rng: &mut SeededRng, choices: &'a [T]) -> &'a T {

@@ -50,13 +50,8 @@ fn grpc(path: &str, token: &[u8], message: &[u8]) -> Vec<u8> {
         headers.map(|(name, value)| [vec![0], text(name.as_bytes()), text(value)].concat());
     let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-    [
-        preface,
-        frame(4, 0, 0, &[]),
-        frame(1, 4, 1, &headers.concat()),
-        frame(0, 1, 1, &body),
-    ]
-    .concat()
+    [preface, frame(4, 0, 0, &[]), frame(1, 4, 1, &headers.concat()), frame(0, 1, 1, &body)]
+        .concat()
 }
 
 fn http(verb: &str, target: &[u8], token: &[u8], body: &[u8]) -> Vec<u8> {
@@ -64,16 +59,7 @@ fn http(verb: &str, target: &[u8], token: &[u8], body: &[u8]) -> Vec<u8> {
         " HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {}\r\nauthorization: ",
         body.len()
     );
-    [
-        verb.as_bytes(),
-        b" ",
-        target,
-        head.as_bytes(),
-        token,
-        b"\r\n\r\n",
-        body,
-    ]
-    .concat()
+    [verb.as_bytes(), b" ", target, head.as_bytes(), token, b"\r\n\r\n", body].concat()
 }
 
 async fn send(address: SocketAddr, bytes: &[u8]) {
@@ -102,11 +88,9 @@ impl FuzzClient {
             audience: "quorate".to_owned(),
             user_claim: "sub".to_owned(),
         };
-        let keys =
-            JwtKeys::parse(include_bytes!("../../../../../../gateway/tests/jwt/keys.json")).unwrap();
-        guarded.world.gateways[0]
-            .authorizer()
-            .accept_jwts(options, keys);
+        let keys = JwtKeys::parse(include_bytes!("../../../../../../gateway/tests/jwt/keys.json"))
+            .unwrap();
+        guarded.world.gateways[0].authorizer().accept_jwts(options, keys);
         let mut tokens = vec![guarded.user("app", &["all"]).await; 9];
         tokens.extend(
             include_str!("../../../../../../gateway/tests/jwt/tokens.txt")
@@ -114,19 +98,12 @@ impl FuzzClient {
                 .map(str::to_owned),
         );
         tokens.push("qs_00ff_7_1999999999999_app".to_owned());
-        FuzzClient {
-            generator: MessageGenerator::new(seed, &["default"]),
-            tokens,
-        }
+        FuzzClient { generator: MessageGenerator::new(seed, &["default"]), tokens }
     }
 
     fn maybe_mutate(&mut self, bytes: &[u8]) -> Vec<u8> {
         let rng = &mut self.generator.rng;
-        if rng.percent(20) {
-            mutated(rng, bytes)
-        } else {
-            bytes.to_vec()
-        }
+        if rng.percent(20) { mutated(rng, bytes) } else { bytes.to_vec() }
     }
 
     fn token(&mut self) -> Vec<u8> {
@@ -164,27 +141,16 @@ fn a_node_survives_malformed_input_on_every_port() {
             for method in &methods {
                 let path = path_of(method);
                 let is_native = path.starts_with("/quorate") || path.starts_with("/grpc");
-                let address = if is_native {
-                    guarded.grpc
-                } else {
-                    guarded.etcd
-                };
+                let address = if is_native { guarded.grpc } else { guarded.etcd };
                 caller
                     .send(address, |it| {
-                        grpc(
-                            &path,
-                            &it.token(),
-                            &it.message(method, Message::encode_to_vec),
-                        )
+                        grpc(&path, &it.token(), &it.message(method, Message::encode_to_vec))
                     })
                     .await;
             }
             for (path, call) in http_paths() {
-                let address = if guarded.is_http_port_path(&path) {
-                    guarded.http
-                } else {
-                    guarded.etcd
-                };
+                let address =
+                    if guarded.is_http_port_path(&path) { guarded.http } else { guarded.etcd };
                 let call = call.map(|(service, name)| format!("/{service}/{name}"));
                 let method = methods.iter().find(|method| Some(path_of(method)) == call);
                 let make = |it: &mut FuzzClient| match method {
@@ -222,13 +188,8 @@ fn a_node_survives_malformed_input_on_every_port() {
                 .unwrap();
             let arrived =
                 async { while guarded.world.value(0, "default", "framed").await.is_none() {} };
-            timeout(crate::cluster::world::TIMEOUT, arrived)
-                .await
-                .unwrap();
-            assert_eq!(
-                guarded.put(&guarded.limited_user, "own/k", 0).await,
-                Code::Ok
-            );
+            timeout(crate::cluster::world::TIMEOUT, arrived).await.unwrap();
+            assert_eq!(guarded.put(&guarded.limited_user, "own/k", 0).await, Code::Ok);
         });
     });
 }

@@ -31,27 +31,15 @@ fn a_cluster_survives_random_requests() {
             world
                 .create(
                     "eventual",
-                    v1::KeyspaceOptions {
-                        mode: "eventual".to_owned(),
-                        ..hashed(2)
-                    },
+                    v1::KeyspaceOptions { mode: "eventual".to_owned(), ..hashed(2) },
                 )
                 .await;
             world
-                .create(
-                    "maps",
-                    v1::KeyspaceOptions {
-                        conflict: "map".to_owned(),
-                        ..hashed(2)
-                    },
-                )
+                .create("maps", v1::KeyspaceOptions { conflict: "map".to_owned(), ..hashed(2) })
                 .await;
             let (mut generator, mut served) = (MessageGenerator::new(seed, &KEYSPACES), 0);
             // One request for each kind of token comes first.
-            let scan = v1::ScanRequest {
-                limit: 1,
-                ..scan("default", "").at(LINEARIZABLE)
-            };
+            let scan = v1::ScanRequest { limit: 1, ..scan("default", "").at(LINEARIZABLE) };
             let in_session = get("default", "own/a").at("session");
             let in_session = in_session.in_session(&NEW_SESSION);
             for request in [
@@ -66,11 +54,8 @@ fn a_cluster_survives_random_requests() {
             }
             for number in 0..REQUESTS {
                 let message = generator.message(&kind("quorate.v1.PipelineRequest"), 0);
-                let request = message
-                    .transcode_to::<v1::PipelineRequest>()
-                    .unwrap()
-                    .request
-                    .unwrap();
+                let request =
+                    message.transcode_to::<v1::PipelineRequest>().unwrap().request.unwrap();
                 let pending = world.request_with_timeout(
                     number as usize % NODES,
                     Duration::from_millis(300),
@@ -78,23 +63,15 @@ fn a_cluster_survives_random_requests() {
                 );
                 let reply = tokio::time::timeout(TIMEOUT, pending).await;
                 assert_no_panic(&request);
-                let response = reply
-                    .unwrap_or_else(|_| panic!("no response to {request:?}"))
-                    .ok();
+                let response = reply.unwrap_or_else(|_| panic!("no response to {request:?}")).ok();
                 served += u64::from(response.is_some());
                 generator.record_tokens(&to_dynamic(response));
             }
             assert_eq!(generator.missing_tokens(), [""; 0]);
-            assert!(
-                served > REQUESTS / 20,
-                "too few requests succeeded: {served}"
-            );
+            assert!(served > REQUESTS / 20, "too few requests succeeded: {served}");
             for keyspace in ["default", "strong", "eventual"] {
                 world.put(0, keyspace, "afterwards", "v").await;
-                assert_eq!(
-                    world.value(1, keyspace, "afterwards").await.as_deref(),
-                    Some("v")
-                );
+                assert_eq!(world.value(1, keyspace, "afterwards").await.as_deref(), Some("v"));
             }
         });
     });

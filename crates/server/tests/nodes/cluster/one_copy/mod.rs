@@ -66,13 +66,7 @@ impl<'a> Keyspace<'a> {
         sleep(SETTLE).await;
         let (leader, followers) = world.followers(&name, "k").await;
         let stand_in = world.stand_in(&name, "k");
-        Keyspace {
-            world,
-            name,
-            leader,
-            followers,
-            stand_in,
-        }
+        Keyspace { world, name, leader, followers, stand_in }
     }
 
     /// Delays the messages from one node to another.
@@ -124,16 +118,11 @@ impl<'a> Keyspace<'a> {
             Response::Update(update) => (update.receipt, update.typed.and_then(|it| it.value)),
             other => panic!("{other:?}"),
         };
-        Ok(Written {
-            receipt: receipt.unwrap(),
-            typed,
-        })
+        Ok(Written { receipt: receipt.unwrap(), typed })
     }
 
     async fn write(&self, node: usize, key: &str, update: Update, at: &str) -> Written {
-        self.send(node, key, update, at, self.new_id())
-            .await
-            .unwrap()
+        self.send(node, key, update, at, self.new_id()).await.unwrap()
     }
 
     fn get_request(&self, key: &str, at: &str) -> v1::GetRequest {
@@ -145,12 +134,7 @@ impl<'a> Keyspace<'a> {
         let got = self.world.call(node, self.get_request(key, at)).await;
         match got.typed.and_then(|typed| typed.value) {
             Some(value) => typed_texts(value),
-            None => got
-                .entry
-                .iter()
-                .chain(&got.siblings)
-                .map(|it| text(&it.value))
-                .collect(),
+            None => got.entry.iter().chain(&got.siblings).map(|it| text(&it.value)).collect(),
         }
     }
 

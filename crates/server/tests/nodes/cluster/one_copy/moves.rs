@@ -21,9 +21,7 @@ fn a_read_at_all_waits_for_the_new_primary() {
             let moving = Box::pin(move_replica(&world, range, node_id(leaving), free));
             let fallback = Box::pin(async {
                 loop {
-                    let got = world
-                        .call(reader, keyspace.get_request("k", "eventual:all"))
-                        .await;
+                    let got = world.call(reader, keyspace.get_request("k", "eventual:all")).await;
                     if !got.found || !got.receipt.as_ref().unwrap().fallback.is_empty() {
                         return got;
                     }
@@ -46,9 +44,7 @@ fn a_write_at_one_at_the_new_primary_replaces_a_write_at_all() {
             let (range, _, free) = holders(&world, &keyspace.name);
             let writes = async {
                 for _ in 0..30 {
-                    keyspace
-                        .write(writer, "k", put("old"), "eventual:all")
-                        .await;
+                    keyspace.write(writer, "k", put("old"), "eventual:all").await;
                     sleep(Duration::from_millis(100)).await;
                     keyspace.write(keyspace.stand_in, "k", put("new"), at).await;
                     assert_eq!(keyspace.read(writer, "k", "eventual:all").await, ["new"]);
@@ -66,37 +62,23 @@ fn a_former_primary_does_not_count_a_ladder_again() {
         let [leaving, down] = keyspace.followers;
         let (range, _, free) = holders(&world, &keyspace.name);
         // Without a stand-in, the coordinator keeps the ladder's amount as a hint for the node that is down.
-        world.network.partition(
-            &[node_id(leaving), node_id(keyspace.leader)],
-            &[node_id(down), free],
-        );
+        world
+            .network
+            .partition(&[node_id(leaving), node_id(keyspace.leader)], &[node_id(down), free]);
         sleep(SETTLE).await;
-        assert!(
-            keyspace
-                .write(leaving, "k", Update::Increment(1), LADDER)
-                .await
-                .is_linearizable()
-        );
+        assert!(keyspace.write(leaving, "k", Update::Increment(1), LADDER).await.is_linearizable());
         sleep(SETTLE).await;
         world.network.heal();
         world.isolate(down);
         sleep(SETTLE).await;
         let has_left = eventually("the replica has moved", || {
-            !world.nodes[leaving]
-                .catalog()
-                .replicas(range)
-                .contains(&node_id(leaving))
+            !world.nodes[leaving].catalog().replicas(range).contains(&node_id(leaving))
         });
-        select(
-            Box::pin(has_left),
-            Box::pin(move_replica(&world, range, node_id(leaving), free)),
-        )
-        .await;
+        select(Box::pin(has_left), Box::pin(move_replica(&world, range, node_id(leaving), free)))
+            .await;
         world.isolate(leaving);
         sleep(SETTLE).await;
-        keyspace
-            .write(leaving, "k", Update::Increment(10), "eventual:one")
-            .await;
+        keyspace.write(leaving, "k", Update::Increment(10), "eventual:one").await;
         world.network.heal();
         sleep(SETTLE).await;
         assert_eq!(keyspace.settled("k").await, ["11"]);

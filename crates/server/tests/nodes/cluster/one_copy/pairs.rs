@@ -8,13 +8,8 @@ const MAJORITIES: [&str; 3] = [LINEARIZABLE, "eventual:quorum", "eventual:all"];
 
 /// The overlapping pairs of levels, each with the node of the second request and a key.
 fn cases(keyspace: &Keyspace<'_>) -> Vec<(&'static str, &'static str, usize, String)> {
-    let pairs = MAJORITIES
-        .into_iter()
-        .flat_map(|first| MAJORITIES.map(|second| (first, second)));
-    let pairs = pairs.chain([
-        ("eventual:one", "eventual:all"),
-        ("eventual:all", "eventual:one"),
-    ]);
+    let pairs = MAJORITIES.into_iter().flat_map(|first| MAJORITIES.map(|second| (first, second)));
+    let pairs = pairs.chain([("eventual:one", "eventual:all"), ("eventual:all", "eventual:one")]);
     let has_log = keyspace.name.starts_with("mixed");
     let pairs =
         pairs.filter(|(first, second)| has_log || ![*first, *second].contains(&LINEARIZABLE));
@@ -45,11 +40,7 @@ fn plain_values_behave_like_one_copy() {
                 for (update, expected) in [(put("new"), &["new"][..]), (Update::Delete, &[])] {
                     let old = keyspace.write(writer, &key, put("old"), first).await;
                     let new = keyspace.write(node, &key, update, second).await;
-                    assert_eq!(
-                        [old.receipt.fallback, new.receipt.fallback],
-                        ["", ""],
-                        "{key}"
-                    );
+                    assert_eq!([old.receipt.fallback, new.receipt.fallback], ["", ""], "{key}");
                     assert_eq!(
                         keyspace.read(writer, &key, "eventual:all").await,
                         expected,
@@ -66,18 +57,8 @@ fn counters_and_sets_behave_like_one_copy() {
     with_cluster(2, |world| async move {
         let element = || vec!["e".into()];
         for (conflict, earlier, later, expected) in [
-            (
-                "counter",
-                Update::Increment(1),
-                Update::Increment(2),
-                &["3"][..],
-            ),
-            (
-                "set",
-                Update::Add(element()),
-                Update::Remove(element()),
-                &[],
-            ),
+            ("counter", Update::Increment(1), Update::Increment(2), &["3"][..]),
+            ("set", Update::Add(element()), Update::Remove(element()), &[]),
         ] {
             let keyspace = Keyspace::create(&world, "mixed", conflict).await;
             let [writer, lagging] = keyspace.followers;
@@ -85,16 +66,8 @@ fn counters_and_sets_behave_like_one_copy() {
             for (first, second, node, key) in cases(&keyspace) {
                 keyspace.write(writer, &key, earlier.clone(), first).await;
                 let written = keyspace.write(node, &key, later.clone(), second).await;
-                assert_eq!(
-                    written.typed.map_or(Vec::new(), typed_texts),
-                    expected,
-                    "{key}"
-                );
-                assert_eq!(
-                    keyspace.read(writer, &key, "eventual:all").await,
-                    expected,
-                    "{key}"
-                );
+                assert_eq!(written.typed.map_or(Vec::new(), typed_texts), expected, "{key}");
+                assert_eq!(keyspace.read(writer, &key, "eventual:all").await, expected, "{key}");
             }
             keyspace.delay_to(lagging, 1);
         }
@@ -138,13 +111,9 @@ fn the_minority_reports_its_fallback_and_keeps_its_writes() {
         for (key, nodes) in [("a", [near, far]), ("b", [far, near])] {
             for (node, value) in nodes.into_iter().zip(["older", "newer"]) {
                 let expected = if node == far { "primaries" } else { "" };
-                let written = keyspace
-                    .write(node, key, put(value), "eventual:quorum")
-                    .await;
+                let written = keyspace.write(node, key, put(value), "eventual:quorum").await;
                 assert_eq!(written.receipt.fallback, expected);
-                let got = world
-                    .call(node, keyspace.get_request(key, "eventual:quorum"))
-                    .await;
+                let got = world.call(node, keyspace.get_request(key, "eventual:quorum")).await;
                 assert_eq!(got.receipt.unwrap().fallback, expected);
                 let strict = keyspace.get_request(key, "eventual:quorum,strict");
                 assert_eq!(world.request(node, strict).await.is_ok(), node == near);
@@ -178,9 +147,7 @@ fn a_fence_finds_a_strict_write_that_missed_the_leader() {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         let (writer, leader) = (keyspace.followers[0], keyspace.leader);
         world.network.block(node_id(writer), node_id(leader));
-        let written = keyspace
-            .write(writer, "k", put("v"), "eventual:quorum,strict@60")
-            .await;
+        let written = keyspace.write(writer, "k", put("v"), "eventual:quorum,strict@60").await;
         assert_eq!(written.receipt.fallback, "leader");
         for fence in [false, true] {
             let request = keyspace.get_request("k", LINEARIZABLE).fenced(fence);
@@ -204,10 +171,7 @@ fn an_update_that_overtakes_another_removes_no_other_element() {
         keyspace.write(writer, "k", add("b"), "eventual:one").await;
         for _ in 0..30 {
             sleep(Duration::from_millis(10)).await;
-            assert_eq!(
-                keyspace.read(keyspace.leader, "k", LINEARIZABLE).await[0],
-                "a"
-            );
+            assert_eq!(keyspace.read(keyspace.leader, "k", LINEARIZABLE).await[0], "a");
         }
     });
 }
@@ -232,10 +196,7 @@ fn the_only_primary_waits_for_a_committed_transaction() {
     with_cluster(10, |world| async move {
         let mut keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         keyspace.name = "single".to_owned();
-        let options = v1::KeyspaceOptions {
-            replication: 1,
-            ..hashed(8)
-        };
+        let options = v1::KeyspaceOptions { replication: 1, ..hashed(8) };
         world.create(&keyspace.name, options).await;
         sleep(SETTLE).await;
         (0..4).for_each(|node| keyspace.delay_to(node, 20));
@@ -244,9 +205,7 @@ fn the_only_primary_waits_for_a_committed_transaction() {
             let txn = txn(&keyspace.name, keys.map(|key| op_put(key, "txn")).into());
             let primary = |key| world.replicas(&keyspace.name, key).0[0];
             world.call(primary("a"), txn).await;
-            keyspace
-                .write(primary(key), key, put("later"), "eventual:all")
-                .await;
+            keyspace.write(primary(key), key, put("later"), "eventual:all").await;
             assert_eq!(keyspace.settled(key).await, ["later"]);
         }
     });

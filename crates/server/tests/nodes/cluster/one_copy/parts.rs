@@ -14,26 +14,18 @@ fn a_replica_that_missed_updates_of_a_map_shows_the_state_of_the_next() {
             let keyspace = Keyspace::create(&world, mode, "map").await;
             let [writer, reader] = keyspace.followers;
             for field in ["x", "y"] {
-                keyspace
-                    .write(writer, "k", put_field(field, "old"), "eventual:all")
-                    .await;
+                keyspace.write(writer, "k", put_field(field, "old"), "eventual:all").await;
             }
             sleep(SETTLE).await;
             world.isolate(writer);
             for field in ["x", "y"] {
-                keyspace
-                    .write(writer, "k", put_field(field, "missed"), "eventual:one")
-                    .await;
+                keyspace.write(writer, "k", put_field(field, "missed"), "eventual:one").await;
             }
             sleep(Duration::from_millis(30)).await;
             world.network.heal();
-            let written = keyspace
-                .write(writer, "k", put_field("x", "new"), "eventual:one")
-                .await;
+            let written = keyspace.write(writer, "k", put_field("x", "new"), "eventual:one").await;
             sleep(Duration::from_millis(30)).await;
-            let got = world
-                .call(reader, keyspace.get_request("k", "eventual:one"))
-                .await;
+            let got = world.call(reader, keyspace.get_request("k", "eventual:one")).await;
             assert_eq!(got.typed.unwrap().value, written.typed, "{mode}");
         });
     }
@@ -46,26 +38,16 @@ fn a_quorum_removes_an_element_that_a_tentative_write_has_added_again() {
             let keyspace = Keyspace::create(&world, "mixed", "set").await;
             let writer = keyspace.followers[0];
             let all = (0..=others).map(|n| format!("{n}").into()).collect();
-            keyspace
-                .write(writer, "k", Update::Add(all), LINEARIZABLE)
-                .await;
+            keyspace.write(writer, "k", Update::Add(all), LINEARIZABLE).await;
             sleep(SETTLE).await;
             world.isolate(writer);
-            keyspace
-                .write(writer, "k", Update::Add(vec!["0".into()]), "eventual:one")
-                .await;
+            keyspace.write(writer, "k", Update::Add(vec!["0".into()]), "eventual:one").await;
             sleep(Duration::from_millis(30)).await;
             world.network.heal();
             let remove = Update::Remove(vec!["0".into()]);
             let removed = keyspace.write(writer, "k", remove, "eventual:quorum").await;
             assert_eq!(removed.receipt.fallback, "");
-            assert_eq!(
-                keyspace
-                    .read(keyspace.leader, "k", LINEARIZABLE)
-                    .await
-                    .len(),
-                others
-            );
+            assert_eq!(keyspace.read(keyspace.leader, "k", LINEARIZABLE).await.len(), others);
         });
     }
 }

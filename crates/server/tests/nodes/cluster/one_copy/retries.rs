@@ -11,41 +11,21 @@ fn a_write_that_is_resent_to_any_node_takes_effect_once() {
     for (conflict, resent, later, expected) in [
         ("siblings", put("old"), put("new"), &["new"][..]),
         ("siblings", Update::Delete, put("new"), &["new"]),
-        (
-            "set",
-            Update::Add(element()),
-            Update::Remove(element()),
-            &[],
-        ),
-        (
-            "counter",
-            Update::Increment(1),
-            Update::Increment(10),
-            &["11"],
-        ),
+        ("set", Update::Add(element()), Update::Remove(element()), &[]),
+        ("counter", Update::Increment(1), Update::Increment(10), &["11"]),
     ] {
         with_cluster(21, |world| async move {
             let keyspace = Keyspace::create(&world, "mixed", conflict).await;
             for at in LEVELS {
                 let id = keyspace.new_id();
-                let first = keyspace
-                    .send(keyspace.followers[0], at, resent.clone(), at, id)
-                    .await
-                    .unwrap();
-                keyspace
-                    .write(keyspace.leader, at, later.clone(), "eventual:all")
-                    .await;
+                let first =
+                    keyspace.send(keyspace.followers[0], at, resent.clone(), at, id).await.unwrap();
+                keyspace.write(keyspace.leader, at, later.clone(), "eventual:all").await;
                 for node in 0..4 {
-                    let retry = keyspace
-                        .send(node, at, resent.clone(), at, id)
-                        .await
-                        .unwrap();
+                    let retry = keyspace.send(node, at, resent.clone(), at, id).await.unwrap();
                     assert!(retry.receipt.replayed, "{at}: {retry:?}");
                     assert_eq!(retry.is_linearizable(), first.is_linearizable(), "{at}");
-                    assert!(
-                        !first.is_linearizable() || retry.typed == first.typed,
-                        "{at}"
-                    );
+                    assert!(!first.is_linearizable() || retry.typed == first.typed, "{at}");
                 }
                 assert_eq!(keyspace.settled(at).await, expected, "{resent:?} at {at}");
             }
@@ -58,16 +38,10 @@ fn a_ladder_discards_its_deltas_if_the_log_has_its_request() {
     with_cluster(22, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
         let id = keyspace.new_id();
-        keyspace
-            .send(0, "k", put("old"), LINEARIZABLE, id)
-            .await
-            .unwrap();
+        keyspace.send(0, "k", put("old"), LINEARIZABLE, id).await.unwrap();
         keyspace.write(0, "k", put("new"), LINEARIZABLE).await;
         for node in [0, 1, 2, 3].repeat(2) {
-            let retry = keyspace
-                .send(node, "k", put("old"), LADDER, id)
-                .await
-                .unwrap();
+            let retry = keyspace.send(node, "k", put("old"), LADDER, id).await.unwrap();
             assert!(retry.is_linearizable() && retry.receipt.replayed);
         }
         assert_eq!(keyspace.settled("k").await, ["new"]);
@@ -85,10 +59,7 @@ fn a_retry_whose_first_attempt_is_unknown_keeps_later_values() {
             keyspace.write(0, at, put("later"), "eventual:all").await;
             sleep(Duration::from_millis(100)).await;
             id.retry_age_us = Some(200_000);
-            let retry = keyspace
-                .send(keyspace.leader, at, put("retried"), at, id)
-                .await
-                .unwrap();
+            let retry = keyspace.send(keyspace.leader, at, put("retried"), at, id).await.unwrap();
             assert!(!retry.is_linearizable());
             assert_eq!(retry.receipt.fallback, "retry");
             assert_eq!(keyspace.settled(at).await, ["later", "retried"]);
@@ -104,10 +75,7 @@ fn a_client_with_a_wrong_clock_writes_at_every_level() {
             for (node, at) in LEVELS.into_iter().enumerate() {
                 let mut id = keyspace.new_id();
                 id.first_tried = id.first_tried.saturating_add_signed(skew_us);
-                keyspace
-                    .send(node, "k", Update::Increment(1), at, id)
-                    .await
-                    .unwrap();
+                keyspace.send(node, "k", Update::Increment(1), at, id).await.unwrap();
             }
         }
         assert_eq!(keyspace.settled("k").await, ["8"]);
@@ -121,18 +89,10 @@ fn a_retry_is_newer_than_the_write_before_its_first_attempt() {
         // Slow links make the measured clock offsets uncertain.
         (0..4).for_each(|node| keyspace.delay_to(node, 40));
         sleep(SETTLE * 10).await;
-        keyspace
-            .write(keyspace.leader, "k", put("earlier"), "eventual:one")
-            .await;
+        keyspace.write(keyspace.leader, "k", put("earlier"), "eventual:one").await;
         sleep(Duration::from_millis(3)).await;
-        let id = v1::RequestId {
-            retry_age_us: Some(1),
-            ..keyspace.new_id()
-        };
-        keyspace
-            .send(keyspace.leader, "k", put("retried"), "eventual:one", id)
-            .await
-            .unwrap();
+        let id = v1::RequestId { retry_age_us: Some(1), ..keyspace.new_id() };
+        keyspace.send(keyspace.leader, "k", put("retried"), "eventual:one", id).await.unwrap();
         assert_eq!(keyspace.settled("k").await, ["retried"]);
     });
 }
@@ -145,16 +105,9 @@ fn a_retry_reports_that_its_first_attempt_read_no_quorum() {
         world.isolate(node);
         sleep(SETTLE).await;
         let id = keyspace.new_id();
-        keyspace
-            .send(node, "k", put("v"), ladder, id)
-            .await
-            .unwrap();
+        keyspace.send(node, "k", put("v"), ladder, id).await.unwrap();
         assert_eq!(keyspace.settled("k").await, ["v"]);
-        let receipt = keyspace
-            .send(node, "k", put("v"), ladder, id)
-            .await
-            .unwrap()
-            .receipt;
+        let receipt = keyspace.send(node, "k", put("v"), ladder, id).await.unwrap().receipt;
         assert_eq!((receipt.rung, receipt.fallback.as_str()), (0, "primaries"));
     });
 }
@@ -165,12 +118,7 @@ fn with_each_removal(seed: u64, test: impl AsyncFn(&Keyspace<'_>, &str, &Update,
     for (mode, conflict, write, removal) in [
         ("mixed", "siblings", put("v"), Update::Delete),
         ("eventual", "last_write_wins", put("v"), Update::Delete),
-        (
-            "mixed",
-            "set",
-            Update::Add(element()),
-            Update::Remove(element()),
-        ),
+        ("mixed", "set", Update::Add(element()), Update::Remove(element())),
     ] {
         with_cluster(seed, async |world| {
             let keyspace = Keyspace::create(&world, mode, conflict).await;
@@ -185,10 +133,7 @@ fn with_each_removal(seed: u64, test: impl AsyncFn(&Keyspace<'_>, &str, &Update,
 /// The ID of a retry that is sent now.
 fn retry_of(keyspace: &Keyspace<'_>, id: v1::RequestId) -> v1::RequestId {
     let age_us = keyspace.world.nodes[0].now().0 - id.first_tried;
-    v1::RequestId {
-        retry_age_us: Some(age_us.max(1)),
-        ..id
-    }
+    v1::RequestId { retry_age_us: Some(age_us.max(1)), ..id }
 }
 
 #[test]
@@ -197,23 +142,12 @@ fn a_retry_at_a_node_that_missed_its_first_attempt_restores_no_value() {
         let (id, lagging) = (keyspace.new_id(), keyspace.followers[0]);
         keyspace.world.isolate(lagging);
         sleep(SETTLE).await;
-        keyspace
-            .send(keyspace.leader, at, write.clone(), at, id)
-            .await
-            .unwrap();
-        keyspace
-            .write(keyspace.leader, at, removal.clone(), "eventual:quorum")
-            .await;
+        keyspace.send(keyspace.leader, at, write.clone(), at, id).await.unwrap();
+        keyspace.write(keyspace.leader, at, removal.clone(), "eventual:quorum").await;
         assert_eq!(keyspace.settled(at).await, [""; 0]);
-        let retry = keyspace
-            .send(lagging, at, write.clone(), at, retry_of(keyspace, id))
-            .await;
+        let retry = keyspace.send(lagging, at, write.clone(), at, retry_of(keyspace, id)).await;
         assert!(retry.unwrap().receipt.replayed, "{at}");
-        assert_eq!(
-            keyspace.read(lagging, at, "eventual:one").await,
-            [""; 0],
-            "{at}"
-        );
+        assert_eq!(keyspace.read(lagging, at, "eventual:one").await, [""; 0], "{at}");
         assert_eq!(keyspace.settled(at).await, [""; 0], "{at}");
     });
 }
@@ -234,10 +168,7 @@ fn attempts_on_both_sides_of_a_partition_are_removed_together() {
             keyspace.world.isolate(isolated);
             sleep(SETTLE).await;
             let id = keyspace.new_id();
-            keyspace
-                .send(first, &key, write.clone(), at, id)
-                .await
-                .unwrap();
+            keyspace.send(first, &key, write.clone(), at, id).await.unwrap();
             let retry = keyspace
                 .send(second, &key, write.clone(), at, retry_of(keyspace, id))
                 .await
@@ -247,15 +178,9 @@ fn attempts_on_both_sides_of_a_partition_are_removed_together() {
                 "{key}: {retry:?}"
             );
             if let Some(node) = remover {
-                keyspace
-                    .write(node, &key, removal.clone(), "eventual:one")
-                    .await;
+                keyspace.write(node, &key, removal.clone(), "eventual:one").await;
             }
-            assert_eq!(
-                keyspace.settled(&key).await.is_empty(),
-                remover.is_some(),
-                "{key}"
-            );
+            assert_eq!(keyspace.settled(&key).await.is_empty(), remover.is_some(), "{key}");
         }
     });
 }
@@ -272,9 +197,7 @@ fn ladders_that_got_no_response_from_the_log_are_removed_together() {
             let retry = keyspace.send(nodes[1], "k", put("v"), LADDER, id).await;
             assert!(!first.unwrap().is_linearizable() && !retry.unwrap().is_linearizable());
             if let Some(at) = remover {
-                keyspace
-                    .write(nodes[at], "k", Update::Delete, "eventual:one")
-                    .await;
+                keyspace.write(nodes[at], "k", Update::Delete, "eventual:one").await;
             }
             sleep(SETTLE).await;
             assert_eq!(keyspace.settled("k").await.len(), expected, "{remover:?}");
@@ -288,12 +211,8 @@ fn further_attempts_of_a_committed_ladder_do_not_erase_it() {
         with_cluster(30, async |world| {
             let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
             let (id, isolated) = (keyspace.new_id(), keyspace.followers[0]);
-            let send = async |node, id| {
-                keyspace
-                    .send(node, "k", put("v"), LADDER, id)
-                    .await
-                    .unwrap()
-            };
+            let send =
+                async |node, id| keyspace.send(node, "k", put("v"), LADDER, id).await.unwrap();
             world.isolate(isolated);
             assert!(send(keyspace.leader, id).await.is_linearizable());
             // Depending on the delay, the log discards the second attempt, or an eventual rung publishes it.

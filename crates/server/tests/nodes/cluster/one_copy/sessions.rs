@@ -15,11 +15,7 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn new(keyspace: &'a Keyspace<'a>) -> Self {
-        Session {
-            keyspace,
-            token: NEW_SESSION,
-            best_available: false,
-        }
+        Session { keyspace, token: NEW_SESSION, best_available: false }
     }
 
     fn prepare<R: Leveled>(&self, request: R, at: &str) -> R {
@@ -46,12 +42,9 @@ impl<'a> Session<'a> {
 /// Runs a test for each pair of levels, with the first node on one side of a partition and the second on the other.
 fn across_a_partition(test: impl AsyncFn(&Keyspace<'_>, (usize, &str), (usize, &str))) {
     let test = &test;
-    for (first, second) in [
-        (ONE, ONE),
-        (LINEARIZABLE, ONE),
-        (LINEARIZABLE, LADDER),
-        (ONE, LINEARIZABLE),
-    ] {
+    for (first, second) in
+        [(ONE, ONE), (LINEARIZABLE, ONE), (LINEARIZABLE, LADDER), (ONE, LINEARIZABLE)]
+    {
         with_cluster(31, |world| async move {
             let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
             let mut nodes = [keyspace.leader, keyspace.followers[0]];
@@ -107,14 +100,7 @@ fn a_write_waits_for_reads_whose_keys_the_token_has_forgotten() {
         session.put(there, "39", second).await.unwrap();
 
         session.best_available = true;
-        assert_ne!(
-            session
-                .put(there, "0", second)
-                .await
-                .unwrap()
-                .session_missing,
-            ""
-        );
+        assert_ne!(session.put(there, "0", second).await.unwrap().session_missing, "");
         assert_eq!(keyspace.settled("0").await, ["session", "other"]);
     });
 }
