@@ -137,8 +137,6 @@ pub enum Bug {
     CloseDespiteHints,
     /// In a `mixed` range, incarnations are closed before the log has absorbed the repaired writes.
     CloseUnabsorbed,
-    /// Merkle trees are neither built nor updated. Used to measure the cost of maintaining them.
-    LeaveTreesCold,
     /// A retry gets a new dot.
     NewDotOnRetry,
     /// In a `mixed` range, overlay rows are removed as soon as their absorption is proposed.

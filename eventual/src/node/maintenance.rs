@@ -76,9 +76,6 @@ impl Inner {
 
     /// Finishes building a replica's Merkle tree.
     async fn build_tree(&self, replica: &Replica) {
-        if is_planted(Bug::LeaveTreesCold) {
-            return;
-        }
         loop {
             match replica.build_tree_step() {
                 Ok(false) => break,
