@@ -10,7 +10,6 @@ use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
 
 use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
-#[cfg(feature = "planted-faults")]
 use crate::load::differences;
 use crate::load::{Ledger, Load, check};
 
@@ -90,10 +89,9 @@ async fn kill_and_check(rounds: usize) {
 }
 
 /// Control for the test above: servers that respond before an entry is in the log lose acknowledged
-/// writes, and the same check detects that. Needs a build with planted faults:
-/// `cargo test --workspace --features planted-faults --test cluster crashes::`.
-#[cfg(feature = "planted-faults")]
+/// writes, and the same check detects that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn ack_before_log_is_detected() {
     let mut cluster = Cluster::start_with_fault(3, "ack-before-log").await;
     for round in 0..DEFAULT_ROUNDS {

@@ -65,9 +65,7 @@ impl Cluster {
         cluster
     }
 
-    /// Like `start`, but the servers run with a deliberate bug, which is compiled in by the feature
-    /// `planted-faults`.
-    #[cfg(feature = "planted-faults")]
+    /// Like `start`, but the servers run with a planted bug.
     pub async fn start_with_fault(nodes: u64, fault: &'static str) -> Cluster {
         let mut cluster = Cluster::empty();
         cluster.fault = Some(fault);

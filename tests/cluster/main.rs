@@ -75,7 +75,6 @@ mod moves;
 mod page;
 mod permissions;
 mod plain_stubs;
-#[cfg(feature = "planted-faults")]
 mod planted_bugs;
 mod ports;
 mod python;

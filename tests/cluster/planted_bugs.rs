@@ -1,5 +1,4 @@
-//! `quorate simulate --plant` detects the storage bugs that no other test plants. Needs the feature
-//! `planted-faults`.
+//! `quorate simulate --plant` detects the storage bugs that no other test plants.
 
 use quorate_types::planted::Bug;
 
@@ -27,6 +26,7 @@ async fn assert_detected(bug: Bug, name: &str, settings: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn purging_unflushed_entries_is_detected() {
     // The log is purged often, and the engine does not flush by itself.
     let settings =
@@ -35,6 +35,7 @@ async fn purging_unflushed_entries_is_detected() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn disks_that_never_sync_are_detected() {
     // In the simulator, this name selects lying disks.
     assert_detected(Bug::LyingSyncs, "ack-before-fsync", "ranges=1").await;

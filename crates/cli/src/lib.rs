@@ -6,6 +6,5 @@
 pub mod cli;
 pub mod config;
 pub mod dev;
-pub mod planted;
 
 use quorate_client::value_json;

@@ -3,45 +3,68 @@
 //!
 //! Each bug is a one-line [`is_planted`] check. In an optimized build without the feature `planted-faults`
 //! the check is a constant `false`, so the bugs are compiled out.
-//!
-//! Not here: the names by which lab users select them (see the command line).
 
-/// A bug that a test build can enable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+/// Defines [`Bug`] and [`NAMED`] from one list of `Variant` or `Variant = "name"`.
+macro_rules! bugs {
+    ($($(#[doc = $line:literal])+ $variant:ident $(= $name:literal)?,)*) => {
+        /// A bug that a test build can enable.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Bug {
+            $($(#[doc = $line])+ $variant,)*
+        }
+
+        /// The bugs that `--plant` accepts, with their names.
+        pub const NAMED: &[(Bug, &str)] = &[$($((Bug::$variant, $name),)?)*];
+
+        impl Bug {
+            /// What the node does wrong with this bug.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Bug::$variant => concat!($($line),+).trim_start(),)*
+                }
+            }
+        }
+    };
+}
+
+/// Whether this build contains the planted bugs.
+const COMPILED_IN: bool = cfg!(any(debug_assertions, feature = "planted-faults"));
+const NOT_COMPILED_IN: &str = "an optimized build needs `--features planted-faults` for this";
+
+bugs! {
     // Consensus and the state machine.
     /// A write is acknowledged as soon as it is submitted to the leader's log.
-    AcknowledgeBeforeMajority,
+    AcknowledgeBeforeMajority = "ack-before-majority",
     /// A write is acknowledged before its entry is in any log, including the leader's.
-    AcknowledgeBeforeLog,
+    AcknowledgeBeforeLog = "ack-before-log",
     /// Linearizable reads trust the leader's lease, which voters forget when they restart.
     LeaseReads,
     /// A read joins a confirmation round that started before the read arrived.
-    JoinRunningRound,
+    JoinRunningRound = "read-joins-running-round",
     /// A snapshot contains the values but not the committed causal metadata.
-    SnapshotWithoutClock,
+    SnapshotWithoutClock = "clock-lost-in-snapshot",
     /// A node that believes it is the leader serves linearizable reads without confirming that.
-    UnconfirmedReads,
+    UnconfirmedReads = "read-from-deposed-leader",
     /// A leader trusts a confirmation for longer than its followers wait for it.
-    StaleLease,
+    StaleLease = "lease-outlives-election",
     /// A read does not wait until its read index is applied locally.
-    ReadBeforeApplied,
+    ReadBeforeApplied = "read-before-applied",
     /// A vote is kept only in memory and lost on restart.
-    ForgetVotes,
+    ForgetVotes = "vote-not-persisted",
     /// An entry that replaces a truncated one gets the truncated entry's payload.
-    ReuseTruncated,
+    ReuseTruncated = "truncated-entry-reused",
     /// A snapshot lacks the latest writes, because it does not wait for the engine to have them.
-    SnapshotWithoutLast,
+    SnapshotWithoutLast = "snapshot-without-last-entry",
     /// The first entries after a restart are applied twice.
-    ApplyTwice,
+    ApplyTwice = "apply-twice-after-restart",
     /// A write whose request ID was already committed is applied again.
-    ForgetRequestIds,
+    ForgetRequestIds = "retry-applied-twice",
     /// A replica reports a closed timestamp that is higher than it can guarantee.
-    ClosedTooFar,
+    ClosedTooFar = "closed-past-ceiling",
     /// A value that replaced an expiring value is deleted at the old value's expiry.
-    ExpireNewer,
+    ExpireNewer = "expiry-kills-newer",
     /// Each replica decides by its own clock whether a value has expired.
-    ExpireByOwnClock,
+    ExpireByOwnClock = "expiry-by-local-clock",
     /// A lease that was found expired is revoked even though it has been renewed since.
     ExpireRenewed,
     /// Each replica decides by its own clock whether a lease has expired when it is renewed.
@@ -51,17 +74,17 @@ pub enum Bug {
     /// The end of a lease also deletes the siblings of its keys' values.
     EndSiblings,
     /// A ladder's strong attempt replaces values that its writer has not seen.
-    TentativeAsPut,
+    TentativeAsPut = "ladder-as-put",
     /// Every eighth batch is only half applied, but fully acknowledged.
-    HalfBatches,
+    HalfBatches = "batch-half-applied",
     /// A range's subscribers are not notified when a snapshot replaces its state.
     FeedOverSnapshot,
     /// The revision counter of an etcd keyspace is not stored.
     ForgetRevisions,
     /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
-    LeaseByWallClock,
+    LeaseByWallClock = "lease-by-wall-clock",
     /// The log is purged up to the applied index, even if the engine has not flushed that far.
-    PurgeBeforeFlush,
+    PurgeBeforeFlush = "purge-before-flush",
     /// A node whose disk lost synced data keeps participating.
     TrustAnyDisk,
     /// A cross-range transaction does not reserve the keys that it only compares.
@@ -122,13 +145,13 @@ pub enum Bug {
     ReleaseWithoutDecision,
     // The eventual store.
     /// A hint is deleted once any primary has it, even one that was already counted.
-    AnyPrimary,
+    AnyPrimary = "hint-deleted-on-duplicate-ack",
     /// A peer's clock is merged before its records.
-    ClockFirst,
+    ClockFirst = "repair-clock-first",
     /// Repair sends a clock that is newer than its records.
-    ClockNewer,
+    ClockNewer = "repair-clock-newer",
     /// A write is acknowledged as durable before it is synced.
-    AcknowledgeBeforeSync,
+    AcknowledgeBeforeSync = "eventual-ack-from-memory",
     /// Values expire by a clock that is far from all others.
     TrustAnyClock,
     /// Incarnations are closed before the primaries are compared.
@@ -138,13 +161,13 @@ pub enum Bug {
     /// In a `mixed` range, incarnations are closed before the log has absorbed the repaired writes.
     CloseUnabsorbed,
     /// A retry gets a new dot.
-    NewDotOnRetry,
+    NewDotOnRetry = "retry-with-new-dot",
     /// In a `mixed` range, overlay rows are removed as soon as their absorption is proposed.
-    TrimWhenProposed,
+    TrimWhenProposed = "overlay-trimmed-before-commit",
     /// In a `mixed` range, a new row is not seeded with the committed state.
-    RowWithoutSeed,
+    RowWithoutSeed = "row-without-decided-value",
     /// In a `mixed` range, a peer's clock is merged regardless of the local committed state.
-    ClockWithoutLog,
+    ClockWithoutLog = "clock-without-log",
     /// In a `mixed` range, the log merges a base while keys that it covers are still waiting for absorption.
     BaseWhileFresh,
     /// In a `mixed` range, a peer's clock is merged while rows have not yet joined the committed state.
@@ -158,95 +181,95 @@ pub enum Bug {
     /// Two `mixed` ranges that are about to merge keep separate dot counters.
     SeparateDotCounters,
     /// A late copy of a replaced write resurrects it.
-    AcceptReplaced,
+    AcceptReplaced = "hint-replayed-after-delete",
     /// The dots that a write replaces are removed from the range's clock.
-    ReplacedLeavesClock,
+    ReplacedLeavesClock = "replaced-dot-leaves-clock",
     /// Repair overwrites the local state with the peer's instead of joining them.
-    RepairOverwrites,
+    RepairOverwrites = "read-repair-with-older-value",
     /// Absorbed rows stay in the Merkle tree.
-    TreeKeepsTrimmed,
+    TreeKeepsTrimmed = "tree-not-updated-on-absorption",
     /// Stand-ins count towards a strict quorum.
-    SloppyAsStrict,
+    SloppyAsStrict = "sloppy-counted-as-strict",
     /// A fence asks only one primary.
-    FenceOfOne,
+    FenceOfOne = "fence-asks-minority",
     /// A restarted node reissues the dots of its previous incarnation.
-    ReuseIncarnation,
+    ReuseIncarnation = "dots-reused-after-restart",
     /// A stand-in acknowledges a hint without storing it.
-    HintsNotStored,
+    HintsNotStored = "hint-not-kept",
     // Replica moves.
     /// A replica that returns to a node reuses the number of the one that left.
-    ReuseReplicaNumber,
+    ReuseReplicaNumber = "replica-number-again",
     /// A late copy of a write is treated as new after its key's record was removed (all its dots being dead
     /// and covered by the base).
-    ReviveCollected,
+    ReviveCollected = "hint-revives-collected",
     // Responses to clients.
     /// A compare-and-set is evaluated against the leader's state before it is proposed.
-    CasBeforeLog,
+    CasBeforeLog = "cas-against-stale-state",
     /// A transaction's conditions are evaluated against the leader's state before it is proposed.
-    TxnBeforeLog,
+    TxnBeforeLog = "txn-compare-outside-log",
     /// Session tokens are ignored.
-    IgnoreTokens,
+    IgnoreTokens = "token-ignored",
     /// A context contains the dots that a reader was shown, but not the dots that they replaced.
-    ContextOfLive,
+    ContextOfLive = "context-of-live-dots-only",
     /// A context is reduced to the highest counter of each node.
-    ContextOfMaxima,
+    ContextOfMaxima = "context-as-maximum",
     /// The lookahead row that detects another page is returned in neither page.
-    LoseBorderRow,
+    LoseBorderRow = "scan-misses-page-border",
     /// `bounded` reads are served regardless of staleness.
-    ServePastBound,
+    ServePastBound = "bounded-past-bound",
     /// A counter returns its largest amount instead of the sum.
-    CounterByMaximum,
+    CounterByMaximum = "counter-by-maximum",
     /// Only the latest sibling is returned.
-    LatestSibling,
+    LatestSibling = "sibling-dropped-by-lww",
     /// A write that may still commit is reported as having had no effect.
-    UnknownAsFailed,
+    UnknownAsFailed = "unknown-told-as-failed",
     /// A watch that has fallen behind skips ahead to recent events.
     WatchSkipsHistory,
     /// A watch message that ends in the middle of a revision is treated as completing it.
     WatchWholeRevisions,
     /// A resumed watch ignores its position and starts from the present.
-    WatchForgetsPositions,
+    WatchForgetsPositions = "watch-forgets-place",
     /// A watch reports a committed write as tentative.
     WatchCommittedAsTentative,
     // Indexes.
     /// A value is indexed when it is flushed, not when it is written.
-    IndexAfterValue,
+    IndexAfterValue = "index-after-value",
     /// A row found in an index is returned without checking its value.
-    TrustEntries,
+    TrustEntries = "index-entry-believed",
     /// A unique index is checked against existing values, but not against pending writes.
-    IgnoreClaims,
+    IgnoreClaims = "unique-without-claims",
 
-    // Bugs of release 2, which a default sweep of the simulator must find.
+    // Bugs of 0.2.0, which a default sweep of the simulator must find.
     /// A node that has missed a split applies the dots of a session token to all ranges that it knows.
-    TokenInAnyRange,
+    TokenInAnyRange = "token-in-any-range",
     /// A heartbeat's delay is taken for a clock offset.
-    DelayAsClockOffset,
+    DelayAsClockOffset = "delay-as-clock-offset",
     /// Nodes use their clocks although revisions are ahead of them.
-    IgnoreFutureRevisions,
+    IgnoreFutureRevisions = "ignore-future-revisions",
     /// A leader keeps serving lease reads although a replica's clock is beyond the bound.
-    LeaseDespiteWrongClock,
+    LeaseDespiteWrongClock = "lease-despite-wrong-clock",
     /// A linearizable scan of several ranges trusts the clocks that assign their revisions.
-    UnverifiedSnapshot,
+    UnverifiedSnapshot = "unverified-snapshot",
     /// A restarted node executes requests that were forwarded to its previous process.
-    ForwardToAnyProcess,
+    ForwardToAnyProcess = "forward-to-any-process",
     /// Each increment of a counter expires on its own.
-    CounterExpiresInParts,
+    CounterExpiresInParts = "counter-expires-in-parts",
     /// A keyspace's default TTL also applies to keys with a lease.
-    DefaultTtlForLeasedKeys,
+    DefaultTtlForLeasedKeys = "default-ttl-for-leased-keys",
     /// An eventual delete always reports one deleted key.
-    DeleteAlwaysCounts,
+    DeleteAlwaysCounts = "delete-always-counts",
     /// The visibility estimate counts only the copies that were acknowledged.
-    EstimateIgnoresLosses,
+    EstimateIgnoresLosses = "estimate-ignores-losses",
     /// A leader that hears no quorum keeps sending heartbeats.
-    NoCheckQuorum,
+    NoCheckQuorum = "no-check-quorum",
     /// A leader waits indefinitely for a leadership transfer, and quiesces meanwhile.
-    TransferWithoutTimeout,
+    TransferWithoutTimeout = "transfer-without-timeout",
     /// Idle ranges do not wake for a restarted replica.
-    QuiescedAfterRestart,
+    QuiescedAfterRestart = "quiesced-after-restart",
     /// A stalled disk is not detected, and eventual writes wait for it.
-    IgnoreStalledDisk,
+    IgnoreStalledDisk = "ignore-stalled-disk",
     /// Siblings are not limited by bytes, and a key is always absorbed in one log entry.
-    AbsorbWholeKeys,
+    AbsorbWholeKeys = "absorb-whole-keys",
 
     // Backups, feeds and links.
     /// A keyspace can get the incarnation of a link's state, and backups do not notice.
@@ -278,11 +301,28 @@ pub enum Bug {
 
     // Disks.
     /// The log and followers acknowledge entries 100 ms before writing them.
-    AcknowledgeBeforeWrite,
-    /// Disks report a successful sync without syncing. Only simulated disks implement this bug and the next.
+    AcknowledgeBeforeWrite = "ack-before-fsync",
+    /// Simulated disks report a successful sync without syncing.
     LyingSyncs,
-    /// One sync per incarnation succeeds without making anything durable.
-    LyingSync,
+    /// On simulated disks, one sync per incarnation succeeds without making anything durable.
+    LyingSync = "fsync-lies-once",
+}
+
+impl Bug {
+    /// Looks up a bug by the name that `--plant` takes.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if the name is unknown, or if this build contains no planted bugs.
+    pub fn named(name: &str) -> Result<Bug, String> {
+        if !COMPILED_IN {
+            return Err(NOT_COMPILED_IN.to_owned());
+        }
+        NAMED.iter().find(|named| named.1 == name).map(|named| named.0).ok_or_else(|| {
+            let names: Vec<&str> = NAMED.iter().map(|named| named.1).collect();
+            format!("expected one of {}", names.join(", "))
+        })
+    }
 }
 
 /// A set of bugs.
@@ -344,19 +384,37 @@ mod switches {
 #[cfg(any(debug_assertions, feature = "planted-faults"))]
 pub use switches::{is_planted, plant_in_process, plant_in_thread};
 
-/// Whether `bug` is enabled: always false in this build.
 #[cfg(not(any(debug_assertions, feature = "planted-faults")))]
-#[inline(always)]
-pub const fn is_planted(_: Bug) -> bool {
-    false
-}
+mod compiled_out {
+    use super::{Bug, Bugs, NOT_COMPILED_IN};
 
-/// Does nothing: this build contains no planted bugs.
-///
-/// # Panics
-///
-/// If `bugs` is not empty.
+    /// Whether `bug` is enabled: always false in this build.
+    #[inline(always)]
+    pub const fn is_planted(_: Bug) -> bool {
+        false
+    }
+
+    /// Does nothing: this build contains no planted bugs.
+    ///
+    /// # Panics
+    ///
+    /// If `bugs` is not empty.
+    pub fn plant(bugs: Bugs) {
+        assert_eq!(bugs, Bugs::default(), "{NOT_COMPILED_IN}");
+    }
+}
 #[cfg(not(any(debug_assertions, feature = "planted-faults")))]
-pub fn plant_in_thread(bugs: Bugs) {
-    assert_eq!(bugs, Bugs::default(), "build with `--features planted-faults`");
+pub use compiled_out::{is_planted, plant as plant_in_process, plant as plant_in_thread};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_name_selects_its_own_bug() {
+        for (bug, name) in NAMED {
+            assert_eq!(Bug::named(name).ok(), COMPILED_IN.then_some(*bug), "{name}");
+        }
+        assert!(Bug::named("no-such-bug").is_err());
+    }
 }

@@ -7,8 +7,8 @@ mod cli;
 mod errors;
 mod grpc;
 
-use quorate::planted::{PlantedBug, SIMULATED, TABLE};
 use quorate_gateway::monitoring::METRICS;
+use quorate_types::planted::NAMED;
 
 const REGENERATE: &str = "UPDATE_GOLDEN=1 cargo test --workspace --test cluster references::";
 
@@ -88,16 +88,11 @@ fn metrics_are_current() {
 
 #[test]
 fn planted_bugs_are_current() {
-    let list = |bugs: &[PlantedBug]| {
-        let row = |bug: &PlantedBug| [format!("`{}`", bug.name), bug.description.to_owned()];
-        table(["bug", "behavior"], bugs.iter().map(row))
-    };
+    let rows = NAMED.iter().map(|(bug, name)| [format!("`{name}`"), bug.description().to_owned()]);
     let page = format!(
         "# Names of planted bugs\n\n\
-         The values of `--plant`. [Planted bugs](planted-bugs.md) explains how to run them.\n\n\
-         ## Lab and simulator\n\n{}## Simulator only\n\n{}",
-        list(TABLE),
-        list(SIMULATED)
+         The values of `--plant`. [Planted bugs](planted-bugs.md) explains how to run them.\n\n{}",
+        table(["bug", "behavior"], rows)
     );
     check("docs/internals/planted-bug-names.md", &page);
 }

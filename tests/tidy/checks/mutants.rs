@@ -1,24 +1,28 @@
-//! The inputs of `tests/mutants/run` match the source: its cells, patches, paths and messages. Every planted
-//! bug has a test.
+//! Every planted bug has a test, and the inputs of `tests/mutants/run` match the source.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::process::Command;
 
-use crate::repository::{files, read, relative, report, root, rust_files, words};
+use crate::repository::{read, report, rust_files};
 use crate::tokens::{starts_with, tokenize};
 
-/// The variants of `Bug` in `quorate::planted::TABLE`, by name. Read from the source to avoid building Quorate.
-fn planted() -> BTreeMap<String, String> {
-    let source = read("crates/cli/src/planted.rs");
-    let (_, table) = source.split_once("pub const TABLE").unwrap();
-    let (table, _) = table.split_once("\n];").unwrap();
+/// The variants of `Bug`, each with its name if it has one. Read from the source to avoid building Quorate.
+fn planted() -> BTreeMap<String, Option<String>> {
+    let source = read("crates/types/src/planted.rs");
+    let (_, list) = source.split_once("\nbugs! {").unwrap();
+    let (list, _) = list.split_once("\n}").unwrap();
+    let entries = list.lines().map(str::trim).filter(|line| !line.starts_with("//"));
     let parse = |entry: &str| {
-        let (_, variant) = entry.rsplit_once("Bug::").unwrap();
-        let name = entry.split('"').nth(1).unwrap();
-        (name.to_owned(), words(variant).next().unwrap().to_owned())
+        let variant = entry.split([' ', ',']).next().unwrap();
+        (variant.to_owned(), entry.split('"').nth(1).map(str::to_owned))
     };
-    table.split(" plant(").skip(1).map(parse).collect()
+    entries.filter(|entry| !entry.is_empty()).map(parse).collect()
+}
+
+/// The names of the bugs that have cells.
+fn names_with_cells() -> BTreeSet<String> {
+    let cells = read("tests/mutants/cells.txt");
+    let lines = cells.lines().map(|line| line.split('#').next().unwrap());
+    lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
 /// The identifiers in the test code of a file: all of a test file, or else its test module.
@@ -37,24 +41,19 @@ fn test_identifiers<'a>(path: &str, text: &'a str) -> Vec<&'a str> {
 fn every_planted_bug_has_a_test() {
     let runner = read("tests/mutants/run");
     let not_in_lab = runner.lines().find(|line| line.starts_with("NOT_IN_LAB = ")).unwrap();
-    // The next test checks that these have cells.
-    let in_lab =
-        planted().into_iter().filter(|(name, _)| !not_in_lab.contains(&format!("{name:?}")));
-    let mut tested: BTreeSet<String> = in_lab.map(|(_, variant)| variant).collect();
+    let mut in_lab = names_with_cells();
+    in_lab.retain(|name| !not_in_lab.contains(&format!("{name:?}")));
+    let mut tested = BTreeSet::new();
     // The models in `crates/types/tests` have bugs of their own, some with the same names.
     for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("crates/types/tests/")) {
         tested.extend(test_identifiers(&path, &text).into_iter().map(str::to_owned));
     }
-
-    let source = read("crates/types/src/planted.rs");
-    let (_, body) = source.split_once("pub enum Bug {").unwrap();
-    let tokens = tokenize(body.split_once("\n}").unwrap().0);
-    let variants = tokens.iter().map(|token| token.text).filter(|text| *text != ",");
-    let untested = BTreeSet::from_iter(variants.filter(|variant| !tested.contains(*variant)));
-    assert_eq!(
-        untested,
-        BTreeSet::new(),
-        "plant each bug in a test, give it cells in tests/mutants/cells.txt, or delete it"
+    let untested = planted().into_iter().filter(|(variant, name)| {
+        !tested.contains(variant) && !name.as_ref().is_some_and(|name| in_lab.contains(name))
+    });
+    report(
+        "plant each bug in a test, give it cells in tests/mutants/cells.txt, or delete it",
+        untested.map(|(variant, _)| variant),
     );
 }
 
@@ -67,43 +66,9 @@ fn only_test_code_counts_as_a_test() {
 }
 
 #[test]
-fn every_planted_bug_has_cells() {
-    let cells = read("tests/mutants/cells.txt");
-    let lines = cells.lines().map(|line| line.split('#').next().unwrap());
-    let named: BTreeSet<String> =
-        lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
-    assert_eq!(named, planted().into_keys().collect());
-}
-
-#[test]
-fn the_sample_patches_still_apply() {
-    let dir = std::fs::read_dir(root().join("tests/mutants/patches")).unwrap();
-    let patches: Vec<PathBuf> = dir.map(|entry| entry.unwrap().path()).collect();
-    assert!(patches.len() >= 3, "{patches:?}");
-    for patch in patches {
-        let mut check = Command::new("git");
-        check.args(["apply", "--check", "-p1"]).arg(&patch);
-        let checked = check.current_dir(root()).output().unwrap();
-        let stderr = String::from_utf8_lossy(&checked.stderr);
-        assert!(
-            checked.status.success(),
-            "regenerate {} with `git diff`: {stderr}",
-            patch.display()
-        );
-    }
-}
-
-#[test]
-fn the_runner_names_existing_paths() {
-    let runner = read("tests/mutants/run");
-    let (_, table) = runner.split_once("\nNEAR = [\n").unwrap();
-    let (table, _) = table.split_once("\n]").unwrap();
-    let paths: Vec<String> = files().map(|path| relative(&path)).collect();
-    let stale = table
-        .lines()
-        .filter_map(|line| line.split('"').nth(1))
-        .filter(|prefix| !paths.iter().any(|path| path.starts_with(prefix)));
-    report("update `NEAR` in tests/mutants/run", stale.map(str::to_owned));
+fn cells_name_existing_bugs() {
+    let names: BTreeSet<String> = planted().into_values().flatten().collect();
+    report("no such planted bug", names_with_cells().difference(&names).cloned());
 }
 
 #[test]

@@ -116,9 +116,8 @@ pub struct ServerArgs {
     #[arg(long, value_name = "N", hide = true)]
     pub kept_entries: Option<u64>,
     /// Enable a planted bug (for tests that must detect it)
-    #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", env = "QUORATE_PLANT", hide = true)]
-    #[arg(value_parser = crate::planted::by_name)]
+    #[arg(value_parser = quorate_types::planted::Bug::named)]
     pub plant: Option<quorate_types::planted::Bug>,
     /// Region and zone of this node, used to spread replicas and to route requests to nearby nodes
     #[arg(long, value_name = "region=R[,zone=Z]", env = "QUORATE_LOCALITY")]
@@ -216,7 +215,6 @@ pub enum LogFormat {
 ///
 /// [`CliError`] if the options are invalid, or the node fails to start or fails while running.
 pub async fn run(args: ServerArgs) -> Result<(), CliError> {
-    #[cfg(feature = "planted-faults")]
     if let Some(bug) = args.plant {
         quorate_types::planted::plant_in_process(bug.into());
     }

@@ -19,10 +19,6 @@ pub(in crate::cli) enum JepsenCommand {
     Check(check::CheckArgs),
     /// Start a cluster, inject faults, record the clients' history and check it
     Run(Box<run::RunArgs>),
-    /// List the planted bugs that servers can enable, one per line
-    #[cfg(feature = "planted-faults")]
-    #[command(hide = true)]
-    Plants,
     /// Compare the consistency levels on both sides of a network partition
     Compare(Box<compare::CompareArgs>),
     /// Check that an adapter for another store works, and name the step that fails
@@ -33,17 +29,7 @@ pub(in crate::cli) async fn run(command: JepsenCommand, output: Output) -> Resul
     match command {
         JepsenCommand::Check(args) => check::run(&args, output),
         JepsenCommand::Run(args) => run::run(*args, output).await,
-        #[cfg(feature = "planted-faults")]
-        JepsenCommand::Plants => plants(output),
         JepsenCommand::Compare(args) => compare::run(*args, output).await,
         JepsenCommand::CheckAdapter(args) => adapter::check(args, output).await,
     }
-}
-
-#[cfg(feature = "planted-faults")]
-fn plants(mut output: Output) -> Result<(), CliError> {
-    for plant in crate::planted::TABLE {
-        output.line(format!("{}\t{}", plant.name, plant.description))?;
-    }
-    output.flush()
 }

@@ -160,7 +160,6 @@ pub(in crate::cli) struct RunArgs {
     #[arg(long, value_name = "N")]
     kept_entries: Option<u64>,
     /// Enable a planted bug in the nodes
-    #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", hide = true, value_parser = plant)]
     plant: Option<String>,
 }
@@ -170,17 +169,15 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Validates the name of a planted bug.
-#[cfg(feature = "planted-faults")]
 fn plant(name: &str) -> Result<String, String> {
-    crate::planted::by_name(name).map(|_| name.to_owned())
+    quorate_types::planted::Bug::named(name).map(|_| name.to_owned())
 }
 
 /// Extra command-line arguments for the nodes.
 fn node_arguments(args: &RunArgs) -> Vec<String> {
     let kept = args.kept_entries.map(|kept| format!("--kept-entries={kept}"));
-    #[cfg(feature = "planted-faults")]
-    let kept = kept.into_iter().chain(args.plant.as_ref().map(|name| format!("--plant={name}")));
-    kept.into_iter().collect()
+    let plant = args.plant.as_ref().map(|name| format!("--plant={name}"));
+    kept.into_iter().chain(plant).collect()
 }
 
 /// Parses a comma-separated list of nemeses, or `none`.

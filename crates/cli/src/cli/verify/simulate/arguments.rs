@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_simulate::{Family, FaultSelection, Options, Plan, ScheduledFault, Setting, Workload};
 use quorate_types::parse_duration;
-#[cfg(feature = "planted-faults")]
 use quorate_types::planted::Bug;
 
 const NODES: std::ops::RangeInclusive<usize> = 3..=7;
@@ -88,7 +87,6 @@ pub(in crate::cli) struct SimulateArgs {
     #[arg(long, value_name = "N")]
     pub(super) jobs: Option<usize>,
     /// Enable a planted bug in the nodes
-    #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", hide = true, value_parser = plant)]
     plant: Option<String>,
 }
@@ -170,9 +168,8 @@ fn with_commas(words: impl Iterator<Item = String>) -> String {
     words.collect::<Vec<_>>().join(",")
 }
 
-#[cfg(feature = "planted-faults")]
 fn plant(name: &str) -> Result<String, String> {
-    crate::planted::by_name(name).map(|_| name.to_owned())
+    Bug::named(name).map(|_| name.to_owned())
 }
 
 impl SimulateArgs {
@@ -189,10 +186,9 @@ impl SimulateArgs {
             thorough: self.thorough,
             ..Options::default()
         };
-        #[cfg(feature = "planted-faults")]
         if let Some(name) = &self.plant {
             // A real process delays the write. The simulated equivalent is a disk that lies about syncs.
-            let planted = crate::planted::by_name(name).ok().map(|bug| match bug {
+            let planted = Bug::named(name).ok().map(|bug| match bug {
                 Bug::AcknowledgeBeforeWrite => Bug::LyingSyncs,
                 bug => bug,
             });
@@ -255,7 +251,6 @@ impl SimulateArgs {
             format!("--settings {}", with_commas(settings))
         });
         push_if(self.thorough, &|| "--thorough".to_owned());
-        #[cfg(feature = "planted-faults")]
         words.extend(self.plant.iter().map(|name| format!("--plant {name}")));
         words.join(" ")
     }
