@@ -145,7 +145,7 @@ impl PendingRequest<'_> {
 
     fn assign_id(&mut self, id_source: RequestIdSource) {
         let identity = &self.client.identity;
-        let Some(id_field) = request::request_id_mut(&mut self.request) else {
+        let Some(id_field) = self.request.request_id_mut() else {
             return;
         };
         match id_source {
@@ -213,7 +213,7 @@ impl PendingRequest<'_> {
     /// Sends the age of a write that may have been applied, so that the server keeps what was written since.
     fn mark_retry(&mut self) {
         if self.retry_state.maybe_applied
-            && let Some(Some(id)) = request::request_id_mut(&mut self.request)
+            && let Some(Some(id)) = self.request.request_id_mut()
         {
             let elapsed_us = self.started.elapsed().as_micros() as u64;
             id.retry_age_us = Some(self.initial_age_us.saturating_add(elapsed_us).max(1));
@@ -340,7 +340,7 @@ impl PendingRequest<'_> {
     fn reassign_id(&mut self) {
         self.retire_client_id();
         self.best_failure = BestFailure::default();
-        if let Some(id_field) = request::request_id_mut(&mut self.request) {
+        if let Some(id_field) = self.request.request_id_mut() {
             *id_field = None;
         }
         self.assign_id(RequestIdSource::Generate);
@@ -388,8 +388,7 @@ impl PendingRequest<'_> {
     fn fate(&mut self) -> Fate {
         let is_write = self.request.is_write();
         let range = self.client.range_for(&self.request).or(self.range);
-        let request =
-            request::request_id_mut(&mut self.request).and_then(|id| id.as_ref()).map(request_id);
+        let request = self.request.request_id_mut().and_then(|id| id.as_ref()).map(request_id);
         let effect = match &self.last_failure {
             _ if !is_write => Effect::None,
             // Report `Applied` only if certain. A later rejection does not clear an unknown effect.

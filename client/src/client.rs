@@ -224,7 +224,7 @@ impl Client {
     }
 
     fn is_eventual_by_default(&self, request: &Request) -> bool {
-        request::keyspace_name(request).is_some_and(|it| self.shared.routes.is_eventual(it))
+        request.keyspace().is_some_and(|it| self.shared.routes.is_eventual(it))
     }
 
     /// Whether the eventual store may serve the request, as far as is known.
@@ -282,15 +282,13 @@ impl Client {
     ) {
         let shared = &self.shared;
         shared.endpoints.mark_healthy(sent.index);
-        let Some(receipt) = request::receipt_of(response) else {
+        let Some(receipt) = response.receipt() else {
             return;
         };
         self.identity.observe(Revision(receipt.revision));
         let range = RangeId(receipt.range);
         let eventual = receipt.level.as_ref().is_some_and(is_eventual);
-        if let (true, Some(keyspace)) =
-            (request::rungs(request).is_empty(), request::keyspace_name(request))
-        {
+        if let (true, Some(keyspace)) = (request::rungs(request).is_empty(), request.keyspace()) {
             shared.routes.record_default_store(keyspace, eventual);
         }
         if range.0 != 0 {

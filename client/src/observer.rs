@@ -81,7 +81,7 @@ impl Client {
                 request,
                 rungs: request::rungs(request),
                 response,
-                receipt: request::receipt_of(response),
+                receipt: response.receipt(),
                 started,
             });
         }

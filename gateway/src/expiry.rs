@@ -8,7 +8,6 @@ use quorate_types::Timestamp;
 use quorate_types::causal::Lifetime;
 
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace_of;
 
 /// Writes with a TTL are refused while two halves of the clocks are further apart than this.
 const TTL_DISAGREEMENT_MAX: Duration = Duration::from_secs(5);
@@ -51,7 +50,7 @@ pub(crate) fn check_clock_for_ttl(node: &RaftNode, request: &Request) -> Result<
         return Ok(());
     }
     let catalog = node.catalog();
-    let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
+    let keyspace = request.keyspace().and_then(|name| catalog.keyspace(name));
     let has_default = keyspace.is_some_and(|it| it.options.ttl_default.is_some());
     if !writes_with_ttl(request, has_default) {
         return Ok(());

@@ -221,7 +221,7 @@ impl Meters {
     pub fn record_served(&self, operation: OperationLabel, response: &Response, latency: Duration) {
         let level = level_of(response);
         let meter = self.meter(operation, level);
-        let rung = receipt_of(response).map_or(0, |receipt| receipt.rung);
+        let rung = response.receipt().map_or(0, |receipt| receipt.rung);
         let rung = usize::try_from(rung).map_or(RUNGS.len() - 1, |at| at.min(RUNGS.len() - 1));
         let rung_counter = meter.rungs[rung].get_or_init(|| {
             let (op, level) = (OPERATIONS[operation.0], LEVELS[level]);
@@ -277,34 +277,10 @@ pub fn observe_admission(admission: &Admission) {
 
 /// The index of a response's level in [`LEVELS`], which equals its protobuf number.
 fn level_of(response: &Response) -> usize {
-    let rung: Option<&v1::Rung> = receipt_of(response).and_then(|receipt| receipt.level.as_ref());
+    let rung: Option<&v1::Rung> = response.receipt().and_then(|receipt| receipt.level.as_ref());
     rung.and_then(|rung| usize::try_from(rung.level).ok())
         .filter(|at| *at < LEVELS.len())
         .unwrap_or(0)
-}
-
-fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
-    let receipt = match response {
-        Response::Get(inner) => &inner.receipt,
-        Response::Put(inner) => &inner.receipt,
-        Response::Delete(inner) => &inner.receipt,
-        Response::Scan(inner) => &inner.receipt,
-        Response::Query(inner) => &inner.receipt,
-        Response::Aggregate(inner) => &inner.receipt,
-        Response::Batch(inner) => &inner.receipt,
-        Response::CompareAndSet(inner) => &inner.receipt,
-        Response::Txn(inner) => &inner.receipt,
-        Response::History(inner) => &inner.receipt,
-        Response::Outcome(inner) => &inner.receipt,
-        Response::AwaitConverged(inner) => &inner.receipt,
-        Response::Update(inner) => &inner.receipt,
-        Response::LeaseGrant(inner) => &inner.receipt,
-        Response::LeaseKeepAlive(inner) => &inner.receipt,
-        Response::LeaseRevoke(inner) => &inner.receipt,
-        Response::LeaseShow(inner) => &inner.receipt,
-        Response::Error(_) => return None,
-    };
-    receipt.as_ref()
 }
 
 /// The canonical gRPC name of a status code.

@@ -19,7 +19,7 @@ use crate::keyring::{Keyring, SealingKey};
 use crate::random::random_bytes;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::key::{keyspace, keyspace_of};
+use crate::request::key::keyspace;
 use crate::request::schema::{Checker, Schemas};
 use crate::request::secret_cipher::is_sealed;
 use crate::request::secret_marks::{is_secret, marks};
@@ -56,7 +56,7 @@ impl Secrets {
             ));
         }
         let catalog = self.node.catalog();
-        let keyspace = keyspace(&catalog, keyspace_of(request).unwrap_or_default())?;
+        let keyspace = keyspace(&catalog, request.keyspace().unwrap_or_default())?;
         Ok(marks(&keyspace.options).next().is_some())
     }
 
@@ -73,7 +73,7 @@ impl Secrets {
         context: Context,
     ) -> Result<Option<SealingKey>, GatewayError> {
         let catalog = self.node.catalog();
-        let keyspace = keyspace(&catalog, keyspace_of(request).unwrap_or_default())?;
+        let keyspace = keyspace(&catalog, request.keyspace().unwrap_or_default())?;
         let options = &keyspace.options;
         let compares_secret = |key: &[u8], expect: &Option<v1::Expect>| {
             let state = expect.as_ref().and_then(|expect| expect.state.as_ref());

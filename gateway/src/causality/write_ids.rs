@@ -19,24 +19,8 @@ impl Causality {
 
     /// Assigns a request ID to a write that has none. Returns whether it did.
     pub(crate) fn ensure_request_id(&self, request: &mut Request) -> bool {
-        let request_id = match request {
-            Request::Put(put) => &mut put.request_id,
-            Request::Delete(delete) => &mut delete.request_id,
-            Request::CompareAndSet(cas) => &mut cas.request_id,
-            Request::Txn(txn) => &mut txn.request_id,
-            Request::Update(update) => &mut update.request_id,
-            Request::LeaseGrant(grant) => &mut grant.request_id,
-            Request::LeaseRevoke(revoke) => &mut revoke.request_id,
-            Request::Get(_)
-            | Request::Batch(_)
-            | Request::Scan(_)
-            | Request::Query(_)
-            | Request::Aggregate(_)
-            | Request::History(_)
-            | Request::Outcome(_)
-            | Request::AwaitConverged(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseShow(_) => return false,
+        let Some(request_id) = request.request_id_mut() else {
+            return false;
         };
         let is_id_generated = request_id.is_none();
         if is_id_generated {

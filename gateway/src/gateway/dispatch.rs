@@ -14,7 +14,6 @@ use crate::request::admission::RequestPermit;
 use crate::request::context::Context;
 use crate::request::digest::digest_of;
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace_of;
 use crate::request::receipt::as_micros;
 use crate::request::response::{
     BoxedResult, attach_guard, effect_of, is_read_only_batch, payload_bytes, receipt_in,
@@ -129,7 +128,7 @@ impl Gateway {
             return Ok(());
         }
         let catalog = self.node().catalog();
-        let keyspace = keyspace_of(request).and_then(|name| catalog.keyspace(name));
+        let keyspace = request.keyspace().and_then(|name| catalog.keyspace(name));
         match keyspace.and_then(|keyspace| keyspace.copied_by()) {
             None => Ok(()),
             Some(v1::Link { name, keyspace, endpoints, .. }) => Err(GatewayError::field(

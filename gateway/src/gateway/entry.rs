@@ -17,7 +17,6 @@ use crate::metrics::OperationLabel;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::fields;
-use crate::request::key::keyspace_of;
 use crate::request::response::{BoxedResult, payload_bytes, receipt_in};
 
 impl Gateway {
@@ -89,7 +88,7 @@ impl Gateway {
         }
         let leased = leased_keys(request);
         if !leased.is_empty()
-            && let Some(keyspace) = keyspace_of(request)
+            && let Some(keyspace) = request.keyspace()
             && !self.shared.authorizer.may_use_any_lease(principal, keyspace)
         {
             self.authorize_leased_keys(principal, keyspace, leased, context).await?;

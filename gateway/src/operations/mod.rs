@@ -101,26 +101,14 @@ fn pack(result: Result<impl OperationResponse, GatewayError>) -> BoxedResult {
 
 /// Rejects a fence on any request that does not support one. Fences apply to a single key.
 fn reject_unsupported_fence(request: &Request) -> Result<(), GatewayError> {
-    let consistency = match request {
-        Request::Get(get) if get.at_revision != 0 => get.consistency.as_ref(),
-        Request::Delete(delete) if delete.prefix => delete.consistency.as_ref(),
-        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::CompareAndSet(_) => None,
-        Request::Scan(scan) => scan.consistency.as_ref(),
-        Request::Query(query) => query.consistency.as_ref(),
-        Request::Aggregate(aggregate) => aggregate.consistency.as_ref(),
-        Request::Batch(batch) => batch.consistency.as_ref(),
-        Request::Txn(txn) => txn.consistency.as_ref(),
-        Request::History(history) => history.consistency.as_ref(),
-        Request::Update(update) => update.consistency.as_ref(),
-        Request::Outcome(_)
-        | Request::AwaitConverged(_)
-        | Request::LeaseGrant(_)
-        | Request::LeaseKeepAlive(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseShow(_) => None,
+    let supports_fence = match request {
+        Request::Get(get) => get.at_revision == 0,
+        Request::Delete(delete) => !delete.prefix,
+        Request::Put(_) | Request::CompareAndSet(_) => true,
+        _ => false,
     };
-    match consistency {
-        Some(consistency) if consistency.fence => Err(GatewayError::field(
+    match request.consistency() {
+        Some(consistency) if consistency.fence && !supports_fence => Err(GatewayError::field(
             "consistency.fence",
             "a fence applies only to a get, put, delete or compare-and-set of one key at the latest revision",
         )),

@@ -12,7 +12,6 @@ use quorate_types::{Reason, RequestHandle, boxed_future};
 use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace_of;
 use crate::request::response::{BoxedResult, receipt_in};
 use crate::request::session_token::SessionToken;
 use crate::routing::leader::adjust_error_effect;
@@ -58,7 +57,7 @@ impl Operations {
         }
         if token.is_some()
             && ranges.iter().any(|id| !self.node.catalog().serves(*id))
-            && let Some(keyspace) = keyspace_of(request)
+            && let Some(keyspace) = request.keyspace()
         {
             self.causality.learn_inherited_dots(keyspace, &ranges, context.deadline).await;
         }
@@ -89,7 +88,7 @@ impl Operations {
         // The sender of a forwarded request retries it, and a batch retries its own parts.
         let may_retry = context.forwarded.is_none()
             && !matches!(request, Request::Batch(_))
-            && keyspace_of(request).is_some_and(supports_splits);
+            && request.keyspace().is_some_and(supports_splits);
         if may_retry {
             context.is_id_generated = self.causality.ensure_request_id(request);
         }

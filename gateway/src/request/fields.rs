@@ -8,7 +8,6 @@ use quorate_cluster::catalog::KEYSPACE_DEFAULT;
 use quorate_proto::v1::{self, pipeline_request::Request};
 
 use crate::request::context::Context;
-use crate::request::key::keyspace_of;
 
 /// The token that starts a new session.
 pub(crate) const SESSION_BEGIN: &[u8] = &[0];
@@ -48,7 +47,7 @@ pub(crate) fn fill_defaults(
             && (rung.copies != 0 || rung.copies_count != 0 || rung.strict || rung.ack != 0)
     };
     let implies_level =
-        consistency.rungs.iter().any(lacks_level) && keyspace_of(request).is_some_and(is_eventual);
+        consistency.rungs.iter().any(lacks_level) && request.keyspace().is_some_and(is_eventual);
     for rung in rungs_of(request) {
         if implies_level && lacks_level(rung) {
             rung.set_level(v1::Level::Eventual);

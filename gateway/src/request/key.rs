@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
-use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::Api;
 use quorate_types::causal::Binding;
 
@@ -119,27 +118,4 @@ pub(crate) fn identity_of(keyspace: &KeyspaceView) -> [u8; 12] {
     identity[..4].copy_from_slice(&keyspace.id.0.to_be_bytes());
     identity[4..].copy_from_slice(&keyspace.incarnation.to_be_bytes());
     identity
-}
-
-/// The keyspace of a request; `None` if the request identifies a range instead.
-pub(crate) fn keyspace_of(request: &Request) -> Option<&str> {
-    Some(match request {
-        Request::Get(v1::GetRequest { keyspace, .. })
-        | Request::Put(v1::PutRequest { keyspace, .. })
-        | Request::Delete(v1::DeleteRequest { keyspace, .. })
-        | Request::Scan(v1::ScanRequest { keyspace, .. })
-        | Request::Query(v1::QueryRequest { keyspace, .. })
-        | Request::Aggregate(v1::AggregateRequest { keyspace, .. })
-        | Request::Batch(v1::BatchRequest { keyspace, .. })
-        | Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, .. })
-        | Request::Txn(v1::TxnRequest { keyspace, .. })
-        | Request::History(v1::HistoryRequest { keyspace, .. })
-        | Request::Update(v1::UpdateRequest { keyspace, .. })
-        | Request::AwaitConverged(v1::AwaitConvergedRequest { keyspace, .. })
-        | Request::LeaseGrant(v1::LeaseGrantRequest { keyspace, .. })
-        | Request::LeaseKeepAlive(v1::LeaseKeepAliveRequest { keyspace, .. })
-        | Request::LeaseRevoke(v1::LeaseRevokeRequest { keyspace, .. })
-        | Request::LeaseShow(v1::LeaseShowRequest { keyspace, .. }) => keyspace,
-        Request::Outcome(_) => return None,
-    })
 }

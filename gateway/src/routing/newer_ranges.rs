@@ -31,22 +31,11 @@ pub(crate) struct CausalFields<'a> {
 
 impl<'a> CausalFields<'a> {
     pub(crate) fn from_request(request: &'a Request) -> CausalFields<'a> {
-        let (consistency, context) = match request {
-            Request::Put(v1::PutRequest { consistency, context, .. })
-            | Request::Delete(v1::DeleteRequest { consistency, context, .. })
-            | Request::Update(v1::UpdateRequest { consistency, context, .. }) => {
-                (consistency.as_ref(), context.as_ref())
-            }
-            Request::Get(v1::GetRequest { consistency, .. })
-            | Request::Scan(v1::ScanRequest { consistency, .. })
-            | Request::Query(v1::QueryRequest { consistency, .. })
-            | Request::Aggregate(v1::AggregateRequest { consistency, .. })
-            | Request::Batch(v1::BatchRequest { consistency, .. })
-            | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
-            | Request::Txn(v1::TxnRequest { consistency, .. })
-            | Request::History(v1::HistoryRequest { consistency, .. }) => {
-                (consistency.as_ref(), None)
-            }
+        let consistency = request.consistency();
+        let context = match request {
+            Request::Put(v1::PutRequest { context, .. })
+            | Request::Delete(v1::DeleteRequest { context, .. })
+            | Request::Update(v1::UpdateRequest { context, .. }) => context.as_ref(),
             Request::AwaitConverged(awaited) => {
                 return CausalFields {
                     token: Some(&awaited.session_token),
@@ -54,11 +43,7 @@ impl<'a> CausalFields<'a> {
                     best_available: false,
                 };
             }
-            Request::Outcome(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseShow(_) => (None, None),
+            _ => None,
         };
         CausalFields {
             token: consistency.map(|consistency| &consistency.session_token),

@@ -12,7 +12,6 @@ use quorate_types::{RangeId, boxed_future, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
-use crate::request::key::keyspace_of;
 use crate::routing::Router;
 
 /// Maximum time that a request waits for a newer catalog. It is short, so that the client soon tries another
@@ -93,7 +92,7 @@ impl Router {
 
     /// The request's keyspace, if the local catalog lacks it.
     pub(crate) fn unknown_keyspace<'a>(&self, request: &'a Request) -> Option<&'a str> {
-        keyspace_of(request).filter(|name| self.node.catalog().keyspace(name).is_none())
+        request.keyspace().filter(|name| self.node.catalog().keyspace(name).is_none())
     }
 
     /// Like `learn_keyspace`. After a timeout, the caller refuses its request based on the local catalog.

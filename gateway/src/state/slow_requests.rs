@@ -11,7 +11,6 @@ use tracing_mutex::parkinglot::Mutex;
 use crate::metrics::OperationLabel;
 use crate::request::consistency::explicit_level;
 use crate::request::fields::rungs_of;
-use crate::request::key::keyspace_of;
 use crate::request::receipt::as_micros;
 use crate::request::response::{BoxedResult, receipt_in};
 
@@ -118,9 +117,9 @@ impl TimedRequest<'_> {
             .map_or_else(|| "default".to_owned(), |it| it.to_string());
         let node = &self.log.node;
         let catalog = node.catalog();
-        let keyspace = keyspace_of(self.request).and_then(|name| catalog.keyspace(name));
+        let keyspace = self.request.keyspace().and_then(|name| catalog.keyspace(name));
         let range =
-            keyspace.zip(key_of(self.request)).map(|(keyspace, key)| keyspace.route(key).0.id);
+            keyspace.zip(self.request.single_key()).map(|(keyspace, key)| keyspace.route(key).0.id);
         let leader =
             range.filter(|_| receipt.is_none()).and_then(|range| node.group(range)?.leader());
         let local = node.node_id().0;
@@ -159,19 +158,6 @@ impl Drop for TimedRequest<'_> {
         if let Some(elapsed) = self.stop() {
             self.write_line(elapsed, "CANCELLED", None);
         }
-    }
-}
-
-/// The key of a single-key request.
-fn key_of(request: &Request) -> Option<&[u8]> {
-    match request {
-        Request::Get(v1::GetRequest { key, .. })
-        | Request::Put(v1::PutRequest { key, .. })
-        | Request::CompareAndSet(v1::CompareAndSetRequest { key, .. })
-        | Request::Update(v1::UpdateRequest { key, .. })
-        | Request::History(v1::HistoryRequest { key, .. })
-        | Request::Delete(v1::DeleteRequest { key, prefix: false, .. }) => Some(&key[..]),
-        _ => None,
     }
 }
 
