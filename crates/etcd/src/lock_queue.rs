@@ -191,7 +191,7 @@ impl EtcdStore {
         };
         loop {
             let Page { events, position, .. } =
-                self.gateway.boxed().next_page(&watched, range, &query).await.ok()?;
+                self.gateway.watches().next_page(&watched, range, &query).await.ok()?;
             if !events.is_empty() {
                 return Some(());
             }

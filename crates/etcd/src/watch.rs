@@ -382,7 +382,7 @@ impl Watcher {
                 self.query.wait = self.query.wait.min(left);
             }
             let fetch =
-                self.store.gateway.boxed().next_page(&self.watched, self.range, &self.query);
+                self.store.gateway.watches().next_page(&self.watched, self.range, &self.query);
             let page = tokio::select! {
                 page = fetch => page,
                 () = self.wakeup.notified() => {

@@ -180,7 +180,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::RangesResponse>, Status> {
         self.permit(&request)?;
         let name = &request.get_ref().keyspace;
-        self.gateway.boxed().learn_keyspace(name).await;
+        self.gateway.router().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
         Ok(Response::new(self.gateway.boxed().ranges(request.get_ref()).await?))
@@ -292,7 +292,7 @@ impl Admin for AdminService {
         default_keyspace(&mut request.get_mut().keyspace);
         self.permit(&request)?;
         let name = &request.get_ref().keyspace;
-        self.gateway.boxed().learn_keyspace(name).await;
+        self.gateway.router().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
         let mut response = self.gateway.admin().explain(request.get_ref())?;

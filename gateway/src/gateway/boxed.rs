@@ -14,7 +14,6 @@ use quorate_eventual::{EventualError, WriteRequest, WriteResult};
 use quorate_proto::internal::Catalog;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::UpdateError;
-use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::access::Principal;
@@ -23,7 +22,6 @@ use crate::admin::repair::Repair;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::watch::{Page, PageRequest, WatchSpec};
 
 /// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
 type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
@@ -98,12 +96,6 @@ macro_rules! boxed {
 
 boxed! {
     fn index_builder.enforce_unique_indexes(keyspace: &'a KeyspaceView, deadline: Instant) -> Result<(), GatewayError>;
-    fn watches.next_page(
-        watched: &'a WatchSpec,
-        range: RangeId,
-        aggregate: &'a PageRequest,
-    ) -> Result<Page, GatewayError>;
-    fn router.learn_keyspace(name: &'a str) -> ();
     fn authorizer.login(
         principal: &'a Principal,
         user: &'a str,

@@ -50,7 +50,7 @@ impl Router {
 
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.
     #[boxed_future]
-    pub(crate) async fn learn_keyspace(&self, name: &str) {
+    pub async fn learn_keyspace(&self, name: &str) {
         let is_known = || self.node.catalog().keyspace(name).is_some();
         if is_known() || validate_keyspace_name(name).is_err() {
             return;

@@ -53,7 +53,7 @@ impl Watches {
     /// The next events of a range after a position, from any replica. Returns an empty page if none arrive in
     /// time.
     #[boxed_future]
-    pub(crate) async fn next_page(
+    pub async fn next_page(
         &self,
         spec: &WatchSpec,
         range: RangeId,

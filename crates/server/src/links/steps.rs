@@ -60,7 +60,7 @@ pub(crate) async fn link_step(
     request: v1::LinkStepRequest,
     deadline: Instant,
 ) -> Result<v1::LinkStepResponse, GatewayError> {
-    gateway.boxed().learn_keyspace(&request.keyspace).await;
+    gateway.router().learn_keyspace(&request.keyspace).await;
     let catalog = gateway.node().catalog();
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
