@@ -201,9 +201,10 @@ async fn reads_during_flushes_see_consistent_snapshots() {
 fn check_consistent_read(table: &RangeTable, applied: u64, reader: u64) {
     let at = (reader != 0 && applied > 0).then_some(applied << 20);
     let request = ScanRequest { at, reverse: reader == 2, ..ScanRequest::default() };
-    let Ok(page) = table.scan(&request) else {
+    let page = match table.scan(&request) {
         // The floor has passed the revision in the meantime.
-        return;
+        Err(EngineError::BelowFloor { .. }) if at.is_some() => return,
+        scanned => scanned.unwrap(),
     };
     let revisions: Vec<_> = page.rows.iter().map(|(_, version)| version.revision).collect();
     let expected = if revisions.is_empty() { 0 } else { 20 };

@@ -46,12 +46,10 @@ async fn await_transfer(world: &SharedWorld, node: usize) {
     loop {
         let names = world.disk(node).list(&dir(node)).unwrap();
         let has_started = names.iter().any(|name| name.ends_with(".part"));
-        if has_started
-            || world.group(node).unwrap().applied() != before
-            || Instant::now() > deadline
-        {
+        if has_started || world.group(node).unwrap().applied() != before {
             return;
         }
+        assert!(Instant::now() < deadline, "no transfer has started");
         tokio::time::sleep(Duration::from_micros(500)).await;
     }
 }
@@ -77,9 +75,14 @@ async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usiz
 
 async fn broken_transfers(world: SharedWorld) {
     let (leader, lagging, other) = make_follower_need_snapshot(&world).await;
+    let before = world.group(lagging).unwrap().applied();
     for _ in 0..INTERRUPTIONS {
         world.network.heal();
         world.isolate(other);
+        // An interruption can come too late. There is nothing to interrupt after a complete transfer.
+        if world.group(lagging).unwrap().applied() != before {
+            break;
+        }
         await_transfer(&world, lagging).await;
         let time = Duration::from_micros(world.random_below(TRANSFER_MICROSECONDS));
         tokio::time::sleep(time).await;
