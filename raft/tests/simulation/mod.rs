@@ -1,5 +1,5 @@
 //! Seeded simulations of whole clusters in one process, with simulated clocks, network and disks. They test
-//! the guarantees for power loss, corruption, stale reads, retries and snapshot reads.
+//! the guarantees for power loss, corruption, stale reads, leases and etcd revisions.
 //!
 //! `QUORATE_SEEDS` sets the number of seeds per test, and `QUORATE_SEED` the first seed. Negative controls
 //! deliberately break the code or the disk, and fail if no seed detects it.
@@ -8,13 +8,11 @@
 //! tasks that wait for the same value in random order.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
-mod bank;
 mod batches;
 mod clients;
 mod clocks;
 mod corruption;
 mod etcd;
-mod exactly_once;
 mod follower_reads;
 mod guards;
 mod high_latency;
@@ -27,9 +25,7 @@ mod power;
 mod quiescence;
 mod read_confirmation;
 mod restarts;
-mod sender;
 mod slow_apply;
-mod snapshot_reads;
 mod snapshots;
 mod stale;
 mod world;

@@ -169,10 +169,6 @@ impl World {
     }
 
     /// The current time on a random node's clock.
-    pub fn clock_now(&self) -> u64 {
-        self.clock(self.any_node()).now().0
-    }
-
     pub fn disk(&self, node: usize) -> SimDisk {
         self.members[node].lock().disk.clone()
     }
