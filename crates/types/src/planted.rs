@@ -78,7 +78,7 @@ bugs! {
     /// Every eighth batch is only half applied, but fully acknowledged.
     HalfBatches = "batch-half-applied",
     /// A range's subscribers are not notified when a snapshot replaces its state.
-    FeedOverSnapshot,
+    FeedOverSnapshot = "watch-misses-snapshot",
     /// The revision counter of an etcd keyspace is not stored.
     ForgetRevisions,
     /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
@@ -169,7 +169,7 @@ bugs! {
     /// In a `mixed` range, a peer's clock is merged regardless of the local committed state.
     ClockWithoutLog = "clock-without-log",
     /// In a `mixed` range, the log merges a base while keys that it covers are still waiting for absorption.
-    BaseWhileFresh,
+    BaseWhileFresh = "base-before-its-keys",
     /// In a `mixed` range, a peer's clock is merged while rows have not yet joined the committed state.
     MergeClockWithStaleRows,
     /// The overlay of a `mixed` range is lost when the range ends.
@@ -224,13 +224,13 @@ bugs! {
     /// A write that may still commit is reported as having had no effect.
     UnknownAsFailed = "unknown-told-as-failed",
     /// A watch that has fallen behind skips ahead to recent events.
-    WatchSkipsHistory,
+    WatchSkipsHistory = "watch-skips-history",
     /// A watch message that ends in the middle of a revision is treated as completing it.
     WatchWholeRevisions,
     /// A resumed watch ignores its position and starts from the present.
     WatchForgetsPositions = "watch-forgets-place",
     /// A watch reports a committed write as tentative.
-    WatchCommittedAsTentative,
+    WatchCommittedAsTentative = "tentative-after-commit",
     // Indexes.
     /// A value is indexed when it is flushed, not when it is written.
     IndexAfterValue = "index-after-value",

@@ -26,6 +26,8 @@ pub struct Settings {
     pub kept_entries: u64,
     /// Maximum number of keys that one log entry absorbs from the eventual store.
     pub absorb_keys_max: usize,
+    /// Whether few events are buffered and sent at a time, so that watches fall behind and read the history.
+    pub has_small_watch_buffers: bool,
     /// Whether finished incarnations are retired as soon as possible.
     pub closes_at_once: bool,
     /// Maximum pause between two calls of a client.
@@ -127,6 +129,13 @@ pub const SETTINGS: &[Setting] = &[
         simplest: 64,
         get: |settings| settings.absorb_keys_max as u64,
         set: |settings, value| settings.absorb_keys_max = value as usize,
+    },
+    Setting {
+        name: "small-watch-buffers",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.has_small_watch_buffers),
+        set: |settings, value| settings.has_small_watch_buffers = value == 1,
     },
     Setting {
         name: "closes-at-once",
@@ -304,6 +313,7 @@ impl Settings {
             purge_entries,
             kept_entries: purge_entries / 3,
             absorb_keys_max: one_of(&[1, 2, 8, 64]) as usize,
+            has_small_watch_buffers: purge_entries < 400,
             closes_at_once: rng.percent(30),
             pause_max,
             keys: KEYS,

@@ -43,6 +43,7 @@ situations! {
     OutcomeApplied => "outcome resolved as applied",
     OutcomeNotApplied => "outcome resolved as not applied",
     WriteAwaited => "awaited write read on every node",
+    TentativeEventResolved => "tentative event followed by its commit",
     QuotaExceeded => "write refused by a quota",
     DiskFull => "alarm for a full disk",
     FullDiskBypassed => "node with a full disk bypassed",

@@ -11,6 +11,7 @@ mod outcomes;
 mod prefixes;
 mod sequential;
 mod size_limits;
+mod tentative;
 mod tokens;
 
 use std::ops::Range;
@@ -208,6 +209,7 @@ impl Client {
             }
             match self.shared.recorder.workload() {
                 Workload::Tokens => self.use_session().await,
+                Workload::Await if self.rng.percent(15) => _ = self.watch_tentative().await,
                 Workload::Await => _ = self.await_write().await,
                 Workload::Outcomes if self.rng.percent(75) => self.add_and_resolve().await,
                 Workload::Prefixes => _ = self.delete_prefix().await,

@@ -113,7 +113,7 @@ fn effective_bugs(requested: Bugs) -> Bugs {
 fn node_settings(plan: &Plan) -> NodeSettings {
     let settings = &plan.settings;
     let defaults = EventualOptions::default();
-    NodeSettings {
+    let mut node = NodeSettings {
         has_regions: settings.has_regions,
         segment_bytes: settings.segment_bytes.max(plan.segment_bytes_min()),
         memory_bytes: settings.memory_bytes,
@@ -133,7 +133,12 @@ fn node_settings(plan: &Plan) -> NodeSettings {
             ..defaults
         },
         ..NodeSettings::new(plan.initial_members(), plan.execution_seed)
+    };
+    if settings.has_small_watch_buffers {
+        node.followed_events_max = Some(12);
+        node.limits.watch_events_max = 1;
     }
+    node
 }
 
 type Sides = (Vec<usize>, Vec<usize>);

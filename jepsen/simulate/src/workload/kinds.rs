@@ -49,7 +49,7 @@ pub enum Workload {
     Unique,
     /// Sessions that overwrite each other's keys without reading them.
     Tokens,
-    /// Eventual writes, which every node must return after `await`.
+    /// Eventual writes, which every node must return after `await`, and which tentative watches report once.
     Await,
     /// Like `Sets`, with unknown outcomes that `outcome` resolves.
     Outcomes,

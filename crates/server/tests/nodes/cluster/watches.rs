@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
-use quorate_gateway::{WATCHES_PER_CONNECTION_MAX, WatchService};
+use quorate_gateway::{Limits, WATCHES_PER_CONNECTION_MAX, WatchService};
 use quorate_proto::v1;
 use quorate_proto::v1::watch_event::Kind;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_types::Reason;
+use quorate_types::planted::Bug;
 use tonic_types::StatusExt;
 
-use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, with_cluster};
+use crate::cluster::transactions::assert_bug_detected;
+use crate::cluster::world::{
+    TIMEOUT, TestCluster, deadline, eventually, run_simulated, with_cluster,
+};
 use crate::requests::{delete, hashed, in_mode, op_delete, op_put, text, txn};
 use crate::tasks::retry;
 
@@ -248,6 +252,28 @@ fn a_batch_reports_each_key_once() {
         let mut history = start_watch(&world, 0, again).await;
         assert_eq!(history.events_until(last).await, wanted);
     });
+}
+
+/// Watches a transaction of three keys through a gateway that sends one event per message.
+fn watch_one_revision_in_parts(seed: u64) {
+    run_simulated(async {
+        let limits = Limits { watch_events_max: 1, ..Limits::default() };
+        let world = TestCluster::start(seed, limits).await;
+        let mut watcher = start_watch(&world, 2, watch("default", "")).await;
+        world.call(0, txn("default", ["a", "b", "c"].map(|key| op_put(key, "x")).into())).await;
+        let last = world.put(0, "default", "d", "end").await.revision;
+        assert_eq!(
+            watcher.events_until(last).await,
+            ["a=x", "b=x", "c=x", "d=end"],
+            "missed events"
+        );
+    });
+}
+
+#[test]
+fn a_revision_can_span_messages() {
+    watch_one_revision_in_parts(0);
+    assert_bug_detected(Bug::WatchWholeRevisions, "missed events", 1, watch_one_revision_in_parts);
 }
 
 /// A watcher that does not read stalls without affecting the others.

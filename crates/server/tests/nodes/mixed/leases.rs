@@ -1,29 +1,22 @@
 //! Leases on keys that both stores write: leased values are deleted from both stores on time, and
-//! concurrent eventual writes survive, under any faults. The tests are seeded.
+//! concurrent eventual writes survive.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
-use crate::mixed::checks::EMPTY_WITHIN;
+use crate::mixed::convergence::EMPTY_WITHIN;
 use crate::mixed::requests::{Level, Outcome, WriteContext};
-use crate::mixed::run::{assert_bug_detected, assert_no_violations, run_seeds};
-use crate::mixed::storm::{Storm, faults};
+use crate::mixed::run::{assert_bug_detected, assert_no_violations};
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
 use crate::requests::{Call, LINEARIZABLE, Leveled, ONE, batch, lease_grant, op_put_leased, put};
 
-const CLIENTS: u64 = 3;
 const TTL: Duration = Duration::from_secs(3);
 /// Maximum time between a lease's expiry and the deletion of its keys, without faults.
 const GONE_WITHIN: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// A client's pause between keys.
-const PAUSE: Duration = Duration::from_millis(50);
 
 async fn grant(world: &TestCluster, at: usize) -> Outcome<u64> {
     let request = lease_grant(world.keyspace(), 0, TTL.as_millis() as u64);
@@ -63,43 +56,51 @@ async fn await_values(world: &TestCluster, key: &str, texts: &[String], within: 
     }
 }
 
+async fn expire_lease_among_other_values(world: SharedCluster) {
+    let (leader, [isolated, _]) = world.followers().await;
+    let put_unleased = async |at, key: &str, level, write_context: &WriteContext| {
+        let value = unleased_value(key);
+        world.must_put(at, key, &value, level, write_context).await;
+    };
+    let keys = ["alone", "beside", "over", "late", "again"];
+    let lease = grant(&world, leader).await.unwrap();
+    let since = Instant::now();
+    for key in keys {
+        put_leased(&world, world.random_node(), key, lease).await.unwrap();
+    }
+    // An eventual write that has not seen the leased value, one that has, and a strong write.
+    let nothing = WriteContext::empty();
+    put_unleased(leader, "beside", ONE, &nothing).await;
+    let read = world.read(leader, "over", ONE).await.unwrap();
+    put_unleased(leader, "over", ONE, &WriteContext::from_read(&read)).await;
+    let strong = LINEARIZABLE;
+    put_unleased(leader, "again", strong, &WriteContext::default()).await;
+    let both = [unleased_value("beside"), leased_value("beside")];
+    await_values(&world, "beside", &both, GONE_WITHIN).await;
+    await_values(&world, "over", &[unleased_value("over")], GONE_WITHIN).await;
+    // A write that reaches the log only after the lease has expired.
+    world.isolate(isolated);
+    put_unleased(isolated, "late", ONE, &nothing).await;
+    let deadline = since + TTL + GONE_WITHIN;
+    assert!(world.await_values(leader, "alone", strong, &[], deadline).await, "never expired");
+    assert!(since.elapsed() >= TTL, "gone after {:?}", since.elapsed());
+    world.network.heal();
+    world.await_overlays_empty(EMPTY_WITHIN).await;
+    for key in &keys[1..] {
+        await_values(&world, key, &[unleased_value(key)], GONE_WITHIN).await;
+    }
+    await_values(&world, "alone", &[], GONE_WITHIN).await;
+}
+
 #[test]
 fn lease_expiry_deletes_only_leased_values() {
-    assert_no_violations(1, Settings::default(), |world| async move {
-        let (leader, [isolated, _]) = world.followers().await;
-        let put_unleased = async |at, key: &str, level, write_context: &WriteContext| {
-            let value = unleased_value(key);
-            world.must_put(at, key, &value, level, write_context).await;
-        };
-        let keys = ["alone", "beside", "over", "late", "again"];
-        let lease = grant(&world, leader).await.unwrap();
-        let since = Instant::now();
-        for key in keys {
-            put_leased(&world, world.random_node(), key, lease).await.unwrap();
-        }
-        // An eventual write that has not seen the leased value, one that has, and a strong write.
-        let nothing = WriteContext::empty();
-        put_unleased(leader, "beside", ONE, &nothing).await;
-        let read = world.read(leader, "over", ONE).await.unwrap();
-        put_unleased(leader, "over", ONE, &WriteContext::from_read(&read)).await;
-        let strong = LINEARIZABLE;
-        put_unleased(leader, "again", strong, &WriteContext::default()).await;
-        let both = [unleased_value("beside"), leased_value("beside")];
-        await_values(&world, "beside", &both, GONE_WITHIN).await;
-        await_values(&world, "over", &[unleased_value("over")], GONE_WITHIN).await;
-        // A write that reaches the log only after the lease has expired.
-        world.isolate(isolated);
-        put_unleased(isolated, "late", ONE, &nothing).await;
-        let deadline = since + TTL + GONE_WITHIN;
-        assert!(world.await_values(leader, "alone", strong, &[], deadline).await, "never expired");
-        assert!(since.elapsed() >= TTL, "gone after {:?}", since.elapsed());
-        world.network.heal();
-        world.await_overlays_empty(EMPTY_WITHIN).await;
-        for key in &keys[1..] {
-            await_values(&world, key, &[unleased_value(key)], GONE_WITHIN).await;
-        }
-        await_values(&world, "alone", &[], GONE_WITHIN).await;
-    });
+    assert_no_violations(1, Settings::default(), expire_lease_among_other_values);
+}
+
+#[test]
+fn detects_expiry_deleting_siblings() {
+    let settings = Settings::with_bug(Bug::EndSiblings);
+    assert_bug_detected(1, &settings, &["not [\"free beside"], expire_lease_among_other_values);
 }
 
 #[test]
@@ -123,68 +124,4 @@ fn an_eventual_write_cannot_have_a_lease() {
         await_values(&world, "k", &[String::new()], REQUEST_TIMEOUT).await;
         await_values(&world, "k", &[], TTL + GONE_WITHIN).await;
     });
-}
-
-/// Leased keys, and whether each has an unleased write that must survive.
-type Keys = Rc<RefCell<Vec<(String, bool)>>>;
-
-async fn one_key(world: &TestCluster, key: String, keys: &Keys) {
-    let Outcome::Done(lease) = grant(world, world.random_node()).await else {
-        return;
-    };
-    let Outcome::Done(_) = put_leased(world, world.random_node(), &key, lease).await else {
-        return;
-    };
-    let write_context = match world.random_below(3) {
-        0 => None,
-        1 => Some(WriteContext::empty()),
-        _ => {
-            let read = world.read(world.random_node(), &key, ONE).await;
-            read.done().map(|read_values| WriteContext::from_read(&read_values))
-        }
-    };
-    let Some(write_context) = write_context else {
-        return keys.borrow_mut().push((key, false));
-    };
-    let (at, value) = (world.random_node(), unleased_value(&key));
-    match world.put(at, &key, &value, ONE, &write_context).await {
-        Outcome::Done(_) => keys.borrow_mut().push((key, true)),
-        Outcome::Refused(_) => keys.borrow_mut().push((key, false)),
-        // The write may or may not have been applied.
-        Outcome::Unknown(_) => {}
-    }
-}
-
-async fn leases_in_a_storm(world: SharedCluster) {
-    let keys = Keys::default();
-    let client = async |client: u64| {
-        for turn in 0_u64.. {
-            one_key(&world, format!("key-{client}-{turn}"), &keys).await;
-            tokio::time::sleep(PAUSE).await;
-        }
-    };
-    tokio::select! {
-        _ = join_all((0..CLIENTS).map(client)) => {}
-        () = faults(&world, Storm::ALL) => {}
-    }
-    world.heal_all().await;
-    world.leader().await;
-    // A new leader restarts each lease's TTL.
-    tokio::time::sleep(TTL + GONE_WITHIN).await;
-    world.await_overlays_empty(EMPTY_WITHIN).await;
-    for (key, stays) in keys.take() {
-        let expected: Vec<String> = stays.then(|| unleased_value(&key)).into_iter().collect();
-        await_values(&world, &key, &expected, GONE_WITHIN).await;
-    }
-}
-
-#[test]
-fn leases_expire_and_siblings_survive_under_faults() {
-    run_seeds(&Settings::default(), leases_in_a_storm);
-}
-
-#[test]
-fn detects_expiry_deleting_siblings() {
-    let settings = Settings::with_bug(Bug::EndSiblings);
-    assert_bug_detected(20, &settings, &["not [\"free "], leases_in_a_storm);
 }

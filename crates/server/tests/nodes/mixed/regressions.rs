@@ -1,12 +1,13 @@
 //! Minimal reproductions of bugs that the randomized fault tests found.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use quorate_eventual::EventualOptions;
 use quorate_simulate::node_id;
 use quorate_types::planted::Bug;
 
-use crate::mixed::checks::{EMPTY_WITHIN, check_keys};
+use crate::mixed::convergence::EMPTY_WITHIN;
 use crate::mixed::requests::{Outcome, WriteContext};
 use crate::mixed::run::{assert_no_violations, run};
 use crate::mixed::world::{Settings, SharedCluster};
@@ -22,8 +23,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 fn a_new_unchanged_overlay_row_is_counted() {
     assert_no_violations(1, Settings::default(), |world: SharedCluster| async move {
         let at = world.primaries()[0];
-        let ledger = world.ledger.clone();
-        ledger.lock().begin(KEY, Some("value"), [].into(), true, None);
         let write_context = WriteContext::default();
         let put = world.put(at, KEY, "value", LINEARIZABLE, &write_context);
         put.await.unwrap();
@@ -40,7 +39,9 @@ fn a_new_unchanged_overlay_row_is_counted() {
             world.report_violation("no row is counted".to_owned());
         }
         world.await_overlays_empty(EMPTY_WITHIN).await;
-        check_keys(&world, &[KEY.to_owned()]).await;
+        for primary in world.primaries() {
+            assert_eq!(world.read(primary, KEY, ONE).await.unwrap().texts(), ["value"]);
+        }
     });
 }
 
@@ -154,7 +155,7 @@ fn detects_clock_merge_over_outdated_rows() {
         let mut settings = clock_wait_settings();
         settings.planted = Bug::MergeClockWithStaleRows.into();
         let result = run(heal, settings, |world| run_clock_wait(world, heal));
-        !result.violations.is_empty()
+        result.violations.iter().any(|it| it.contains("is in the context but not returned"))
     });
     assert!(found, "no run detected the bug");
 }
@@ -166,14 +167,11 @@ async fn run_clock_wait(world: SharedCluster, heal: u64) {
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     world.partition(&[isolated], &[leader]);
     let write_context = WriteContext::empty();
+    // No put replaces a value, so a read must return every one that its context covers.
+    let written = RefCell::new(Vec::new());
     let put = async |at: usize, key: &str, value: &str| {
-        let begun = |key: &str| {
-            let mut ledger = world.ledger.lock();
-            ledger.begin(key, Some(value), [].into(), false, None)
-        };
-        let number = begun(key);
         let stored = world.must_put(at, key, value, ONE, &write_context).await;
-        world.ledger.lock().record_acknowledged(number, stored.dot, 0);
+        written.borrow_mut().push((key.to_owned(), stored.dot));
     };
     for key in &keys {
         put(leader, key, &format!("old {key}")).await;
@@ -194,9 +192,12 @@ async fn run_clock_wait(world: SharedCluster, heal: u64) {
         for key in &keys {
             let result = world.read(isolated, key, ONE).await.unwrap();
             let context = world.decode_context(key, &result.context);
-            let violation = world.ledger.lock().check_context(key, &result, &context);
-            if let Some(problem) = violation {
-                world.report_violation(problem);
+            for (_, dot) in written.borrow().iter().filter(|(of, _)| of == key) {
+                if context.contains(*dot) && !result.values.contains_key(dot) {
+                    world.report_violation(format!(
+                        "{key}: {dot} is in the context but not returned"
+                    ));
+                }
             }
         }
         if number as u64 == heal {

@@ -12,20 +12,17 @@ use tokio::time::Instant;
 
 use crate::mixed::world::TestCluster;
 use crate::requests::{
-    Call, Causal, LINEARIZABLE, Leveled, Retryable, compare_and_set, delete, get, history, put,
-    request_id,
+    Call, Causal, LINEARIZABLE, Leveled, Retryable, compare_and_set, delete, get, put, request_id,
 };
 
 /// A consistency level, in the notation of [`level`](crate::requests::level).
 pub type Level = &'static str;
 
-/// Linearizable, after the log has absorbed the writes that a majority of primaries holds.
-pub const FENCED: Level = "linearizable,fenced";
 pub const STALE: Level = "stale";
 pub const QUORUM: Level = "eventual:quorum";
 pub const ALL: Level = "eventual:all";
 
-pub fn is_eventual(level: Level) -> bool {
+fn is_eventual(level: Level) -> bool {
     level.starts_with("eventual")
 }
 
@@ -71,9 +68,6 @@ pub struct ReadResult {
     /// The version's revision, at levels served from the log. 0 if there is none.
     pub revision: u64,
     pub context: Bytes,
-    pub typed: Option<v1::typed_value::Value>,
-    /// Index of the node that served the read.
-    pub node: usize,
 }
 
 impl ReadResult {
@@ -81,18 +75,10 @@ impl ReadResult {
         let receipt = got.receipt.unwrap_or_default();
         let logged = got.entry.as_ref().filter(|_| !is_eventual(level));
         let revision = logged.map_or(0, |entry| entry.revision);
-        let typed = got.typed.and_then(|typed| typed.value);
         let plain = got.entry.into_iter().chain(got.siblings);
-        let values = plain
-            .filter(|_| typed.is_none())
-            .map(|entry| (dot_from_response(&entry.dot, entry.revision), entry.value));
-        ReadResult {
-            values: values.collect(),
-            revision,
-            context: receipt.context,
-            typed,
-            node: usize::try_from(receipt.node.saturating_sub(1)).unwrap(),
-        }
+        let values =
+            plain.map(|entry| (dot_from_response(&entry.dot, entry.revision), entry.value));
+        ReadResult { values: values.collect(), revision, context: receipt.context }
     }
 
     /// The values as sorted strings.
@@ -105,7 +91,7 @@ impl ReadResult {
 }
 
 /// The dot of a write, from the fields of its response. `dot` is `log:COUNT`, `NODE.INCARNATION:COUNT` or empty.
-pub fn dot_from_response(dot: &str, revision: u64) -> Dot {
+fn dot_from_response(dot: &str, revision: u64) -> Dot {
     match dot.strip_prefix("log:") {
         Some(counter) => Dot::new(Actor::LOG, counter.parse().unwrap()),
         None if dot.is_empty() => log_dot(Revision(revision)),
@@ -176,21 +162,8 @@ impl TestCluster {
     }
 
     pub async fn read(&self, at: usize, key: &str, level: Level) -> Outcome<ReadResult> {
-        self.read_within(at, key, level, 0, Duration::from_secs(2)).await
-    }
-
-    /// Reads at `revision`, or the latest version if it is 0.
-    pub async fn read_within(
-        &self,
-        at: usize,
-        key: &str,
-        level: Level,
-        revision: u64,
-        timeout: Duration,
-    ) -> Outcome<ReadResult> {
-        let mut request = get(self.keyspace(), key).at(level);
-        request.at_revision = revision;
-        let got = self.request(at, timeout, request).await;
+        let request = get(self.keyspace(), key).at(level);
+        let got = self.request(at, Duration::from_secs(2), request).await;
         got.map(|got| ReadResult::from_response(got, level))
     }
 
@@ -288,14 +261,6 @@ impl TestCluster {
     /// A request ID, so that the write can be retried.
     pub fn request_id(&self, client: u64, sequence: u64) -> v1::RequestId {
         request_id(client, sequence, self.clock(0).now())
-    }
-
-    /// The revisions of all committed versions of a key, oldest first.
-    pub async fn revisions(&self, at: usize, key: &str) -> Outcome<Vec<u64>> {
-        let request = history(self.keyspace(), key).at(LINEARIZABLE);
-        let outcome = self.request(at, Duration::from_secs(5), request).await;
-        let revision = |entry: v1::history_response::Entry| entry.version.unwrap().revision;
-        outcome.map(|history| history.entries.into_iter().rev().map(revision).collect())
     }
 
     /// Decodes a context into its dots.

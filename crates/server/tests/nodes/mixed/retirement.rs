@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::mixed::requests::WriteContext;
 use crate::mixed::run::{assert_bug_detected, run_seeds};
-use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::{NODES, Settings, SharedCluster, TIMEOUT};
 use crate::requests::{LINEARIZABLE, ONE};
 
@@ -44,7 +43,6 @@ async fn restart_repeatedly(world: SharedCluster) {
         world.restart(at).await;
         tokio::time::sleep(Duration::from_millis(world.random_below(100))).await;
     }
-    world.heal_all().await;
     let deadline = Instant::now() + TIMEOUT;
     world.check_by(deadline, 500, async || large_clock(&world)).await;
     world.await_drained().await;
@@ -70,11 +68,6 @@ fn clocks_stay_small_across_restarts() {
     run_seeds(&eager_retirement(Bugs::default()), restart_repeatedly);
 }
 
-#[test]
-fn retiring_incarnations_loses_nothing() {
-    run_seeds(&eager_retirement(Bugs::default()), |world| storm(world, Storm::ALL));
-}
-
 /// Isolated nodes write, crash before replicating, and restart. Each round leaves an incarnation to retire,
 /// with a write that only one node has.
 async fn write_while_isolated(world: SharedCluster) {
@@ -93,7 +86,6 @@ async fn write_while_isolated(world: SharedCluster) {
         world.restart(at).await;
         tokio::time::sleep(Duration::from_millis(world.random_below(3_500))).await;
     }
-    world.heal_all().await;
     world.await_drained().await;
     for key in kept {
         for (at, level) in

@@ -7,8 +7,8 @@ use quorate_simulate::{record_panics, seeded_runtime, take_panics};
 
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
 
-/// Number of seeds of a randomized test, unless `QUORATE_SEEDS` is set.
-pub const SEEDS_DEFAULT: u64 = 3;
+/// Number of seeds of a randomized test in a sweep.
+const SEEDS: u64 = 3;
 
 /// The result of one seed.
 pub struct RunResult {
@@ -27,9 +27,6 @@ pub fn run<Test: Future<Output = ()>>(
     runtime.block_on(async {
         let world = TestCluster::start(seed, settings).await;
         test(world.clone()).await;
-        for line in std::mem::take(&mut world.ledger.lock().trace) {
-            println!("{line}");
-        }
         world.stop_all();
         RunResult {
             responses: world.responses.load(Ordering::Relaxed),
@@ -49,20 +46,14 @@ pub fn assert_no_violations<Test: Future<Output = ()>>(
     result.responses
 }
 
-/// The arguments of `cargo test` that select the running test, whose thread is named after it.
-pub fn this_test() -> String {
-    let thread = std::thread::current();
-    format!("--workspace --test nodes {}", thread.name().unwrap_or(""))
-}
-
 /// Runs many seeds. None may show a violation, and together they must complete enough requests.
 pub fn run_seeds<Test: Future<Output = ()>>(
     settings: &Settings,
     test: impl Fn(SharedCluster) -> Test,
 ) {
-    let seeds = seeds(SEEDS_DEFAULT);
+    let seeds = seeds(SEEDS);
     let run_seed = |seed| assert_no_violations(seed, settings.clone(), &test);
-    let responses = quorate_seeds::run_seeds(seeds.clone(), &this_test(), run_seed);
+    let responses = quorate_seeds::run_seeds(seeds.clone(), run_seed);
     let is_enough = responses >= (seeds.end - seeds.start) * 10;
     assert!(is_enough, "too few responses to be meaningful: {responses}");
 }
@@ -76,7 +67,7 @@ pub fn assert_bug_detected<Test: Future<Output = ()>>(
     test: impl Fn(SharedCluster) -> Test,
 ) {
     let is_symptom = |found: &String| symptoms.iter().any(|it| found.contains(it));
-    let is_detected = any_seed_finds(seeds(seeds_max), |seed| {
+    let is_detected = any_seed_finds(0..seeds_max, |seed| {
         let result = run(seed, settings.clone(), &test);
         result.violations.into_iter().find(is_symptom)
     });

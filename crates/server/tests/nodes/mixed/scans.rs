@@ -45,13 +45,11 @@ async fn churn(world: SharedCluster, stop: Stop) {
         let key = format!("{}-more", stable_key(world.random_below(STABLE_KEYS)));
         let (at, write_context) = (world.random_node(), WriteContext::default());
         let level = [ONE, QUORUM, LINEARIZABLE][world.random_below(3) as usize];
-        let number = world.ledger.lock().begin(&key, Some("more"), [].into(), false, None);
         if world.percent(60) {
             world.put(at, &key, "more", level, &write_context).await;
         } else {
             world.delete(at, &key, (level, REQUEST_TIMEOUT), 0, &write_context).await.done();
         }
-        world.ledger.lock().record_no_effect(number);
         tokio::time::sleep(Duration::from_millis(world.random_below(30))).await;
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::mixed::checks::EMPTY_WITHIN;
+use crate::mixed::convergence::EMPTY_WITHIN;
 use crate::mixed::requests::{ALL, Level, QUORUM, ReadResult, STALE, WriteContext};
 use crate::mixed::run::assert_no_violations;
 use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};

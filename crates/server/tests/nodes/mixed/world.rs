@@ -1,27 +1,19 @@
 //! A simulated cluster of five nodes with one range under test, and the violations found in it.
-//!
-//! Request helpers are in `requests`, the workload is in `clients`, and the checks are in `ledger` and
-//! `checks`.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_cluster::environment::Clock;
-use quorate_cluster::transport::FaultRates;
-use quorate_eventual::{EventualOptions, WriteObserver};
-use quorate_gateway::Limits;
+use quorate_eventual::EventualOptions;
 use quorate_raft::{Group, seed_thread};
-use quorate_simulate::{Cluster, EPOCH, NodeSettings, node_index, wait_until};
+use quorate_simulate::{Cluster, NodeSettings, node_index, wait_until};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::mixed::ledger::Ledger;
 use crate::requests::{mixed, new_keyspace};
 use crate::tasks::retry;
 
@@ -29,15 +21,6 @@ pub const NODES: usize = 5;
 /// Default timeout, in simulated time.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 const SYNC_LATENCY: Duration = Duration::from_micros(300);
-/// Link quality during a storm.
-pub const LOSSY_LINKS: FaultRates = FaultRates {
-    lost_per_mille: 10,
-    slow_per_mille: 20,
-    slow_max_micros: 150_000,
-    duplicated_per_mille: 0,
-    late_per_mille: 0,
-    late_max: Duration::ZERO,
-};
 
 /// The cluster's configuration.
 #[derive(Clone, Debug)]
@@ -75,26 +58,14 @@ impl Settings {
         Settings { conflict: Some(conflict), ..Settings::default() }
     }
 
-    fn node_settings(&self, seed: u64, ledger: Arc<Mutex<Ledger>>) -> NodeSettings {
-        let record_dots =
-            move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().record_dots(deltas);
+    fn node_settings(&self, seed: u64) -> NodeSettings {
         NodeSettings {
             segment_bytes: 128 << 10,
             memory_bytes: self.memory_bytes,
             flush_interval: Duration::from_millis(300),
             purge_entries: self.purge_entries,
             kept_entries: 10,
-            // Small, so that watches fall behind.
-            followed_events_max: Some(12),
-            eventual: EventualOptions {
-                witness: WriteObserver(Some(Arc::new(record_dots))),
-                ..self.eventual.clone()
-            },
-            limits: Limits {
-                // Small, so that watches stop within revisions.
-                watch_events_max: 1,
-                ..Limits::default()
-            },
+            eventual: self.eventual.clone(),
             ..NodeSettings::new(NODES, seed)
         }
     }
@@ -103,7 +74,6 @@ impl Settings {
 /// A cluster and the violations found in it. Nodes are indexed from 0.
 pub struct TestCluster {
     pub seed: u64,
-    pub ledger: Arc<Mutex<Ledger>>,
     /// Number of successful requests.
     pub responses: AtomicU64,
     pub settings: Settings,
@@ -132,11 +102,9 @@ impl TestCluster {
     pub async fn start(seed: u64, settings: Settings) -> SharedCluster {
         seed_thread(Some(seed));
         plant_in_thread(settings.planted);
-        let ledger = Arc::<Mutex<Ledger>>::default();
-        let node_settings = settings.node_settings(seed, ledger.clone());
+        let node_settings = settings.node_settings(seed);
         let world = Arc::new(TestCluster {
             seed,
-            ledger,
             responses: AtomicU64::new(0),
             cluster: Cluster::new(node_settings, NODES, SYNC_LATENCY),
             rng: Mutex::new(SeededRng::new(seed ^ 0x5eed)),
@@ -249,12 +217,6 @@ impl TestCluster {
         self.violations.lock().push(description);
     }
 
-    /// Adds a timestamped line to the trace.
-    pub fn note(&self, description: impl FnOnce() -> String) {
-        let at = self.clock(0).now().0.saturating_sub(EPOCH.0);
-        self.ledger.lock().note(|| format!("-- {at} {}", description()));
-    }
-
     pub fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
     }
@@ -268,35 +230,9 @@ impl TestCluster {
         self.partition(&[at], &self.others(&[at]));
     }
 
-    /// Partitions two groups of nodes in both directions.
-    pub fn partition(&self, left: &[usize], right: &[usize]) {
-        self.note(|| format!("cut {left:?} | {right:?}"));
-        self.cluster.partition(left, right);
-    }
-
-    /// Kills a node's process. Its writes survive, whether synced or not.
-    pub fn kill(&self, at: usize) {
-        self.note(|| format!("node {at} is killed"));
-        self.cluster.kill(at);
-    }
-
     /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, at: usize) {
-        self.note(|| format!("node {at} loses power"));
         self.cluster.cut_power(at, self.random_below(u64::MAX));
-    }
-
-    /// Kills nodes whose log or engine has failed, as the server does.
-    pub fn reap_failed(&self) {
-        for at in self.all() {
-            let failed = self.process(at).is_some_and(|process| {
-                let raft = process.raft;
-                raft.log().failed().is_some() || raft.engine().failed().is_some()
-            });
-            if failed {
-                self.kill(at);
-            }
-        }
     }
 
     /// Starts a stopped node from its disk.
@@ -304,20 +240,8 @@ impl TestCluster {
         if self.process(at).is_some() {
             return;
         }
-        self.note(|| format!("node {at} starts"));
         if let Some(Err(problem)) = self.cluster.start(at).await {
             self.report_violation(format!("node {at} failed to start: {problem}"));
-        }
-    }
-
-    /// Heals the network, restarts stopped nodes and resets the clocks.
-    pub async fn heal_all(&self) {
-        self.network.heal();
-        self.network.set_fault_rates(FaultRates::default());
-        self.reap_failed();
-        for at in self.all() {
-            self.clock(at).set_offset(0);
-            self.restart(at).await;
         }
     }
 
