@@ -70,24 +70,12 @@ fn find_oversized_clock(world: &SharedWorld) -> Option<String> {
     })
 }
 
-#[test]
 fn clocks_stay_small_however_often_nodes_start() {
-    run_all(
-        "clocks_stay_small_however_often_nodes_start",
-        5,
-        &eager_close_settings(Bugs::default()),
-        restart_repeatedly,
-    );
+    run_all(5, &eager_close_settings(Bugs::default()), restart_repeatedly);
 }
 
-#[test]
 fn closing_incarnations_loses_no_writes() {
-    run_all(
-        "closing_incarnations_loses_no_writes",
-        100,
-        &eager_close_settings(Bugs::default()),
-        |world| storm(world, Storm::ALL),
-    );
+    run_all(100, &eager_close_settings(Bugs::default()), |world| storm(world, Storm::ALL));
 }
 
 /// Nodes write while isolated, crash before replicating, and restart. Each round leaves an
@@ -123,15 +111,9 @@ async fn write_while_isolated(world: SharedWorld) {
     }
 }
 
-#[test]
 fn unreplicated_write_survives_closing_its_incarnation() {
     let settings = eager_close_settings(Bugs::default());
-    run_all(
-        "unreplicated_write_survives_closing_its_incarnation",
-        30,
-        &settings,
-        write_while_isolated,
-    );
+    run_all(30, &settings, write_while_isolated);
 }
 
 fn is_lost(violation: &str) -> bool {
@@ -139,13 +121,21 @@ fn is_lost(violation: &str) -> bool {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_closing_before_the_last_repair() {
     let settings = eager_close_settings(Bug::CloseBeforeRepair.into());
     assert_bug_detected(1_000, &settings, is_lost, write_while_isolated);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_closing_incarnations_with_pending_hints() {
     let settings = eager_close_settings(Bug::CloseDespiteHints.into());
     assert_bug_detected(1_000, &settings, is_lost, write_while_isolated);
 }
+
+quorate_seeds::seeded_tests!(
+    clocks_stay_small_however_often_nodes_start,
+    closing_incarnations_loses_no_writes,
+    unreplicated_write_survives_closing_its_incarnation
+);

@@ -197,18 +197,20 @@ async fn converge_and_check(world: SharedWorld, clients: Vec<JoinHandle<()>>, ou
     check(&world, outcomes).await;
 }
 
-#[test]
 fn increments_count_once_and_additions_are_all_there() {
-    run_all("increments_count_once_and_additions_are_all_there", 40, &Settings::default(), count);
+    run_all(40, &Settings::default(), count);
 }
 
 #[test]
 fn many_increments_give_exactly_their_number() {
-    run_all("many_increments_give_exactly_their_number", 1, &Settings::default(), count_many);
+    run_all(1, &Settings::default(), count_many);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_a_retry_with_a_new_dot() {
     let settings = Settings::with_planted(Bug::NewDotOnRetry.into());
     assert_bug_detected(1_000, &settings, |v| v.contains("the counter is"), count);
 }
+
+quorate_seeds::seeded_tests!(increments_count_once_and_additions_are_all_there);

@@ -111,22 +111,26 @@ fn settings() -> Settings {
     Settings { quality: FaultRates::GOOD, ..Settings::default() }
 }
 
-#[test]
 fn values_are_removed_only_after_expiry() {
-    run_all("values_are_removed_only_after_expiry", 30, &settings(), expire);
+    run_all(30, &settings(), expire);
 }
 
 /// A primary whose clock is ten minutes ahead expires nothing itself, and learns of removals from
 /// the others.
-#[test]
 fn a_clock_that_is_far_ahead_removes_nothing() {
     let settings = Settings { clock_ahead: Some((1, Duration::from_secs(600))), ..settings() };
-    run_all("a_clock_that_is_far_ahead_removes_nothing", 20, &settings, expire);
+    run_all(20, &settings, expire);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_trusting_a_skewed_clock() {
     let mut settings = Settings { clock_ahead: Some((1, Duration::from_secs(600))), ..settings() };
     settings.planted = Bug::TrustAnyClock.into();
     assert_bug_detected(100, &settings, |v| v.contains("before it expired"), expire);
 }
+
+quorate_seeds::seeded_tests!(
+    values_are_removed_only_after_expiry,
+    a_clock_that_is_far_ahead_removes_nothing
+);

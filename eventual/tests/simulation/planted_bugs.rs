@@ -22,12 +22,14 @@ fn assert_detected(storms: Storm, settings: &Settings, is_found: impl Fn(&str) -
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_deleting_a_hint_after_one_delivery() {
     let settings = Settings::with_planted(Bug::AnyPrimary.into());
     assert_detected(Storm::LOST_DISKS, &settings, is_lost);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_merging_a_clock_before_its_records() {
     let settings = Settings::with_planted(Bug::ClockFirst.into());
     assert_detected(Storm::ALL, &settings, is_lost);
@@ -41,6 +43,7 @@ fn detects_a_clock_newer_than_its_records() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_an_empty_primary_rejoining_with_its_old_id() {
     let settings = Settings { rejoin_empty: true, ..Settings::default() };
     assert_detected(Storm::LOST_DISKS, &settings, |violation| {
@@ -49,6 +52,7 @@ fn detects_an_empty_primary_rejoining_with_its_old_id() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_an_ack_before_the_sync() {
     let settings = Settings::with_planted(Bug::AcknowledgeBeforeSync.into());
     assert_detected(Storm::ALL, &settings, is_lost);

@@ -40,27 +40,19 @@ where
 }
 
 /// Runs many seeds. None may show a violation, and together they must complete enough requests.
-pub fn run_all<Test>(
-    name: &str,
-    seeds_default: u64,
-    settings: &Settings,
-    test: impl Fn(SharedWorld) -> Test,
-) where
+pub fn run_all<Test>(seeds_default: u64, settings: &Settings, test: impl Fn(SharedWorld) -> Test)
+where
     Test: Future<Output = ()>,
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
-    let arguments = format!("--workspace --test simulation {name}");
-    let responses = run_seeds(selected, &arguments, |seed| {
+    let responses = run_seeds(selected, |seed| {
         let outcome = run(seed, settings.clone(), &test);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
         outcome.responses
     });
     println!("{seeds} seeds, {responses} responses");
-    assert!(
-        responses >= seeds * 10,
-        "{name} completed too few requests to be meaningful: {responses}"
-    );
+    assert!(responses >= seeds * 10, "too few requests to be meaningful: {responses}");
 }
 
 /// Runs seeds with a planted bug until one shows a violation that matches `is_found`. If

@@ -151,21 +151,24 @@ pub async fn storm(world: SharedWorld, storm: Storm) {
     delete_all(&world, storm).await;
 }
 
-fn run_storm(name: &str, seeds: u64, config: Storm) {
-    run_all(name, seeds, &Settings::default(), |world| storm(world, config));
+fn run_storm(seeds: u64, config: Storm) {
+    run_all(seeds, &Settings::default(), |world| storm(world, config));
 }
 
-#[test]
 fn nothing_acknowledged_is_lost_and_nothing_replaced_comes_back() {
-    run_storm("nothing_acknowledged_is_lost_and_nothing_replaced_comes_back", 200, Storm::ALL);
+    run_storm(200, Storm::ALL);
 }
 
-#[test]
 fn nothing_is_lost_while_repair_meets_many_writes() {
-    run_storm("nothing_is_lost_while_repair_meets_many_writes", 50, Storm::BUSY);
+    run_storm(50, Storm::BUSY);
 }
 
-#[test]
 fn a_lost_disk_loses_nothing_that_two_holders_have() {
-    run_storm("a_lost_disk_loses_nothing_that_two_holders_have", 100, Storm::LOST_DISKS);
+    run_storm(100, Storm::LOST_DISKS);
 }
+
+quorate_seeds::seeded_tests!(
+    nothing_acknowledged_is_lost_and_nothing_replaced_comes_back,
+    nothing_is_lost_while_repair_meets_many_writes,
+    a_lost_disk_loses_nothing_that_two_holders_have
+);

@@ -87,6 +87,7 @@ fn ignoring_future_revisions_is_detected() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn single_lying_sync_is_detected() {
     assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync, OnlyWithBug);
 }
@@ -114,6 +115,7 @@ fn hint_resurrecting_collected_value_is_detected() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn reused_replica_number_is_detected() {
     assert_detected(0, Family::Topology, Workload::Registers, Bug::ReuseReplicaNumber, OnlyWithBug);
 }
@@ -136,6 +138,7 @@ fn unreserved_compare_keys_are_detected() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn inconsistent_indexes_are_detected() {
     assert_detected(0, Family::All, Workload::Index, Bug::IndexAfterValue, Text("the index lacks"));
     assert_detected(
@@ -155,6 +158,7 @@ fn inconsistent_indexes_are_detected() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
     let options = Options {
         family: Family::Levels,

@@ -13,7 +13,7 @@ fn run_seed(seed: u64, options: &Options) -> Outcome {
     run(&plan, &RunHandle::new(false))
 }
 
-fn sweep(family: Family) {
+fn check_seeds(family: Family) {
     let options = Options { family, ..Options::default() };
     let mut failed = Vec::new();
     for seed in seeds(3) {
@@ -32,14 +32,12 @@ fn sweep(family: Family) {
     );
 }
 
-#[test]
 fn seeds_find_no_violations() {
-    sweep(Family::All);
+    check_seeds(Family::All);
 }
 
-#[test]
 fn levels_combine_as_documented() {
-    sweep(Family::Levels);
+    check_seeds(Family::Levels);
 }
 
 #[test]
@@ -72,3 +70,5 @@ fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
     }
     assert!(reached.counts().any(|(name, count)| name == "read served by lease" && count > 0));
 }
+
+quorate_seeds::seeded_tests!(seeds_find_no_violations, levels_combine_as_documented);

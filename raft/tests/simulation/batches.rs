@@ -35,7 +35,6 @@ async fn write(world: &SharedWorld, writers: u64) -> (u64, Duration) {
     ((syncs() - before) * 100 / puts, latency / puts as u32)
 }
 
-#[test]
 fn many_writers_share_the_leaders_syncs() {
     let settings = Settings {
         distance: Duration::from_millis(1),
@@ -44,8 +43,7 @@ fn many_writers_share_the_leaders_syncs() {
         purge_entries: 100_000,
         ..Settings::default()
     };
-    let name = "many_writers_share_the_leaders_syncs";
-    run_all(name, 2, &settings, |world| async move {
+    run_all(2, &settings, |world| async move {
         let (_, single_writer_latency) = write(&world, 1).await;
         let (syncs, latency) = write(&world, 64).await;
         println!(
@@ -57,3 +55,5 @@ fn many_writers_share_the_leaders_syncs() {
         }
     });
 }
+
+quorate_seeds::seeded_tests!(many_writers_share_the_leaders_syncs);

@@ -72,10 +72,9 @@ async fn corrupt_one_node(world: SharedWorld) {
     watcher.abort();
 }
 
-#[test]
 fn corrupt_data_is_never_returned() {
     let settings = Settings::default();
-    run_all("corrupt_data_is_never_returned", 5, &settings, corrupt_one_node);
+    run_all(5, &settings, corrupt_one_node);
 }
 
 /// One replica lags, one is corrupt, and the only intact one goes down. The other two must not overwrite the
@@ -109,9 +108,12 @@ async fn lagging_and_corrupt_majority(world: SharedWorld) {
     watcher.abort();
 }
 
-#[test]
 fn corrupt_replica_does_not_lose_committed_writes() {
     let settings = Settings::default();
-    let name = "corrupt_replica_does_not_lose_committed_writes";
-    run_all(name, 4, &settings, lagging_and_corrupt_majority);
+    run_all(4, &settings, lagging_and_corrupt_majority);
 }
+
+quorate_seeds::seeded_tests!(
+    corrupt_data_is_never_returned,
+    corrupt_replica_does_not_lose_committed_writes
+);

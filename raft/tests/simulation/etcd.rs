@@ -306,14 +306,16 @@ async fn etcd(world: SharedWorld) {
     }
 }
 
-#[test]
 fn acknowledged_etcd_revisions_never_change() {
-    run_all("acknowledged_etcd_revisions_never_change", 8, &Settings::default(), etcd);
+    run_all(8, &Settings::default(), etcd);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn unpersisted_revision_counter_is_detected() {
     let settings = Settings { planted: Bug::ForgetRevisions.into(), ..Settings::default() };
     let went_back = |it: &str| it.contains("revision") && it.contains("was acknowledged");
     assert_detected(10, &settings, went_back, etcd);
 }
+
+quorate_seeds::seeded_tests!(acknowledged_etcd_revisions_never_change);

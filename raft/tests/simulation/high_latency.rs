@@ -92,32 +92,28 @@ async fn fail_over(world: &SharedWorld, leader: usize, round_trip: Duration) {
     }
 }
 
-fn at(name: &str, round_trip_ms: u64) {
+fn at(round_trip_ms: u64) {
     let round_trip = Duration::from_millis(round_trip_ms);
     let settings = Settings { distance: round_trip / 2, ..Settings::default() };
-    run_all(name, 3, &settings, |world| check_latencies(world, round_trip));
+    run_all(3, &settings, |world| check_latencies(world, round_trip));
 }
 
-#[test]
 fn nodes_5_ms_apart() {
-    at("nodes_5_ms_apart", 5);
+    at(5);
 }
 
-#[test]
 fn nodes_80_ms_apart() {
-    at("nodes_80_ms_apart", 80);
+    at(80);
 }
 
-#[test]
 fn nodes_250_ms_apart() {
-    at("nodes_250_ms_apart", 250);
+    at(250);
 }
 
 #[test]
 fn two_survivors_avoid_split_votes() {
     let settings = Settings { distance: Duration::from_millis(40), ..Settings::default() };
-    let name = "two_survivors_avoid_split_votes";
-    run_all(name, 1, &settings, |world| async move {
+    run_all(1, &settings, |world| async move {
         let mut splits = 0;
         for _ in 0..30 {
             let leader = world.await_leader().await;
@@ -139,12 +135,10 @@ fn two_survivors_avoid_split_votes() {
     });
 }
 
-#[test]
 fn a_follower_waits_for_no_leader_that_has_been_replaced() {
     let round_trip = Duration::from_millis(80);
     let settings = Settings { distance: round_trip / 2, ..Settings::default() };
-    let name = "a_follower_waits_for_no_leader_that_has_been_replaced";
-    run_all(name, 3, &settings, |world| async move {
+    run_all(3, &settings, |world| async move {
         let leader = world.await_leader().await;
         for _ in 0..30 {
             timed_put(&world, leader).await;
@@ -174,13 +168,11 @@ fn a_follower_waits_for_no_leader_that_has_been_replaced() {
     });
 }
 
-#[test]
 fn new_leader_avoids_binary_search_of_a_long_log() {
     let round_trip = Duration::from_millis(80);
     let settings =
         Settings { distance: round_trip / 2, purge_entries: 100_000, ..Settings::default() };
-    let name = "new_leader_avoids_binary_search_of_a_long_log";
-    run_all(name, 2, &settings, |world| async move {
+    run_all(2, &settings, |world| async move {
         let leader = world.await_leader().await;
         for _ in 0..16 {
             join_all((0..256).map(|_| timed_put(&world, leader))).await;
@@ -200,3 +192,11 @@ fn new_leader_avoids_binary_search_of_a_long_log() {
         }
     });
 }
+
+quorate_seeds::seeded_tests!(
+    nodes_5_ms_apart,
+    nodes_80_ms_apart,
+    nodes_250_ms_apart,
+    a_follower_waits_for_no_leader_that_has_been_replaced,
+    new_leader_avoids_binary_search_of_a_long_log
+);

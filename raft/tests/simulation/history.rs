@@ -96,5 +96,5 @@ async fn collect_old_versions(world: SharedWorld) {
 #[test]
 fn old_versions_are_removed_after_retention() {
     let settings = Settings::default();
-    run_all("old_versions_are_removed_after_retention", 1, &settings, collect_old_versions);
+    run_all(1, &settings, collect_old_versions);
 }

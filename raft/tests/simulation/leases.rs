@@ -256,9 +256,8 @@ async fn leases(world: SharedWorld) {
     );
 }
 
-#[test]
 fn leases_expire_on_time_and_never_early() {
-    run_all("leases_expire_on_time_and_never_early", 8, &Settings::default(), leases);
+    run_all(8, &Settings::default(), leases);
 }
 
 fn with_planted(planted: Bugs) -> Settings {
@@ -270,12 +269,14 @@ fn ended_early(violation: &str) -> bool {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn lease_shortened_by_new_leader_is_detected() {
     let planted = Bug::ShortenLeases.into();
     assert_detected(10, &with_planted(planted), ended_early, leases);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn expiry_of_renewed_lease_is_detected() {
     let planted = Bug::ExpireRenewed.into();
     // A renewal must commit between the proposal of an expiry and its commit. Slow disks widen that window.
@@ -284,8 +285,11 @@ fn expiry_of_renewed_lease_is_detected() {
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn lease_expiry_by_local_clock_is_detected() {
     let planted = Bug::RenewByOwnClock.into();
     let differ = |violation: &str| ended_early(violation) || violation.contains("stays");
     assert_detected(10, &with_planted(planted), differ, leases);
 }
+
+quorate_seeds::seeded_tests!(leases_expire_on_time_and_never_early);

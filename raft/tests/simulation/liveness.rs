@@ -60,10 +60,9 @@ async fn pauses(world: SharedWorld) {
     clients.verify().await;
 }
 
-#[test]
 fn false_suspicion_only_costs_latency() {
     let settings = Settings::default();
-    run_all("false_suspicion_only_costs_latency", 4, &settings, pauses);
+    run_all(4, &settings, pauses);
 }
 
 /// A node flaps, then stays up.
@@ -88,10 +87,9 @@ async fn flapping(world: SharedWorld) {
     clients.verify().await;
 }
 
-#[test]
 fn flapping_node_is_trusted_later_each_time() {
     let settings = Settings::default();
-    run_all("flapping_node_is_trusted_later_each_time", 2, &settings, flapping);
+    run_all(2, &settings, flapping);
 }
 
 async fn single_node(world: SharedWorld) {
@@ -106,8 +104,13 @@ async fn single_node(world: SharedWorld) {
     clients.verify().await;
 }
 
-#[test]
 fn a_node_without_others_does_not_wait_for_a_successor() {
     let settings = Settings { nodes: 1, ..Settings::default() };
-    run_all("a_node_without_others_does_not_wait_for_a_successor", 2, &settings, single_node);
+    run_all(2, &settings, single_node);
 }
+
+quorate_seeds::seeded_tests!(
+    false_suspicion_only_costs_latency,
+    flapping_node_is_trusted_later_each_time,
+    a_node_without_others_does_not_wait_for_a_successor
+);

@@ -71,20 +71,16 @@ async fn await_within_budget(world: &SharedWorld) {
     }
 }
 
-#[test]
 fn the_logs_of_many_ranges_share_one_budget() {
-    let name = "the_logs_of_many_ranges_share_one_budget";
-    run_all(name, 2, &settings(), |world| async move {
+    run_all(2, &settings(), |world| async move {
         create_keyspace(&world).await;
         write_keys(&world, 3).await;
         await_within_budget(&world).await;
     });
 }
 
-#[test]
 fn the_budget_does_not_apply_while_a_node_is_down() {
-    let name = "the_budget_does_not_apply_while_a_node_is_down";
-    run_all(name, 2, &settings(), |world| async move {
+    run_all(2, &settings(), |world| async move {
         create_keyspace(&world).await;
         world.isolate(2);
         sleep(Duration::from_secs(5)).await;
@@ -98,10 +94,8 @@ fn the_budget_does_not_apply_while_a_node_is_down() {
     });
 }
 
-#[test]
 fn a_leader_retains_its_log_during_a_snapshot_transfer() {
-    let name = "a_leader_retains_its_log_during_a_snapshot_transfer";
-    run_all(name, 2, &settings(), |world| async move {
+    run_all(2, &settings(), |world| async move {
         create_keyspace(&world).await;
         world.isolate(2);
         for _ in 0..4 {
@@ -122,3 +116,9 @@ fn a_leader_retains_its_log_during_a_snapshot_transfer() {
         }
     });
 }
+
+quorate_seeds::seeded_tests!(
+    the_logs_of_many_ranges_share_one_budget,
+    the_budget_does_not_apply_while_a_node_is_down,
+    a_leader_retains_its_log_during_a_snapshot_transfer
+);

@@ -21,10 +21,9 @@ async fn partitions(world: SharedWorld) {
     clients.verify().await;
 }
 
-#[test]
 fn acknowledged_writes_survive_partitions() {
     let settings = Settings::default();
-    run_all("acknowledged_writes_survive_partitions", 10, &settings, partitions);
+    run_all(10, &settings, partitions);
 }
 
 /// Requires seeding tokio's own RNG, which only `--cfg tokio_unstable` allows.
@@ -44,3 +43,5 @@ fn a_seed_replays_the_same_run() {
         assert_eq!(once(seed), once(seed), "seed {seed} is not deterministic");
     }
 }
+
+quorate_seeds::seeded_tests!(acknowledged_writes_survive_partitions);

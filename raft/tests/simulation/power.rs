@@ -44,10 +44,9 @@ async fn power_cuts(world: SharedWorld) {
     clients.verify().await;
 }
 
-#[test]
 fn acknowledged_writes_survive_power_cuts() {
     let settings = Settings::default();
-    run_all("acknowledged_writes_survive_power_cuts", 25, &settings, power_cuts);
+    run_all(25, &settings, power_cuts);
 }
 
 fn is_lost_write(violation: &str) -> bool {
@@ -62,6 +61,7 @@ fn with_syncs(syncs: SyncMode) -> Settings {
 /// survives, the log detects the gap and reports corruption. The usual symptom is therefore a node that fails
 /// to start, which masks any lost writes.
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn disks_that_never_sync_are_detected() {
     let is_found = |violation: &str| is_lost_write(violation) || violation.contains("corrupt");
     assert_detected(20, &with_syncs(SyncMode::Never), is_found, power_cuts);
@@ -70,13 +70,17 @@ fn disks_that_never_sync_are_detected() {
 /// A cache that ignores syncs but writes back in order loses the whole tail of the log, without a trace. The
 /// lost writes must then be detected by the check that all other tests here rely on.
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn lost_unsynced_writes_are_detected() {
     assert_detected(20, &with_syncs(SyncMode::Late), is_lost_write, power_cuts);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn acknowledging_before_a_majority_is_detected() {
     let planted = Bug::AcknowledgeBeforeMajority.into();
     let settings = Settings { planted, ..Settings::default() };
     assert_detected(20, &settings, is_lost_write, power_cuts);
 }
+
+quorate_seeds::seeded_tests!(acknowledged_writes_survive_power_cuts);

@@ -61,10 +61,9 @@ async fn first_puts(world: SharedWorld) {
     }
 }
 
-#[test]
 fn first_put_after_quiescing_costs_one_extra_round_trip() {
     let settings = Settings::default();
-    run_all("first_put_after_quiescing_costs_one_extra_round_trip", 3, &settings, first_puts);
+    run_all(3, &settings, first_puts);
 }
 
 #[test]
@@ -95,48 +94,40 @@ fn followers_do_not_campaign_while_quiesced_or_when_a_write_wakes_them() {
 #[test]
 fn many_ranges_quiesce_despite_high_latency() {
     let settings = Settings { distance: Duration::from_millis(15), ..Settings::default() };
-    run_all(
-        "many_ranges_quiesce_despite_high_latency",
-        1,
-        &settings,
-        async |world: SharedWorld| {
-            warm_up(&world).await;
-            let options = KeyspaceOptions {
-                partitioning: Partitioning::Hash(130),
-                ..KeyspaceOptions::default()
-            };
-            let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
-            world.create_keyspace("many", &options).await;
-            while raft.groups().iter().filter(|group| group.is_quiesced()).count() < 130 {
-                assert!(Instant::now() < deadline, "the ranges did not quiesce");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        },
-    );
+    run_all(1, &settings, async |world: SharedWorld| {
+        warm_up(&world).await;
+        let options =
+            KeyspaceOptions { partitioning: Partitioning::Hash(130), ..KeyspaceOptions::default() };
+        let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
+        world.create_keyspace("many", &options).await;
+        while raft.groups().iter().filter(|group| group.is_quiesced()).count() < 130 {
+            assert!(Instant::now() < deadline, "the ranges did not quiesce");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
 }
 
-#[test]
 fn quiet_replicas_whose_candidate_dies_elect_another() {
-    run_all(
-        "quiet_replicas_whose_candidate_dies_elect_another",
-        3,
-        &Settings::default(),
-        async |world: SharedWorld| {
-            warm_up(&world).await;
-            await_quiesced(&world).await;
-            let leader = world.await_leader().await;
-            let (candidate, voter) = ((leader + 1) % 3, world.group((leader + 2) % 3).unwrap());
-            world.network.partition(&[node_id(leader)], &[node_id(candidate)]);
-            let deadline = deadline_in(RECOVERY_TIMEOUT);
-            while voter.leader().is_some() {
-                assert!(Instant::now() < deadline, "no replica started an election");
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-            world.kill(candidate);
-            while voter.leader().is_none_or(|leader| leader == node_id(candidate)) {
-                assert!(Instant::now() < deadline, "the range did not elect a leader");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        },
-    );
+    run_all(3, &Settings::default(), async |world: SharedWorld| {
+        warm_up(&world).await;
+        await_quiesced(&world).await;
+        let leader = world.await_leader().await;
+        let (candidate, voter) = ((leader + 1) % 3, world.group((leader + 2) % 3).unwrap());
+        world.network.partition(&[node_id(leader)], &[node_id(candidate)]);
+        let deadline = deadline_in(RECOVERY_TIMEOUT);
+        while voter.leader().is_some() {
+            assert!(Instant::now() < deadline, "no replica started an election");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        world.kill(candidate);
+        while voter.leader().is_none_or(|leader| leader == node_id(candidate)) {
+            assert!(Instant::now() < deadline, "the range did not elect a leader");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
 }
+
+quorate_seeds::seeded_tests!(
+    first_put_after_quiescing_costs_one_extra_round_trip,
+    quiet_replicas_whose_candidate_dies_elect_another
+);

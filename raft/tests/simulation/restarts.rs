@@ -56,8 +56,8 @@ async fn rolling_restarts(world: SharedWorld) {
     }
 }
 
-#[test]
 fn a_restarted_node_catches_up_with_idle_ranges() {
-    let name = "a_restarted_node_catches_up_with_idle_ranges";
-    run_all(name, 2, &Settings::default(), rolling_restarts);
+    run_all(2, &Settings::default(), rolling_restarts);
 }
+
+quorate_seeds::seeded_tests!(a_restarted_node_catches_up_with_idle_ranges);

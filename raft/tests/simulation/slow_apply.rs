@@ -48,8 +48,7 @@ async fn write_while_followers_wait(world: SharedWorld) {
 
 #[test]
 fn writes_commit_while_both_followers_wait_for_a_flush() {
-    let name = "writes_commit_while_both_followers_wait_for_a_flush";
-    run_all(name, 1, &settings(), write_while_followers_wait);
+    run_all(1, &settings(), write_while_followers_wait);
 }
 
 async fn transfer_while_a_follower_waits(world: SharedWorld) {
@@ -65,8 +64,7 @@ async fn transfer_while_a_follower_waits(world: SharedWorld) {
 
 #[test]
 fn leadership_avoids_a_follower_that_lags_in_apply() {
-    let name = "leadership_avoids_a_follower_that_lags_in_apply";
-    run_all(name, 1, &settings(), transfer_while_a_follower_waits);
+    run_all(1, &settings(), transfer_while_a_follower_waits);
 }
 
 async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {
@@ -96,12 +94,11 @@ async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {
 
 #[test]
 fn a_follower_of_many_ranges_keeps_memory_for_its_own_writes() {
-    let name = "a_follower_of_many_ranges_keeps_memory_for_its_own_writes";
     let settings = Settings {
         memory_bytes: 1 << 20,
         purge_entries: 10_000,
         segment_bytes: 8 << 20,
         ..Settings::default()
     };
-    run_all(name, 1, &settings, follow_many_ranges_with_slow_flushes);
+    run_all(1, &settings, follow_many_ranges_with_slow_flushes);
 }

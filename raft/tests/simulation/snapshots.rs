@@ -97,10 +97,9 @@ async fn broken_transfers(world: SharedWorld) {
     }
 }
 
-#[test]
 fn interrupted_transfer_is_retried() {
     let settings = Settings::default();
-    run_all("interrupted_transfer_is_retried", 4, &settings, broken_transfers);
+    run_all(4, &settings, broken_transfers);
 }
 
 /// Loses one message of a transfer: any chunk or response, including the last.
@@ -123,10 +122,9 @@ async fn a_lost_message(world: SharedWorld) {
     }
 }
 
-#[test]
 fn a_lost_chunk_is_sent_again_at_once() {
     let settings = Settings::default();
-    run_all("a_lost_chunk_is_sent_again_at_once", 2 * MESSAGES, &settings, a_lost_message);
+    run_all(2 * MESSAGES, &settings, a_lost_message);
 }
 
 /// Log size at which a range with few, large entries is purged.
@@ -150,7 +148,6 @@ async fn large_values(world: SharedWorld) {
     }
 }
 
-#[test]
 fn a_log_of_few_large_entries_is_purged_by_their_size() {
     let settings = Settings {
         purge_entries: 1_000_000,
@@ -159,5 +156,11 @@ fn a_log_of_few_large_entries_is_purged_by_their_size() {
         kept_bytes: PURGE_BYTES / 2,
         ..Settings::default()
     };
-    run_all("a_log_of_few_large_entries_is_purged_by_their_size", 2, &settings, large_values);
+    run_all(2, &settings, large_values);
 }
+
+quorate_seeds::seeded_tests!(
+    interrupted_transfer_is_retried,
+    a_lost_chunk_is_sent_again_at_once,
+    a_log_of_few_large_entries_is_purged_by_their_size
+);

@@ -60,26 +60,26 @@ fn with_planted(planted: Bugs) -> Settings {
     Settings { planted, ..Settings::default() }
 }
 
-#[test]
 fn linearizable_reads_are_never_stale() {
     let settings = Settings::default();
-    run_all("linearizable_reads_are_never_stale", 6, &settings, inject_faults);
+    run_all(6, &settings, inject_faults);
 }
 
 /// High-latency groups confirm reads differently, with overlapping rounds.
-#[test]
 fn linearizable_reads_of_far_nodes_are_never_stale() {
     let settings = Settings { distance: Duration::from_millis(10), ..Settings::default() };
-    run_all("linearizable_reads_of_far_nodes_are_never_stale", 6, &settings, inject_faults);
+    run_all(6, &settings, inject_faults);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn leader_lease_reads_are_detected() {
     let planted = Bug::LeaseReads.into();
     assert_detected(40, &with_planted(planted), is_stale, inject_faults);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn joining_a_running_round_is_detected() {
     let planted = Bug::JoinRunningRound.into();
     assert_detected(40, &with_planted(planted), is_stale, inject_faults);
@@ -91,10 +91,9 @@ fn leader_views(world: &SharedWorld) -> Vec<(u64, Option<quorate_types::NodeId>)
     groups.map(|g| (g.applied().term, g.leader())).collect()
 }
 
-#[test]
 fn returning_follower_causes_no_election() {
     let settings = Settings::default();
-    run_all("returning_follower_causes_no_election", 3, &settings, async |world| {
+    run_all(3, &settings, async |world| {
         let mut clients = Clients::start(&world, 3, 3);
         pause(&world, 500, 600).await;
         let leader = world.await_leader().await;
@@ -111,3 +110,9 @@ fn returning_follower_causes_no_election() {
         }
     });
 }
+
+quorate_seeds::seeded_tests!(
+    linearizable_reads_are_never_stale,
+    linearizable_reads_of_far_nodes_are_never_stale,
+    returning_follower_causes_no_election
+);

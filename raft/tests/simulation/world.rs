@@ -169,6 +169,10 @@ impl World {
     }
 
     /// The current time on a random node's clock.
+    pub fn clock_now(&self) -> u64 {
+        self.clock(self.any_node()).now().0
+    }
+
     pub fn disk(&self, node: usize) -> SimDisk {
         self.members[node].lock().disk.clone()
     }
@@ -441,7 +445,6 @@ where
 /// Runs many seeds, and asserts that there are no violations and that enough operations completed. Uses one
 /// thread per CPU, so that the longest test does not end up running on a single one.
 pub fn run_all<Test>(
-    name: &str,
     seeds_default: u64,
     settings: &Settings,
     test: impl Fn(SharedWorld) -> Test + Sync,
@@ -450,14 +453,13 @@ pub fn run_all<Test>(
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
-    let arguments = format!("--workspace --test integration {name}");
-    let completed = run_seeds_in_parallel(selected, &arguments, |seed| {
+    let completed = run_seeds_in_parallel(selected, |seed| {
         let result = run(seed, settings.clone(), &test);
         assert!(result.violations.is_empty(), "seed {seed}: {:#?}", result.violations);
         result.completed
     });
     println!("{seeds} seeds, {completed} operations");
-    assert!(completed >= seeds * 20, "too few operations for {name} to be meaningful: {completed}");
+    assert!(completed >= seeds * 20, "too few operations to be meaningful: {completed}");
 }
 
 /// Runs seeds with a planted fault until one produces a violation that matches `is_found`. If `QUORATE_SHARE`

@@ -1,10 +1,13 @@
 //! The seed runner of the randomized tests. Only tests depend on this crate.
 //!
+//! A test in [`seeded_tests!`] runs one seed by default, and its other seeds in the extended tier.
+//!
 //! `QUORATE_SEEDS` is the number of seeds that a test runs, and `QUORATE_SEED` is the first one.
 //! `QUORATE_SHARE` makes a negative control report how many seeds find its planted bug.
 
 #![allow(clippy::print_stdout)]
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,44 +24,95 @@ pub fn number_from(name: &str) -> Option<u64> {
     }
 }
 
-/// The seeds to run: `QUORATE_SEEDS` of them (or `default_count`), from `QUORATE_SEED` (or 0).
-pub fn seeds(default_count: u64) -> Range<u64> {
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    first..first + number_from("QUORATE_SEEDS").unwrap_or(default_count)
+/// The part of its seeds that a test runs.
+#[derive(Clone, Copy, Debug)]
+pub enum Part {
+    /// All seeds.
+    All,
+    /// Only the first seed.
+    First,
+    /// All seeds but the first.
+    Rest,
 }
 
-/// Prints the command that replays a seed. `test` holds the arguments of `cargo test` that select the test.
-pub fn print_replay(seed: u64, test: &str) {
-    println!("seed {seed}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 cargo test {test}");
+thread_local! {
+    static PART: Cell<Part> = const { Cell::new(Part::All) };
+}
+
+/// Runs a test for which [`seeds`] returns only `part` of the seeds.
+pub fn run_part(part: Part, test: fn()) {
+    PART.set(part);
+    test();
+    PART.set(Part::All);
+}
+
+/// Makes two tests of each function that calls [`seeds`]: `first_seed::NAME`, and `sweep::NAME` for the other
+/// seeds, which is in the extended tier. Use it once per module, for tests whose seeds are expensive.
+#[macro_export]
+macro_rules! seeded_tests {
+    ($($test:ident),+ $(,)?) => {
+        mod first_seed {$(
+            #[test]
+            fn $test() {
+                $crate::run_part($crate::Part::First, super::$test);
+            }
+        )+}
+        mod sweep {$(
+            #[test]
+            #[ignore = "extended: more seeds"]
+            fn $test() {
+                $crate::run_part($crate::Part::Rest, super::$test);
+            }
+        )+}
+    };
+}
+
+/// The test's part of `count` seeds, or else `QUORATE_SEEDS` seeds. They start at `QUORATE_SEED`, or 0.
+pub fn seeds(count: u64) -> Range<u64> {
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
+    match (number_from("QUORATE_SEEDS"), PART.get()) {
+        (Some(count), _) => first..first + count,
+        (None, Part::All) => first..first + count,
+        (None, Part::First) => first..first + 1,
+        (None, Part::Rest) => first + 1..first + count,
+    }
+}
+
+/// Prints the command that replays a seed of the running test, whose thread is named after it.
+pub fn print_replay(seed: u64) {
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    let package = std::env::var("CARGO_PKG_NAME").unwrap_or_default();
+    println!(
+        "seed {seed}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 cargo test-crate {package} {test} \
+         -- --include-ignored"
+    );
 }
 
 /// Runs seeds in order, each after [`print_replay`]. Returns the sum of the counts that `run` returns.
-pub fn run_seeds(
-    seeds: impl Iterator<Item = u64>,
-    test: &str,
-    mut run: impl FnMut(u64) -> u64,
-) -> u64 {
+pub fn run_seeds(seeds: impl Iterator<Item = u64>, mut run: impl FnMut(u64) -> u64) -> u64 {
     let run_one = |seed| {
-        print_replay(seed, test);
+        print_replay(seed);
         run(seed)
     };
     seeds.map(run_one).sum()
 }
 
 /// Like [`run_seeds`], with one thread per CPU.
-pub fn run_seeds_in_parallel(
-    seeds: Range<u64>,
-    test: &str,
-    run: impl Fn(u64) -> u64 + Sync,
-) -> u64 {
+pub fn run_seeds_in_parallel(seeds: Range<u64>, run: impl Fn(u64) -> u64 + Sync) -> u64 {
     let next = AtomicU64::new(seeds.start);
     let run_some = || {
         let drawn = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        run_seeds(drawn.take_while(|seed| *seed < seeds.end), test, &run)
+        run_seeds(drawn.take_while(|seed| *seed < seeds.end), &run)
     };
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        let running: Vec<_> = (0..threads).map(|_| scope.spawn(run_some)).collect();
+        let spawn = |_| {
+            let named = std::thread::Builder::new().name(test.clone());
+            named.spawn_scoped(scope, run_some).expect("failed to start a thread")
+        };
+        let running: Vec<_> = (0..threads).map(spawn).collect();
         let ended = running.into_iter().map(|thread| thread.join());
         ended.map(|ended| ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).sum()
     })

@@ -4,7 +4,7 @@ use crate::repository::{report, rust_files};
 use crate::tokens::{group_length, starts_with, tokenize};
 
 /// The accepted beginnings of a reason.
-const PREFIXES: [&str; 4] = ["needs ", "slow", "timing", "manual"];
+const PREFIXES: [&str; 5] = ["extended", "needs ", "slow", "timing", "manual"];
 
 /// The lines of `ignore` attributes without an accepted reason, including those in `cfg_attr`.
 fn violations(source: &str) -> Vec<usize> {
@@ -31,7 +31,7 @@ fn violations(source: &str) -> Vec<usize> {
 #[test]
 fn every_ignored_test_has_a_known_reason() {
     report(
-        "write `#[ignore = \"…\"]` with a reason that starts with `needs `, `slow`, `timing` or \
+        "write `#[ignore = \"…\"]` with a reason that starts with `extended`, `needs `, `slow`, `timing` or \
          `manual`; .ci/run selects tests by it",
         rust_files().flat_map(|(path, text)| {
             let lines = violations(&text).into_iter();

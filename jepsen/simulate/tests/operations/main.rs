@@ -36,12 +36,10 @@ use quorate_types::planted::Bugs;
 
 use crate::run::run_seed;
 
-const TEST: &str = "--workspace --test operations";
-
 /// Runs seeds, and returns how often each kind of step took effect.
-fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
+fn check_seeds(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
     let (effects, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
-    run_seeds_in_parallel(seeds, TEST, |seed| {
+    run_seeds_in_parallel(seeds, |seed| {
         let outcome = run_seed(seed, Bugs::default());
         for (kind, count) in outcome.effects {
             *effects.lock().entry(kind).or_default() += count;
@@ -61,15 +59,14 @@ fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
     effects
 }
 
-#[test]
 fn clusters_match_the_model() {
-    sweep(seeds(4));
+    check_seeds(seeds(4));
 }
 
 #[test]
 #[ignore = "slow: 100 seeds"]
 fn clusters_match_the_model_after_every_kind_of_step() {
-    let effects = sweep(4..104);
+    let effects = check_seeds(4..104);
     for kind in run::EFFECTS {
         assert!(effects.contains_key(kind), "no `{kind}` took effect");
     }
@@ -80,3 +77,5 @@ fn seed_determines_the_run() {
     let seed = seeds(1).start;
     assert_eq!(run_seed(seed, Bugs::default()).log, run_seed(seed, Bugs::default()).log);
 }
+
+quorate_seeds::seeded_tests!(clusters_match_the_model);

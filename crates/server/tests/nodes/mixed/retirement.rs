@@ -63,7 +63,6 @@ fn large_clock(world: &SharedCluster) -> Option<String> {
     })
 }
 
-#[test]
 fn clocks_stay_small_across_restarts() {
     run_seeds(&eager_retirement(Bugs::default()), restart_repeatedly);
 }
@@ -99,19 +98,25 @@ async fn write_while_isolated(world: SharedCluster) {
     }
 }
 
-#[test]
 fn an_unreplicated_write_survives_retirement() {
     run_seeds(&eager_retirement(Bugs::default()), write_while_isolated);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_retirement_before_the_last_repair() {
     let settings = eager_retirement(Bug::CloseBeforeRepair.into());
     assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }
 
 #[test]
+#[ignore = "extended: searches for a planted bug"]
 fn detects_retirement_before_repaired_writes_are_absorbed() {
     let settings = eager_retirement(Bug::CloseUnabsorbed.into());
     assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }
+
+quorate_seeds::seeded_tests!(
+    clocks_stay_small_across_restarts,
+    an_unreplicated_write_survives_retirement
+);

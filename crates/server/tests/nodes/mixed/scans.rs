@@ -89,7 +89,6 @@ async fn scan_during_churn(world: SharedCluster) {
     writers.finish().await;
 }
 
-#[test]
 fn no_key_is_missed_at_a_page_boundary() {
     run_seeds(&Settings::default(), scan_during_churn);
 }
@@ -125,3 +124,5 @@ fn an_eventual_scan_reports_tentative_values() {
         }
     });
 }
+
+quorate_seeds::seeded_tests!(no_key_is_missed_at_a_page_boundary);

@@ -34,7 +34,7 @@ fn each_seed(run_seed: impl Fn(u64)) {
     });
     let first = number_from("QUORATE_SEED").unwrap_or(0);
     let seeds = first..first + number_from("QUORATE_FUZZ").unwrap_or(1);
-    run_seeds(seeds, "--workspace --test nodes fuzz", |seed| {
+    run_seeds(seeds, |seed| {
         run_seed(seed);
         0
     });
