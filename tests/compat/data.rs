@@ -2,7 +2,8 @@
 //!
 //! `stopped.tar.gz` is the directory of a three-node `quorate dev` cluster after SIGTERM, and
 //! `killed.tar.gz` after SIGKILL. `backup.tar.gz` is a backup of the same cluster. The larger
-//! archives of release 3 use xz, and its script `print-key` prints the key of their secrets.
+//! archives from release 3 on use xz, and `print-key` prints the key of their secrets. The cluster of
+//! release 4 stopped during a partition; `ask-partitioned` reads the writes that were not yet committed.
 //!
 //! `backup-conflicts.tar.gz` is a backup with two passes of another cluster, made by release 2 after:
 //!
@@ -60,7 +61,7 @@ async fn check_answers(release: &str, cluster: &Dev) {
     assert_eq!(ran.text(), expected.trim_end(), "{}", ran.stderr);
 }
 
-async fn check_data(release: &str, archive: &str) {
+async fn check_data(release: &str, archive: &str) -> Dev {
     let cluster = start_in(unpack(release, archive), 3).await;
     // The catalog has the ports of the original cluster until each node registers its new one.
     wait_until("the new addresses in the catalog", READY_TIMEOUT, async || {
@@ -69,6 +70,7 @@ async fn check_data(release: &str, archive: &str) {
     })
     .await;
     check_answers(release, &cluster).await;
+    cluster
 }
 
 #[tokio::test]
@@ -101,6 +103,28 @@ async fn a_killed_cluster_of_release_3_opens() {
     check_data("release-3", "killed").await;
 }
 
+async fn check_partitioned_data(release: &str, archive: &str) {
+    let cluster = check_data(release, archive).await;
+    let expected = fixture(&format!("{release}/expected-partitioned.txt"));
+    let expected = std::fs::read_to_string(expected).unwrap();
+    wait_until("the writes of both sides of the partition", READY_TIMEOUT, async || {
+        let ran = run_script(&format!("{release}/ask-partitioned"), &cluster).await;
+        eprintln!("{}", ran.text());
+        ran.text() == expected.trim_end()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stopped_cluster_of_release_4_opens() {
+    check_partitioned_data("release-4", "stopped").await;
+}
+
+#[tokio::test]
+async fn a_killed_cluster_of_release_4_opens() {
+    check_partitioned_data("release-4", "killed").await;
+}
+
 async fn check_backup(release: &str) {
     let cluster = start_in(unpack(release, "backup"), 3).await;
     client_of(&cluster).expect(0, "backup restore backup").await;
@@ -115,6 +139,11 @@ async fn a_backup_of_release_2_is_restored() {
 #[tokio::test]
 async fn a_backup_of_release_3_is_restored() {
     check_backup("release-3").await;
+}
+
+#[tokio::test]
+async fn a_backup_of_release_4_is_restored() {
+    check_backup("release-4").await;
 }
 
 #[tokio::test]

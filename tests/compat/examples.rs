@@ -1,4 +1,4 @@
-//! The client examples of release 2, unchanged. They only have to compile. Those of release 3 use the
+//! The client examples of release 2, unchanged. They only have to compile. Those of later releases use the
 //! same items.
 
 #![allow(dead_code, reason = "compiled, but never called")]

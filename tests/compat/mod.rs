@@ -5,6 +5,7 @@
 //! | `release-1` | 52b5b03 | log 1, engine 1, cluster version 0 |
 //! | `release-2` | cec6700 | log 1, engine 1, backup 1, cluster version 8 |
 //! | `release-3` | 125a294e | cluster version 9: delta runs, block checksum tables, encrypted secrets, backup digests |
+//! | `release-4` | 8ddabde7 | cluster version 10: request IDs in the WAL, sparse engine files, hints, uncommitted writes |
 //!
 //! Never regenerate these directories or adapt their expected output. Add one for each release.
 
