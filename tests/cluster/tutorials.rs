@@ -12,7 +12,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REVISION_DIGITS: usize = 16;
 /// The commands that may appear outside a terminal session: they start the cluster, or this test.
-const SETUP: [&str; 3] = ["cargo run --release -- dev", "quorate dev", "cargo test --workspace"];
+const SETUP: [&str; 3] = ["cargo run -- dev", "quorate dev", "cargo test --workspace"];
 
 /// A reader's second terminal, in the directory of a running `quorate dev`.
 struct Terminal {
@@ -26,12 +26,12 @@ struct Terminal {
 impl Terminal {
     async fn open() -> Self {
         let dev = Dev::start("").await;
-        let build = dev.dir.path().join("target/release");
+        let build = dev.dir.path().join("target/debug");
         std::fs::create_dir_all(&build).unwrap();
         std::os::unix::fs::symlink(BINARY, build.join("quorate")).unwrap();
         Self {
             dev,
-            prelude: "PATH=$PWD/target/release:$PATH; exec 2>&1\n".to_owned(),
+            prelude: "PATH=$PWD/target/debug:$PATH; exec 2>&1\n".to_owned(),
             revisions: Vec::new(),
         }
     }

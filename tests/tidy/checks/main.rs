@@ -10,6 +10,7 @@ mod doc_references;
 mod ignore_reasons;
 mod impl_blocks;
 mod layers;
+mod layout;
 mod licences;
 mod mutants;
 mod repository;

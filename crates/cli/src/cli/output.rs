@@ -197,6 +197,16 @@ impl Output {
         terminal::write_stderr(&format!("{text}\n"));
     }
 
+    /// Warns that measurements of a debug build say little, if this is one.
+    pub(super) fn warn_about_debug_build(&self) {
+        if cfg!(debug_assertions) {
+            self.notice(
+                "warning: this is a debug build, which is several times slower than a release; \
+                 measure with `cargo run --release --`",
+            );
+        }
+    }
+
     /// Writes bytes: exactly as they are to a file or a pipe, and escaped to a terminal.
     ///
     /// # Errors

@@ -131,8 +131,13 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
     let first = certs.map_or(String::new(), |dir| {
         format!("  export QUORATE_CERTS_DIR={dir} QUORATE_USER={DEV_USER}\n")
     });
+    let build = if cfg!(debug_assertions) {
+        "This is a debug build. For load and for real data, use `cargo run --release -- dev`.\n"
+    } else {
+        ""
+    };
     format!(
-        "Quorate is ready: {} node(s)\n\n{table}\n\n\
+        "Quorate is ready: {} node(s)\n{build}\n{table}\n\n\
          {console}\
          Try, in another terminal:\n{first}  \
          {program} put greeting hello{flag}\n  \
@@ -160,5 +165,6 @@ mod tests {
         assert!(text.contains(&expected), "{text}");
         let console = format!("browser: http://{}/", topology.nodes[0].http);
         assert!(text.contains(&console), "{text}");
+        assert_eq!(text.contains("debug build"), cfg!(debug_assertions), "{text}");
     }
 }

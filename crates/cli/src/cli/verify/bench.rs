@@ -135,6 +135,7 @@ pub(in crate::cli) async fn run(
 ) -> Result<(), CliError> {
     let options = args.options();
     let target = args.target(connection)?;
+    output.warn_about_debug_build();
     let load = match args.load {
         Preload::Auto => args.workload.reads(),
         Preload::Always => true,

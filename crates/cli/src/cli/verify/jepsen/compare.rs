@@ -148,6 +148,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn run(mut args: CompareArgs, mut output: Output) -> Result<(), CliError> {
+    output.warn_about_debug_build();
     let mut signals = Interrupts::listen()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
