@@ -1,283 +1,310 @@
 package quorate
 
+// Runs the rows of clients/conformance/policies.txt. Each section has a method that records its result.
+
 import (
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/binary"
-	"encoding/pem"
+	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
-	"unicode/utf16"
 
 	pb "quorate/internal/proto"
 )
 
-func TestLevelsRoundTripThroughProtobuf(t *testing.T) {
-	for _, text := range []string{
-		"linearizable", "session", "stale", "bounded:5s", "bounded:1500ms", "eventual:local_quorum", "eventual:local",
-		"eventual:quorum,strict,memory", "eventual:3",
-	} {
-		rungs, err := parseLadder(text)
-		must(t, err)
-		equal(t, levelText(rungs[0]), text)
-	}
-	rungs, err := parseLadder("linearizable@200ms > eventual:one")
-	must(t, err)
-	equal(t, words(len(rungs), rungs[0].BudgetMs, rungs[1].BudgetMs), "2 200 0")
+var policySections = map[string]func(*policyRow) error{
+	"[levels]":      (*policyRow).levels,
+	"[durations]":   (*policyRow).durations,
+	"[options]":     (*policyRow).options,
+	"[endpoints]":   (*policyRow).endpoints,
+	"[request IDs]": (*policyRow).requestIDs,
+	"[timestamps]":  (*policyRow).timestamps,
+	"[retries]":     (*policyRow).retries,
+	"[routing]":     (*policyRow).routing,
+	"[refreshes]":   (*policyRow).refreshes,
 }
 
-func TestInvalidLevelsAreRejected(t *testing.T) {
-	for _, text := range []string{
-		"", "fast", "linearizable@", "stale@0ms", "stale >", "bounded", "bounded:0s", "bounded:5", "bounded:50d",
-		"bounded:999999999999999999d", "eventual", "eventual:0", "eventual:256", "eventual:+1", "eventual:one,quick",
-		"eventual:one,strict,strict", "stale" + strings.Repeat(" > stale", 8),
-	} {
-		if _, err := parseLadder(text); err == nil {
-			t.Errorf("`%s` was accepted", text)
+var noResponse = map[string]*failure{
+	"lost":     {problem: "reset", isSent: true},
+	"not_sent": {problem: "refused"},
+	"timeout":  {problem: "late", isSent: true, isTimeout: true},
+}
+
+type policyRow struct {
+	t       *testing.T
+	columns []string
+	found   []string
+	clients []uint64
+}
+
+func (p *policyRow) record(values ...any) {
+	p.found = append(p.found, strings.Fields(words(values...))...)
+}
+
+func (p *policyRow) number(text string) int {
+	number, err := strconv.Atoi(text)
+	must(p.t, err)
+	return number
+}
+
+func (p *policyRow) millis(text string) time.Duration {
+	return time.Duration(p.number(text)) * time.Millisecond
+}
+
+func (p *policyRow) ordinal(client uint64) int {
+	if !slices.Contains(p.clients, client) {
+		p.clients = append(p.clients, client)
+	}
+	return slices.Index(p.clients, client) + 1
+}
+
+func steps(script string) (steps [][]string) {
+	for step := range strings.SplitSeq(script, ",") {
+		steps = append(steps, strings.Fields(step))
+	}
+	return steps
+}
+
+func (p *policyRow) levels() error {
+	rungs, err := parseLadder(p.columns[0])
+	for _, rung := range rungs {
+		p.record(strings.TrimSuffix(fmt.Sprint(levelText(rung), "@", rung.BudgetMs), "@0"))
+	}
+	return err
+}
+
+func (p *policyRow) durations() error {
+	duration, err := parseDuration(p.columns[0], "timeout")
+	if err == nil {
+		p.record(duration.Milliseconds())
+	}
+	return err
+}
+
+func (p *policyRow) options() error {
+	var named struct {
+		Endpoints   []string
+		Keyspace    string
+		Timeout     float64
+		AccessToken string `json:"access_token"`
+		CertsDir    string `json:"certs_dir"`
+	}
+	must(p.t, json.Unmarshal([]byte(p.columns[0]), &named))
+	for variable := range strings.SplitSeq(p.columns[1], "; ") {
+		name, value, _ := strings.Cut(variable, "=")
+		p.t.Setenv("QUORATE_"+name, value)
+	}
+	client, err := Connect(Options{
+		Endpoints: named.Endpoints, Keyspace: named.Keyspace, AccessToken: named.AccessToken, CertsDir: named.CertsDir,
+		Timeout: time.Duration(named.Timeout * float64(time.Millisecond)),
+	})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	p.record(strings.Join(client.link.shared.endpoints.addresses, " "), client.keyspace, client.link.timeout.Milliseconds())
+	if token := client.link.accessToken.get(); token != "" {
+		p.record("Bearer", token)
+	}
+	return nil
+}
+
+func (p *policyRow) endpoints() error {
+	e := newEndpoints(make([]string, 3))
+	for _, step := range steps(p.columns[0]) {
+		switch step[0] {
+		case "next":
+			visited := map[int]bool{}
+			for _, index := range step[1:] {
+				visited[p.number(index)] = true
+			}
+			p.record(e.pick(visited))
+		case "home":
+			p.record(e.pickSticky(nil))
+		case "sleep":
+			time.Sleep(p.millis(step[1]))
+		default:
+			map[string]func(int){"fail": e.markFailed, "recover": e.markHealthy}[step[0]](p.number(step[1]))
 		}
 	}
+	return nil
 }
 
-func TestEnvironmentVariablesProvideDefaults(t *testing.T) {
-	t.Setenv("QUORATE_ENDPOINTS", "a:1, b:2")
-	t.Setenv("QUORATE_KEYSPACE", "orders")
-	t.Setenv("QUORATE_TIMEOUT", "200ms")
-	t.Setenv("QUORATE_ACCESS_TOKEN", "secret")
-	found := connectTo(t, Options{})
-	equal(t, words(found.link.shared.endpoints, found.keyspace, found.link.timeout), "a:1, b:2 orders 200ms")
-	equal(t, found.link.accessToken.get(), "secret")
-	explicit := connectTo(t, Options{Endpoints: []string{"c:3"}, Keyspace: "docs", Timeout: time.Second})
-	equal(t, words(explicit.link.shared.endpoints, explicit.keyspace, explicit.link.timeout), "c:3 docs 1s")
-}
-
-func TestInvalidOptionsAreRejected(t *testing.T) {
-	for _, tc := range []struct {
-		options Options
-		field   string
-	}{
-		{Options{Endpoints: []string{"localhost"}}, "endpoints"},
-		{Options{Endpoints: []string{"localhost:99999"}}, "endpoints"},
-		{Options{Endpoints: []string{"https://localhost:1"}}, "endpoints"},
-		{Options{Endpoints: []string{"ftp://localhost:1"}}, "endpoints"},
-		{Options{Endpoints: make([]string, 65)}, "endpoints"},
-		{Options{Keyspace: "No"}, "keyspace"},
-		{Options{Timeout: time.Microsecond}, "timeout"},
-		{Options{Timeout: 2 * time.Hour}, "timeout"},
-		{Options{AccessToken: "two\nlines"}, "access_token"},
-		{Options{CertsDir: filepath.Join(t.TempDir(), "nowhere")}, "certs_dir"},
-	} {
-		_, err := Connect(tc.options)
-		equal(t, words(failed(t, err).Reason, failed(t, err).Metadata["field"]), "FIELD_INVALID "+tc.field)
+func (p *policyRow) requestIDs() error {
+	var ids identity
+	var inFlight []RequestID
+	for _, step := range steps(p.columns[0]) {
+		count := p.number(step[1])
+		if step[0] == "finish" {
+			for _, id := range slices.Backward(inFlight[:count]) {
+				ids.finish(id)
+			}
+			inFlight = inFlight[count:]
+			continue
+		}
+		var last RequestID
+		for range count {
+			if last = ids.allocate(); step[0] == "write" {
+				ids.finish(last)
+			} else {
+				inFlight = append(inFlight, last)
+			}
+		}
+		p.record(fmt.Sprint(p.ordinal(last.Client), ":", last.Sequence))
 	}
+	return nil
 }
 
-func TestWorldReadableKeyIsRejected(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "client.ada.key")
-	must(t, os.WriteFile(path, nil, 0o600))
-	must(t, checkSecret(path))
-	must(t, os.Chmod(path, 0o644))
-	equal(t, strings.Contains(fmt.Sprint(checkSecret(path)), "chmod 600"), true)
-}
-
-func TestCertManagerFilesAreReadInAnyEncoding(t *testing.T) {
-	public, private, err := ed25519.GenerateKey(nil)
-	must(t, err)
-	template := &x509.Certificate{}
-	certificate, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	must(t, err)
-	key, err := x509.MarshalPKCS8PrivateKey(private)
-	must(t, err)
-	saved := func(kind string, der []byte) string {
-		return "\ufeff" + strings.ReplaceAll(string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})), "\n", "\r\n")
+func (p *policyRow) timestamps() error {
+	var ids identity
+	for revision := range strings.FieldsSeq(p.columns[0]) {
+		ids.observe(uint64(p.number(revision)))
 	}
-	wide := func(order binary.ByteOrder, text string) []byte {
-		content, err := binary.Append(nil, order, utf16.Encode([]rune(text)))
-		must(t, err)
-		return content
+	p.record(ids.allocate().FirstTried)
+	return nil
+}
+
+func (p *policyRow) retries() error {
+	shared := &sharedState{endpoints: newEndpoints(make([]string, p.number(p.columns[0])))}
+	put, err := newRetryState(shared, &pb.PutRequest{Key: []byte("k")}, time.Now().Add(5*time.Second), RequestID{})
+	must(p.t, err)
+	for _, step := range steps(p.columns[1] + ", end") {
+		if step[0] == "sleep" {
+			time.Sleep(p.millis(step[1]))
+			continue
+		}
+		index, timeout, err := put.begin()
+		if err != nil {
+			return err
+		}
+		records := map[string]any{
+			"endpoints": index, "timeouts": timeout.Milliseconds(),
+			"clients": p.ordinal(put.requestID.Client), "sequences": put.requestID.Sequence,
+		}
+		p.record(cmp.Or(records[p.columns[2]], ""))
+		if step[0] == "end" {
+			break
+		}
+		last := noResponse[step[0]]
+		if last == nil {
+			last = readFailure(reject(step[0], Effect(step[1])), true)
+		}
+		if len(step) > 2 {
+			last.retryAfter = p.millis(step[2])
+		}
+		if delay, err := put.failed(last); err != nil {
+			return err
+		} else if p.columns[2] == "delays" {
+			p.record(delay.Milliseconds())
+		}
 	}
-	dir := t.TempDir()
-	for name, content := range map[string][]byte{
-		"ca.crt":  []byte(saved("CERTIFICATE", certificate)),
-		"tls.crt": wide(binary.LittleEndian, saved("CERTIFICATE", certificate)),
-		"tls.key": wide(binary.BigEndian, saved("PRIVATE KEY", key)),
-	} {
-		must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
+	return nil
+}
+
+func (p *policyRow) routing() error {
+	r, e := &router{}, newEndpoints(make([]string, 4))
+	pick := func(ladder string) destination {
+		rungs, err := parseLadder(ladder)
+		must(p.t, err)
+		return r.pick(e, &pb.GetRequest{Key: []byte("m"), Consistency: &pb.Consistency{Rungs: rungs}}, false, nil)
 	}
-	config, err := readCerts(dir, "")
-	must(t, err)
-	equal(t, len(config.Certificates), 1)
-}
-
-func TestEndpointsArePickedRoundRobinAndAvoidedAfterAFailure(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints([]string{"a:1", "b:2", "c:3"})
-		equal(t, words(e.pick(nil), e.pick(nil), e.pick(nil), e.pick(nil)), "0 1 2 0")
-		e.markFailed(1)
-		equal(t, e.pick(nil) != 1, true)
-		equal(t, e.pick(map[int]bool{0: true, 2: true}), 1)
-		time.Sleep(avoidDuration)
-		found := map[int]bool{e.pick(nil): true, e.pick(nil): true, e.pick(nil): true}
-		equal(t, found[1], true)
-
-		equal(t, words(e.pickSticky(nil), e.pickSticky(nil)), "0 0")
-		e.markFailed(0)
-		equal(t, e.pickSticky(nil), 1)
-		e.markHealthy(0)
-		equal(t, e.pickSticky(nil), 1)
-	})
-}
-
-func TestInFlightWriteStaysInTheDeduplicationWindow(t *testing.T) {
-	ids := &identity{}
-	slow := ids.allocate()
-	for range sequenceSpreadMax - 1 {
-		name := ids.allocate()
-		equal(t, name.Client, slow.Client)
-		ids.finish(name)
+	serve := func(d destination, node int) {
+		r.succeeded(e, d, &pb.Receipt{Range: 7, Node: uint64(node), Role: pb.Role_ROLE_PRIMARY, DistanceUs: 1}, time.Now())
 	}
-	fresh := ids.allocate()
-	equal(t, fresh.Client != slow.Client && fresh.Sequence == 1, true)
-	ids.finish(slow)
-	ids.finish(fresh)
-	for range 2 * sequenceSpreadMax {
-		name := ids.allocate()
-		equal(t, name.Client, fresh.Client)
-		ids.finish(name)
+	serve(pick("eventual:one"), 1)
+	for i, region := range []string{p.columns[0], p.columns[0], p.columns[0], "far"} {
+		node := &pb.NodeStatus{Id: uint64(i + 1), Region: region, Zone: []string{"a", "a", "b", "a"}[i]}
+		r.recordStatus(i, &pb.StatusResponse{Nodes: []*pb.NodeStatus{node}, AnsweredBy: node.Id})
 	}
-}
-
-func TestRequestTimestampIsAtLeastTheHighestRevisionSeen(t *testing.T) {
-	ids := &identity{}
-	ahead := ids.allocate().FirstTried + 60_000_000
-	ids.observe(ahead)
-	ids.observe(5)
-	equal(t, ids.allocate().FirstTried, ahead)
-}
-
-var (
-	lost    = &failure{problem: "reset", isSent: true}
-	notSent = &failure{problem: "refused"}
-)
-
-func rejection(reason string, effect Effect) *failure {
-	return readFailure(reject(reason, effect), true)
-}
-
-// try starts an attempt and records the given failure.
-func try(t *testing.T, r *retryState, failure *failure) (time.Duration, error) {
-	t.Helper()
-	_, _, err := r.begin()
-	must(t, err)
-	return r.failed(failure)
-}
-
-func newPut(t *testing.T, endpoints int) *retryState {
-	t.Helper()
-	shared := &sharedState{endpoints: newEndpoints(make([]string, endpoints))}
-	r, err := newRetryState(shared, &pb.PutRequest{Key: []byte("k")}, time.Now().Add(5*time.Second), RequestID{})
-	must(t, err)
-	return r
-}
-
-func TestOnlyAFinalResultFromTheRangeResolvesAnUnknownEffect(t *testing.T) {
-	for _, tc := range []struct {
-		first  *failure
-		reason string
-		effect Effect
-	}{
-		{notSent, "VALUE_TOO_LONG", EffectNone},
-		{lost, "VALUE_TOO_LONG", EffectUnknown},
-		{lost, "COMPARE_FAILED", EffectNone},
-	} {
-		put := newPut(t, 1)
-		_, err := try(t, put, tc.first)
-		must(t, err)
-		_, err = try(t, put, rejection(tc.reason, EffectNone))
-		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), words(tc.reason, tc.effect))
+	var ranges []*pb.RangeStatus
+	for item := range strings.FieldsSeq(p.columns[1]) {
+		parts := strings.Split(item, "/")
+		id, leader := uint64(p.number(parts[0])), uint64(p.number(parts[2]))
+		ranges = append(ranges, &pb.RangeStatus{Id: id, Start: []byte(parts[1]), Leader: leader})
 	}
-}
-
-func TestRequestIDChangesOnlyIfTheWriteWasNotApplied(t *testing.T) {
-	below, put := rejection("BELOW_WINDOW", EffectUnknown), newPut(t, 1)
-	for sequence := range idChangesMax {
-		equal(t, put.requestID.Sequence, uint64(sequence+1))
-		pause, err := try(t, put, below)
-		must(t, err)
-		equal(t, pause, 0)
+	r.recordRanges("default", ranges, nil)
+	for _, nodes := range steps(p.columns[2]) {
+		var reads []destination
+		for range nodes {
+			reads = append(reads, pick("eventual:one"))
+		}
+		for i, node := range nodes {
+			if node == "lost" {
+				r.failed(reads[i], true)
+			} else {
+				serve(reads[i], p.number(node))
+			}
+		}
 	}
-	_, err := try(t, put, below)
-	equal(t, failed(t, err).Reason, "BELOW_WINDOW")
-
-	put = newPut(t, 1)
-	_, err = try(t, put, lost)
-	must(t, err)
-	_, err = try(t, put, below)
-	equal(t, failed(t, err).Effect, EffectUnknown)
-}
-
-func TestSuggestedRetryDelayIsCapped(t *testing.T) {
-	for _, tc := range []struct {
-		reason              string
-		suggested, maxDelay time.Duration
-	}{
-		{"OVERLOADED", 700 * time.Millisecond, 700 * time.Millisecond},
-		{"OVERLOADED", time.Minute, retryAfterMax},
-		{"NO_LEADER", 700 * time.Millisecond, backoffMax},
-	} {
-		failure := rejection(tc.reason, EffectNone)
-		failure.retryAfter = tc.suggested
-		pause, err := try(t, newPut(t, 2), failure)
-		must(t, err)
-		equal(t, pause >= tc.maxDelay/2 && pause <= tc.maxDelay, true)
+	p.record(pick(p.columns[3]).index)
+	for i := range e.addresses {
+		if !r.isIdentified(i) {
+			p.record("forgot", i)
+		}
 	}
+	return nil
 }
 
-func TestUnknownKeyspaceIsRetriedOnAnotherNode(t *testing.T) {
-	put, unknown := newPut(t, 2), rejection("KEYSPACE_NOT_FOUND", EffectNone)
-	pause, err := try(t, put, unknown)
-	must(t, err)
-	equal(t, pause, 0)
-	_, err = try(t, put, unknown)
-	equal(t, failed(t, err).Attempts, 2)
+func (p *policyRow) refreshes() error {
+	var keyspace keyspaceRoutes
+	for second := range p.number(p.columns[0]) {
+		for range p.number(p.columns[1]) {
+			if keyspace.recordMiss(time.Unix(int64(second), 0)) {
+				p.record(second)
+			}
+		}
+	}
+	return nil
 }
 
-func TestTimeoutDoublesAfterOverload(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		put := newPut(t, 1)
-		_, err := try(t, put, rejection("OVERLOADED", EffectNone))
-		must(t, err)
-		_, timeout, err := put.begin()
-		must(t, err)
-		equal(t, timeout, 2*time.Second)
-	})
+func (p *policyRow) matches(found, expected string) bool {
+	if low, high, isRange := strings.Cut(expected, ".."); isRange {
+		return p.number(low) <= p.number(found) && p.number(found) <= p.number(high)
+	}
+	return found == expected
 }
 
-func TestTimeoutDoublesAndServerErrorsTakePriority(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		put := newPut(t, 1)
-		_, timeout, err := put.begin()
-		must(t, err)
-		equal(t, timeout, time.Second)
-		time.Sleep(timeout)
-		_, err = put.failed(&failure{problem: "late", isSent: true, isTimeout: true})
-		must(t, err)
-		_, timeout, err = put.begin()
-		must(t, err)
-		equal(t, timeout, 2*time.Second)
-		_, err = put.failed(rejection("NO_MAJORITY", EffectNone))
-		must(t, err)
-		_, err = try(t, put, lost)
-		must(t, err)
-		time.Sleep(4 * time.Second)
-		_, _, err = put.begin()
-		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), "NO_MAJORITY unknown")
+func checkPolicy(t *testing.T, section, row string) {
+	p := &policyRow{t: t}
+	for column := range strings.SplitSeq(row, "|") {
+		p.columns = append(p.columns, strings.TrimSpace(column))
+	}
+	if err := policySections[section](p); err != nil {
 		equal(t, errors.Is(err, ErrClosed), false)
-	})
+		if e := failed(t, err); e.Reason == "FIELD_INVALID" && e.Effect == EffectNone {
+			p.record("invalid", e.Metadata["field"])
+		} else {
+			p.record(cmp.Or(e.Reason, "NO_ANSWER"), e.Effect, "after", e.Attempts)
+		}
+	}
+	if !slices.EqualFunc(p.found, strings.Fields(p.columns[len(p.columns)-1]), p.matches) {
+		t.Fatalf("%s: found %v", row, p.found)
+	}
+}
+
+func TestPolicies(t *testing.T) {
+	t.Setenv("HOME", t.TempDir()) // Hides the saved contexts.
+	t.Setenv("QUORATE_ENDPOINTS", "")
+	table, err := os.ReadFile("../conformance/policies.txt")
+	must(t, err)
+	section, hasRows := "", map[string]bool{}
+	for line := range strings.Lines(string(table)) {
+		if line = strings.TrimSpace(line); strings.HasPrefix(line, "[") {
+			section = line
+		} else if line != "" && line[0] != '#' {
+			hasRows[section] = true
+			t.Run(section, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { checkPolicy(t, section, line) })
+			})
+		}
+	}
+	if len(hasRows) != len(policySections) {
+		t.Errorf("a section is empty or missing; found %v", hasRows)
+	}
 }

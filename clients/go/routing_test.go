@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
-
-	pb "quorate/internal/proto"
 )
 
 const routedKeys = 40
@@ -99,48 +97,4 @@ func TestRoutingOnFiveNodes(t *testing.T) {
 			}
 		}
 	})
-}
-
-func TestAReplicaIsKeptAndOnlyLinearizableRequestsLeaveTheRegion(t *testing.T) {
-	r, e := &router{}, newEndpoints(make([]string, 4))
-	pick := func(level string) destination {
-		rungs, err := parseLadder(level)
-		must(t, err)
-		return r.pick(e, &pb.GetRequest{Key: []byte("m"), Consistency: &pb.Consistency{Rungs: rungs}}, false, nil)
-	}
-	serve := func(d destination, node uint64) {
-		r.succeeded(e, d, &pb.Receipt{Range: 7, Node: node, Role: pb.Role_ROLE_PRIMARY, DistanceUs: 1}, time.Now())
-	}
-	serve(pick("eventual:one"), 1)
-	for i, region := range []string{"near", "near", "near", "far"} {
-		node := &pb.NodeStatus{Id: uint64(i + 1), Region: region}
-		r.recordStatus(i, &pb.StatusResponse{Nodes: []*pb.NodeStatus{node}, AnsweredBy: node.Id})
-	}
-	ranges := []*pb.RangeStatus{{Id: 6}, {Id: 7, Start: []byte("m"), Leader: 4}, {Id: 8, Start: []byte("n")}}
-	r.recordRanges("default", ranges, nil)
-
-	serve(pick("eventual:one"), 4)
-	equal(t, pick("linearizable").index, 3)
-	for _, level := range []string{"linearizable@1s > eventual:local", "eventual:quorum", "eventual:one"} {
-		equal(t, pick(level).index, 0)
-	}
-	first, concurrent := pick("eventual:one"), pick("eventual:one")
-	serve(first, 2)
-	serve(concurrent, 3)
-	equal(t, words(pick("eventual:one").index, pick("stale").index), "1 1")
-	r.failed(pick("eventual:one"), true)
-	equal(t, words(pick("eventual:one").index, r.isIdentified(1)), "0 false")
-}
-
-func TestRouteRefreshesBackOff(t *testing.T) {
-	var keyspace keyspaceRoutes
-	var refreshes []int64
-	for second := range int64(100) {
-		for range refreshAfterMisses {
-			if keyspace.recordMiss(time.Unix(second, 0)) {
-				refreshes = append(refreshes, second)
-			}
-		}
-	}
-	equal(t, words(refreshes), "[0 2 6 14 30 60 90]")
 }

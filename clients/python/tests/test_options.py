@@ -1,4 +1,4 @@
-"""Client configuration."""
+"""Client configuration. The cases that all clients share are in clients/conformance/policies.txt."""
 
 import grpc
 import pytest
@@ -10,41 +10,16 @@ def options(*arguments, **named):
     return connect(*arguments, **named)._link.options
 
 
-def test_defaults_match_a_local_cluster():
-    found = options()
-    assert (found.endpoints, found.keyspace, found.timeout) == (("127.0.0.1:7450",), "default", 5.0)
-    assert (found.credentials, found.metadata) == (None, ())
-
-
-def test_environment_variables_provide_defaults(monkeypatch):
-    monkeypatch.setenv("QUORATE_ENDPOINTS", "a:1, b:2")
-    monkeypatch.setenv("QUORATE_KEYSPACE", "orders")
-    monkeypatch.setenv("QUORATE_TIMEOUT", "200ms")
-    monkeypatch.setenv("QUORATE_ACCESS_TOKEN", "secret")
-    found = options()
-    assert (found.endpoints, found.keyspace, found.timeout) == (("a:1", "b:2"), "orders", 0.2)
-    assert found.metadata == (("authorization", "Bearer secret"),)
-    explicit = options(["c:3"], keyspace="docs", timeout=1)
-    assert (explicit.endpoints, explicit.keyspace, explicit.timeout) == (("c:3",), "docs", 1)
-
-
 @pytest.mark.parametrize(
     ("named", "field"),
     [
         ({"endpoints": []}, "endpoints"),
         ({"endpoints": "localhost"}, "endpoints"),
-        ({"endpoints": "localhost:99999"}, "endpoints"),
-        ({"endpoints": "https://localhost:1"}, "endpoints"),
-        ({"endpoints": "ftp://localhost:1"}, "endpoints"),
         ({"endpoints": ["a:1"] * 65}, "endpoints"),
-        ({"keyspace": "No"}, "keyspace"),
         ({"timeout": 0}, "timeout"),
-        ({"timeout": 3601}, "timeout"),
         ({"timeout": float("nan")}, "timeout"),
-        ({"access_token": "two\nlines"}, "access_token"),
         ({"cert": "a"}, "cert"),
         ({"cert": "a", "key": "b"}, "ca"),
-        ({"certs_dir": "/nowhere"}, "certs_dir"),
     ],
 )
 def test_invalid_options_are_rejected(named, field):

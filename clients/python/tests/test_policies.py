@@ -1,251 +1,204 @@
-"""Unit tests that need no server: levels, endpoint selection, request IDs and the retry policy."""
+"""Runs the rows of clients/conformance/policies.txt. Each section has a function that yields its result."""
+
+import json
+import os
+from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from quorate import Effect, InvalidError, LostError, ServerError
+from quorate import ClientError, Effect, InvalidError, LostError, ServerError, connect
 from quorate._attempts import RetryState, SharedState
 from quorate._endpoints import Endpoints
 from quorate._errors import Fate
 from quorate._failures import TRANSIENT, Failure
 from quorate._levels import level_text, parse_duration, parse_ladder
 from quorate._proto import kv_pb2 as kv
-from quorate._request_ids import SEQUENCE_SPREAD_MAX, Identity
+from quorate._proto import topology_pb2 as topology
+from quorate._request_ids import Identity
+from quorate._routing import Router
+
+TABLE = Path(__file__).resolve().parents[2] / "conformance" / "policies.txt"
+NO_RESPONSE = {
+    "lost": Failure("reset"),
+    "not_sent": Failure("refused", is_sent=False),
+    "timeout": Failure("late", is_timeout=True),
+}
 
 
-class Clock:
-    def __init__(self):
-        self.now = 100.0
-
-    def __call__(self):
-        return self.now
+def steps(text):
+    return [step.split() for step in text.split(",") if step]
 
 
-LOST = Failure("reset")
-NOT_SENT = Failure("refused", is_sent=False)
+def ordinal(seen, client):
+    return seen.setdefault(client, len(seen) + 1)
 
 
-def rejection(reason, effect="none", retry_after=None):
-    error = ServerError(
+def levels(ladder):
+    for rung in parse_ladder(ladder):
+        yield f"{level_text(rung)}@{rung.budget_ms}".removesuffix("@0")
+
+
+def durations(text):
+    yield round(parse_duration(text, "timeout") * 1000)
+
+
+def options(arguments, variables):
+    named = json.loads(arguments)
+    if "timeout" in named:
+        named["timeout"] /= 1000
+    with mock.patch.dict(
+        os.environ, [f"QUORATE_{item}".split("=") for item in variables.split("; ") if item]
+    ):
+        found = connect(**named)._link.options
+    assert found.credentials is None
+    yield from (*found.endpoints, found.keyspace, round(found.timeout * 1000))
+    yield dict(found.metadata).get("authorization", "")
+
+
+def endpoints(script):
+    now = 0
+    health = Endpoints(["a:1"] * 3, lambda: now)
+    for name, *words in steps(script):
+        numbers = [int(word) for word in words]
+        if name == "next":
+            yield health.pick(set(numbers))
+        elif name == "home":
+            yield health.pick_sticky(set())
+        elif name == "sleep":
+            now += numbers[0] / 1000
+        else:
+            {"fail": health.mark_failed, "recover": health.mark_healthy}[name](*numbers)
+
+
+def request_ids(script):
+    identity, in_flight, clients = Identity(), [], {}
+    for name, count in steps(script):
+        if name == "finish":
+            for index in reversed(range(int(count))):
+                identity.finish(in_flight.pop(index))
+            continue
+        for _ in range(int(count)):
+            last = identity.allocate()
+            {"start": in_flight.append, "write": identity.finish}[name](last)
+        yield f"{ordinal(clients, last.client)}:{last.sequence}"
+
+
+def timestamps(revisions):
+    identity = Identity()
+    for revision in revisions.split():
+        identity.observe(int(revision))
+    yield identity.allocate().first_tried
+
+
+def failure(reason, effect="none", suggested_ms=None):
+    rejection = ServerError(
         reason,
         code="UNAVAILABLE",
         reason=reason,
-        retry_after=retry_after,
+        retry_after=suggested_ms and int(suggested_ms) / 1000,
         fate=Fate(Effect(effect)),
         is_retryable=reason in TRANSIENT,
     )
-    return Failure(reason, error)
+    return NO_RESPONSE.get(reason, Failure(reason, rejection))
 
 
-def new_retry_state(endpoints=1, request=None, clock=None):
-    shared = SharedState(Endpoints([f"127.0.0.1:{port}" for port in range(1, endpoints + 1)]))
-    return RetryState(shared, request or kv.PutRequest(key=b"k"), 5.0, clock=clock or Clock())
+def retries(count, script, recorded):
+    now, clients = 0, {}
+    shared = SharedState(Endpoints(["a:1"] * int(count)))
+    put = RetryState(shared, kv.PutRequest(key=b"k"), 5.0, clock=lambda: now)
+    for step in [*steps(script), ["end"]]:
+        if step[0] == "sleep":
+            now += int(step[1]) / 1000
+            continue
+        index, timeout = put.begin()
+        yield {
+            "endpoints": index,
+            "timeouts": round(timeout * 1000),
+            "clients": ordinal(clients, put.request.request_id.client),
+            "sequences": put.request.request_id.sequence,
+        }.get(recorded, "")
+        if step[0] != "end":
+            delay = put.failed(failure(*step))
+            yield round(delay * 1000) if recorded == "delays" else ""
 
 
-def test_levels_round_trip_through_protobuf():
-    for text in [
-        "linearizable",
-        "session",
-        "stale",
-        "bounded:5s",
-        "bounded:1500ms",
-        "eventual:local",
-        "eventual:local_quorum",
-        "eventual:quorum,strict,memory",
-        "eventual:3",
-    ]:
-        assert level_text(parse_ladder(text)[0]) == text
-    first, last = parse_ladder("linearizable@200ms > eventual:one")
-    assert (first.budget_ms, last.budget_ms) == (200, 0)
+def pick(router, ladder="eventual:one"):
+    return router.pick(kv.GetRequest(key=b"m", consistency={"rungs": parse_ladder(ladder)}), False, set())
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "",
-        "fast",
-        "linearizable@",
-        "stale@0ms",
-        "stale >",
-        "bounded",
-        "bounded:0s",
-        "bounded:5",
-        "bounded:50d",
-        "eventual",
-        "eventual:0",
-        "eventual:256",
-        "eventual:one,quick",
-        "eventual:one,strict,strict",
-        "stale" + " > stale" * 8,
-    ],
-)
-def test_invalid_levels_are_rejected(text):
-    with pytest.raises(InvalidError) as rejected:
-        parse_ladder(text)
-    assert rejected.value.effect == Effect.NONE
+def serve(router, attempt, node):
+    return router.succeeded(attempt, kv.Receipt(range=7, node=node, role=kv.ROLE_PRIMARY, distance_us=1))
 
 
-def test_durations_use_the_cli_syntax():
-    assert [parse_duration(text, "timeout") for text in ("200ms", "5s", "2m", "1h")] == [0.2, 5, 120, 3600]
-    for text in ("5", "-5s", "1.5s", "s"):
-        with pytest.raises(InvalidError):
-            parse_duration(text, "timeout")
+def routing(region, ranges, earlier, ladder):
+    router = Router(Endpoints(["a:1"] * 4))
+    serve(router, pick(router), 1)
+    for index, (name, zone) in enumerate([(region, "a"), (region, "a"), (region, "b"), ("far", "a")]):
+        node = topology.NodeStatus(id=index + 1, region=name, zone=zone)
+        router.record_status(index, topology.StatusResponse(nodes=[node], answered_by=node.id))
+    response = topology.RangesResponse()
+    for range_id, start, leader in (item.split("/") for item in ranges.split()):
+        response.ranges.add(id=int(range_id), start=start.encode(), leader=int(leader))
+    router.record_ranges("default", response)
+    for nodes in steps(earlier):
+        for node, attempt in [(node, pick(router)) for node in nodes]:
+            if node == "lost":
+                router.failed(attempt, is_node_fault=True)
+            else:
+                serve(router, attempt, int(node))
+    yield pick(router, ladder).index
+    yield from (f"forgot {index}" for index in router.unidentified())
 
 
-def test_endpoints_are_picked_round_robin_and_avoided_after_a_failure():
-    clock = Clock()
-    endpoints = Endpoints(["a:1", "b:2", "c:3"], clock)
-    assert [endpoints.pick(set()) for _ in range(4)] == [0, 1, 2, 0]
-    endpoints.mark_failed(1)
-    assert endpoints.pick(set()) != 1
-    assert endpoints.pick({0, 2}) == 1, "avoided endpoints come before visited ones"
-    clock.now += 2
-    assert 1 in {endpoints.pick(set()) for _ in range(3)}
+def refreshes(seconds, misses):
+    now = 0
+    router = Router(Endpoints(["a:1"] * 2), lambda: now)
+    for now in range(int(seconds)):
+        yield from (now for _ in range(int(misses)) if serve(router, pick(router), 1))
 
 
-def test_eventual_requests_stick_to_one_endpoint_until_it_fails():
-    endpoints = Endpoints(["a:1", "b:2"], Clock())
-    assert [endpoints.pick_sticky(set()) for _ in range(2)] == [0, 0]
-    endpoints.mark_failed(0)
-    assert [endpoints.pick_sticky(set()) for _ in range(2)] == [1, 1]
-    endpoints.mark_healthy(0)
-    assert endpoints.pick_sticky(set()) == 1
+SECTIONS = {
+    "[levels]": levels,
+    "[durations]": durations,
+    "[options]": options,
+    "[endpoints]": endpoints,
+    "[request IDs]": request_ids,
+    "[timestamps]": timestamps,
+    "[retries]": retries,
+    "[routing]": routing,
+    "[refreshes]": refreshes,
+}
 
 
-def test_in_flight_write_stays_in_the_deduplication_window():
-    identity = Identity()
-    slow = identity.allocate()
-    ids = [identity.allocate() for _ in range(1, SEQUENCE_SPREAD_MAX)]
-    assert {item.client for item in ids} == {slow.client}
-    fresh = identity.allocate()
-    assert fresh.client != slow.client
-    assert fresh.sequence == 1
-    identity.finish(slow)
-    assert identity.allocate().client == fresh.client
+def read_rows():
+    rows = []
+    for line in TABLE.read_text().splitlines():
+        if line.startswith("["):
+            section = line
+        elif line and not line.startswith("#"):
+            rows.append((section, line))
+    assert {section for section, _ in rows} == set(SECTIONS), "a section is empty, missing or unknown"
+    return rows
 
 
-def test_writes_can_finish_in_any_order():
-    identity = Identity()
-    first = identity.allocate()
-    identity.finish(first)
-    for _ in range(5):
-        ids = [identity.allocate() for _ in range(SEQUENCE_SPREAD_MAX)]
-        for request_id in reversed(ids):
-            identity.finish(request_id)
-    assert identity.allocate().client == first.client
+def matches(found, expected):
+    low, is_range, high = expected.partition("..")
+    return int(low) <= int(found) <= int(high) if is_range else found == expected
 
 
-def test_request_timestamp_is_at_least_the_highest_revision_seen():
-    identity = Identity()
-    ahead = identity.allocate().first_tried + 60_000_000
-    identity.observe(ahead)
-    identity.observe(5)
-    assert identity.allocate().first_tried == ahead
-
-
-def test_lost_attempt_fails_over_immediately_then_backs_off():
-    retry = new_retry_state(endpoints=2)
-    first, _ = retry.begin()
-    assert retry.failed(LOST) == 0
-    second, _ = retry.begin()
-    assert first != second
-    pauses = []
-    for _ in range(12):
-        pauses.append(retry.failed(LOST))
-        retry.begin()
-    assert 0.2 >= max(pauses) >= 0.1
-
-
-def test_attempt_timeout_doubles_after_a_timeout():
-    clock = Clock()
-    retry = new_retry_state(clock=clock)
-    assert retry.begin()[1] == 1
-    retry.failed(Failure("late", is_timeout=True))
-    clock.now += 1
-    assert retry.begin()[1] == 2
-    clock.now += 3.99
-    with pytest.raises(LostError) as error:
-        retry.begin()
-    assert error.value.effect == Effect.UNKNOWN
-
-
-def test_attempt_timeout_doubles_after_overload():
-    retry = new_retry_state(clock=Clock())
-    retry.begin()
-    retry.failed(rejection("OVERLOADED"))
-    assert retry.begin()[1] == 2
-
-
-def test_failed_connection_has_no_effect():
-    retry = new_retry_state()
-    retry.begin()
-    retry.failed(NOT_SENT)
-    retry.begin()
-    with pytest.raises(ServerError) as error:
-        retry.failed(rejection("VALUE_TOO_LONG"))
-    assert error.value.effect == Effect.NONE
-
-
-@pytest.mark.parametrize(("reason", "effect"), [("COMPARE_FAILED", "none"), ("VALUE_TOO_LONG", "unknown")])
-def test_only_a_final_result_from_the_range_resolves_an_unknown_effect(reason, effect):
-    retry = new_retry_state()
-    retry.begin()
-    retry.failed(LOST)
-    retry.begin()
-    with pytest.raises(ServerError) as error:
-        retry.failed(rejection(reason))
-    assert error.value.effect == effect
-
-
-def test_request_id_changes_only_if_the_write_was_not_applied():
-    below = rejection("BELOW_WINDOW", "unknown")
-    retry = new_retry_state()
-    ids = []
-    for _ in range(2):
-        retry.begin()
-        ids.append(retry.request.request_id.sequence)
-        assert retry.failed(below) == 0
-    retry.begin()
-    with pytest.raises(ServerError):
-        retry.failed(below)
-    assert ids == [1, 2]
-
-    after_loss = new_retry_state()
-    after_loss.begin()
-    after_loss.failed(LOST)
-    after_loss.begin()
-    with pytest.raises(ServerError) as error:
-        after_loss.failed(below)
-    assert error.value.effect == Effect.UNKNOWN
-
-
-def test_suggested_retry_delay_is_capped():
-    for reason, suggested, longest in [
-        ("OVERLOADED", 0.7, 0.7),
-        ("OVERLOADED", 60, 2),
-        ("NO_LEADER", 0.7, 0.2),
-    ]:
-        retry = new_retry_state(endpoints=2)
-        retry.begin()
-        assert longest / 2 <= retry.failed(rejection(reason, retry_after=suggested)) <= longest
-
-
-def test_unknown_keyspace_is_retried_on_another_node():
-    retry = new_retry_state(endpoints=2)
-    retry.begin()
-    assert retry.failed(rejection("KEYSPACE_NOT_FOUND")) == 0
-    retry.begin()
-    with pytest.raises(ServerError):
-        retry.failed(rejection("KEYSPACE_NOT_FOUND"))
-
-
-def test_server_error_takes_priority_over_no_response():
-    clock = Clock()
-    retry = new_retry_state(clock=clock)
-    for failure in (NOT_SENT, rejection("NO_MAJORITY"), LOST):
-        retry.begin()
-        retry.failed(failure)
-    clock.now += 5
-    with pytest.raises(ServerError) as error:
-        retry.begin()
-    assert error.value.reason == "NO_MAJORITY"
-    assert error.value.effect == Effect.UNKNOWN
+@pytest.mark.parametrize(("section", "row"), read_rows())
+def test_policy(section, row):
+    *columns, result = (column.strip() for column in row.split("|"))
+    results = []
+    try:
+        for item in SECTIONS[section](*columns):
+            results.append(item)
+    except InvalidError as error:
+        assert error.effect == Effect.NONE
+        results += ["invalid", error.field]
+    except ClientError as error:
+        reason = "NO_ANSWER" if isinstance(error, LostError) else error.reason
+        results += [reason, error.effect, "after", error.fate.attempts]
+    found, expected = " ".join(map(str, results)).split(), result.split()
+    assert len(found) == len(expected) and all(map(matches, found, expected)), f"found {found}"
