@@ -80,7 +80,7 @@ bugs! {
     /// A range's subscribers are not notified when a snapshot replaces its state.
     FeedOverSnapshot = "watch-misses-snapshot",
     /// The revision counter of an etcd keyspace is not stored.
-    ForgetRevisions,
+    ForgetRevisions = "etcd-revision-not-stored",
     /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
     LeaseByWallClock = "lease-by-wall-clock",
     /// The log is purged up to the applied index, even if the engine has not flushed that far.

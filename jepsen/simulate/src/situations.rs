@@ -52,6 +52,7 @@ situations! {
     CounterExpired => "counter expired",
     RevisionsAhead => "revisions stayed ahead of corrected clocks",
     LeasedKeyOutlivedTtl => "leased key outlived the default TTL",
+    LeaseRenewed => "lease renewed",
     LargestValueWritten => "value of the maximum size written",
 }
 

@@ -16,7 +16,7 @@ mod tokens;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +59,8 @@ struct Shared {
     /// `None` for a workload that exists only in the simulator.
     workload: Option<Arc<dyn quorate_workloads::Workload>>,
     maps: ExpectedMaps,
+    /// The highest revision that a put of the `etcd` workload has returned.
+    etcd_revision: AtomicI64,
     stop: AtomicBool,
 }
 
@@ -118,6 +120,7 @@ impl Workers {
             workload: kind.shared(&world.plan, keys.clone()),
             keys,
             maps: ExpectedMaps::default(),
+            etcd_revision: AtomicI64::new(0),
             stop: AtomicBool::new(false),
         });
         let harness = shared.final_caller(0).harness;

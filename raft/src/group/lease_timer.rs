@@ -196,7 +196,7 @@ mod tests {
     use quorate_proto::internal::{Command, LeaseGrant, LeaseRenew, Write, command::Operation};
 
     use super::*;
-    use crate::machine::plain_store::PlainStore;
+    use crate::machine::plain_store::{PlainStore, assert_detected};
     use crate::machine::{ApplyOutcome, ApplyRefusal, Machine};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -266,6 +266,39 @@ mod tests {
     const GRANTED: ApplyOutcome = ApplyOutcome::Compared { succeeded: true, current: None };
     const IN_USE: ApplyOutcome = ApplyOutcome::Compared { succeeded: false, current: None };
     const NOT_FOUND: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::LeaseNotFound);
+
+    #[test]
+    fn a_new_leader_gives_a_lease_its_remaining_time() {
+        let test = || {
+            let mut range = Range::new();
+            range.grant(5, 10 * SECOND);
+            range.put("a", 5);
+            range.advance(Duration::ZERO);
+            range.term += 1;
+            range.advance(SECOND);
+            range.advance(8 * SECOND);
+            assert_eq!(range.keys(), [b"a"], "ended early");
+        };
+        test();
+        assert_detected(Bug::ShortenLeases, "ended early", test);
+    }
+
+    #[test]
+    fn an_expiry_that_commits_after_a_renewal_does_nothing() {
+        let test = || {
+            let mut range = Range::new();
+            range.grant(5, SECOND);
+            range.put("a", 5);
+            range.advance(Duration::ZERO);
+            range.now += SECOND;
+            let expire = range.poll().expire.pop().unwrap();
+            range.renew(&[5]);
+            range.apply(Operation::LeaseExpire(expire));
+            assert_eq!(range.keys(), [b"a"], "ended early");
+        };
+        test();
+        assert_detected(Bug::ExpireRenewed, "ended early", test);
+    }
 
     #[test]
     fn expiry_deletes_only_attached_keys() {

@@ -1,5 +1,5 @@
 //! Seeded simulations of whole clusters in one process, with simulated clocks, network and disks. They test
-//! the guarantees for power loss, corruption, stale reads, leases and etcd revisions.
+//! the guarantees for power loss, corruption, snapshots and stale reads.
 //!
 //! `QUORATE_SEEDS` sets the number of seeds per test, and `QUORATE_SEED` the first seed. Negative controls
 //! deliberately break the code or the disk, and fail if no seed detects it.
@@ -12,12 +12,10 @@ mod batches;
 mod clients;
 mod clocks;
 mod corruption;
-mod etcd;
 mod follower_reads;
 mod guards;
 mod high_latency;
 mod history;
-mod leases;
 mod liveness;
 mod log_budget;
 mod partition;

@@ -16,6 +16,7 @@ use crate::situations::Situation;
 /// The default TTL of both keyspaces.
 pub(super) const TTL: Duration = Duration::from_millis(700);
 const LEASE_TTL: Duration = Duration::from_secs(3);
+const KEEP_ALIVES_MAX: u64 = 2;
 const INCREMENTS: usize = 3;
 /// Number of reads of a key, and the pause before each.
 const READS: usize = 6;
@@ -81,8 +82,21 @@ impl Client {
         let put = v1::PutRequest { lease: lease.id, ..put_request(keyspace, key, value, level) };
         self.send(Request::Put(put)).await.ok()?;
         let written = Instant::now();
-        while started.elapsed() < LEASE_TTL - TTL {
+        // A lease lives for its TTL from the moment that its grant or keep-alive was sent.
+        let (mut renewed, mut keep_alives) = (started, self.rng.below(KEEP_ALIVES_MAX + 1));
+        while renewed.elapsed() < LEASE_TTL {
             sleep(READ_PAUSE * 2).await;
+            if keep_alives > 0 && renewed.elapsed() > LEASE_TTL / 2 && self.rng.percent(30) {
+                keep_alives -= 1;
+                let sent = Instant::now();
+                match self.keep_alive(lease.id).await {
+                    Some(true) => renewed = sent,
+                    Some(false) if renewed.elapsed() < LEASE_TTL => {
+                        self.report(format!("expired key-{key}: a keep-alive was refused in time"));
+                    }
+                    Some(false) | None => {}
+                }
+            }
             let is_past_ttl = written.elapsed() > TTL;
             let Ok(Response::Get(got)) =
                 self.send(Request::Get(get_request(keyspace, key, level))).await
@@ -91,14 +105,26 @@ impl Client {
             };
             self.world.reach_if(got.found && is_past_ttl, Situation::LeasedKeyOutlivedTtl);
             // A lease read depends on clocks. The ledger checks it while they are within the bound.
-            if !got.found && started.elapsed() < LEASE_TTL && !got.receipt?.by_lease {
-                self.report(format!(
-                    "expired key-{key}: gone {:?} after its lease was requested",
-                    started.elapsed()
-                ));
+            if !got.found && renewed.elapsed() < LEASE_TTL && !got.receipt?.by_lease {
+                let age = renewed.elapsed();
+                self.report(format!("expired key-{key}: gone {age:?} after its lease was renewed"));
                 break;
             }
         }
         Some(())
+    }
+
+    /// Renews a lease. Returns whether it was alive, or `None` if the request failed.
+    async fn keep_alive(&mut self, id: u64) -> Option<bool> {
+        let request =
+            v1::LeaseKeepAliveRequest { keyspace: self.keyspace().to_owned(), ids: vec![id] };
+        let Ok(Response::LeaseKeepAlive(response)) =
+            self.send(Request::LeaseKeepAlive(request)).await
+        else {
+            return None;
+        };
+        let is_alive = response.kept.first()?.ttl_ms > 0;
+        self.world.reach_if(is_alive, Situation::LeaseRenewed);
+        Some(is_alive)
     }
 }

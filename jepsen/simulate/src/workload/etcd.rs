@@ -1,4 +1,7 @@
-//! The etcd workload: linearizable registers through etcd's `Range`, `Put` and `Txn`.
+//! The etcd workload: linearizable registers through etcd's `Range`, `Put` and `Txn`. Each put must get a
+//! revision above all that were acknowledged before it began.
+
+use std::sync::atomic::Ordering;
 
 use quorate_etcd::kv_service;
 use quorate_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -54,8 +57,16 @@ impl Client {
             (call, result.and_then(Result::ok).map(|it| it.get_ref().succeeded))
         } else {
             let call = self.caller.begin("write", Some(key), json!(new));
+            let before = self.shared.etcd_revision.load(Ordering::Relaxed);
             let result = process.run_while_alive(kv.put(self.etcd_request(put))).await;
-            (call, result.and_then(Result::ok).map(|_| true))
+            let header = result.and_then(Result::ok).and_then(|it| it.into_inner().header);
+            if let Some(revision) = header.map(|header| header.revision) {
+                self.shared.etcd_revision.fetch_max(revision, Ordering::Relaxed);
+                if revision <= before {
+                    self.report(format!("revision {revision} was acknowledged after {before}"));
+                }
+            }
+            (call, header.map(|_| true))
         };
         // etcd's errors do not state whether a change took effect.
         let response = match succeeded {

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use quorate_gateway::GatewayError;
 use quorate_proto::v1;
-use quorate_types::{Effect, Reason};
+use quorate_types::planted::Bug;
+use quorate_types::{Effect, LeaseId, Reason};
 use tokio::time::Instant;
 
+use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
 use crate::requests::{
     Call, batch, compare_and_set, hashed, in_mode, lease_grant, lease_revoke, op_put_leased, put,
@@ -266,6 +268,31 @@ fn a_put_that_commits_after_a_revocation_leaves_no_key() {
         assert_eq!(deleted.unwrap(), 0, "the put committed too early");
         assert_eq!(world.value(leader, "wide", &key).await, None);
     });
+}
+
+fn renew_while_a_follower_is_an_hour_ahead(seed: u64) {
+    with_lease_keyspaces(seed, |world| async move {
+        grant(&world, STRONG, 7, 3_000).await.unwrap();
+        let (leader, [ahead, _]) = world.followers(STRONG, "k").await;
+        world.clocks[ahead].set_offset(3_600_000_000);
+        assert_eq!(keep_alive(&world, leader, STRONG, &[7]).await, [3_000]);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let range = world.nodes[0].catalog().keyspace(STRONG).unwrap().ranges[0].id;
+        let renewed =
+            |at: usize| world.nodes[at].group(range).unwrap().lease(LeaseId(7)).unwrap().0.renewed;
+        assert_eq!(renewed(ahead), renewed(leader), "replicas disagree");
+    });
+}
+
+#[test]
+fn replicas_renew_a_lease_whatever_their_clocks() {
+    renew_while_a_follower_is_an_hour_ahead(0);
+    assert_bug_detected(
+        Bug::RenewByOwnClock,
+        "replicas disagree",
+        1,
+        renew_while_a_follower_is_an_hour_ahead,
+    );
 }
 
 #[test]
