@@ -72,176 +72,55 @@ pub struct Setting {
     set: fn(&mut Settings, u64),
 }
 
+/// A setting from its name, its unit and field, and its minimum, maximum and simplest value.
+macro_rules! setting {
+    ($name:literal, flag $field:ident) => {
+        setting!($name, flag $field, 0, 1, 0)
+    };
+    ($name:literal, $unit:ident $field:ident, $min:expr, $max:expr, $simplest:expr) => {
+        Setting {
+            name: $name,
+            bounds: ($min, $max),
+            simplest: $simplest,
+            get: |settings| setting!(@get $unit settings.$field) as u64,
+            set: |settings, value| settings.$field = setting!(@set $unit value),
+        }
+    };
+    (@get millis $field:expr) => { $field.as_millis() };
+    (@get micros $field:expr) => { $field.as_micros() };
+    (@get $unit:ident $field:expr) => { $field };
+    (@set millis $value:ident) => { Duration::from_millis($value) };
+    (@set micros $value:ident) => { Duration::from_micros($value) };
+    (@set flag $value:ident) => { $value == 1 };
+    (@set number $value:ident) => { $value as _ };
+}
+
 /// All settings that can be overridden.
 pub const SETTINGS: &[Setting] = &[
-    Setting {
-        name: "replication",
-        bounds: (3, 7),
-        simplest: 3,
-        get: |settings| u64::from(settings.replication),
-        set: |settings, value| settings.replication = value as u32,
-    },
-    Setting {
-        name: "memory-bytes",
-        bounds: (4 << 10, 1 << 30),
-        simplest: 256 << 10,
-        get: |settings| settings.memory_bytes as u64,
-        set: |settings, value| settings.memory_bytes = value as usize,
-    },
-    Setting {
-        name: "flush-millis",
-        bounds: (10, 60_000),
-        simplest: 300,
-        get: |settings| settings.flush_interval.as_millis() as u64,
-        set: |settings, value| settings.flush_interval = Duration::from_millis(value),
-    },
-    Setting {
-        name: "segment-bytes",
-        bounds: (64 << 10, 1 << 30),
-        simplest: 1 << 20,
-        get: |settings| settings.segment_bytes,
-        set: |settings, value| settings.segment_bytes = value,
-    },
-    Setting {
-        name: "sync-micros",
-        bounds: (0, 10_000_000),
-        simplest: 100,
-        get: |settings| settings.sync_latency.as_micros() as u64,
-        set: |settings, value| settings.sync_latency = Duration::from_micros(value),
-    },
-    Setting {
-        name: "purge-entries",
-        bounds: (1, 1 << 30),
-        simplest: 400,
-        get: |settings| settings.purge_entries,
-        set: |settings, value| settings.purge_entries = value,
-    },
-    Setting {
-        name: "kept-entries",
-        bounds: (0, 1 << 30),
-        simplest: 133,
-        get: |settings| settings.kept_entries,
-        set: |settings, value| settings.kept_entries = value,
-    },
-    Setting {
-        name: "absorb-keys",
-        bounds: (1, 1 << 20),
-        simplest: 64,
-        get: |settings| settings.absorb_keys_max as u64,
-        set: |settings, value| settings.absorb_keys_max = value as usize,
-    },
-    Setting {
-        name: "small-watch-buffers",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.has_small_watch_buffers),
-        set: |settings, value| settings.has_small_watch_buffers = value == 1,
-    },
-    Setting {
-        name: "closes-at-once",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.closes_at_once),
-        set: |settings, value| settings.closes_at_once = value == 1,
-    },
-    Setting {
-        name: "pause-millis",
-        bounds: (1, 60_000),
-        simplest: 400,
-        get: |settings| settings.pause_max.as_millis() as u64,
-        set: |settings, value| settings.pause_max = Duration::from_millis(value),
-    },
-    Setting {
-        name: "keys",
-        bounds: (1, 1_000),
-        simplest: 1,
-        get: |settings| settings.keys as u64,
-        set: |settings, value| settings.keys = value as i64,
-    },
-    Setting {
-        name: "ranges",
-        bounds: (1, 64),
-        simplest: 1,
-        get: |settings| settings.ranges,
-        set: |settings, value| settings.ranges = value,
-    },
-    Setting {
-        name: "regions",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.has_regions),
-        set: |settings, value| settings.has_regions = value == 1,
-    },
-    Setting {
-        name: "lease-bound-millis",
-        bounds: (0, 500),
-        simplest: 0,
-        get: |settings| settings.lease_bound_ms,
-        set: |settings, value| settings.lease_bound_ms = value,
-    },
-    Setting {
-        name: "clock-error-millis",
-        bounds: (0, 60_000),
-        simplest: 0,
-        get: |settings| settings.clock_error_ms,
-        set: |settings, value| settings.clock_error_ms = value,
-    },
-    Setting {
-        name: "split-bytes",
-        bounds: (0, 1 << 30),
-        simplest: 0,
-        get: |settings| settings.split_bytes,
-        set: |settings, value| settings.split_bytes = value,
-    },
-    Setting {
-        name: "value-bytes",
-        bounds: (64, 16 << 20),
-        simplest: 64,
-        get: |settings| settings.value_max_bytes,
-        set: |settings, value| settings.value_max_bytes = value,
-    },
-    Setting {
-        name: "liveness",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.checks_liveness),
-        set: |settings, value| settings.checks_liveness = value == 1,
-    },
-    Setting {
-        name: "busy",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.stays_busy),
-        set: |settings, value| settings.stays_busy = value == 1,
-    },
-    Setting {
-        name: "rolling-restart",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.restarts_nodes),
-        set: |settings, value| settings.restarts_nodes = value == 1,
-    },
-    Setting {
-        name: "idle-fault",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.interrupts_idle_cluster),
-        set: |settings, value| settings.interrupts_idle_cluster = value == 1,
-    },
-    Setting {
-        name: "refused-connections",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.refuses_connections),
-        set: |settings, value| settings.refuses_connections = value == 1,
-    },
-    Setting {
-        name: "redelivery",
-        bounds: (0, 1),
-        simplest: 0,
-        get: |settings| u64::from(settings.redelivers_after_restart),
-        set: |settings, value| settings.redelivers_after_restart = value == 1,
-    },
+    setting!("replication", number replication, 3, 7, 3),
+    setting!("memory-bytes", number memory_bytes, 4 << 10, 1 << 30, 256 << 10),
+    setting!("flush-millis", millis flush_interval, 10, 60_000, 300),
+    setting!("segment-bytes", number segment_bytes, 64 << 10, 1 << 30, 1 << 20),
+    setting!("sync-micros", micros sync_latency, 0, 10_000_000, 100),
+    setting!("purge-entries", number purge_entries, 1, 1 << 30, 400),
+    setting!("kept-entries", number kept_entries, 0, 1 << 30, 133),
+    setting!("absorb-keys", number absorb_keys_max, 1, 1 << 20, 64),
+    setting!("small-watch-buffers", flag has_small_watch_buffers),
+    setting!("closes-at-once", flag closes_at_once),
+    setting!("pause-millis", millis pause_max, 1, 60_000, 400),
+    setting!("keys", number keys, 1, 1_000, 1),
+    setting!("ranges", number ranges, 1, 64, 1),
+    setting!("regions", flag has_regions),
+    setting!("lease-bound-millis", number lease_bound_ms, 0, 500, 0),
+    setting!("clock-error-millis", number clock_error_ms, 0, 60_000, 0),
+    setting!("split-bytes", number split_bytes, 0, 1 << 30, 0),
+    setting!("value-bytes", number value_max_bytes, 64, 16 << 20, 64),
+    setting!("liveness", flag checks_liveness),
+    setting!("busy", flag stays_busy),
+    setting!("rolling-restart", flag restarts_nodes),
+    setting!("idle-fault", flag interrupts_idle_cluster),
+    setting!("refused-connections", flag refuses_connections),
+    setting!("redelivery", flag redelivers_after_restart),
 ];
 
 impl Setting {
