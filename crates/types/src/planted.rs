@@ -75,6 +75,8 @@ bugs! {
     EndSiblings,
     /// A ladder's strong attempt replaces values that its writer has not seen.
     TentativeAsPut = "ladder-as-put",
+    /// A linearizable write replaces the values that its context does not cover.
+    LogIgnoresContexts = "context-ignored-by-log",
     /// Every eighth batch is only half applied, but fully acknowledged.
     HalfBatches = "batch-half-applied",
     /// A range's subscribers are not notified when a snapshot replaces its state.

@@ -42,11 +42,6 @@ pub(crate) struct KeyView {
 }
 
 impl KeyView {
-    /// The causal context, which the reader sends back with its next write.
-    pub(crate) fn context(self) -> Bytes {
-        self.context
-    }
-
     /// Converts it to a scan row, which holds only one value.
     pub(crate) fn into_row(self) -> v1::KeyValue {
         let value = self.typed.as_ref().map(typed::row_value);

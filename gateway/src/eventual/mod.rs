@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::causality::Causality;
 use crate::causality::session::{Session, Views, describe_missing};
+use crate::causality::write_context::WrittenKey;
 use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -304,14 +305,15 @@ impl EventualPath {
         receipt.replayed = done.replayed;
         receipt.tentative = done.is_tentative;
         receipt.fallback = fallback_name(done.fallback);
-        let siblings = self.causality.count_siblings(key_ref.keyspace, &done.state);
-        receipt.siblings = u32::try_from(siblings).unwrap_or(u32::MAX);
-        if !key_ref.keyspace.options.conflict.is_typed() && siblings > 0 {
-            metrics::record_conflict_created(key_ref.keyspace);
-        }
-        let source = self.causality.context_source(done.range, done.state.live());
-        receipt.context =
-            self.causality.seal_context(key_ref, &planted_bugs::context(&done.state), source);
+        receipt.siblings = self.causality.report_siblings(key_ref.keyspace, &done.state);
+        receipt.context = if matches!(write.update, Update::Put(_) | Update::Delete) {
+            let written = WrittenKey { range: done.range, state: &done.state, dots: &done.dots };
+            self.causality.context_after_write(key_ref, write.context, &written)?
+        } else {
+            // The response of an update has the key's whole value.
+            let source = self.causality.context_source(done.range, done.state.live());
+            self.causality.seal_context(key_ref, &planted_bugs::context(&done.state), source)
+        };
         let group = self.node.group(done.range);
         if let Some(group) = &group {
             group.count_request(Some(&key_ref.key));

@@ -85,6 +85,7 @@ impl EncodedOperation {
                     seen: Bytes::new(),
                     lease: self.attach.lease,
                     lease_granted: self.attach.granted,
+                    keeps_unseen: false,
                 }))
             }
             Some(Op::Delete(_)) => Some(Operation::Delete(key)),

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::version::LOG_CONTEXTS_VERSION;
 use quorate_eventual::EventualError;
 use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{CommittedProposal, Group, ProposeError};
-use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError};
+use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError, log_dot};
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
@@ -18,6 +19,7 @@ use quorate_types::{
 };
 
 use crate::causality::session::{Observed, Session};
+use crate::causality::write_context::WrittenKey;
 use crate::planted_bugs;
 use crate::request::consistency;
 use crate::request::context::Context;
@@ -55,6 +57,10 @@ pub(crate) struct CommittedWrite<'a> {
 impl Write<'_> {
     pub(crate) fn handle(&self) -> RequestHandle {
         handle(self.range.id, &self.write_id)
+    }
+
+    fn key_ref<'k>(&'k self, keyspace: &'k KeyspaceView, user_key: &'k Bytes) -> KeyRef<'k> {
+        KeyRef { keyspace, range: self.range, user_key, key: self.key.clone() }
     }
 
     /// The protobuf request ID, which is the same on every attempt.
@@ -277,6 +283,7 @@ impl StrongPath {
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
+        let keeps_unseen = self.keeps_unseen(request.context.as_ref());
         let operation = || {
             command::Operation::Put(internal::Write {
                 key: write.key.clone(),
@@ -285,6 +292,7 @@ impl StrongPath {
                 seen: seen.clone(),
                 lease: attach.lease,
                 lease_granted: attach.granted,
+                keeps_unseen,
             })
         };
         let resend = || {
@@ -302,16 +310,11 @@ impl StrongPath {
         let respond = |mut committed: CommittedWrite<'_>| {
             let revision = committed.receipt.revision;
             committed.receipt.replaced_unseen = replaced_unseen(&committed.proposed);
-            if request.context.is_some() {
-                let key_ref = KeyRef {
-                    keyspace,
-                    range: write.range,
-                    user_key: &request.key,
-                    key: write.key.clone(),
-                };
-                committed.receipt.context =
-                    self.causality.committed_key_view(&key_ref, committed.group)?.context();
-            }
+            self.report_context(
+                &mut committed,
+                &write.key_ref(keyspace, &request.key),
+                request.context.as_ref(),
+            )?;
             Ok(v1::PutResponse { revision, receipt: Some(committed.receipt), dot: String::new() })
         };
         self.commit_write(&write, operation, respond, resend).await
@@ -331,7 +334,14 @@ impl StrongPath {
         write.reads_state = !expected.is_none();
         let seen =
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
-        let operation = || delete_operation(write.key.clone(), seen.clone(), expected);
+        let keeps_unseen = expected.is_none() && self.keeps_unseen(request.context.as_ref());
+        let operation = || {
+            let (key, seen) = (write.key.clone(), seen.clone());
+            delete_operation(
+                internal::Write { key, seen, keeps_unseen, ..Default::default() },
+                expected,
+            )
+        };
         let resend = || {
             Request::Delete(v1::DeleteRequest {
                 keyspace: request.keyspace.clone(),
@@ -343,7 +353,14 @@ impl StrongPath {
                 ..v1::DeleteRequest::default()
             })
         };
-        let respond = |committed: CommittedWrite<'_>| deleted(committed, &write.key, expected);
+        let respond = |mut committed: CommittedWrite<'_>| {
+            self.report_context(
+                &mut committed,
+                &write.key_ref(keyspace, &request.key),
+                request.context.as_ref(),
+            )?;
+            deleted(committed, &write.key, expected)
+        };
         self.commit_write(&write, operation, respond, resend).await
     }
 
@@ -372,6 +389,7 @@ impl StrongPath {
                     seen: Bytes::new(),
                     lease: attach.lease,
                     lease_granted: attach.granted,
+                    keeps_unseen: false,
                 }),
                 expect: request.expect.clone(),
                 delete: false,
@@ -396,6 +414,32 @@ impl StrongPath {
         self.commit_write(&write, operation, respond, resend).await
     }
 
+    /// Whether a write with this causal context keeps the values that it does not cover.
+    fn keeps_unseen(&self, sealed: Option<&Bytes>) -> bool {
+        sealed.is_some()
+            && self.node.catalog().cluster_version() >= LOG_CONTEXTS_VERSION
+            && !is_planted(Bug::LogIgnoresContexts)
+    }
+
+    /// Adds the client's next context and the number of siblings to the receipt of a write that had a context.
+    fn report_context(
+        &self,
+        committed: &mut CommittedWrite<'_>,
+        key_ref: &KeyRef<'_>,
+        sealed: Option<&Bytes>,
+    ) -> Result<(), GatewayError> {
+        if sealed.is_none() {
+            return Ok(());
+        }
+        let (group, receipt) = (committed.group, &mut committed.receipt);
+        let state = group.committed(&key_ref.key).map_err(from_engine_error)?.state;
+        let dots = Dots::from_iter([log_dot(Revision(receipt.revision))]);
+        let written = WrittenKey { range: group.range_id(), state: &state, dots: &dots };
+        receipt.context = self.causality.context_after_write(key_ref, sealed, &written)?;
+        receipt.siblings = self.causality.report_siblings(key_ref.keyspace, &state);
+        Ok(())
+    }
+
     /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
     /// causal context, or else from its session. Sets `write.reads_state` if the write must wait for the session's writes.
     pub(crate) fn encode_seen_dots(
@@ -418,7 +462,8 @@ impl StrongPath {
             return Ok(if seen.is_empty() { Bytes::new() } else { seen.to_bytes() });
         };
         if !is_mixed {
-            let problem = "a context requires a keyspace in mixed or eventual mode";
+            let problem = "a context requires a keyspace in mixed or eventual mode; to protect a write in a strong \
+                keyspace, use compare-and-set (`quorate cas`)";
             return Err(GatewayError::field("context", problem));
         }
         let binding = identity_of(keyspace);
@@ -428,13 +473,11 @@ impl StrongPath {
             return Ok(Dots::new().to_bytes());
         }
         let seen = Seen(sealed.clone()).open(&binding);
-        // Committed values are replaced anyway, but those that the client had not seen are counted.
         Ok(seen.map_err(EventualError::from)?.to_bytes())
     }
 }
 
-fn delete_operation(key: Bytes, seen: Bytes, expected: Revision) -> command::Operation {
-    let write = internal::Write { key, seen, ..internal::Write::default() };
+fn delete_operation(write: internal::Write, expected: Revision) -> command::Operation {
     if expected.is_none() {
         return command::Operation::Delete(write);
     }

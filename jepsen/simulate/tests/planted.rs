@@ -168,6 +168,30 @@ fn replacing_unseen_values_breaks_a_guarantee_of_levels() {
     find_failing_seed(0.., &options, Text("no write was allowed to replace"));
 }
 
+#[test]
+#[ignore = "extended: searches for a planted bug"]
+fn a_log_that_ignores_contexts_breaks_a_guarantee_of_levels() {
+    let options = Options {
+        family: Family::Levels,
+        planted: Bug::LogIgnoresContexts.into(),
+        ..Options::default()
+    };
+    find_failing_seed(0.., &options, Text("no write was allowed to replace"));
+}
+
+#[test]
+#[ignore = "extended: searches for a planted bug"]
+fn a_log_that_ignores_contexts_breaks_the_mixed_model() {
+    assert_workload_detects(
+        0,
+        Family::All,
+        Workload::Mixed,
+        "",
+        Bug::LogIgnoresContexts,
+        Text("nonlinearizable"),
+    );
+}
+
 /// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
 #[test]
 #[ignore = "slow: searches many seeds"]

@@ -11,6 +11,8 @@ use crate::requests::{put, read_at, second_key, write_with_any_id};
 use crate::siblings::{RANDOM_NODE_PERCENT, read, write};
 use crate::{Caller, EventualLevels, Keys, Response, Workload};
 
+/// The percentage of linearizable puts that carry the context of the last read.
+const CONTEXTS_PERCENT: usize = 60;
 /// The percentage of eventual writes that try the log first.
 const LADDERS_PERCENT: usize = 25;
 /// The ladder for those writes. On either rung, the result is one eventual write with one dot.
@@ -25,17 +27,18 @@ pub struct Mixed {
 }
 
 async fn write_strongly(caller: &mut Caller, key: i64, value: i64) {
-    let Some(second) = second_key(key, &mut caller.random) else {
-        write(caller, "write", key, Some(value), Level::Linearizable.into()).await;
+    let second = second_key(key, &mut caller.random);
+    if second.is_none() && caller.random.percent(CONTEXTS_PERCENT) {
+        write(caller, "causal-write", key, Some(value), Level::Linearizable.into()).await;
         return;
-    };
-    // A transaction replaces only committed values and carries no causal context.
+    }
+    // Without a causal context, a put or transaction replaces all committed values, and no others.
     caller.last_reads.remove(&key);
     let invoked = json!({"value": value, "context": []});
     let client = caller.client(RANDOM_NODE_PERCENT);
     let options = write_with_any_id(caller, Level::Linearizable);
     let write = caller.call("write", Some(key), invoked.clone(), async {
-        put(&client, key, value, Some((second, value)), options).await?;
+        put(&client, key, value, second.map(|second| (second, value)), options).await?;
         Ok(Response::Done(invoked, ()))
     });
     write.await;

@@ -77,7 +77,7 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
 }
 
 /// The index of the first strong write among the values of a plain key. If the key has a lease, this is the put
-/// that attached it, and the only one, since a put replaces all committed values.
+/// that attached it, and the only one: a put that would leave two is refused.
 fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
     live.iter().position(|(dot, _)| dot.actor == Actor::LOG)
 }

@@ -6,6 +6,7 @@
 
 mod budget;
 mod causal;
+mod contexts;
 pub mod dedup;
 pub mod etcd;
 pub mod expiry;

@@ -7,7 +7,7 @@ use quorate_proto::internal::{
 };
 use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::causal::{Dot, Dots, StoredValue, Value, log_dot};
+use quorate_types::causal::{StoredValue, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, KeyInterval, Revision, Timestamp};
 
@@ -83,20 +83,8 @@ impl Machine {
             self.last_change = revision;
         }
         let outcome = match operation {
-            Operation::Put(write) => {
-                if let Some(refusal) = self.leases.check_write(&write) {
-                    return Ok(Applied::refused(revision, refusal));
-                }
-                let unseen = unseen(revision, &write, store)?;
-                self.record_replaced(revision, &write.key, &write.seen);
-                self.put(revision, revision, write, store);
-                ApplyOutcome::Written { deleted: 0, unseen }
-            }
-            Operation::Delete(write) => {
-                self.record_replaced(revision, &write.key, &write.seen);
-                let deleted = u64::from(self.remove(revision, write.key, store)?);
-                ApplyOutcome::Written { deleted, unseen: 0 }
-            }
+            Operation::Put(write) => self.apply_put(revision, write, store)?,
+            Operation::Delete(write) => self.apply_delete(revision, write, store)?,
             Operation::Conditional(conditional) => {
                 let has_siblings = !conditional.siblings.is_empty();
                 let outcome = self.conditional(revision, conditional, store)?;
@@ -214,7 +202,13 @@ impl Machine {
 
     /// Puts a value at `revision`. `entry` is the revision of the applying entry, which becomes the value's
     /// dot.
-    fn put(&mut self, revision: Revision, entry: Revision, write: Write, store: &mut dyn Store) {
+    pub(super) fn put(
+        &mut self,
+        revision: Revision,
+        entry: Revision,
+        write: Write,
+        store: &mut dyn Store,
+    ) {
         self.leases.record_write(&write);
         let expiry = (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl));
         if let Some(at) = expiry {
@@ -414,22 +408,6 @@ impl Machine {
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
-}
-
-/// The number of values that a put replaces without its client having seen them, or 0 if the put has no
-/// causal context.
-fn unseen(revision: Revision, write: &Write, store: &mut dyn Store) -> Result<u64, EngineError> {
-    let seen = if write.seen.is_empty() {
-        return Ok(0);
-    } else {
-        Dots::from_bytes(&write.seen)
-    };
-    // An invalid context is ignored on all replicas alike.
-    let Ok(seen) = seen else { return Ok(0) };
-    let live = live_values(&write.key, store.get(&write.key)?)?;
-    let now = Timestamp(revision.0);
-    let unseen = |(dot, value): &&(Dot, Value)| value.is_visible(now) && !seen.contains(*dot);
-    Ok(live.iter().filter(unseen).count() as u64)
 }
 
 /// Whether all compares hold. Reads each key at most once, however many compares refer to it.

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Testing and tools", &["bench", "jepsen", "simulate", "completions"]),
 ];
 
-/// For example `0.5.0 (commit 1a2b3c4, cluster version 10)`. `build.rs` supplies the commit.
+/// For example `0.5.0 (commit 1a2b3c4, cluster version 11)`. `build.rs` supplies the commit.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let source = option_env!("QUORATE_COMMIT").map(|commit| format!("commit {commit}, "));
     format!(

@@ -38,7 +38,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this binary supports. A release must increase it if it adds a log
 /// command, or a field that must not be lost.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(10);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(11);
 /// From this version on all nodes support replacing lost disks.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 /// From this version on all nodes support transactions across ranges.
@@ -117,6 +117,9 @@ pub const ONE_COPY_VERSION: ClusterVersion = ClusterVersion(10);
 
 /// From this version, a history has pages. Older nodes ignore the page token.
 pub const HISTORY_PAGES_VERSION: ClusterVersion = ClusterVersion(10);
+
+/// From this version, a linearizable put or delete keeps the values that its causal context does not cover.
+pub const LOG_CONTEXTS_VERSION: ClusterVersion = ClusterVersion(11);
 
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.

@@ -213,6 +213,12 @@ pub enum WriteError {
         found: usize,
         max: usize,
     },
+    /// A key's lease covers its only linearizable value, so two such values cannot be siblings.
+    #[error(
+        "the key has a value that the context does not cover, and one of the two has a lease: \
+         read the key, and write with the context of that read"
+    )]
+    LeasedSibling,
     /// A set or map would have too many parts.
     #[error("the key would have {found} parts, and the limit is {max}")]
     Parts {

@@ -46,7 +46,7 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
 fn write_code_and_reason(error: &WriteError) -> (Code, Reason) {
     match error {
         WriteError::PolicyMismatch { .. } => (Code::FailedPrecondition, Reason::PolicyMismatch),
-        WriteError::Siblings { .. } | WriteError::KeyBytes { .. } => {
+        WriteError::Siblings { .. } | WriteError::LeasedSibling | WriteError::KeyBytes { .. } => {
             (Code::FailedPrecondition, Reason::TooManySiblings)
         }
         WriteError::Overflow(_) => (Code::OutOfRange, Reason::CounterOverflow),

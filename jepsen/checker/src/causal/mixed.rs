@@ -4,7 +4,7 @@
 //! The copy holds the live values. A strong `write` replaces all of them with one value, and a strong
 //! `read` returns all of them. An `eventual-write` `{value, context}` removes the values in its context
 //! and adds its own. Contexts are transitive: seeing a value implies seeing the values that it
-//! replaced. The siblings checker verifies that an `eventual-read` returns only written values, and
+//! replaced. A `causal-write` has the same effect, but is a strong operation. The siblings checker verifies that an `eventual-read` returns only written values, and
 //! none together with a value that replaced it.
 
 use super::{Siblings, context, key, parse_write, read_values};
@@ -153,11 +153,12 @@ impl Mixed {
     fn eventual(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let name = match &*operation.f {
             "eventual-read" => "read",
-            "eventual-write" | "write" => "write",
+            "eventual-write" | "causal-write" | "write" => "write",
             "eventual-delete" => "delete",
             "read" => return Ok(()),
             _ => {
-                let known = "read, write, eventual-read, eventual-write, eventual-delete";
+                let known =
+                    "read, write, causal-write, eventual-read, eventual-write, eventual-delete";
                 return Err(ModelMismatch::unknown_function(operation, known));
             }
         };
@@ -187,9 +188,9 @@ impl Key {
                 self.contexts.insert(value, ids(&mut self.values, &context));
                 (Action::Write(value), operation.returned())
             }
-            ("eventual-write" | "eventual-delete", _) => {
+            ("eventual-write" | "causal-write" | "eventual-delete", _) => {
                 let (value, context) = match &*operation.f {
-                    "eventual-write" => {
+                    "eventual-write" | "causal-write" => {
                         let (value, context) = parse_write(operation)?;
                         (Some(self.values.id(&value)), context)
                     }
@@ -202,7 +203,11 @@ impl Key {
 
                 self.copy.eventual.push((value, replaces));
                 let number = self.copy.eventual.len() as u32 - 1;
-                (Action::Absorb(number), NEVER_RETURNED)
+                let is_strong = &*operation.f == "causal-write";
+                (
+                    Action::Absorb(number),
+                    if is_strong { operation.returned() } else { NEVER_RETURNED },
+                )
             }
             _ => unreachable!("other functions were refused before"),
         };
@@ -252,7 +257,9 @@ impl Key {
             Action::Absorb(number) => {
                 let (value, replaces) = &eventual[number as usize];
                 let shown = value.is_none_or(|value| seen.contains(&value));
-                shown || replaces.iter().any(|value| seen.contains(value))
+                call.returned != NEVER_RETURNED
+                    || shown
+                    || replaces.iter().any(|value| seen.contains(value))
             }
         });
     }

@@ -69,9 +69,7 @@ impl Version<'_> {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
             Replaces::Only(values) => old.is_in(values),
-            Replaces::Context(values) if old.is_in(values) => return true,
-            // The log replaces all committed values.
-            Replaces::Context(_) => self.call.ladder.starts_with("linearizable"),
+            Replaces::Context(values) => return old.is_in(values),
         };
         let revisions = old.call.log_revision().zip(self.call.log_revision());
         is_in_scope

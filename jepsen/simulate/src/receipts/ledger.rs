@@ -196,8 +196,12 @@ impl World {
             return Sight::Anything;
         };
         let (context, request_id) = match (exchange.request, exchange.dot()) {
-            (Request::Put(it), Some(_)) => (&it.context, it.request_id),
-            (Request::Delete(it), Some(_)) => (&it.context, it.request_id),
+            (Request::Put(it), dot) if dot.is_some() || it.context.is_some() => {
+                (&it.context, it.request_id)
+            }
+            (Request::Delete(it), dot) if dot.is_some() || it.context.is_some() => {
+                (&it.context, it.request_id)
+            }
             _ => return Sight::Until(vec![Instant::now(); self.len()]),
         };
         match context {

@@ -22,9 +22,9 @@ const CONTEXT_MAX_BYTES: u64 = 1 << 20;
 pub(in crate::cli) struct KeyArgs {
     #[command(flatten)]
     level: LevelArgs,
-    /// Causal context file (eventual levels), updated after the request. A write replaces the values that the
-    /// context covers. If the file does not exist, it replaces the values that its coordinator sees; if the
-    /// file is empty, it replaces nothing and becomes a sibling
+    /// Causal context file, updated after the request. At any level, a write replaces only the values that the
+    /// context covers. If the file does not exist, the write has no context; if the file is empty, it replaces
+    /// nothing and becomes a sibling. Keyspaces of mode strong have no contexts: use `cas`
     #[arg(long, value_name = "FILE")]
     context: Option<PathBuf>,
     /// Observe all eventual writes acknowledged by a majority of the key's primaries (linearizable level,
@@ -71,7 +71,8 @@ impl KeyArgs {
             Some(path) => {
                 // An empty file would mean "nothing was seen" and make the next put a sibling.
                 output.notice(&format!(
-                    "no context for {}: only eventual levels return one",
+                    "no context for {}, so it protects no write: a `get` returns one, except in a strong keyspace, \
+                     which needs `quorate cas`",
                     path.display()
                 ));
                 Ok(())

@@ -2,6 +2,7 @@
 //! killed and powered off. Random faults are the simulator's job (`quorate simulate --work mixed`).
 
 mod backpressure;
+mod contexts;
 mod convergence;
 mod ladders;
 mod leases;

@@ -8,7 +8,7 @@ use crate::mixed::convergence::EMPTY_WITHIN;
 use crate::mixed::requests::{ALL, Level, QUORUM, ReadResult, STALE, WriteContext};
 use crate::mixed::run::assert_no_violations;
 use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
-use crate::requests::{LINEARIZABLE, ONE, put};
+use crate::requests::{LINEARIZABLE, ONE};
 
 const KEY: &str = "key";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -126,28 +126,6 @@ fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
         let texts = world.must_read(leader, LINEARIZABLE).await.texts();
         assert!(!texts.contains(&"seen".to_owned()), "{texts:?}");
         assert!(texts.contains(&"strong".to_owned()), "{texts:?}");
-    });
-}
-
-/// A strong put replaces all committed values and reports how many its client had not seen. A retry reports
-/// the same number, and a put without a context reports 0.
-#[test]
-fn a_strong_put_counts_what_its_client_had_not_seen() {
-    scenario(|world| async move {
-        let unseen = async |write_context: &WriteContext| {
-            let request = write_context.attach(put(world.keyspace(), KEY, "value"));
-            let stored = world.request(0, REQUEST_TIMEOUT, request).await.unwrap();
-            stored.receipt.unwrap().replaced_unseen
-        };
-        assert_eq!(unseen(&WriteContext::default()).await, 0);
-        let result = world.must_read(0, LINEARIZABLE).await;
-        assert_eq!(unseen(&WriteContext::from_read(&result)).await, 0, "it was seen");
-        let retried =
-            WriteContext { id: Some(world.request_id(7, 1)), ..WriteContext::from_read(&result) };
-        assert_eq!(unseen(&retried).await, 1, "previous put not seen");
-        assert_eq!(unseen(&retried).await, 1, "same count on retry");
-        assert_eq!(unseen(&WriteContext::empty()).await, 1, "nothing was seen");
-        assert_eq!(unseen(&WriteContext::default()).await, 0, "no context");
     });
 }
 

@@ -1,0 +1,98 @@
+//! Linearizable puts and deletes of one key. With a causal context, they replace only the values that it covers,
+//! as eventual writes do. The others remain as siblings.
+
+use quorate_proto::internal::Write;
+use quorate_storage::engine::EngineError;
+use quorate_types::causal::{
+    Actor, Dot, Dots, KeyState, Limits, Update, Value, WriteContext, WriteError, WriteSource,
+    log_dot, plan,
+};
+use quorate_types::{Author, ConflictPolicy, Revision, Timestamp};
+
+use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
+
+/// A key's values before a write, and those that the write's client has not seen.
+#[derive(Default)]
+struct Unseen {
+    before: usize,
+    values: Vec<(Dot, Value)>,
+}
+
+/// Empty if the write does not record what its client has seen.
+fn unseen(write: &Write, store: &mut dyn Store) -> Result<Unseen, EngineError> {
+    // The gateway has validated the dots. Invalid ones are ignored on all replicas alike.
+    let seen = (!write.seen.is_empty()).then(|| Dots::from_bytes(&write.seen));
+    let Some(Ok(seen)) = seen else { return Ok(Unseen::default()) };
+    let mut values = live_values(&write.key, store.get(&write.key)?)?;
+    let before = values.len();
+    values.retain(|(dot, _)| !seen.contains(*dot));
+    Ok(Unseen { before, values })
+}
+
+impl Machine {
+    pub(super) fn apply_put(
+        &mut self,
+        revision: Revision,
+        write: Write,
+        store: &mut dyn Store,
+    ) -> Result<ApplyOutcome, EngineError> {
+        if let Some(refusal) = self.leases.check_write(&write) {
+            return Ok(ApplyOutcome::Refused(refusal));
+        }
+        let (mut live, now) = (unseen(&write, store)?.values, Timestamp::from(revision));
+        if !write.keeps_unseen || live.is_empty() {
+            let unseen = live.iter().filter(|(_, value)| value.is_visible(now)).count() as u64;
+            self.record_replaced(revision, &write.key, &write.seen);
+            self.put(revision, revision, write, store);
+            return Ok(ApplyOutcome::Written { deleted: 0, unseen });
+        }
+        if let Err(error) = self.check_new_sibling(&write, &live, now) {
+            return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(Box::new(error))));
+        }
+        self.record_replaced(revision, &write.key, &write.seen);
+        self.leases.record_write(&write);
+        let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
+        let value = Value { payload: write.value, timestamp: now, expiry, author: Author::NONE };
+        live.push((log_dot(revision), value));
+        live.sort_by_key(|(dot, _)| *dot);
+        self.write_live_values(revision, write.key, &live, store)?;
+        Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
+    }
+
+    /// Checks that the value of `write` may join the values in `kept`.
+    fn check_new_sibling(
+        &self,
+        write: &Write,
+        kept: &[(Dot, Value)],
+        now: Timestamp,
+    ) -> Result<(), WriteError> {
+        let has_lease = write.lease != 0 || self.leases.lease_of(&write.key).is_some();
+        if has_lease && kept.iter().any(|(dot, _)| dot.actor == Actor::LOG) {
+            return Err(WriteError::LeasedSibling);
+        }
+        // The limits are those of an eventual put that replaces nothing.
+        let seen = WriteContext::Client(&Dots::new());
+        let source = WriteSource { seen, actor: Actor::LOG, now, lead: Default::default() };
+        let (state, put) =
+            (KeyState::new(kept.to_vec(), Dots::new()), Update::Put(write.value.clone()));
+        plan(ConflictPolicy::Siblings, &Limits::default(), &state, source, &put).map(drop)
+    }
+
+    /// The outcome counts the key as deleted only if no value is left.
+    pub(super) fn apply_delete(
+        &mut self,
+        revision: Revision,
+        write: Write,
+        store: &mut dyn Store,
+    ) -> Result<ApplyOutcome, EngineError> {
+        let kept = if write.keeps_unseen { unseen(&write, store)? } else { Unseen::default() };
+        self.record_replaced(revision, &write.key, &write.seen);
+        let mut deleted = 0;
+        if kept.values.is_empty() {
+            deleted = u64::from(self.remove(revision, write.key, store)?);
+        } else if kept.values.len() < kept.before {
+            self.write_live_values(revision, write.key, &kept.values, store)?;
+        }
+        Ok(ApplyOutcome::Written { deleted, unseen: 0 })
+    }
+}
