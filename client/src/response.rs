@@ -115,6 +115,8 @@ pub struct Got {
     /// When each part of `typed` expires; `None`: never. Empty if no part expires. The order is that
     /// of `typed`; within a field: its values, counter, elements, then fields.
     pub parts_expire_at: Vec<Option<Timestamp>>,
+    /// The cluster's time of the read, if a value expires. Servers before 0.5.0 do not report it.
+    pub read_at: Option<Timestamp>,
     /// Whether the read reached no primary, so that values may be missing.
     pub partial: bool,
     /// How the request was served.
@@ -127,6 +129,19 @@ impl Got {
         let mut values: Vec<&Entry> = self.entry.iter().chain(&self.siblings).collect();
         values.sort_by_cached_key(|value| value.dot.parse::<Dot>().ok());
         values
+    }
+
+    /// The TTL with which a write that replaces `values` of this read expires with the last of them. `None` if
+    /// there are none, or one never expires.
+    pub fn remaining_ttl<'a>(
+        &self,
+        values: impl IntoIterator<Item = &'a Entry>,
+    ) -> Option<Duration> {
+        let expiries: Option<Vec<_>> = values.into_iter().map(|value| value.expires_at).collect();
+        let last = expiries?.into_iter().max()?;
+        let now = self.read_at.unwrap_or_else(crate::environment::wall_clock);
+        // A TTL of zero would mean the keyspace's default.
+        Some(last.saturating_duration_since(now).max(Duration::from_millis(1)))
     }
 }
 
@@ -344,6 +359,7 @@ impl From<v1::GetResponse> for Got {
             parts_expire_at: (wire.parts_expire_at.into_iter())
                 .map(|at| (at > 0).then_some(Timestamp(at)))
                 .collect(),
+            read_at: (wire.read_at > 0).then_some(Timestamp(wire.read_at)),
             partial: wire.partial,
             receipt: receipt(wire.receipt),
         }

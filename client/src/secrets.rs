@@ -16,7 +16,7 @@ use quorate_types::{FieldError, LeaseId, Level, RESERVED_PREFIX, Reason, boxed_f
 use crate::admin::{Admin, RetryPolicy};
 use crate::{
     CasOutcome, Client, ClientError, Entry, Expect, KeyspaceChange, ReadOptions, ScanOptions,
-    WriteOptions, environment,
+    WriteOptions,
 };
 
 /// Precedes the marked prefix in the name of a mark.
@@ -319,6 +319,7 @@ impl Client {
         has_default_ttl: bool,
     ) -> Result<bool, ClientError> {
         let got = self.get_with(listed.key.clone(), linearizable()).await?;
+        let ttl = got.remaining_ttl(&got.entry);
         let Some(entry) = got.entry.filter(|_| got.siblings.is_empty()) else {
             return Ok(false);
         };
@@ -329,14 +330,7 @@ impl Client {
         {
             return Ok(false);
         }
-        let now = environment::wall_clock();
-        let remaining =
-            entry.expires_at.map(|at| Duration::from_micros(at.0.saturating_sub(now.0)));
-        let options = WriteOptions {
-            ttl: remaining.map(|ttl| ttl.max(Duration::from_millis(1))),
-            lease,
-            ..WriteOptions::default()
-        };
+        let options = WriteOptions { ttl, lease, ..WriteOptions::default() };
         match self
             .compare_and_set(entry.key, Expect::Revision(listed.revision), entry.value, options)
             .await

@@ -131,7 +131,8 @@ impl Client {
     /// Reads all values of a key and replaces them with the result of `merge`. `merge` receives no
     /// entries if the key does not exist, and several if writes were concurrent. The put carries
     /// the causal context of that read (not that of `options`), so a value written meanwhile is
-    /// kept as a sibling for the next merge.
+    /// kept as a sibling for the next merge. Unless `options` has a TTL, the result expires with the
+    /// last of the merged values.
     ///
     /// For eventual levels only. In a `strong` keyspace, use
     /// [`compare_and_set`](Self::compare_and_set).
@@ -186,7 +187,8 @@ impl Client {
         }
         let context = got.receipt.context.clone();
         let seen: Vec<Entry> = got.values_by_dot().into_iter().cloned().collect();
-        let options = WriteOptions { context: Some(context), ..options };
+        let ttl = options.ttl.or_else(|| got.remaining_ttl(&seen));
+        let options = WriteOptions { context: Some(context), ttl, ..options };
         self.put_with(key, merge(&seen), options).await
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_proto::internal::{Command, EventualRequest, EventualResponse, LadderOutcome};
 use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
-use quorate_types::causal::{Dots, KeyState};
+use quorate_types::causal::{Dots, ExpiryRule, KeyState};
 use quorate_types::{
     ConflictPolicy, ExpiryClock, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp,
 };
@@ -123,8 +123,8 @@ pub struct RangePlacement {
     pub change: QuorumChange,
     /// What happens to concurrent values.
     pub policy: ConflictPolicy,
-    /// Whether the range holds counters whose amounts all nodes remove together when they expire.
-    pub expires_whole_counters: bool,
+    /// Which values of a key are removed together when they expire.
+    pub expiry_rule: ExpiryRule,
     /// Whether the range has a Raft log that absorbs eventual writes (mode `mixed`).
     pub has_log: bool,
     /// Whether all replicas of that log can absorb the dots above a gap in a clock.

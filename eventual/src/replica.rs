@@ -330,8 +330,8 @@ impl Replica {
                 Ok(is_new || !changes.is_empty())
             }
             Step::Left => Ok(std::mem::replace(&mut state.filled, false)),
-            Step::Expire { deadline, keys, whole_counters } => {
-                self.expire(state, *deadline, keys, *whole_counters, index, changes)
+            Step::Expire { deadline, keys, rule } => {
+                self.expire(state, *deadline, keys, *rule, index, changes)
             }
         }
     }

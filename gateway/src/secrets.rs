@@ -123,7 +123,12 @@ impl Secrets {
     pub(crate) fn open_response(&self, response: &mut Response) -> Result<(), GatewayError> {
         let open = |entry: &mut v1::KeyValue| self.open_entry(entry, Code::Unavailable);
         match response {
-            Response::Get(get) => get.entry.iter_mut().chain(&mut get.siblings).try_for_each(open),
+            Response::Get(get) => {
+                if get.entry.iter().chain(&get.siblings).any(|entry| entry.expires_at != 0) {
+                    get.read_at = self.node.expiry_clock().wall().0;
+                }
+                get.entry.iter_mut().chain(&mut get.siblings).try_for_each(open)
+            }
             Response::Scan(v1::ScanResponse { entries, .. })
             | Response::Query(v1::QueryResponse { entries, .. }) => {
                 entries.iter_mut().try_for_each(open)

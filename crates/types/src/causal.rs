@@ -9,7 +9,7 @@
 //! permanently dead. A record with no live values and no dots beyond the base therefore adds nothing to the
 //! clock, and is removed.
 //!
-//! Every rule is a function of one clock and one record ([`accept`], [`join_key`], [`settle`], [`expire`]),
+//! Every rule is a function of one clock and one record ([`accept`], [`join_key`], [`settle`], [`ExpiryRule::expire`]),
 //! so a store can keep its records anywhere; [`RangeStore`] keeps them in memory. To *settle* a record is to
 //! drop the dots that the base now covers. [`UnsettledKeys`] tracks which records need it as the base grows.
 //!
@@ -55,9 +55,9 @@ pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;
 pub use evaluate::{EvaluateError, Field, KeyReading, Reading, VisibleValue, evaluate};
-pub use expiry::{Lifetime, effective_expiries, effective_lifetimes, expire_whole_counters};
+pub use expiry::{ExpiryRule, Lifetime};
 pub use intervals::Intervals;
-pub use join::{JoinOutcome, accept, expire, join_key, join_range, settle};
+pub use join::{JoinOutcome, accept, join_key, join_range, settle};
 pub use log_write::{LadderDeltas, LogWrite, LogWriteResult};
 pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use part_expiries::part_expiries;

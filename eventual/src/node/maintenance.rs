@@ -99,14 +99,32 @@ impl Inner {
         let mut clock = self.peers.expiry_clock();
         clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
         for _ in 0..EXPIRE_STEPS_MAX {
-            let whole_counters = placement.expires_whole_counters;
-            if !replica.expire_batch(clock.wall(), whole_counters)?
-                && !replica.sweep_expired(clock, whole_counters)?
-            {
+            let rule = placement.expiry_rule;
+            if !replica.expire_batch(clock.wall(), rule)? && !replica.sweep_expired(clock, rule)? {
                 break;
             }
             tokio::task::yield_now().await;
         }
         Ok(())
     }
+}
+
+/// Removes values that have expired on every clock within the offset bound. Reads already hide them.
+async fn expire(host: &Host, replica: &Replica) -> Result<(), EventualError> {
+    if !host.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
+        return Ok(());
+    }
+    let Some(placement) = host.placements.place(replica.range) else {
+        return Ok(());
+    };
+    let mut clock = host.peers.expiry_clock();
+    clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
+    for _ in 0..EXPIRE_STEPS_MAX {
+        let rule = placement.expiry_rule;
+        if !replica.expire_batch(clock.wall(), rule)? && !replica.sweep_expired(clock, rule)? {
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
 }

@@ -4,7 +4,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_proto::internal::WriteIdentity;
-use quorate_types::causal::{Actor, Dot};
+use quorate_types::causal::{Actor, Dot, ExpiryRule};
 use quorate_types::{NodeId, Timestamp};
 
 const ACCEPT: u8 = 1;
@@ -14,14 +14,12 @@ const STORE_HINTS: u8 = 4;
 const HINTS_DELIVERED: u8 = 5;
 const DELETE_HINTS: u8 = 6;
 const FILLED: u8 = 7;
-const EXPIRE: u8 = 8;
 const LEFT: u8 = 9;
 const CLOSE: u8 = 10;
 const SEED: u8 = 11;
 const TRIM: u8 = 12;
 const INHERIT: u8 = 13;
 /// Written from cluster version 9 on.
-const EXPIRE_WHOLE_COUNTERS: u8 = 14;
 /// A step that exceeds one entry: its length (`u64`), then its first bytes.
 const FIRST_FRAGMENT: u8 = 15;
 /// The next bytes of such a step.
@@ -31,6 +29,8 @@ const BEGIN_COPY: u8 = 17;
 /// Written from cluster version 10 on.
 const ACCEPT_WITH_IDENTITY: u8 = 18;
 /// Size of a write's identity.
+/// The kinds that expire values, by `ExpiryRule::with_winner` and then by `whole_counters`.
+const EXPIRE: [[u8; 2]; 2] = [[8, 14], [19, 20]];
 const IDENTITY_BYTES: usize = 20;
 /// Size of the kind and the length in a first fragment.
 const FRAGMENT_HEADER_BYTES: usize = 9;
@@ -124,8 +124,8 @@ pub enum Step {
         deadline: Timestamp,
         /// The encoded keys whose values are checked.
         keys: Vec<Bytes>,
-        /// The amounts of a counter are removed together, once the last of them has expired.
-        whole_counters: bool,
+        /// Which values of a key are removed together.
+        rule: ExpiryRule,
     },
 }
 
@@ -353,8 +353,8 @@ impl Step {
                     to.put_u32(*start);
                 }
             }
-            Step::Expire { deadline, keys, whole_counters } => {
-                to.put_u8(if *whole_counters { EXPIRE_WHOLE_COUNTERS } else { EXPIRE });
+            Step::Expire { deadline, keys, rule } => {
+                to.put_u8(EXPIRE[usize::from(rule.with_winner)][usize::from(rule.whole_counters)]);
                 to.put_u64(deadline.0);
                 put_count(&mut to, keys.len());
                 for key in keys {
@@ -395,8 +395,11 @@ impl Step {
                     Some((from.try_get_u64().ok()?, from.try_get_u32().ok()?))
                 })?,
             },
-            kind @ (EXPIRE | EXPIRE_WHOLE_COUNTERS) => Step::Expire {
-                whole_counters: kind == EXPIRE_WHOLE_COUNTERS,
+            kind if EXPIRE.as_flattened().contains(&kind) => Step::Expire {
+                rule: ExpiryRule {
+                    whole_counters: EXPIRE.iter().any(|kinds| kinds[1] == kind),
+                    with_winner: EXPIRE[1].contains(&kind),
+                },
                 deadline: Timestamp(from.try_get_u64().ok()?),
                 keys: take_list(&mut from, take_bytes)?,
             },
@@ -408,6 +411,8 @@ impl Step {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::ConflictPolicy;
+
     use crate::replica::log_entry::*;
 
     #[test]
@@ -431,6 +436,11 @@ mod tests {
             holders: vec![NodeId(4)],
         };
         let (key, other) = (Bytes::from_static(b"key"), Bytes::from_static(b"other"));
+        let expire = |policy| Step::Expire {
+            deadline: Timestamp(9),
+            keys: vec![Bytes::from_static(b"key")],
+            rule: ExpiryRule::of(policy),
+        };
         let steps = [
             Step::BeginCopy,
             Step::accept(key.clone(), vec![other.clone(), other.clone()]),
@@ -450,16 +460,10 @@ mod tests {
             Step::Filled,
             Step::Left,
             Step::Close { incarnations: vec![(7, 2)] },
-            Step::Expire {
-                deadline: Timestamp(9),
-                keys: vec![hint.key.clone()],
-                whole_counters: false,
-            },
-            Step::Expire {
-                deadline: Timestamp(9),
-                keys: vec![hint.key.clone()],
-                whole_counters: true,
-            },
+            expire(ConflictPolicy::Siblings),
+            expire(ConflictPolicy::Counter),
+            expire(ConflictPolicy::LastWriteWins),
+            expire(ConflictPolicy::Map),
         ];
         for step in steps {
             let bytes = step.encode();

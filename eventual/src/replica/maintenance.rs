@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_storage::engine::Change;
-use quorate_types::causal::{
-    Clock, Record, effective_expiries, effective_lifetimes, expire, expire_whole_counters,
-};
+use quorate_types::causal::{Clock, ExpiryRule, Record};
 use quorate_types::{ExpiryClock, Timestamp};
 
 use super::{META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
@@ -25,20 +23,16 @@ const COMPACT_PURGE_BYTES: u64 = 8 << 10;
 
 /// When to check a record again of which nothing could be removed at `deadline`; `None` if its usual
 /// row in the expiry index is still to come.
-fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
+fn recheck_at(record: &Record, deadline: Timestamp, rule: ExpiryRule) -> Option<Timestamp> {
     first_expiry(record).filter(|first| *first <= deadline)?;
     let latest = Timestamp(deadline.0.saturating_add(RECHECK_MICROSECONDS));
-    let expiries = effective_expiries(record.live()).into_iter().flatten();
+    let expiries = rule.lifetimes(record.live()).into_iter().filter_map(|it| it.expiry);
     expiries.chain([latest]).min()
 }
 
 /// Whether some values of a record expire by the revision time, and all of those have expired.
-fn is_due_by_revision_time(record: &Record, clock: ExpiryClock, whole_counters: bool) -> bool {
-    let mut due = if whole_counters {
-        effective_lifetimes(record.live())
-    } else {
-        record.live().map(|(_, value)| value.lifetime()).collect()
-    };
+fn is_due_by_revision_time(record: &Record, clock: ExpiryClock, rule: ExpiryRule) -> bool {
+    let mut due = rule.lifetimes(record.live());
     due.retain(|lifetime| lifetime.expiry.is_some_and(|at| at <= clock.now));
     !due.is_empty() && due.into_iter().all(|lifetime| clock.has_expired(lifetime))
 }
@@ -50,7 +44,7 @@ impl Replica {
         state: &mut State,
         deadline: Timestamp,
         keys: &[Bytes],
-        whole_counters: bool,
+        rule: ExpiryRule,
         index: u64,
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
@@ -60,16 +54,13 @@ impl Replica {
         let records = records.collect::<Result<Vec<_>, EventualError>>()?;
         let due = self.expired(deadline)?;
         for (key, before) in records {
-            let after = if whole_counters {
-                expire_whole_counters(&state.clock, &before.record, deadline)
-            } else {
-                expire(&state.clock, &before.record, deadline)
-            };
-            if whole_counters && after.is_none() {
+            let after = rule.expire(&state.clock, &before.record, deadline);
+            if rule.whole_counters && after.is_none() {
                 // The key must not stay at the head of the index, where it would block others.
                 let rows = due.iter().filter(|row| RowKeys::key_of_expiry(row) == *key);
                 changes.extend(rows.map(|row| self.remove(row.clone(), index)));
-                let row = recheck_at(&before.record, deadline).map(|at| self.rows.expiry(at, key));
+                let row =
+                    recheck_at(&before.record, deadline, rule).map(|at| self.rows.expiry(at, key));
                 changes.extend(row.map(|row| self.put(row, Bytes::new(), index)));
             }
             self.put_record(state, key, &before, after.as_ref(), index, changes);
@@ -82,7 +73,7 @@ impl Replica {
     pub(crate) fn expire_batch(
         &self,
         deadline: Timestamp,
-        whole_counters: bool,
+        rule: ExpiryRule,
     ) -> Result<bool, EventualError> {
         // The log of a `mixed` range removes its expired values.
         if self.has_log() {
@@ -93,14 +84,14 @@ impl Replica {
         if keys.is_empty() {
             return Ok(false);
         }
-        self.commit_expiry(&mut self.state.lock(), deadline, keys, whole_counters)
+        self.commit_expiry(&mut self.state.lock(), deadline, keys, rule)
     }
 
     /// Like [`Replica::expire_batch`], for the values that were written ahead of the wall clock.
     pub(crate) fn sweep_expired(
         &self,
         clock: ExpiryClock,
-        whole_counters: bool,
+        rule: ExpiryRule,
     ) -> Result<bool, EventualError> {
         if self.has_log() || !clock.has_lead() {
             return Ok(false);
@@ -115,11 +106,11 @@ impl Replica {
         state.expiry_sweep.end_round(next);
         let mut keys = Vec::new();
         for key in rows.iter().map(RowKeys::key_of_expiry) {
-            if is_due_by_revision_time(&self.row(&key)?.record, clock, whole_counters) {
+            if is_due_by_revision_time(&self.row(&key)?.record, clock, rule) {
                 keys.push(key);
             }
         }
-        Ok(!keys.is_empty() && self.commit_expiry(&mut state, clock.now, keys, whole_counters)?)
+        Ok(!keys.is_empty() && self.commit_expiry(&mut state, clock.now, keys, rule)?)
     }
 
     fn commit_expiry(
@@ -127,11 +118,11 @@ impl Replica {
         state: &mut State,
         deadline: Timestamp,
         keys: Vec<Bytes>,
-        whole_counters: bool,
+        rule: ExpiryRule,
     ) -> Result<bool, EventualError> {
         let index = state.index;
         metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
-        let step = Step::Expire { deadline, keys, whole_counters };
+        let step = Step::Expire { deadline, keys, rule };
         drop(self.commit(state, &step)?);
         Ok(state.index > index)
     }

@@ -101,7 +101,7 @@ impl Placements for Catalog {
             change: quorate_eventual::QuorumChange::default(),
             leaving: Vec::new(),
             policy,
-            expires_whole_counters: policy.has_counters(),
+            expiry_rule: quorate_types::causal::ExpiryRule::of(policy),
             supports_one_copy: true,
             has_log: false,
             absorbs_above_gaps: false,

@@ -91,8 +91,8 @@ impl KeyView {
             siblings: self.siblings,
             receipt: Some(receipt),
             typed: self.typed,
-            partial: false,
             parts_expire_at: self.parts_expire_at,
+            ..v1::GetResponse::default()
         })
     }
 }

@@ -536,7 +536,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 },
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
-                expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
+                expiry_rule: catalog.expiry_rule(keyspace.options.conflict),
                 supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::internal::expire;
 use quorate_storage::engine::Version;
-use quorate_types::causal::effective_lifetimes;
+use quorate_types::causal::ExpiryRule;
 use quorate_types::expiry_clock::ExpirySweep;
 use quorate_types::{ExpiryClock, Timestamp};
 
@@ -22,11 +22,11 @@ const RECENT: Duration = Duration::from_secs(5);
 pub(crate) type IndexSweep = ExpirySweep<(u64, Bytes)>;
 
 impl Group {
-    /// The next entries of the TTL index that are due. `whole_counters` is that of the command.
+    /// The next entries of the TTL index that are due.
     pub(crate) fn expired_values(
         &self,
         clock: ExpiryClock,
-        whole_counters: bool,
+        rule: ExpiryRule,
         sweep: &mut IndexSweep,
     ) -> Vec<expire::Item> {
         let candidates = self.expiry_candidates(clock, sweep).into_iter();
@@ -35,7 +35,7 @@ impl Group {
             let matching = current.as_ref().filter(|version| version.expiry == Some(at));
             let revision = matching.map_or(0, |version| version.revision);
             let item = expire::Item { key, revision, at };
-            (at <= clock.wall().0 || is_due(&item, current, clock, whole_counters)).then_some(item)
+            (at <= clock.wall().0 || is_due(&item, current, clock, rule)).then_some(item)
         });
         items.take(EXPIRE_KEYS_MAX).collect()
     }
@@ -68,14 +68,10 @@ fn is_due(
     item: &expire::Item,
     current: Option<Version>,
     clock: ExpiryClock,
-    whole_counters: bool,
+    rule: ExpiryRule,
 ) -> bool {
     live_values(&item.key, current).is_ok_and(|live| {
-        let mut lifetimes = if whole_counters {
-            effective_lifetimes(&live)
-        } else {
-            live.iter().map(|(_, value)| value.lifetime()).collect()
-        };
+        let mut lifetimes = rule.lifetimes(&live);
         lifetimes.retain(|lifetime| lifetime.expiry == Some(Timestamp(item.at)));
         lifetimes.into_iter().all(|lifetime| clock.has_expired(lifetime))
     })

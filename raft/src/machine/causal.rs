@@ -8,11 +8,10 @@ use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative, expire};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value,
-    effective_expiries,
+    Actor, Clock, CommittedState, Delta, Dot, Dots, ExpiryRule, KeyState, StoredValue, Value,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Revision};
+use quorate_types::{Author, Revision, Timestamp};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -207,7 +206,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Removes the strong write that attached a key to a lease, and keeps its eventual siblings. Returns
+    /// Removes the strong write that attached a key to a lease, and keeps the eventual values that it did not hide. Returns
     /// whether the key was deleted, which is `false` if it did not exist.
     pub(super) fn remove_leased_value(
         &mut self,
@@ -221,7 +220,10 @@ impl Machine {
             Some(_) | None => return self.remove(revision, key, store),
         };
         if let (Some(leased), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
-            live.remove(leased);
+            let (dot, value) = live.remove(leased);
+            if self.options.expires_with_winner {
+                live.retain(|other| (other.1.timestamp, other.0) > (value.timestamp, dot));
+            }
         } else {
             live.clear();
         }
@@ -243,13 +245,9 @@ impl Machine {
         let expire::Item { key, at, .. } = item;
         let mut live = live_values(&key, Some(version))?;
         let before = live.len();
-        let expiries = if whole_counters {
-            effective_expiries(&live)
-        } else {
-            live.iter().map(|(_, value)| value.expiry).collect()
-        };
-        let mut expiries = expiries.into_iter();
-        live.retain(|_| expiries.next().flatten().is_none_or(|expiry| expiry.0 != at));
+        let rule = ExpiryRule { whole_counters, with_winner: self.options.expires_with_winner };
+        let mut lifetimes = rule.lifetimes(&live).into_iter();
+        live.retain(|_| lifetimes.next().is_none_or(|it| it.expiry != Some(Timestamp(at))));
         if live.len() == before {
             return Ok(None);
         }

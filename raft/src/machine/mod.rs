@@ -85,9 +85,8 @@ impl Default for Machine {
     fn default() -> Self {
         let options = RangeOptions {
             history: HISTORY_DEFAULT_MICROSECONDS,
-            quota: 0,
             window: WINDOW_RESULTS_DEFAULT,
-            prefixes: Vec::new(),
+            ..RangeOptions::default()
         };
         Machine {
             last_revision: Revision::ZERO,

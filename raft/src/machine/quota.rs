@@ -448,7 +448,7 @@ mod tests {
     }
 
     fn options(quota: u64) -> Command {
-        let options = RangeOptions { history: 0, quota, window: 100, prefixes: Vec::new() };
+        let options = RangeOptions { quota, window: 100, ..RangeOptions::default() };
         Command { operation: Some(Operation::Options(options)), ..Command::default() }
     }
 

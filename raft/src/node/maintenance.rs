@@ -242,10 +242,11 @@ impl Inner {
             // Without the policy, a counter could lose some of its amounts.
             return;
         };
-        let whole_counters = view.expires_whole_counters(keyspace.options.conflict);
-        let items = group.expired_values(clock, whole_counters, sweep);
+        let rule = view.expiry_rule(keyspace.options.conflict);
+        let items = group.expired_values(clock, rule, sweep);
         if !items.is_empty() {
-            let operation = command::Operation::Expire(Expire { items, whole_counters });
+            let operation =
+                command::Operation::Expire(Expire { items, whole_counters: rule.whole_counters });
             self.propose_in_background(group, operation);
         }
     }

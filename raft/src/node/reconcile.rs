@@ -229,6 +229,7 @@ impl Inner {
         let mut options = RangeOptions {
             history: u64::try_from(history).unwrap_or(u64::MAX),
             window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
+            expires_with_winner: view.expiry_rule(keyspace.options.conflict).with_winner,
             ..RangeOptions::default()
         };
         if !view.is_merging_for_quota(keyspace) {

@@ -16,6 +16,7 @@
 use std::fmt;
 
 use quorate_proto::internal as wire;
+use quorate_types::causal::ExpiryRule;
 use quorate_types::{Author, ConflictPolicy, NodeId};
 
 use crate::catalog::{self, CatalogError, CatalogView};
@@ -121,6 +122,9 @@ pub const HISTORY_PAGES_VERSION: ClusterVersion = ClusterVersion(10);
 /// From this version, a linearizable put or delete keeps the values that its causal context does not cover.
 pub const LOG_CONTEXTS_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version, the losers of a last-write-wins register are removed when its winner expires.
+pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
@@ -132,10 +136,13 @@ impl CatalogView {
         if self.cluster_version() >= LEASE_OWNERS_VERSION { author } else { Author::NONE }
     }
 
-    /// Whether replicas of a keyspace with this policy keep each amount of a counter until the whole
-    /// counter has expired.
-    pub fn expires_whole_counters(&self, policy: ConflictPolicy) -> bool {
-        policy.has_counters() && self.cluster_version() >= WHOLE_COUNTERS_VERSION
+    /// Which values the replicas of a keyspace with this policy remove together when they expire.
+    pub fn expiry_rule(&self, policy: ConflictPolicy) -> ExpiryRule {
+        let (newest, version) = (ExpiryRule::of(policy), self.cluster_version());
+        ExpiryRule {
+            whole_counters: newest.whole_counters && version >= WHOLE_COUNTERS_VERSION,
+            with_winner: newest.with_winner && version >= EXPIRY_WITH_WINNER_VERSION,
+        }
     }
 }
 

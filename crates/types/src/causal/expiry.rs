@@ -1,11 +1,16 @@
-//! When the amounts of a counter expire: all together.
+//! When the values of a key expire: the amounts of a counter all together, and the losers of a last-write-wins
+//! register with its winner.
 //!
 //! An increment inherits the expiry of the counter that its coordinator sees, so the amounts of a
 //! counter normally share one expiry. They differ if several coordinators created the counter
 //! concurrently, or if an earlier release wrote them. Amounts whose lifetimes overlap form one
 //! *window*, which ends when the last of them expires. An amount that was written after the end of
-//! a window starts the next one. Every other kind of value expires on its own.
+//! a window starts the next one.
+//!
+//! A register keeps the values that a later, concurrent one hides. They expire no later than it does, or they
+//! would reappear. Every other kind of value expires on its own.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -98,18 +103,88 @@ pub(super) fn inherited_lifetime(
     })
 }
 
-/// When each live value of a counter or map expires, in the order given: an amount at the end of
-/// its window, any other part at its own expiry.
-pub fn effective_expiries<'a>(
-    live: impl IntoIterator<Item = &'a (Dot, Value)>,
-) -> Vec<Option<Timestamp>> {
-    let lifetimes = effective_lifetimes(live).into_iter();
-    lifetimes.map(|lifetime| lifetime.expiry).collect()
+/// Which values of a key expire together. By default none do, as in old cluster versions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExpiryRule {
+    /// The values are the parts of a counter or map, and the amounts of a counter expire with their window.
+    pub whole_counters: bool,
+    /// The losers of a last-write-wins register expire with its winner. The register is the whole key, or with
+    /// `whole_counters` each such field.
+    pub with_winner: bool,
 }
 
-/// Like [`effective_expiries`]. The lifetime of an amount starts with its window.
-pub fn effective_lifetimes<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<Lifetime> {
-    let values: Vec<&Value> = live.into_iter().map(|(_, value)| value).collect();
+impl ExpiryRule {
+    /// The rule for keys with this policy, in the newest cluster version.
+    pub const fn of(policy: ConflictPolicy) -> ExpiryRule {
+        let with_winner = matches!(policy, ConflictPolicy::LastWriteWins | ConflictPolicy::Map);
+        ExpiryRule { whole_counters: policy.has_counters(), with_winner }
+    }
+
+    /// The effective lifetime of each live value of a key, in the order given.
+    pub fn lifetimes<'a>(self, live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<Lifetime> {
+        let (dots, values): (Vec<Dot>, Vec<&Value>) =
+            live.into_iter().map(|(dot, value)| (*dot, value)).unzip();
+        let mut lifetimes = if self.whole_counters {
+            counter_lifetimes(&values)
+        } else {
+            values.iter().map(|value| value.lifetime()).collect()
+        };
+        if self.with_winner && lifetimes.windows(2).any(|pair| pair[0].expiry != pair[1].expiry) {
+            for mut register in self.registers(&values) {
+                register.sort_by_key(|at| Reverse((values[*at].timestamp, dots[*at])));
+                for pair in register.windows(2) {
+                    let (winner, loser) = (lifetimes[pair[0]], lifetimes[pair[1]]);
+                    if winner.expiry.is_some_and(|at| loser.expiry.is_none_or(|own| at < own)) {
+                        lifetimes[pair[1]] = winner;
+                    }
+                }
+            }
+        }
+        lifetimes
+    }
+
+    /// The positions of the values of each last-write-wins register.
+    fn registers(self, values: &[&Value]) -> Vec<Vec<usize>> {
+        if !self.whole_counters {
+            return vec![(0..values.len()).collect()];
+        }
+        positions_by_field(values, |part| matches!(part, Part::Latest(_))).collect()
+    }
+
+    fn unexpired(self, live: &LiveValues, now: ExpiryClock) -> impl Iterator<Item = &(Dot, Value)> {
+        let values = live.iter().zip(self.lifetimes(live.iter()));
+        values.filter_map(move |(value, lifetime)| (!now.has_expired(lifetime)).then_some(value))
+    }
+
+    /// Removes the values that expired at or before `deadline`, and returns the new record if there were any.
+    /// They are then dead here and on every replica that joins this record.
+    ///
+    /// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
+    /// bounds. Reads hide expired values earlier, independently of this function.
+    pub fn expire(self, clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
+        let left = self.unexpired(&record.live, deadline.into()).cloned().collect();
+        super::join::keep_only(clock, record, left)
+    }
+}
+
+/// The positions of the parts of one kind, grouped by their field.
+fn positions_by_field(
+    values: &[&Value],
+    is_kind: fn(&Part) -> bool,
+) -> impl Iterator<Item = Vec<usize>> + use<> {
+    let mut fields: BTreeMap<Vec<Bytes>, Vec<usize>> = BTreeMap::new();
+    for (at, value) in values.iter().enumerate() {
+        if let Ok((path, leaf)) = Part::decode(&value.payload).map(Part::into_leaf)
+            && is_kind(&leaf)
+        {
+            fields.entry(path).or_default().push(at);
+        }
+    }
+    fields.into_values()
+}
+
+/// The lifetimes of the parts of a counter or map. That of an amount is its window's.
+fn counter_lifetimes(values: &[&Value]) -> Vec<Lifetime> {
     let mut lifetimes: Vec<_> = values.iter().map(|value| value.lifetime()).collect();
     if lifetimes.windows(2).all(|pair| pair[0].expiry == pair[1].expiry)
         && let Some(first) = lifetimes.iter().copied().min_by_key(|it| it.timestamp)
@@ -117,13 +192,7 @@ pub fn effective_lifetimes<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>)
         lifetimes.fill(first);
         return lifetimes;
     }
-    let mut counters: BTreeMap<Vec<Bytes>, Vec<usize>> = BTreeMap::new();
-    for (at, value) in values.iter().enumerate() {
-        if let Ok((path, Part::Amount(_))) = Part::decode(&value.payload).map(Part::into_leaf) {
-            counters.entry(path).or_default().push(at);
-        }
-    }
-    for positions in counters.into_values() {
+    for positions in positions_by_field(values, |part| matches!(part, Part::Amount(_))) {
         let amounts: Vec<&Value> = positions.iter().map(|at| values[*at]).collect();
         for window in windows(&amounts) {
             for member in &window.members {
@@ -134,24 +203,6 @@ pub fn effective_lifetimes<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>)
     lifetimes
 }
 
-fn unexpired(live: &LiveValues, now: ExpiryClock) -> impl Iterator<Item = &(Dot, Value)> {
-    let values = live.iter().zip(effective_lifetimes(live.iter()));
-    values.filter_map(move |(value, lifetime)| (!now.has_expired(lifetime)).then_some(value))
-}
-
-/// Like [`super::expire`], for a counter or map: keeps an amount until its window has ended.
-pub fn expire_whole_counters(
-    clock: &Clock,
-    record: &Record,
-    deadline: Timestamp,
-) -> Option<Record> {
-    super::join::keep_only(
-        clock,
-        record,
-        unexpired(&record.live, deadline.into()).cloned().collect(),
-    )
-}
-
 impl KeyState {
     /// The live values that have not expired at `now`, sorted by dot.
     pub fn visible(
@@ -159,9 +210,9 @@ impl KeyState {
         policy: ConflictPolicy,
         now: impl Into<ExpiryClock>,
     ) -> Vec<&(Dot, Value)> {
-        let now: ExpiryClock = now.into();
-        if policy.has_counters() {
-            return unexpired(&self.live, now).collect();
+        let (now, rule): (ExpiryClock, _) = (now.into(), ExpiryRule::of(policy));
+        if rule != ExpiryRule::default() && self.live().len() > 1 {
+            return rule.unexpired(&self.live, now).collect();
         }
         let live = self.live();
         live.filter(|(_, value)| value.is_visible(now)).collect()

@@ -7,7 +7,6 @@
 use super::batch::accept_with_author;
 use super::record::{KeyState, LiveValues, Record};
 use super::{Actor, Clock, Delta, Dots};
-use crate::time::Timestamp;
 
 /// The changes that a join made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,17 +109,6 @@ pub fn join_range<K>(
 pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
     let mut beyond = record.beyond.clone();
     beyond.settle(clock).then(|| Record { live: record.live.clone(), beyond })
-}
-
-/// Removes the values that expired at or before `deadline`, and returns the new record if there were any.
-/// They are then dead here and on every replica that joins this record.
-///
-/// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
-/// bounds. Reads hide expired values earlier, independently of this function.
-pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
-    let left: LiveValues =
-        record.live().filter(|(_, value)| value.is_visible(deadline)).cloned().collect();
-    keep_only(clock, record, left)
 }
 
 /// The record with only the values in `left`; `None` if that removes nothing.

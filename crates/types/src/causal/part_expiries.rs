@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::evaluate::{Field, Reading};
-use super::expiry::effective_lifetimes;
+use super::expiry::ExpiryRule;
 use super::part::Part;
 use super::record::KeyState;
 use crate::causal::Lifetime;
@@ -33,7 +33,9 @@ pub fn part_expiries(
     let now: ExpiryClock = now.into();
     let visible = state.visible(policy, now);
     let mut expiries = Expiries::new();
-    for ((_, value), lifetime) in visible.iter().zip(effective_lifetimes(visible.iter().copied())) {
+    for ((_, value), lifetime) in
+        visible.iter().zip(ExpiryRule::of(policy).lifetimes(visible.iter().copied()))
+    {
         let (path, element) = match Part::decode(&value.payload).map(Part::into_leaf) {
             Ok((path, Part::Amount(_))) => (path, None),
             Ok((path, Part::Element(element))) => (path, Some(element)),

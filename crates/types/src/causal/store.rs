@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{
-    Actor, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, Record, UnsettledKeys, accept, expire,
-    join_key, join_range, settle,
+    Actor, Clock, Delta, Dot, Dots, ExpiryRule, JoinOutcome, KeyState, Record, UnsettledKeys,
+    accept, join_key, join_range, settle,
 };
 use crate::time::Timestamp;
 
@@ -144,14 +144,14 @@ impl RangeStore {
         grew
     }
 
-    /// Removes the values that expired at or before `deadline`; see [`expire`]. Returns how many records
+    /// Removes the values that expired at or before `deadline`; see [`ExpiryRule::expire`]. Returns how many records
     /// changed.
     pub fn expire(&mut self, deadline: Timestamp) -> usize {
         let expired: Vec<_> = self
             .records
             .iter()
             .filter_map(|(key, record)| {
-                let after = expire(&self.clock, record, deadline)?;
+                let after = ExpiryRule::default().expire(&self.clock, record, deadline)?;
                 Some((key.clone(), record.clone(), after))
             })
             .collect();

@@ -539,12 +539,13 @@ impl Primary {
         let now = Timestamp(self.table.at.0);
         let kind = self.config.kind;
         let state = self.table.state(key);
-        let visible = state.live().filter_map(|(dot, value)| {
+        let values = state.live().filter_map(|(dot, value)| {
             let expiry = kind.expiry_of(kind.decode_value(&value.payload));
-            let time = self.table.times.get(dot)?;
-            expiry.is_none_or(|expiry| now < expiry).then_some((*time, *dot))
+            Some((*self.table.times.get(dot)?, *dot, expiry))
         });
-        let latest = visible.max().map(|(_, dot)| dot);
+        // If the winner has expired, so has the key.
+        let latest = values.max().filter(|(_, _, expiry)| expiry.is_none_or(|expiry| now < expiry));
+        let latest = latest.map(|(_, dot, _)| dot);
         let shown = match evaluate(ConflictPolicy::LastWriteWins, &state, now) {
             Ok(Reading::Absent) => None,
             Ok(Reading::Latest { shown, .. }) => Some(shown.dot),

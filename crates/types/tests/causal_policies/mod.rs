@@ -262,7 +262,7 @@ fn a_tie_of_timestamps_is_decided_by_the_actor() {
 }
 
 #[test]
-fn expired_winner_is_hidden_before_and_after_removal() {
+fn the_loser_stays_hidden_before_and_after_the_winner_is_removed() {
     let mut store = RangeStore::new(Actor { disk: 1, start: 1 });
     let put = |counter, timestamp, expiry, value| Delta {
         dot: Dot::new(Actor { disk: 2, start: 1 }, counter),
@@ -273,18 +273,22 @@ fn expired_winner_is_hidden_before_and_after_removal() {
         author: Author::NONE,
         basis: None,
     };
-    let _ = store.accept(&KEY, &put(1, 10, None, b"stays"));
+    let _ = store.accept(&KEY, &put(1, 10, None, b"loses"));
     let _ = store.accept(&KEY, &put(2, 20, Some(Timestamp(100)), b"expires"));
     let shown = |store: &RangeStore, now| match evaluate(
         ConflictPolicy::LastWriteWins,
         &store.state(&KEY),
         Timestamp(now),
     ) {
-        Ok(Reading::Latest { shown, .. }) => shown.value,
+        Ok(Reading::Latest { shown, .. }) => Some(shown.value),
+        Ok(Reading::Absent) => None,
         other => panic!("{other:?}"),
     };
-    assert_eq!(shown(&store, 99), "expires");
-    assert_eq!(shown(&store, 100), "stays");
-    store.expire(Timestamp(100));
-    assert_eq!(shown(&store, 100), "stays");
+    assert_eq!(shown(&store, 99).unwrap(), "expires");
+    assert_eq!(shown(&store, 100), None);
+    let rule = quorate_types::causal::ExpiryRule::of(ConflictPolicy::LastWriteWins);
+    let left = |at| {
+        rule.expire(store.clock(), &store.record(&KEY), Timestamp(at)).map(|it| it.live().len())
+    };
+    assert_eq!((left(99), left(100)), (None, Some(0)));
 }

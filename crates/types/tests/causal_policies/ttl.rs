@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Delta, Dots, Limits, Part, RangeStore, Reading, Update, WriteContext, WriteSource, evaluate,
-    expire_whole_counters, plan,
+    Delta, Dots, ExpiryRule, Limits, Part, RangeStore, Reading, Update, Value, WriteContext,
+    WriteSource, evaluate, plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
@@ -76,7 +76,9 @@ fn a_counter_that_two_replicas_create_expires_with_the_later_one() {
     // This folds the amount that keeps the other one alive.
     deliver(&mut a, &increment(&mut b, 120, -1));
     assert_eq!((sum(&a, 139), sum(&a, 140)), (Some(96), None));
-    let removed = |at| expire_whole_counters(a.clock(), &a.record(&KEY), Timestamp(at));
+    let removed = |at| {
+        ExpiryRule::of(ConflictPolicy::Counter).expire(a.clock(), &a.record(&KEY), Timestamp(at))
+    };
     assert_eq!(removed(139), None);
     assert_eq!(removed(140).map(|record| record.live().len()), Some(0));
 }
@@ -130,4 +132,42 @@ fn each_counter_and_element_of_a_map_has_its_own_expiry() {
     };
     assert_eq!(Vec::from_iter(fields.keys()), ["new", "set"]);
     assert_eq!(Vec::from_iter(&fields[b"set".as_slice()].set), ["new"]);
+}
+
+#[test]
+fn the_losers_of_a_register_expire_with_its_winner() {
+    let field = |name: &'static str, part| Part::Field(name.into(), Box::new(part)).encode();
+    let latest = |name| field(name, Part::Latest("v".into()));
+    // Oldest first: a payload, its own expiry, and its expiry under the policy.
+    let register: Vec<(Bytes, _, _)> = vec![
+        ("v".into(), None, Some(20)),
+        ("v".into(), Some(20), Some(20)),
+        ("v".into(), Some(50), Some(50)),
+        ("v".into(), None, None),
+    ];
+    let siblings = register.iter().map(|(payload, own, _)| (payload.clone(), *own, *own)).collect();
+    let map = vec![
+        (latest("a"), None, Some(50)),
+        (latest("b"), None, None),
+        (field("a", Part::Register("v".into())), None, None),
+        (latest("a"), Some(50), Some(50)),
+    ];
+    for (policy, values) in [
+        (ConflictPolicy::LastWriteWins, register),
+        (ConflictPolicy::Siblings, siblings),
+        (ConflictPolicy::Map, map),
+    ] {
+        let live = Vec::from_iter((1..).zip(&values).map(|(at, (payload, expiry, _))| {
+            let (timestamp, expiry) = (Timestamp(at), expiry.map(Timestamp));
+            let value = Value { payload: payload.clone(), timestamp, expiry, author: Author::NONE };
+            (Dot::new(Actor { disk: 9 - at, start: 1 }, 1), value)
+        }));
+        let expiries =
+            ExpiryRule::of(policy).lifetimes(&live).into_iter().map(|it| it.expiry.map(|at| at.0));
+        assert_eq!(
+            Vec::from_iter(expiries),
+            Vec::from_iter(values.iter().map(|it| it.2)),
+            "{policy}"
+        );
+    }
 }

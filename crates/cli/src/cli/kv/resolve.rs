@@ -42,6 +42,8 @@ writes the same format. Comments are lost, except for YAML comments on unchanged
 accepted. If two values change a field differently, the conflicts are listed, nothing is written,
 and the exit code is 4.
 
+A picked value keeps its expiry. Any other result expires with the last of the values.
+
 If there is nothing to resolve, the command reports that and exits with 0.")]
 pub(in crate::cli) struct ResolveArgs {
     /// Key (used as raw bytes)
@@ -89,7 +91,7 @@ impl ChoiceArgs {
     /// Returns the chosen resolution; `None` to only print the siblings.
     fn to_choice(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
         Ok(Some(if let Some(wanted) = &self.pick {
-            Choice::Value(pick_sibling(siblings, wanted)?)
+            Choice::Value(pick_sibling(siblings, wanted)?.value.clone())
         } else if let Some(value) = &self.value {
             Choice::Value(input::argument(value))
         } else if let Some(file) = &self.file {
@@ -105,14 +107,14 @@ impl ChoiceArgs {
     }
 }
 
-fn pick_sibling(siblings: &[&Entry], wanted: &str) -> Result<Bytes, CliError> {
+fn pick_sibling<'a>(siblings: &[&'a Entry], wanted: &str) -> Result<&'a Entry, CliError> {
     let by_number = wanted.parse::<usize>().ok().and_then(|number| {
         let index = number.checked_sub(1)?;
         siblings.get(index).copied()
     });
     let by_dot = || siblings.iter().copied().find(|one| one.dot == wanted);
     match by_number.or_else(by_dot) {
-        Some(one) => Ok(one.value.clone()),
+        Some(one) => Ok(one),
         None => Err(CliError::usage(
             format!(
                 "--pick {wanted}: expected a number from 1 to {} or the dot of a value",
@@ -150,7 +152,11 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         }
         return Ok(());
     };
-    let write = WriteOptions { context: Some(got.receipt.context.clone()), ..write };
+    let ttl = match &args.choice.pick {
+        Some(wanted) => got.remaining_ttl([pick_sibling(&siblings, wanted)?]),
+        None => got.remaining_ttl(siblings),
+    };
+    let write = WriteOptions { context: Some(got.receipt.context.clone()), ttl, ..write };
     write_resolution(&client, &mut output, key, choice, &args.level, write).await
 }
 
@@ -320,8 +326,8 @@ mod tests {
         };
         let (a, b) = (entry("a", "1.1.7"), entry("b", "2.1.1"));
         let siblings = [&a, &b];
-        assert_eq!(pick_sibling(&siblings, "2").unwrap(), "b");
-        assert_eq!(pick_sibling(&siblings, "1.1.7").unwrap(), "a");
+        assert_eq!(pick_sibling(&siblings, "2").unwrap().value, "b");
+        assert_eq!(pick_sibling(&siblings, "1.1.7").unwrap().value, "a");
         for wanted in ["0", "3", "9.9.9", ""] {
             let error = pick_sibling(&siblings, wanted).unwrap_err();
             assert_eq!(error.exit(), Exit::Usage, "{wanted}");

@@ -269,6 +269,7 @@ mod tests {
             siblings,
             typed,
             parts_expire_at: Vec::new(),
+            read_at: None,
             receipt: Receipt { context: Bytes::from_static(context), ..linearizable() },
         }
     }

@@ -4,6 +4,7 @@
 mod backpressure;
 mod contexts;
 mod convergence;
+mod expiry;
 mod ladders;
 mod leases;
 mod redelivery;
