@@ -678,7 +678,8 @@ type Receipt struct {
 	// The revision of the write, or of the state that was read: a hybrid clock timestamp in microseconds since
 	// the epoch.
 	Revision uint64 `protobuf:"varint,7,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Causal context of the key (eventual store).
+	// Causal context of the key, in mixed and eventual keyspaces. After a put or delete, it covers no value that the
+	// request's context did not cover, apart from the write's own.
 	Context []byte `protobuf:"bytes,8,opt,name=context,proto3" json:"context,omitempty"`
 	// Upper bound on the age of the data read; absent: no known bound.
 	StalenessMs *uint64 `protobuf:"varint,9,opt,name=staleness_ms,json=stalenessMs,proto3,oneof" json:"staleness_ms,omitempty"`
@@ -686,7 +687,7 @@ type Receipt struct {
 	Tentative bool `protobuf:"varint,10,opt,name=tentative,proto3" json:"tentative,omitempty"`
 	// The number of concurrent values in addition to the first.
 	Siblings uint32 `protobuf:"varint,11,opt,name=siblings,proto3" json:"siblings,omitempty"`
-	// The number of committed values that a put replaced without having seen them.
+	// The number of committed values that a put without a context replaced although its session had not seen them.
 	ReplacedUnseen uint32 `protobuf:"varint,12,opt,name=replaced_unseen,json=replacedUnseen,proto3" json:"replaced_unseen,omitempty"`
 	// This is the result of an earlier attempt of the same request. Results of its gets are read from the
 	// range's history; if that is no longer retained, each is replaced by an error.
@@ -1100,6 +1101,9 @@ type GetResponse struct {
 	// When each part of `typed` expires, in microseconds since the epoch; 0: never. Empty if no part expires.
 	// The order is that of `typed`; within a field: its values, counter, elements, then fields.
 	PartsExpireAt []uint64 `protobuf:"fixed64,7,rep,packed,name=parts_expire_at,json=partsExpireAt,proto3" json:"parts_expire_at,omitempty"`
+	// If a value expires: the cluster's time of the read, in microseconds since the epoch. A client computes
+	// the remaining TTL from it, not from its own clock. Otherwise, and before 0.5.0: 0.
+	ReadAt        uint64 `protobuf:"fixed64,8,opt,name=read_at,json=readAt,proto3" json:"read_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1181,6 +1185,13 @@ func (x *GetResponse) GetPartsExpireAt() []uint64 {
 		return x.PartsExpireAt
 	}
 	return nil
+}
+
+func (x *GetResponse) GetReadAt() uint64 {
+	if x != nil {
+		return x.ReadAt
+	}
+	return 0
 }
 
 // The merged value of a counter, set or map.
@@ -1299,8 +1310,8 @@ type PutRequest struct {
 	TtlMs uint64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Makes a retry safe. Absent: the write is applied again if the client repeats it.
 	RequestId *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// For eventual levels: the causal context from a get. The write replaces the values that the get saw.
-	// Absent: it replaces the values that the coordinator sees. Empty: it replaces nothing.
+	// The causal context from a get. At every level, the write replaces only the values that the get saw.
+	// Absent: it replaces the values that its level sees. Empty: it replaces nothing. Refused in strong keyspaces.
 	Context []byte `protobuf:"bytes,7,opt,name=context,proto3,oneof" json:"context,omitempty"`
 	// The lease to attach the key to; 0: none, which also detaches the key from its current lease.
 	Lease         uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
@@ -6451,7 +6462,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x129\n" +
 	"\vconsistency\x18\x03 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vat_revision\x18\x04 \x01(\x04R\n" +
-	"atRevision\"\xa0\x02\n" +
+	"atRevision\"\xb9\x02\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12*\n" +
 	"\x05entry\x18\x02 \x01(\v2\x14.quorate.v1.KeyValueR\x05entry\x120\n" +
@@ -6459,7 +6470,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12,\n" +
 	"\x05typed\x18\x05 \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12\x18\n" +
 	"\apartial\x18\x06 \x01(\bR\apartial\x12&\n" +
-	"\x0fparts_expire_at\x18\a \x03(\x06R\rpartsExpireAt\"\xa4\x03\n" +
+	"\x0fparts_expire_at\x18\a \x03(\x06R\rpartsExpireAt\x12\x17\n" +
+	"\aread_at\x18\b \x01(\x06R\x06readAt\"\xa4\x03\n" +
 	"\n" +
 	"TypedValue\x12\x1a\n" +
 	"\acounter\x18\x01 \x01(\x12H\x00R\acounter\x12.\n" +

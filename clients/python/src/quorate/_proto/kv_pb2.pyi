@@ -195,7 +195,7 @@ class GetRequest(_message.Message):
     def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., at_revision: _Optional[int] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial", "parts_expire_at")
+    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial", "parts_expire_at", "read_at")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     SIBLINGS_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +203,7 @@ class GetResponse(_message.Message):
     TYPED_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     PARTS_EXPIRE_AT_FIELD_NUMBER: _ClassVar[int]
+    READ_AT_FIELD_NUMBER: _ClassVar[int]
     found: bool
     entry: KeyValue
     siblings: _containers.RepeatedCompositeFieldContainer[KeyValue]
@@ -210,7 +211,8 @@ class GetResponse(_message.Message):
     typed: TypedValue
     partial: bool
     parts_expire_at: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ..., parts_expire_at: _Optional[_Iterable[int]] = ...) -> None: ...
+    read_at: int
+    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ..., parts_expire_at: _Optional[_Iterable[int]] = ..., read_at: _Optional[int] = ...) -> None: ...
 
 class TypedValue(_message.Message):
     __slots__ = ("counter", "set", "map")
