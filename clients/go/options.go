@@ -119,9 +119,9 @@ func WithLease(lease *Lease) Option {
 	}}
 }
 
-// Seen makes a write replace exactly the values seen by the get that returned this Receipt.Context. An empty context
-// replaces nothing and adds a sibling. By default, a write replaces all values that the server has seen. For Put,
-// Delete and Update.
+// Seen makes a write replace exactly the values seen by the get that returned this Receipt.Context. At every level,
+// the others remain as siblings, so an empty context replaces nothing. By default, a write replaces the values that its
+// level sees. Strong keyspaces refuse a context: use CompareAndSet. For Put, Delete and Update.
 func Seen(context []byte) Option {
 	return Option{"Seen", puts | deletes | updates, func(s *settings) error {
 		s.seen = append([]byte{}, context...) // Never nil, which would mean the default.

@@ -29,7 +29,8 @@ type Receipt struct {
 	Tentative bool
 	// Siblings is the number of concurrent values in addition to the first.
 	Siblings int
-	// ReplacedUnseen is the number of committed values that a put replaced without its client having seen them.
+	// ReplacedUnseen is, for a Put in a session and without Seen, the number of committed values that it replaced
+	// although the session had not seen them. Otherwise it is 0.
 	ReplacedUnseen int
 	// Replayed reports whether this is the stored result of an earlier attempt of the same request.
 	Replayed bool
@@ -47,7 +48,8 @@ type Receipt struct {
 	Fallback string
 	// Took is the latency measured by the serving node.
 	Took time.Duration
-	// Context is the key's causal context, to be passed to Seen.
+	// Context is the key's causal context in mixed and eventual keyspaces, to be passed to Seen. After a Put or Delete,
+	// it covers that write and its context, but no sibling.
 	Context []byte
 }
 

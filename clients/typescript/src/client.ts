@@ -62,8 +62,9 @@ export interface PutOptions extends WriteOptions {
   /** The time to live in milliseconds. Defaults to the keyspace's TTL. */
   ttl?: number;
   /**
-   * The causal context from the receipt of a get, which selects the values to replace. By default, the write replaces
-   * all values that the server has seen. An empty context replaces nothing and adds a sibling.
+   * The causal context from the receipt of a get, which selects the values to replace. At every level, the others
+   * remain as siblings, so an empty context replaces nothing. By default, the write replaces the values that its level
+   * sees. Strong keyspaces refuse a context: use `compareAndSet`.
    */
   context?: Uint8Array;
   /** Attach the key to this lease, so that it is deleted when the lease ends. */

@@ -29,7 +29,10 @@ export interface Receipt {
   readonly tentative: boolean;
   /** The number of concurrent values in addition to the first. */
   readonly siblings: number;
-  /** The number of committed values that a put replaced without its client having seen them. */
+  /**
+   * For a put in a session and without a context, the number of committed values that it replaced although the session
+   * had not seen them. Otherwise 0.
+   */
   readonly replacedUnseen: number;
   /** Whether this is the stored result of an earlier attempt of the same request. */
   readonly replayed: boolean;
@@ -47,7 +50,10 @@ export interface Receipt {
   readonly fallback: string;
   /** The latency measured by the serving node, in microseconds. */
   readonly totalUs: number;
-  /** The key's causal context. A write that passes it replaces exactly the values that were seen. */
+  /**
+   * The key's causal context, in mixed and eventual keyspaces. A write that passes it replaces exactly the values that
+   * were seen. After a put or delete, it covers that write and its context, but no sibling.
+   */
   readonly context: Uint8Array;
   /** The session token, or empty if the request had none. Sessions track it automatically. */
   readonly sessionToken: Uint8Array;

@@ -57,7 +57,9 @@ class Receipt:
     siblings: int
     """The number of concurrent values in addition to the first."""
     replaced_unseen: int
-    """The number of committed values that a put replaced without its client having seen them."""
+    """For a put in a session and without a context, the number of committed values that it replaced although
+    the session had not seen them. Otherwise 0.
+    """
     replayed: bool
     """Whether this is the stored result of an earlier attempt of the same request."""
     failed: tuple[str, ...]
@@ -69,7 +71,9 @@ class Receipt:
     total_us: int
     """The latency measured by the serving node, in microseconds."""
     context: bytes = field(repr=False)
-    """The key's causal context. A write that passes it replaces exactly the values that were seen."""
+    """The key's causal context, in mixed and eventual keyspaces. A write that passes it replaces exactly the
+    values that were seen. After a put or delete, it covers that write and its context, but no sibling.
+    """
     session_token: bytes = field(repr=False)
     """The session token, or empty if the request had none. Sessions track it automatically."""
     region: str = ""

@@ -152,9 +152,9 @@ class Operations:
 
         ttl: the time to live in seconds. Defaults to the keyspace's TTL.
         lease: attach the key to this lease, so that it is deleted when the lease ends.
-        context: the causal context from the receipt of a get, which selects the values to replace. None
-            replaces all values that the server has seen. An empty context replaces nothing and adds a
-            sibling.
+        context: the causal context from the receipt of a get, which selects the values to replace. At every
+            level, the others remain as siblings, so an empty context replaces nothing. None replaces the
+            values that the write's level sees. Strong keyspaces refuse a context: use `cas`.
         request_id: the `request` of an earlier error, to retry that write and apply it at most once.
         """
         request = kv.PutRequest(
