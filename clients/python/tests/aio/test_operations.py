@@ -130,6 +130,40 @@ async def test_concurrent_values_are_siblings_until_merged(eventual):
         assert (got.text, got.siblings) == ("Plan A and Plan B", ())
 
 
+@pytest.mark.parametrize("ttls", [(600,), (600, 3600), (3600, 600)])
+async def test_merged_value_expires_with_the_last_of_its_values(eventual, ttls):
+    key = f"expiring/{ttls}"
+    async with quorate.aio.connect(**eventual) as client:
+        for number, ttl in enumerate(ttls):
+            await client.put(key, str(number), ttl=ttl, context=b"")
+        before = await client.get(key)
+        await client.read_modify_write(key, b"".join)
+        merged = await client.get(key)
+    assert (len(merged.value), merged.siblings) == (len(ttls), ())
+    assert merged.expires_at is not None
+    last = max(item.expires_at for item in (before, *before.siblings))
+    assert abs((merged.expires_at - last).total_seconds()) < 30
+
+
+@pytest.mark.parametrize("ttls", [(), (600, None), (None, 600)])
+async def test_merged_value_is_permanent_if_one_value_is_or_there_are_none(eventual, ttls):
+    key = f"permanent/{ttls}"
+    async with quorate.aio.connect(**eventual) as client:
+        for number, ttl in enumerate(ttls):
+            await client.put(key, str(number), ttl=ttl, context=b"")
+        await client.read_modify_write(key, lambda values: str(len(values)))
+        merged = await client.get(key)
+    assert (merged.text, merged.siblings, merged.expires_at) == (str(len(ttls)), (), None)
+
+
+async def test_merge_prefers_the_ttl_of_the_caller(eventual):
+    async with quorate.aio.connect(**eventual) as client:
+        await client.put("extended", "v", ttl=600)
+        await client.read_modify_write("extended", b"".join, ttl=3600)
+        merged = await client.get("extended")
+    assert merged.expires_at.timestamp() - time.time() == pytest.approx(3600, abs=30)
+
+
 async def test_counters_sets_and_maps(mixed):
     async with quorate.aio.connect(**mixed) as client:
         visits, tags, people = client.keyspace("counters"), client.keyspace("sets"), client.keyspace("maps")

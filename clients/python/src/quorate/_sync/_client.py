@@ -366,6 +366,7 @@ class Operations:
         merge: Callable[[list[bytes]], Data],
         *,
         level: str = "eventual:quorum",
+        ttl: float | None = None,
         timeout: float | None = None,
     ) -> Written:
         """Reads all values of a key and replaces them with the result of `merge`.
@@ -373,13 +374,26 @@ class Operations:
         `merge` receives an empty list if the key does not exist, and several values after concurrent writes.
         A value written in the meantime is kept as a sibling for the next merge. This requires an eventual
         level; at other levels, use `cas`.
+
+        ttl: the time to live in seconds. By default, the result expires with the last of the merged values.
+            If one of them is permanent, or there are none, it is permanent unless the keyspace has a TTL.
         """
         read_level = level.replace(",strict", "").replace(",memory", "")
-        got = self.get(key, level=read_level, timeout=timeout)
+        request = kv.GetRequest(
+            keyspace=self._keyspace,
+            key=data(key, "key"),
+            consistency=self._consistency(read_level or self._read_level),
+        )
+        response: kv.GetResponse = self._run(request, timeout)
+        got = responses.got(request.key, response)
         if not (got.receipt.level or "").startswith("eventual"):
             raise InvalidError("level", "merging requires an eventual level; at linearizable, use cas")
         values = [] if got.value is None else [got.value, *(item.value for item in got.siblings)]
-        return self.put(key, merge(values), context=got.receipt.context, level=level, timeout=timeout)
+        if ttl is None:
+            ttl = responses.remaining_ttl(response)
+        return self.put(
+            key, merge(values), ttl=ttl, context=got.receipt.context, level=level, timeout=timeout
+        )
 
     def increment(
         self, key: Data, amount: int = 1, *, level: str | None = None, timeout: float | None = None
