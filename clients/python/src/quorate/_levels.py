@@ -91,7 +91,7 @@ def _parse_level(text: str) -> kv.Rung:
     if name != "eventual" or not is_known or is_repeated or not {"strict", "memory"}.issuperset(suffixes):
         raise InvalidError(
             "level",
-            f"`{text}` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R"
+            f"`{text}` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R "
             "with R one of one, quorum, local, local_quorum, all or 1 to 255; an eventual level "
             "may be followed by ,strict and, for writes, by ,memory",
         )

@@ -40,7 +40,7 @@ async def test_receipt_reports_the_level_achieved(mixed):
             assert got.receipt.level == level
         got = await client.get("levels", level="linearizable@2s > stale")
         assert (got.receipt.level, got.receipt.rung, got.receipt.failed) == ("linearizable", 0, ())
-        with pytest.raises(quorate.InvalidError, match="`quick` is not a level"):
+        with pytest.raises(quorate.InvalidError, match=r"`quick` is not a level.* eventual:R with R "):
             await client.get("levels", level="quick")
 
 

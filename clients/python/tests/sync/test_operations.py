@@ -41,7 +41,7 @@ def test_receipt_reports_the_level_achieved(mixed):
             assert got.receipt.level == level
         got = client.get("levels", level="linearizable@2s > stale")
         assert (got.receipt.level, got.receipt.rung, got.receipt.failed) == ("linearizable", 0, ())
-        with pytest.raises(quorate.InvalidError, match="`quick` is not a level"):
+        with pytest.raises(quorate.InvalidError, match=r"`quick` is not a level.* eventual:R with R "):
             client.get("levels", level="quick")
 
 
