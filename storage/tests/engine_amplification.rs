@@ -2,7 +2,7 @@
 //!
 //! The load is a scale model of 10 million keys with the default memory: the keys, the memtables and
 //! the cache shrink by the same factor. To print the costs on a real disk, on Linux:
-//! `cargo test --workspace --test integration print_costs -- --ignored --nocapture --test-threads 1`.
+//! `cargo test --workspace --test storage print_costs -- --ignored --nocapture --test-threads 1`.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 

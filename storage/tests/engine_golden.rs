@@ -1,6 +1,6 @@
 //! The files of every format version, stored in `golden/`, remain readable.
 //!
-//! For a new format version, `cargo test --workspace --test integration engine_golden:: -- --ignored`
+//! For a new format version, `cargo test --workspace --test storage engine_golden:: -- --ignored`
 //! writes its golden files.
 
 #![allow(clippy::unwrap_used)]

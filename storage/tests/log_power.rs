@@ -246,7 +246,7 @@ fn acknowledged_changes_survive_power_cuts() {
         if let Err(error) = run(seed, false) {
             panic!(
                 "seed {seed}: {error}; replay: QUORATE_SEED={seed} QUORATE_SEEDS=1 \
-                 cargo test --workspace --test integration acknowledged"
+                 cargo test --workspace --test storage acknowledged"
             );
         }
     }

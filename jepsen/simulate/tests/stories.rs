@@ -40,7 +40,7 @@ fn stories_match_expected_output() {
             Err(problem) => failures.push(format!("{}: {problem}", story.name)),
         }
     }
-    let hint = "run `UPDATE_GOLDEN=1 cargo test --workspace --test integration stories::` to accept the output";
+    let hint = "run `UPDATE_GOLDEN=1 cargo test --workspace --test simulate stories::` to accept the output";
     assert!(failures.is_empty(), "{}\n{hint}", failures.join("\n"));
 }
 

@@ -39,7 +39,7 @@ fn assert_passes(kind: ValueKind) {
         let config = RunConfig { planted_bug: None, closes: seed / 3 % 2 == 1, kind };
         if let Err(error) = Simulation::new(seed, config).run() {
             panic!(
-                "{error}\nreplay: QUORATE_SEED={seed} cargo test --workspace --test integration causal_mixed::"
+                "{error}\nreplay: QUORATE_SEED={seed} cargo test --workspace --test types causal_mixed::"
             );
         }
     }
