@@ -4,27 +4,18 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks. Not here: planning and storing a write (`local`), and reads (`read`).
 
-pub(crate) mod attempt_log;
-pub(crate) mod attempts;
 pub(crate) mod batching;
-pub(crate) mod dedup;
-pub(crate) mod duplicates;
 pub(crate) mod estimates;
 pub(crate) mod folds;
-pub(crate) mod held_hints;
-mod late_writes;
+mod ladder;
 pub(crate) mod latency;
 pub(crate) mod local;
 pub(crate) mod overlap;
-pub(crate) mod peer_writes;
 pub(crate) mod read;
-pub(crate) mod removal;
 pub(crate) mod replicate;
 pub(crate) mod replication_stats;
-mod retries;
 pub(crate) mod scan;
 pub mod staleness;
-pub(crate) mod write_observer;
 
 use std::time::Duration;
 
@@ -38,7 +29,6 @@ use tokio::time::Instant;
 use crate::coordinator::local::{AppliedWrite, Durability, LocalWriter};
 use crate::coordinator::overlap::{CollectedState, Fallback};
 use crate::coordinator::read::{ReadRequest, SessionRequirement};
-use crate::coordinator::removal::Removal;
 use crate::coordinator::replicate::{
     Progress, Replication, StoredWrite, Waiter, prefers_primaries,
 };
@@ -47,6 +37,7 @@ use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::{Acks, Holders, Reachability, Targets};
 use crate::replica::SyncHandle;
+use crate::request::removal::Removal;
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
 /// also sent to stand-ins. Primaries that have just responded get longer: see [`Inner::step_timeout`].
@@ -115,14 +106,14 @@ pub struct WriteRequest {
 
 impl WriteRequest {
     /// The earliest deadline of any rung.
-    fn first_deadline(&self) -> Instant {
+    pub(crate) fn first_deadline(&self) -> Instant {
         let eventual = self.rungs.iter().map(|rung| rung.deadline);
         let all = self.strong.iter().copied().chain(eventual);
         all.min().unwrap_or_else(Instant::now)
     }
 
     /// What identifies the write's attempts at other nodes.
-    fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
+    pub(crate) fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
         let (id, _) = self.request_id.filter(|_| placement.supports_one_copy)?;
         Some(WriteIdentity { client: id.client.0, sequence: id.sequence, digest: self.digest })
     }

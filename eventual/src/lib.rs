@@ -11,34 +11,35 @@
 //! in `dependencies`.
 
 mod anti_entropy;
-mod chunks;
 mod coordinator;
 mod dependencies;
 mod error;
+mod held_hints;
 mod mixed;
 mod node;
 pub mod quorum;
+mod registry;
 mod replica;
-mod replica_registry;
-mod report;
-mod restore;
-mod succession;
+mod request;
+mod retries;
+mod transport;
+mod write_observer;
 
 pub use anti_entropy::repair::RepairResult;
 pub use coordinator::overlap::Fallback;
 pub use coordinator::read::{ReadRequest, ReadResult, SessionRequirement};
-pub use coordinator::removal::Removal;
 pub use coordinator::scan::{ScanRequest, ScanResult};
 pub use coordinator::staleness;
-#[doc(hidden)]
-pub use coordinator::write_observer::WriteObserver;
 pub use coordinator::{SessionDots, WriteRequest, WriteResult, WriteRung};
 pub use dependencies::{
     CommittedState, EventualDependencies, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
     Proposal, QuorumChange, RangeEnd, RangePlacement,
 };
 pub use error::{EventualError, REQUEST_ID_REUSED};
+pub use node::report::{BackgroundWork, RangeReport};
 pub use node::{EventualNode, EventualOptions, ResponseCallback, WeakEventualNode};
 pub use replica::{SalvagedRange, VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
 pub use replica::{hints, tree};
-pub use report::{BackgroundWork, RangeReport};
+pub use request::removal::Removal;
+#[doc(hidden)]
+pub use write_observer::WriteObserver;

@@ -2,6 +2,8 @@
 //! tasks.
 
 mod maintenance;
+pub(crate) mod report;
+mod restore;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::AtomicBool;
@@ -34,28 +36,28 @@ use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::hinted_handoff::{self, HintedHandoff};
 use crate::anti_entropy::repair::{self, PeerClock, Repairer};
 use crate::anti_entropy::replica_moves::MoveState;
-use crate::chunks::Transfers;
-use crate::coordinator::attempt_log::AttemptLog;
 use crate::coordinator::batching::Lanes;
-use crate::coordinator::dedup::DedupTable;
-use crate::coordinator::duplicates::{self, UnconfirmedRetries};
 use crate::coordinator::estimates::Estimates;
 use crate::coordinator::folds::Folds;
-use crate::coordinator::held_hints::HeldHints;
 use crate::coordinator::latency::Latencies;
-use crate::coordinator::peer_writes::PeerWrites;
 use crate::coordinator::replication_stats::ReplicationStats;
-use crate::coordinator::write_observer::WriteObserver;
 use crate::dependencies::{CommittedState, Peers, Placements};
 use crate::error::EventualError;
+use crate::held_hints::HeldHints;
 use crate::mixed::fence::{COLLECT_INLINE_KEYS_MAX, Fences};
 use crate::mixed::leader_clocks::LeaderClocks;
+use crate::node::report::WorkCounters;
+use crate::registry::copying::{self, Copying};
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
 use crate::replica::rows::INCARNATION_GROUP;
 use crate::replica::{Replica, SyncHandle, VisibleSubscriber, hints_step};
-use crate::report::WorkCounters;
-use crate::succession::copying::{self, Copying};
+use crate::retries::attempt_log::AttemptLog;
+use crate::retries::dedup::DedupTable;
+use crate::retries::duplicates::{self, UnconfirmedRetries};
+use crate::retries::peer_writes::PeerWrites;
+use crate::transport::Transfers;
+use crate::write_observer::WriteObserver;
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
 const INCARNATIONS_PER_DISK: u32 = 1 << 24;
@@ -250,7 +252,7 @@ impl EventualNode {
         inner.open_stored_replicas()?;
         let mut tasks = inner.tasks.lock();
         tasks.push(maintenance::start(&inner));
-        tasks.push(crate::replica_registry::start(&inner));
+        tasks.push(crate::registry::start(&inner));
         tasks.push(copying::start(&inner));
         tasks.push(crate::mixed::absorb::start(&inner));
         if inner.options.hinted_handoff {

@@ -2,7 +2,10 @@
 //! a moved range, and retiring finished incarnations.
 
 pub(crate) mod backlog;
+mod foreign_dots;
 pub(crate) mod hinted_handoff;
+mod inherited_dots;
+pub(crate) mod merging;
 pub(crate) mod repair;
 mod repair_history;
 pub(crate) mod replica_moves;

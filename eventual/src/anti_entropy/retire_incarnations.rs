@@ -29,10 +29,10 @@ use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
+use crate::anti_entropy::merging::hinted_dots;
 use crate::anti_entropy::repair::Repairer;
 use crate::dependencies::{PeerFailure, Proposal, RangePlacement};
 use crate::error::EventualError;
-use crate::mixed::merging::hinted_dots;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
 use crate::replica::hints::Hints;

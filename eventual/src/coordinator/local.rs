@@ -13,17 +13,17 @@ use quorate_types::causal::{
 use quorate_types::planted::{Bug, is_planted};
 
 use super::WriteRequest;
-use super::dedup::{AppliedRecord, DedupLookup};
-use super::held_hints::Hold;
-use super::late_writes::written_since;
 use super::overlap::Fallback;
-use super::removal::Removal;
-use super::retries::AttemptSearch;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
+use crate::held_hints::Hold;
 use crate::node::Inner;
 use crate::replica::log_entry::Step;
 use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
+use crate::request::removal::Removal;
+use crate::retries::dedup::{AppliedRecord, DedupLookup};
+use crate::retries::late_writes::written_since;
+use crate::retries::search::AttemptSearch;
 
 /// Largest key whose whole state is the basis of an update.
 const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
@@ -39,7 +39,7 @@ pub(crate) struct LocalWriter<'a> {
     /// The key's state on other replicas.
     pub(crate) known: &'a KeyState,
     /// For a retry whose earlier attempt was not found.
-    pub(super) search: Option<&'a AttemptSearch>,
+    pub(crate) search: Option<&'a AttemptSearch>,
     pub(crate) is_primary: bool,
     pub(crate) required_copies: u8,
     /// Why `known` may be incomplete.
@@ -65,9 +65,9 @@ pub(crate) struct AppliedWrite {
 
 /// The progress of a stored write to the coordinator's disk; see `LocalWrite`.
 pub(crate) struct Durability {
-    pub(super) folds: bool,
-    pub(super) flush: PendingFlush,
-    pub(super) synced: SyncHandle,
+    pub(crate) folds: bool,
+    pub(crate) flush: PendingFlush,
+    pub(crate) synced: SyncHandle,
 }
 
 /// The result of storing a write.
@@ -278,7 +278,7 @@ impl LocalWriter<'_> {
     }
 
     /// The message that replicates the write.
-    pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
+    pub(crate) fn to_store(&self, applied: &AppliedWrite) -> Store {
         let identity = self.request.identity(self.placement);
         let identity = identity.filter(|_| !applied.is_discarded);
         Store {

@@ -27,7 +27,7 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a write waits for the state of a flapping primary if a stand-in can take its copy.
 const FLAPPING_TIMEOUT: Duration = Duration::from_millis(4);
 /// Interval at which a waiting step checks whether its nodes are still reachable.
-pub(super) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a request may have missed an earlier write, or may be missed by a later request, at an overlapping level.
 /// Of several, a receipt reports the greatest.
@@ -43,7 +43,7 @@ pub enum Fallback {
 
 impl Fallback {
     /// The inverse of [`Fallback::as_str`].
-    pub(super) fn from_name(name: &str) -> Option<Fallback> {
+    pub(crate) fn from_name(name: &str) -> Option<Fallback> {
         [Self::Primaries, Self::Retry, Self::Leader].into_iter().find(|it| it.as_str() == name)
     }
 
@@ -59,22 +59,22 @@ impl Fallback {
 
 /// What a write has learned about its key from other replicas.
 #[derive(Default)]
-pub(super) struct CollectedState {
-    pub(super) state: KeyState,
+pub(crate) struct CollectedState {
+    pub(crate) state: KeyState,
     /// How many primaries responded; `None` if the write needs none.
-    pub(super) primaries: Option<usize>,
+    pub(crate) primaries: Option<usize>,
     /// Whether the write tried to catch up with the log, and failed.
-    pub(super) is_behind_log: bool,
+    pub(crate) is_behind_log: bool,
 }
 
 impl CollectedState {
     /// Whether the write has read what a level of `required` copies must replace.
-    pub(super) fn has_primaries(&self, required: usize) -> bool {
+    pub(crate) fn has_primaries(&self, required: usize) -> bool {
         self.primaries.is_none_or(|responded| responded >= required)
     }
 
     /// Why a write of `required` copies that is planned from this state may not replace all earlier writes.
-    pub(super) fn fallback(&self, required: usize) -> Option<Fallback> {
+    pub(crate) fn fallback(&self, required: usize) -> Option<Fallback> {
         if self.has_primaries(required) {
             self.is_behind_log.then_some(Fallback::Leader)
         } else {
@@ -101,7 +101,7 @@ impl Inner {
     }
 
     /// How long one step may take in a request with enough time.
-    pub(super) fn step_timeout_max(&self, placement: &RangePlacement) -> Duration {
+    pub(crate) fn step_timeout_max(&self, placement: &RangePlacement) -> Duration {
         let distances = placement.holders.primaries.iter().map(|node| self.peers.distance(*node));
         STEP_TIMEOUT + 2 * distances.max().unwrap_or_default()
     }
@@ -147,7 +147,7 @@ impl Inner {
     }
 
     /// Tries to commit a write that this node has stored. Returns whether the log has it.
-    pub(super) async fn commit_stored(
+    pub(crate) async fn commit_stored(
         &self,
         request: &WriteRequest,
         applied: &AppliedWrite,
@@ -196,7 +196,7 @@ impl FeasibleRung {
 
 impl WriteRequest {
     /// Whether it is a client's write, and not a copy that a link makes.
-    pub(super) fn is_from_client(&self) -> bool {
+    pub(crate) fn is_from_client(&self) -> bool {
         !matches!(self.update, Update::Linked(_) | Update::Assigned(_))
     }
 

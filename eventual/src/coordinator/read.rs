@@ -205,7 +205,7 @@ impl Inner {
     }
 
     /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
-    pub(super) fn read_hints(
+    pub(crate) fn read_hints(
         &self,
         replica: &Replica,
         key: &[u8],
@@ -214,7 +214,7 @@ impl Inner {
     }
 
     /// Reads a key on a peer.
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         to: NodeId,
         range: RangeId,
@@ -294,14 +294,14 @@ struct ReplicaResponse {
 type PendingFetch = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerFailure>)>;
 
 /// A read in progress.
-pub(super) struct ReadOperation {
+pub(crate) struct ReadOperation {
     inner: Arc<Inner>,
     placement: Arc<RangePlacement>,
     /// The write that the read is made for. Peers return its earlier attempt.
-    pub(super) write: Option<WriteIdentity>,
+    pub(crate) write: Option<WriteIdentity>,
     strict: bool,
     /// How many nodes have rejected the read.
-    pub(super) refusals: usize,
+    pub(crate) refusals: usize,
     /// See `Fetch::catch_up_ms`.
     catch_up_ms: u32,
     /// The primaries that were unreachable at the start.
@@ -328,7 +328,7 @@ pub(super) struct ReadOperation {
 
 impl ReadOperation {
     /// Starts a read with the local state.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         inner: &Arc<Inner>,
         request: &ReadRequest,
     ) -> Result<ReadOperation, EventualError> {
@@ -367,7 +367,7 @@ impl ReadOperation {
     }
 
     /// How many primaries have responded.
-    pub(super) fn primaries(&self) -> usize {
+    pub(crate) fn primaries(&self) -> usize {
         self.responses.iter().filter(|it| it.is_primary).count()
     }
 
@@ -377,7 +377,7 @@ impl ReadOperation {
     }
 
     /// How many nodes can count towards the level, before any is asked.
-    pub(super) fn reachable(&self) -> usize {
+    pub(crate) fn reachable(&self) -> usize {
         self.counted() + self.candidates.len()
     }
 
@@ -386,7 +386,7 @@ impl ReadOperation {
     ///
     /// # Errors
     /// [`EventualError`] if the local replica fails, or if the range has ended.
-    pub(super) async fn query(
+    pub(crate) async fn query(
         &mut self,
         copies: usize,
         log_timeout: Option<Duration>,
@@ -587,7 +587,7 @@ impl ReadOperation {
     }
 
     /// The join of the responses; `None` if only stand-ins without hints have responded.
-    pub(super) fn joined(&self) -> Option<KeyState> {
+    pub(crate) fn joined(&self) -> Option<KeyState> {
         let mut states = self.responses.iter().filter_map(|it| it.state.as_ref());
         let mut joined = states.next()?.clone();
         states.for_each(|state| joined.join(state));

@@ -47,7 +47,7 @@ impl LeaderClocks {
 
 impl Inner {
     /// Asks a node, which must be the leader, to propose a ladder's command before `deadline`.
-    pub(super) async fn attempt_at(
+    pub(crate) async fn attempt_at(
         &self,
         to: NodeId,
         range: RangeId,

@@ -3,9 +3,6 @@
 
 pub(crate) mod absorb;
 pub(crate) mod absorb_parts;
-pub(crate) mod draining;
 pub(crate) mod fence;
-pub(crate) mod ladder;
 pub(crate) mod leader_clocks;
-pub(crate) mod merging;
 pub(crate) mod propose;

@@ -15,17 +15,17 @@ use quorate_types::causal::{Actor, KeyState};
 use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
-use crate::coordinator::dedup::AppliedRecord;
 use crate::coordinator::{StrongOutcome, WriteRequest};
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
+use crate::retries::dedup::AppliedRecord;
 
 /// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// Why a strong rung is skipped if its prerequisites are too large. Absorption commits them soon after.
-pub(super) const TOO_LARGE: &str = "the key has too much uncommitted data for one log entry";
+pub(crate) const TOO_LARGE: &str = "the key has too much uncommitted data for one log entry";
 
 /// Why a strong rung was not met.
 pub(crate) enum ProposeError {
@@ -37,7 +37,7 @@ pub(crate) enum ProposeError {
 
 impl ProposeError {
     /// The reason in a receipt.
-    pub(super) fn reason(&self) -> &'static str {
+    pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::NoMajority => "no majority in reach",
             Self::TimedOut => "not committed in time",
@@ -57,7 +57,7 @@ impl Inner {
     }
 
     /// Calls `ask` with the presumed leader until it succeeds, or until `deadline`.
-    pub(super) async fn ask_leader<T, Asked: Future<Output = Result<T, EventualError>>>(
+    pub(crate) async fn ask_leader<T, Asked: Future<Output = Result<T, EventualError>>>(
         &self,
         range: RangeId,
         deadline: Instant,

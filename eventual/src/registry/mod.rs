@@ -2,6 +2,10 @@
 //!
 //! Not here: what happens to them then (`succession`, `replica_moves`).
 
+pub(crate) mod copying;
+mod draining;
+mod inheritance;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -17,10 +17,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
-use super::{SessionDots, WriteRequest, WriteRung};
+use crate::coordinator::{SessionDots, WriteRequest, WriteRung};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
+use crate::retries::attempts::Attempts;
 
 /// Approximate memory for the retries that wait for other nodes. Further retries are not checked.
 const RETRIES_MAX_BYTES: usize = 16 << 20;

@@ -16,9 +16,9 @@ use quorate_proto::internal::{StartsAsked, StartsHeld};
 use quorate_types::NodeId;
 use quorate_types::causal::{Actor, Clock, Dots};
 
+use crate::anti_entropy::merging::hinted_dots;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::mixed::merging::hinted_dots;
 use crate::node::Inner;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;

@@ -9,10 +9,6 @@
 //! closes the gaps that a split leaves in a clock, and `inherited_dots` bounds what a range has inherited. Not here:
 //! the pages themselves (`replica::transfer`).
 
-pub(crate) mod copying;
-mod foreign_dots;
-mod inherited_dots;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

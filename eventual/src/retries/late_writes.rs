@@ -9,7 +9,7 @@ use quorate_types::causal::{Actor, Dot, Dots, KeyState};
 ///
 /// A long session names committed values only by a revision. The log caps a value's timestamp at the revision
 /// of its entry, so the `committed` state shows which values that covers.
-pub(super) fn written_since(
+pub(crate) fn written_since(
     sent_at: Timestamp,
     session: &Dots,
     view: &KeyState,

@@ -10,7 +10,7 @@ use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
 use crate::coordinator::overlap::Fallback;
-use crate::coordinator::removal::Removal;
+use crate::request::removal::Removal;
 
 /// Most writes that a coordinator remembers for retries.
 const DEDUP_ENTRIES_MAX: usize = 65_536;
@@ -180,7 +180,7 @@ mod tests {
     use quorate_types::ClientId;
     use quorate_types::causal::Actor;
 
-    use crate::coordinator::dedup::*;
+    use crate::retries::dedup::*;
 
     #[test]
     fn eviction_raises_the_floor() {

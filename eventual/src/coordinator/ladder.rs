@@ -18,14 +18,15 @@ use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
 use tokio::time::Instant;
 
-use crate::coordinator::dedup::AppliedRecord;
+use crate::coordinator::StrongOutcome;
 use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
-use crate::coordinator::removal::Removal;
-use crate::coordinator::{StrongOutcome, attempts};
 use crate::error::EventualError;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
 use crate::node::dots_from_wire;
 use crate::replica::log_entry::Step;
+use crate::request::removal::Removal;
+use crate::retries::attempts;
+use crate::retries::dedup::AppliedRecord;
 
 /// Why a strong rung fails although the log is available.
 const NOT_ORDERED: &str = "an earlier attempt may have been an eventual write";

@@ -19,19 +19,19 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp, stable_hash};
 use tokio::time::Instant;
 
-use super::WriteRequest;
-use super::attempts::{self, Attempts};
-use super::local::LocalWriter;
-use super::overlap::Fallback;
+use crate::coordinator::WriteRequest;
+use crate::coordinator::local::LocalWriter;
+use crate::coordinator::overlap::Fallback;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::Inner;
+use crate::retries::attempts::{self, Attempts};
 
 /// Longest wait of a retry for the primaries, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A search that has found no earlier attempt so far.
-pub(super) struct AttemptSearch {
+pub(crate) struct AttemptSearch {
     /// The request that asks a node for the attempt.
     fetch: Fetch,
     /// The other nodes that have not responded to it.
@@ -42,7 +42,7 @@ pub(super) struct AttemptSearch {
 
 impl AttemptSearch {
     /// What the retry's receipt must report. Reachable stand-ins do not count: `duplicates` is about to ask them.
-    pub(super) fn fallback(&self, inner: &Inner, placement: &RangePlacement) -> Option<Fallback> {
+    pub(crate) fn fallback(&self, inner: &Inner, placement: &RangePlacement) -> Option<Fallback> {
         let is_missed =
             |node: &NodeId| placement.holders.is_primary(*node) || !inner.peers.reachable(*node);
         self.remaining.iter().any(is_missed).then_some(Fallback::Retry)
@@ -69,7 +69,7 @@ impl WriteRequest {
 impl LocalWriter<'_> {
     /// Adds the deltas that were planned from `view` to the attempt log, and continues the search of a retry. Call it
     /// before they are stored. Returns `None` if a duplicate of them would restore nothing.
-    pub(super) fn record_attempt(
+    pub(crate) fn record_attempt(
         &self,
         planned: &[PlannedDelta],
         view: &KeyState,
@@ -112,7 +112,7 @@ impl Inner {
     ///
     /// # Errors
     /// [`EventualError::RetryUnknown`] if the attempt may have been deleted, and no node has its deltas.
-    pub(super) async fn search_attempts(
+    pub(crate) async fn search_attempts(
         &self,
         request: &WriteRequest,
         placement: &RangePlacement,
@@ -180,7 +180,7 @@ impl Inner {
 
     /// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each
     /// that fails.
-    pub(super) fn fetch_from<'a>(
+    pub(crate) fn fetch_from<'a>(
         &'a self,
         nodes: Vec<NodeId>,
         range: RangeId,
@@ -204,7 +204,7 @@ impl Inner {
     ///
     /// # Errors
     /// [`EventualError`] if the WAL cannot be read.
-    pub(super) fn logged_attempts(
+    pub(crate) fn logged_attempts(
         &self,
         range: RangeId,
         placement: &RangePlacement,
@@ -224,7 +224,7 @@ impl Inner {
     }
 
     /// An attempt of a write that this node has coordinated or received.
-    pub(super) fn known_attempt(
+    pub(crate) fn known_attempt(
         &self,
         range: RangeId,
         placement: &RangePlacement,
@@ -266,7 +266,7 @@ impl Inner {
     }
 
     /// Whether this node would remember a write that was first tried at that time, had it coordinated it.
-    pub(super) fn remembers_writes_since(&self, first_tried: Timestamp) -> bool {
+    pub(crate) fn remembers_writes_since(&self, first_tried: Timestamp) -> bool {
         // The clock may have been wrong when the node started, or when it forgot a write.
         let now = self.peers.expiry_clock().now;
         let mut dedup = self.dedup.lock();

@@ -51,18 +51,18 @@ pub(crate) struct Copying {
     wake: Arc<Notify>,
     waits: Mutex<BTreeMap<RangeId, PeersWait>>,
     /// The ranges whose foreign dots this incarnation has closed.
-    pub(super) without_gaps: Mutex<BTreeSet<RangeId>>,
+    pub(crate) without_gaps: Mutex<BTreeSet<RangeId>>,
     /// See [`EventualNode::inherited_dots`].
-    pub(super) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
+    pub(crate) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
 }
 
 impl Copying {
-    pub(super) fn schedule(&self, range: RangeId) {
+    pub(crate) fn schedule(&self, range: RangeId) {
         self.scheduled.lock().insert(range);
         self.wake.notify_one();
     }
 
-    pub(super) fn forget(&self, range: RangeId) {
+    pub(crate) fn forget(&self, range: RangeId) {
         self.waits.lock().remove(&range);
         self.without_gaps.lock().remove(&range);
         self.inherited_dots.lock().remove(&range);
@@ -89,7 +89,7 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 
 impl Inner {
     /// Rows per page. Tests lower it together with the size of an absorption entry.
-    pub(super) fn page_rows(&self) -> usize {
+    pub(crate) fn page_rows(&self) -> usize {
         self.options.absorb_keys_max.clamp(1, PAGE_ROWS_MAX)
     }
 
