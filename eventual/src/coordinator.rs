@@ -5,141 +5,57 @@
 //! instead of vector clocks. Not here: planning and storing a write (`local`), and reads (`read`).
 
 pub(crate) mod batching;
-pub(crate) mod estimates;
-pub(crate) mod folds;
+mod estimates;
+mod folds;
 mod ladder;
-pub(crate) mod latency;
-pub(crate) mod local;
-pub(crate) mod overlap;
+mod latency;
+mod local;
+mod overlap;
 pub(crate) mod read;
-pub(crate) mod replicate;
+mod replicate;
 pub(crate) mod replication_stats;
 pub(crate) mod scan;
 pub mod staleness;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::WriteIdentity;
-use quorate_types::causal::{Dot, Dots, KeyState, Update};
+use futures::future::BoxFuture;
+use quorate_proto::internal::{Fetch, Fetched};
+use quorate_types::causal::{Dots, KeyState, Update};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
+use quorate_types::{Ack, Copies, NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
-use crate::coordinator::local::{AppliedWrite, Durability, LocalWriter};
-use crate::coordinator::overlap::{CollectedState, Fallback};
-use crate::coordinator::read::{ReadRequest, SessionRequirement};
+use crate::coordinator::batching::Replicator;
+use crate::coordinator::folds::Folds;
+use crate::coordinator::local::{Durability, LocalWriter};
+use crate::coordinator::overlap::CollectedState;
+use crate::coordinator::read::{ReadRequest, Reader};
 use crate::coordinator::replicate::{
     Progress, Replication, StoredWrite, Waiter, prefers_primaries,
 };
-use crate::dependencies::RangePlacement;
+use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
-use crate::quorum::{Acks, Holders, Reachability, Targets};
+use crate::held_hints::HeldHints;
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::mixed::propose::TOO_LARGE;
+use crate::quorum::Targets;
+use crate::registry::Replicas;
 use crate::replica::SyncHandle;
-use crate::request::removal::Removal;
+use crate::request::{
+    AppliedRecord, AppliedWrite, Fallback, SessionDots, SessionRequirement, WriteRequest,
+    WriteResult,
+};
+use crate::retries::{KeyAccess, Retries};
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
-/// also sent to stand-ins. Primaries that have just responded get longer: see [`Inner::step_timeout`].
+/// also sent to stand-ins. Primaries that have just responded get longer: see [`Host::step_timeout`].
 const STAND_IN_DELAY: Duration = Duration::from_millis(50);
-/// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
-const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
 const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// One rung of an eventual write.
-#[derive(Clone, Copy, Debug)]
-pub struct WriteRung {
-    /// How many nodes must acknowledge the write.
-    pub copies: Copies,
-    /// Whether only primaries count.
-    pub strict: bool,
-    /// When a node acknowledges the write.
-    pub ack: Ack,
-    /// The deadline for meeting this rung.
-    pub deadline: Instant,
-}
-
-/// The writes of the range that a write's session has seen.
-#[derive(Clone, Debug, Default)]
-pub struct SessionDots {
-    /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
-    pub dots: Dots,
-    /// Those of `dots` that the write replaces even if its coordinator lacks them.
-    pub replaced: Dots,
-    /// Those of `dots` that the session may or may not have seen for this key. The write reads replicas that have them.
-    pub awaited: SessionRequirement,
-}
-
-/// A client's write.
-#[derive(Clone, Debug)]
-pub struct WriteRequest {
-    /// The range that contains the key.
-    pub range: RangeId,
-    /// The encoded key.
-    pub key: Bytes,
-    /// The change to apply.
-    pub update: Update,
-    /// The client's causal context; `None` if it sent none.
-    pub seen: Option<Dots>,
-    /// The writes that its session has seen. They apply only if the client sent no context.
-    pub session: SessionDots,
-    /// Without a context, values written after this time are not replaced; see `late_writes`.
-    pub sent_at: Option<Timestamp>,
-    /// Whether an earlier attempt may have taken effect at another coordinator.
-    pub is_retry: bool,
-    /// The time from which the value is hidden.
-    pub expiry: Option<Timestamp>,
-    /// When it was written, by the coordinator's hybrid clock.
-    pub timestamp: Timestamp,
-    /// The user who wrote it.
-    pub author: Author,
-    /// The client's request ID, and the time of its first attempt.
-    pub request_id: Option<(RequestId, Timestamp)>,
-    /// Digest of the client's request, which tells a retry from a reused request ID; 0: none.
-    pub digest: u32,
-    /// The deadlines of the ladder's leading strong rungs, which try the range's Raft log first.
-    pub strong: Vec<Instant>,
-    /// The eventual rungs, the preferred one first; at least one.
-    pub rungs: Vec<WriteRung>,
-}
-
-impl WriteRequest {
-    /// The earliest deadline of any rung.
-    pub(crate) fn first_deadline(&self) -> Instant {
-        let eventual = self.rungs.iter().map(|rung| rung.deadline);
-        let all = self.strong.iter().copied().chain(eventual);
-        all.min().unwrap_or_else(Instant::now)
-    }
-
-    /// What identifies the write's attempts at other nodes.
-    pub(crate) fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
-        let (id, _) = self.request_id.filter(|_| placement.supports_one_copy)?;
-        Some(WriteIdentity { client: id.client.0, sequence: id.sequence, digest: self.digest })
-    }
-
-    /// The deadline of the last rung.
-    fn last_deadline(&self) -> Instant {
-        let eventual = self.rungs.last().map(|rung| rung.deadline);
-        eventual.or(self.strong.last().copied()).unwrap_or_else(Instant::now)
-    }
-
-    /// How long it waits for the coordinator's own sync before it is sent to other holders.
-    fn local_sync_timeout(&self) -> Duration {
-        let deadline =
-            self.rungs.first().map_or_else(|| self.first_deadline(), |rung| rung.deadline);
-        LOCAL_SYNC_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2)
-    }
-
-    /// Waits for the local disk, which may be stalled, until the last rung's deadline.
-    pub(crate) async fn await_disk<T>(
-        &self,
-        disk: impl Future<Output = T>,
-    ) -> Result<T, EventualError> {
-        let done = tokio::time::timeout_at(self.last_deadline(), disk).await;
-        done.map_err(|_| EventualError::TooFewAcks { required: 1, stored: 0 })
-    }
-}
 
 /// The outcome of a ladder's strong rungs.
 #[derive(Default)]
@@ -161,89 +77,91 @@ impl StrongOutcome {
     }
 }
 
-/// The result of a successful write.
-#[derive(Clone, Debug)]
-pub struct WriteResult {
-    /// The range that issued the write's dots.
-    pub range: RangeId,
-    /// What a delete removed; `None` for other writes.
-    pub removal: Option<Removal>,
-    /// The index of the rung that was met, counting the strong rungs first.
-    pub rung: usize,
-    /// The revision, if a strong rung was met.
-    pub committed: Option<Revision>,
-    /// Whether the range has a log that may not have the write yet.
-    pub is_tentative: bool,
-    /// Why the write may not behave as on one copy.
-    pub fallback: Option<Fallback>,
-    /// The session's writes that it did not wait for; see [`SessionRequirement::best_effort_after`].
-    pub session_missing: Dots,
-    /// Why each earlier rung failed.
-    pub failed: Vec<&'static str>,
-    /// The write's dot; the first one if it has several deltas.
-    pub dot: Dot,
-    /// The dots of all its deltas.
-    pub dots: Dots,
-    /// The nodes that had acknowledged it when the rung was met.
-    pub tally: Acks,
-    /// The key's state at the coordinator after the write.
-    pub state: KeyState,
-    /// Whether an earlier attempt had already been applied.
-    pub replayed: bool,
-    /// Time until it was stored here.
-    pub stored_after: Duration,
+/// Coordinates writes.
+pub(crate) struct Writer {
+    host: Arc<Host>,
+    held_hints: Arc<HeldHints>,
+    retries: Arc<Retries>,
+    replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+    reader: Arc<Reader>,
+    replicator: Arc<Replicator>,
+    folds: Folds,
 }
 
-impl EventualNode {
+impl Writer {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        held_hints: Arc<HeldHints>,
+        retries: Arc<Retries>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+        reader: Arc<Reader>,
+        replicator: Arc<Replicator>,
+    ) -> Writer {
+        Writer {
+            host,
+            held_hints,
+            retries,
+            replicas,
+            logs,
+            reader,
+            replicator,
+            folds: Folds::default(),
+        }
+    }
+
     /// Applies a write locally, replicates it, and waits for the first rung that is met.
     ///
     /// # Errors
     /// [`EventualError`], which reports its effect on the data.
-    pub async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
-        let inner = &self.inner;
-        let mut placement = inner.placement(request.range)?;
-        let replica = inner.replica(request.range)?;
-        let mut is_primary = placement.holders.is_primary(inner.node);
-        let mut targets = inner.targets(&placement.holders);
-        let mut rungs = match feasible_rungs(&placement, inner.node, &targets, request) {
-            Err(_) if !request.strong.is_empty() && inner.has_majority(&placement) => Vec::new(),
+    pub(crate) async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
+        let mut placement = self.host.placement(request.range)?;
+        let replica = self.replicas.get(request.range)?;
+        let mut is_primary = placement.holders.is_primary(self.host.node);
+        let mut targets = self.host.targets(&placement.holders);
+        let mut rungs = match feasible_rungs(&placement, self.host.node, &targets, request) {
+            Err(_) if !request.strong.is_empty() && self.host.has_majority(&placement) => {
+                Vec::new()
+            }
             rungs => rungs?,
         };
         if !is_primary {
-            inner.check_hint_capacity(&replica)?;
+            self.replicas.check_hint_capacity(&replica)?;
         }
         if placement.is_ending() && placement.has_log {
-            Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
+            Box::pin(self.replicas.await_drained(&replica, &placement, request.first_deadline()))
+                .await;
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
         let mut search = None;
         if request.is_retry {
-            search = Box::pin(inner.search_attempts(request, &placement)).await?;
+            search = Box::pin(self.retries.search_attempts(self, request, &placement)).await?;
         }
-        if !inner.log.is_ready() {
-            request.await_disk(inner.log.ready()).await?;
+        if !self.host.log.is_ready() {
+            request.await_disk(self.host.log.ready()).await?;
         }
         // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
         if placement.change.is_pending {
-            placement = inner.placement(request.range)?;
-            is_primary = placement.holders.is_primary(inner.node);
-            targets = inner.targets(&placement.holders);
+            placement = self.host.placement(request.range)?;
+            is_primary = placement.holders.is_primary(self.host.node);
+            targets = self.host.targets(&placement.holders);
             overlap::recount(&mut rungs, &placement)?;
         }
         // The steps that involve other nodes are boxed, to keep the future of a write of one copy small.
         let mut collected = CollectedState::default();
         let is_changing_role = placement.change.is_pending && !(is_primary && replica.is_filled());
-        if request.must_collect(&placement, &rungs, is_changing_role) {
+        if overlap::must_collect(request, &placement, &rungs, is_changing_role) {
             collected = Box::pin(self.collect_state(request, &placement, &mut rungs)).await?;
             known.join(&collected.state);
             // A replica may have moved meanwhile.
-            placement = inner.placement(request.range)?;
-            is_primary = placement.holders.is_primary(inner.node);
-            targets = inner.targets(&placement.holders);
+            placement = self.host.placement(request.range)?;
+            is_primary = placement.holders.is_primary(self.host.node);
+            targets = self.host.targets(&placement.holders);
         }
         let required_copies = overlap::recount(&mut rungs, &placement)?;
         let writer = LocalWriter {
-            inner,
+            writer: self,
             request,
             placement: &placement,
             replica: &replica,
@@ -253,7 +171,7 @@ impl EventualNode {
             required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
             fallback: collected
                 .fallback(required_copies)
-                .max(search.as_ref().and_then(|it| it.fallback(inner, &placement))),
+                .max(search.as_ref().and_then(|it| it.fallback(&self.host, &placement))),
         };
         let mut started = Instant::now();
         let mut strong = StrongOutcome::default();
@@ -279,17 +197,18 @@ impl EventualNode {
             dot: applied.record.dot,
             store: writer.to_store(&applied),
             memory,
-            counts_as_primary: applied.is_in_view && inner.counts_as_primary(&placement, &replica),
+            counts_as_primary: applied.is_in_view
+                && self.replicas.counts_as_primary(&placement, &replica),
             replica: replica.clone(),
             is_local_primary: is_primary,
             pending_sync,
         };
         if required_copies > 1 {
-            inner.peer_writes.record(request.range, [&stored.store]);
+            self.retries.remember(request.range, [&stored.store]);
         }
-        let farthest = targets.primaries.iter().map(|node| inner.peers.distance(*node)).max();
+        let farthest = targets.primaries.iter().map(|node| self.host.peers.distance(*node)).max();
         // Replicate even a committed write, so that the replicas' clocks have no gaps.
-        let waiter = Replication::begin(inner, stored, targets);
+        let waiter = Replication::begin(&self.replicator, stored, targets);
         if strong.is_reused {
             return Err(EventualError::RequestIdReused);
         }
@@ -338,7 +257,7 @@ impl EventualNode {
         }
         // Boxed, to keep the future of every other write small.
         let read = |wanted, deadline| {
-            Box::pin(self.read(ReadRequest {
+            Box::pin(self.reader.read(ReadRequest {
                 range: request.range,
                 key: request.key.clone(),
                 copies: Copies::One,
@@ -392,7 +311,7 @@ impl LocalWriter<'_> {
         collected: &CollectedState,
         farthest: Duration,
     ) -> Result<MetRung, EventualError> {
-        let LocalWriter { inner, request, placement, .. } = *self;
+        let LocalWriter { writer, request, placement, .. } = *self;
         let needs_log = |rung: &FeasibleRung| {
             placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
         };
@@ -405,14 +324,14 @@ impl LocalWriter<'_> {
             // This is the last step, so it leaves time only for the response.
             let now = Instant::now();
             let deadline =
-                now + inner.step_timeout_max(placement).min((rung.deadline - now) * 3 / 4);
-            Box::pin(inner.commit_stored(request, applied, deadline)).await
+                now + writer.host.step_timeout_max(placement).min((rung.deadline - now) * 3 / 4);
+            Box::pin(writer.logs.commit_stored(request, applied, deadline)).await
         };
         let stand_in_delay = |rung: &FeasibleRung| {
             if rung.copies.is_local() {
                 STAND_IN_DELAY
             } else if prefers_primaries(rung.copies) && collected.has_primaries(rung.required) {
-                inner.step_timeout(placement, rung.deadline)
+                writer.host.step_timeout(placement, rung.deadline)
             } else {
                 STAND_IN_DELAY + farthest
             }
@@ -452,35 +371,13 @@ impl LocalWriter<'_> {
         }
         let timeout = self.request.local_sync_timeout();
         let pending = synced.wait_at_most(timeout).await?;
-        self.inner.folds.set_disk_slow(pending.is_some());
+        self.writer.folds.set_disk_slow(pending.is_some());
         match pending {
             Some(synced) if may_fold || is_planted(Bug::IgnoreStalledDisk) => {
                 self.request.await_disk(synced.wait()).await??;
                 Ok(None)
             }
             pending => Ok(pending),
-        }
-    }
-}
-
-impl Inner {
-    /// The nodes that this node contacts for a range, in order.
-    pub(crate) fn targets(&self, holders: &Holders) -> Targets {
-        let targets = holders.targets(self.node, |node| self.reachability(node));
-        holders.nearest_first(targets, |node| self.peers.distance(node))
-    }
-
-    /// Whether `node` is this node or a reachable peer.
-    pub(crate) fn can_reach(&self, node: NodeId) -> bool {
-        node == self.node || self.peers.reachable(node)
-    }
-
-    /// The reachability of another node.
-    pub(crate) fn reachability(&self, node: NodeId) -> Reachability {
-        match (self.peers.reachable(node), self.peers.steady(node)) {
-            (false, _) => Reachability::Unreachable,
-            (true, false) => Reachability::Flapping,
-            (true, true) => Reachability::Steady,
         }
     }
 }
@@ -601,4 +498,63 @@ fn failure_reasons(
         }
     };
     above.map(reason).collect()
+}
+
+impl Writer {
+    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
+    /// coordinator has already published.
+    async fn try_strong_rungs(
+        &self,
+        request: &WriteRequest,
+        record: &AppliedRecord,
+    ) -> StrongOutcome {
+        let mut strong = StrongOutcome::default();
+        if request.strong.is_empty() || !record.fits_log_entry() {
+            strong.fail_rest(request, TOO_LARGE);
+            return strong;
+        }
+        let proposal =
+            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
+        for (index, deadline) in request.strong.iter().enumerate() {
+            // Boxed, to keep the future of a write without strong rungs small.
+            match Box::pin(self.logs.propose(request.range, &proposal, *deadline)).await {
+                Ok(revision) => {
+                    strong.met_rung = Some((index, revision));
+                    return strong;
+                }
+                Err(error) => strong.failed.push(error.reason()),
+            }
+        }
+        strong
+    }
+}
+
+impl KeyAccess for Writer {
+    async fn fetch_at(&self, node: NodeId, range: RangeId, fetch: &Fetch) -> Option<Fetched> {
+        if node != self.host.node {
+            return self.reader.fetch(node, range, fetch.clone()).await.ok();
+        }
+        let (replica, placement) =
+            (self.replicas.get(range).ok()?, self.host.placement(range).ok()?);
+        self.reader.handle_fetch(&replica, &placement, fetch.clone()).await.ok()
+    }
+
+    fn local_state(&self, key: &Bytes) -> Result<Option<KeyState>, EventualError> {
+        let Some(range) = self.host.placements.range_of(key) else {
+            return Ok(None);
+        };
+        let replica = self.replicas.get(range)?;
+        if self.host.placement(range)?.holders.is_primary(self.host.node) {
+            replica.key_state(key).map(Some)
+        } else {
+            self.reader.read_hints(&replica, key)
+        }
+    }
+
+    fn submit<'a>(
+        &'a self,
+        request: &'a WriteRequest,
+    ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
+        Box::pin(self.write(request))
+    }
 }

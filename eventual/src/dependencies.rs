@@ -11,7 +11,7 @@ use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, ExpiryRule, KeyState};
 use quorate_types::{
-    ConflictPolicy, ExpiryClock, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp,
+    ConflictPolicy, Copies, ExpiryClock, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp,
 };
 use thiserror::Error;
 use tokio::time::Instant;
@@ -160,6 +160,15 @@ impl RangePlacement {
     /// Whether a node has left the range, and the catalog has not recorded its handoff.
     pub(crate) fn owes_handoff(&self, node: NodeId) -> bool {
         self.leaving.contains(&node) || self.change.absent.contains(&node)
+    }
+
+    /// Whether a level overlaps `linearizable`: it needs a majority of the primaries, in any region.
+    pub(crate) fn overlaps_log(&self, copies: Copies) -> bool {
+        let is_majority = |required: usize| required * 2 > self.holders.primaries.len();
+        self.has_log
+            && copies != Copies::One
+            && !copies.is_local()
+            && self.holders.required_copies(copies).is_ok_and(is_majority)
     }
 
     /// Whether the range is about to be split or merged.

@@ -5,6 +5,7 @@
 //! it would refuse the whole message.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
-use crate::node::Inner;
+use crate::host::Host;
 
 /// Most data in one chunk.
 const CHUNK_MAX_BYTES: usize = 2 << 20;
@@ -65,14 +66,20 @@ impl Buffers {
     }
 }
 
-/// The unfinished transfers of a node.
-#[derive(Default)]
-pub(crate) struct Transfers(Mutex<Buffers>);
+/// Sends requests to peers, and buffers the chunks of large requests and responses.
+pub(crate) struct Transport {
+    host: Arc<Host>,
+    buffers: Mutex<Buffers>,
+}
 
-impl Transfers {
+impl Transport {
+    pub(crate) fn new(host: Arc<Host>) -> Transport {
+        Transport { host, buffers: Mutex::default() }
+    }
+
     /// Frees the transfers that their peers have abandoned.
     pub(crate) fn drop_idle(&self) {
-        let transfers = &mut self.0.lock().transfers;
+        let transfers = &mut self.buffers.lock().transfers;
         transfers.retain(|_, transfer| transfer.last_progress.elapsed() < IDLE_TIMEOUT);
     }
 
@@ -83,7 +90,7 @@ impl Transfers {
         chunk: &Chunk,
     ) -> Result<Option<EventualRequest>, EventualError> {
         let id = TransferId { peer, number: chunk.transfer, is_response: false };
-        let mut buffers = self.0.lock();
+        let mut buffers = self.buffers.lock();
         let existing = buffers.transfers.remove(&id);
         let mut data = existing.map(|it| it.data).unwrap_or_default();
         match chunk.offset.cmp(&(data.len() as u64)) {
@@ -100,24 +107,18 @@ impl Transfers {
         let request = EventualRequest::decode(Bytes::from(data));
         request.map(Some).map_err(|error| EventualError::Peer(error.to_string()))
     }
-}
 
-fn transfer_dropped() -> EventualError {
-    EventualError::Peer("the transfer timed out or was dropped to free memory".to_owned())
-}
-
-impl Inner {
     /// A number that no earlier incarnation of this node has used.
     fn next_transfer(&self) -> u64 {
-        let mut buffers = self.transfers.0.lock();
+        let mut buffers = self.buffers.lock();
         buffers.last_number = buffers.last_number.wrapping_add(1);
-        u64::from(self.actor().start) << 32 | u64::from(buffers.last_number)
+        u64::from(self.host.actor().start) << 32 | u64::from(buffers.last_number)
     }
 
     /// The chunk of `data` at `offset`; `None` at or after its end.
     fn chunk_of(&self, transfer: u64, data: &[u8], offset: u64) -> Option<Chunk> {
         let rest = data.get(usize::try_from(offset).ok()?..)?;
-        let bytes = CHUNK_MAX_BYTES.min(self.options.message_max_bytes).max(1);
+        let bytes = CHUNK_MAX_BYTES.min(self.host.options.message_max_bytes).max(1);
         Some(Chunk {
             transfer,
             offset,
@@ -135,7 +136,7 @@ impl Inner {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
-        let response = if request.encoded_len() <= self.options.message_max_bytes {
+        let response = if request.encoded_len() <= self.host.options.message_max_bytes {
             self.request_once(to, range, request, timeout).await?
         } else {
             Box::pin(self.send_chunks(to, range, request, timeout)).await?
@@ -154,7 +155,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let request = EventualRequest { generation: None, request: Some(request) };
-        into_response(to, self.peers.ask(to, range, request, timeout).await?)
+        into_response(to, self.host.peers.ask(to, range, request, timeout).await?)
     }
 
     /// Returns the response to the last chunk.
@@ -209,24 +210,24 @@ impl Inner {
         peer: NodeId,
         response: EventualResponse,
     ) -> EventualResponse {
-        if response.encoded_len() <= self.options.message_max_bytes {
+        if response.encoded_len() <= self.host.options.message_max_bytes {
             return response;
         }
         let (number, data) = (self.next_transfer(), response.encode_to_vec());
         let response = self.chunk_of(number, &data, 0).map(Response::Chunk);
         let id = TransferId { peer, number, is_response: true };
-        self.transfers.0.lock().insert(id, data);
+        self.buffers.lock().insert(id, data);
         EventualResponse { response }
     }
 
-    /// Serves a later chunk of a response that [`Inner::chunk_if_large`] has kept.
+    /// Serves a later chunk of a response that [`Transport::chunk_if_large`] has kept.
     pub(crate) fn next_chunk(
         &self,
         peer: NodeId,
         request: &Chunk,
     ) -> Result<Response, EventualError> {
         let id = TransferId { peer, number: request.transfer, is_response: true };
-        let transfers = &mut self.transfers.0.lock().transfers;
+        let transfers = &mut self.buffers.lock().transfers;
         let transfer = transfers.get_mut(&id).ok_or_else(transfer_dropped)?;
         transfer.last_progress = Instant::now();
         let chunk = self.chunk_of(id.number, &transfer.data, request.offset);
@@ -236,6 +237,10 @@ impl Inner {
         }
         Ok(Response::Chunk(chunk))
     }
+}
+
+fn transfer_dropped() -> EventualError {
+    EventualError::Peer("the transfer timed out or was dropped to free memory".to_owned())
 }
 
 fn into_response(node: NodeId, response: EventualResponse) -> Result<Response, PeerFailure> {

@@ -17,29 +17,29 @@ use quorate_types::NodeId;
 use quorate_types::causal::{Actor, Clock, Dots};
 
 use crate::anti_entropy::merging::hinted_dots;
+use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::node::Inner;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 
 /// Time for writes in flight to arrive. It avoids a repair, which is expensive under load.
 const ARRIVAL_WAIT: Duration = Duration::from_millis(200);
 
-impl Inner {
+impl DotCloser {
     /// Closes the foreign dots of the ranges for which this node is responsible, once for each range.
     pub(crate) async fn close_foreign_dots(&self) {
-        let is_reachable = |node: &NodeId| self.can_reach(*node);
-        for replica in self.active_replicas() {
+        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
+        for replica in self.replicas.active() {
             let range = replica.range;
-            let placement = self.placements.place(range);
+            let placement = self.host.placements.place(range);
             let Some(placement) = placement.filter(|it| !it.ancestors.is_empty()) else {
                 continue;
             };
             let holders = &placement.holders;
             let is_due = !placement.is_ending()
                 && placement.merge.is_none()
-                && !self.copying.without_gaps.lock().contains(&range)
+                && !self.without_gaps.lock().contains(&range)
                 && self.is_responsible(&replica, &placement)
                 && replica.is_filled()
                 && holders.members().all(is_reachable);
@@ -72,7 +72,7 @@ impl Inner {
                 replica.submit_step(&Step::Merge { clock })?.wait().await?;
             }
         }
-        self.copying.without_gaps.lock().insert(replica.range);
+        self.without_gaps.lock().insert(replica.range);
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //! which ones it has on disk. `hints` decides when a hint may be deleted.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_proto::internal::{
@@ -13,12 +13,17 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
 
+use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::throttle;
+use crate::coordinator::replication_stats::ReplicationStats;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::node::Inner;
+use crate::held_hints::HeldHints;
+use crate::host::Host;
+use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::transport::Transport;
 
 /// Most hints in one message.
 const BATCH_HINTS_MAX: usize = 256;
@@ -34,15 +39,15 @@ const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the background handoff task.
-pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
-    let weak = Arc::downgrade(inner);
+pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
+    let weak = Arc::downgrade(handoff);
     let task = tokio::spawn(async move {
         loop {
             tokio::time::sleep(HANDOFF_INTERVAL).await;
-            let Some(inner) = weak.upgrade() else { return };
-            for replica in inner.active_replicas() {
-                let delivered = HintedHandoff::new(&inner).deliver_hints(&replica).await;
-                inner.record_task(Task::HintedHandoff, replica.range, &delivered);
+            let Some(handoff) = weak.upgrade() else { return };
+            for replica in handoff.replicas.active() {
+                let delivered = handoff.deliver_hints(&replica).await;
+                handoff.host.record_task(Task::HintedHandoff, replica.range, &delivered);
                 if let Err(error) = delivered {
                     tracing::debug!(range = %replica.range, %error, "hinted handoff failed");
                 }
@@ -53,13 +58,35 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
 }
 
 /// Delivers, receives and deletes one node's hints.
-pub(crate) struct HintedHandoff<'a> {
-    inner: &'a Inner,
+pub(crate) struct HintedHandoff {
+    host: Arc<Host>,
+    transport: Arc<Transport>,
+    held_hints: Arc<HeldHints>,
+    replicas: Arc<Replicas>,
+    replication_stats: Arc<ReplicationStats>,
+    backlog: Arc<Backlog>,
+    /// Hints delivered since the node started.
+    pub(crate) hints_handed_over: AtomicU64,
 }
 
-impl<'a> HintedHandoff<'a> {
-    pub(crate) fn new(inner: &'a Inner) -> Self {
-        HintedHandoff { inner }
+impl HintedHandoff {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        held_hints: Arc<HeldHints>,
+        replicas: Arc<Replicas>,
+        replication_stats: Arc<ReplicationStats>,
+        backlog: Arc<Backlog>,
+    ) -> HintedHandoff {
+        HintedHandoff {
+            host,
+            transport,
+            held_hints,
+            replicas,
+            replication_stats,
+            backlog,
+            hints_handed_over: AtomicU64::new(0),
+        }
     }
 
     /// Delivers a range's hints to the reachable primaries.
@@ -67,13 +94,13 @@ impl<'a> HintedHandoff<'a> {
         if replica.with_hints(|hints| hints.is_empty()) {
             return Ok(());
         }
-        let placement = self.inner.placement(replica.range)?;
+        let placement = self.host.placement(replica.range)?;
         // One failing primary must not block delivery to the others.
         let mut result = Ok(());
         for node in replica.with_hints(|hints| hints.targets(&placement.holders.primaries)) {
-            if node == self.inner.node {
+            if node == self.host.node {
                 result = result.and(self.deliver_hints_locally(replica));
-            } else if self.inner.peers.reachable(node) {
+            } else if self.host.peers.reachable(node) {
                 result = result.and(self.deliver_hints_to(replica, node).await);
             }
         }
@@ -83,14 +110,14 @@ impl<'a> HintedHandoff<'a> {
     /// The dots of the next hints to deliver to a node.
     fn next_batch(&self, replica: &Replica, node: NodeId) -> Vec<Dot> {
         let mut dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
-        self.inner.held_hints.retain_released(&mut dots);
+        self.held_hints.retain_released(&mut dots);
         dots
     }
 
     /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
     /// already applied the write; a stand-in that became a primary applies it now.
     fn deliver_hints_locally(&self, replica: &Replica) -> Result<(), EventualError> {
-        let dots = self.next_batch(replica, self.inner.node);
+        let dots = self.next_batch(replica, self.host.node);
         let mut writes = Vec::new();
         let mut bytes = 0;
         for dot in &dots {
@@ -105,7 +132,7 @@ impl<'a> HintedHandoff<'a> {
                 bytes = 0;
             }
         }
-        let node = self.inner.node;
+        let node = self.host.node;
         replica.submit_step(&Step::HintsDelivered { node, dots })?;
         Ok(())
     }
@@ -132,17 +159,17 @@ impl<'a> HintedHandoff<'a> {
                 return Ok(());
             }
             let request = Request::HandOver(HandOver { items });
-            match self.inner.request(node, replica.range, request, HANDOFF_TIMEOUT).await? {
+            match self.transport.request(node, replica.range, request, HANDOFF_TIMEOUT).await? {
                 Response::Stored(stored) if stored.primary => {}
                 _ => return Ok(()),
             }
             let count = sent_dots.len() as u64;
             metrics::counter!("quorate_hints_handed_over_total").increment(count);
             metrics::counter!("quorate_hint_bytes_handed_over_total").increment(bytes as u64);
-            self.inner.counts.hints_handed_over.fetch_add(count, Ordering::Relaxed);
+            self.hints_handed_over.fetch_add(count, Ordering::Relaxed);
             let dots = sent_dots;
             replica.submit_step(&Step::HintsDelivered { node, dots })?;
-            throttle(self.inner, node, bytes).await;
+            throttle(&self.host, node, bytes).await;
         }
     }
 
@@ -157,14 +184,14 @@ impl<'a> HintedHandoff<'a> {
             return Err(EventualError::NoRange(replica.range));
         }
         // Another coordinator failed to replicate these writes.
-        self.inner.replication_stats.record_lost(self.inner.node);
+        self.replication_stats.record_lost(self.host.node);
         // A full batch of small hints is a backlog too.
         let bytes = if deliver_hints.items.len() >= BATCH_HINTS_MAX {
             BATCH_BYTES_MAX
         } else {
             deliver_hints.items.iter().map(|it| it.delta.len()).sum()
         };
-        self.inner.backlog.record_batch(bytes);
+        self.backlog.record_batch(bytes);
         let steps = Step::accept_each(deliver_hints.items.into_iter().map(|it| (it.key, it.delta)));
         replica.submit_steps(steps).await?;
         Ok(Response::Stored(Stored { primary }))
@@ -172,12 +199,12 @@ impl<'a> HintedHandoff<'a> {
 
     /// The best-effort hints that an unreachable primary would receive in addition to the same writes in the log.
     fn committed_backlog(&self, replica: &Replica, primaries: &[NodeId]) -> Vec<Dot> {
-        let inner = self.inner;
-        let is_unreachable = |node: &NodeId| *node != inner.node && !inner.peers.reachable(*node);
+        let is_unreachable =
+            |node: &NodeId| *node != self.host.node && !self.host.peers.reachable(*node);
         if replica.has_log()
             && replica.with_hints(|hints| hints.bytes() > COMMITTED_BYTES_MAX)
             && primaries.iter().any(is_unreachable)
-            && let Some((committed, _)) = inner.committed_state.taken_in(replica.range)
+            && let Some((committed, _)) = self.host.committed_state.taken_in(replica.range)
         {
             return replica.with_hints(|hints| {
                 hints.uncounted(|dot| committed.contains(dot), COMMITTED_HINTS_MAX)
@@ -193,7 +220,7 @@ impl<'a> HintedHandoff<'a> {
         let (done, surplus) = replica.with_hints(|hints| {
             (
                 hints.deletable(primaries, needed, BATCH_HINTS_MAX),
-                hints.surplus(primaries, self.inner.options.best_effort_hints_max_bytes),
+                hints.surplus(primaries, self.host.options.best_effort_hints_max_bytes),
             )
         });
         metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);

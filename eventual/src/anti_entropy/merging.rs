@@ -16,7 +16,7 @@
 //! replica of the other still lacks. If there are any, the old dots include a marker that neither log knows.
 //! Closing it repairs and absorbs both ranges.
 //!
-//! Not here: the counter (`replica::dot_counter`), and what the merged range inherits (`succession`).
+//! Not here: the counter (`registry::shared_counters`), and what the merged range inherits (`registry::inheritance`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +26,9 @@ use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::dependencies::{Merge, RangePlacement};
 use crate::error::EventualError;
-use crate::node::Inner;
 use crate::replica::Replica;
 
 /// Timeout for recording the old dots in the catalog.
@@ -39,11 +39,11 @@ fn merge_request(merge: &Merge) -> StartsAsked {
     StartsAsked { merge: merge.number, wants_dots: false }
 }
 
-impl Inner {
+impl DotCloser {
     /// Advances the preparation of each merging range that this node leads.
     pub(crate) async fn prepare_merges(&self) {
-        for range in self.placements.merging() {
-            if self.committed_state.leader(range) == Some(self.node)
+        for range in self.host.placements.merging() {
+            if self.host.committed_state.leader(range) == Some(self.host.node)
                 && let Err(error) = self.prepare_merge(range).await
             {
                 tracing::debug!(%range, %error, "failed to prepare range merge");
@@ -52,8 +52,8 @@ impl Inner {
     }
 
     async fn prepare_merge(&self, range: RangeId) -> Result<(), EventualError> {
-        let (mut placement, replica) = (self.placement(range)?, self.replica(range)?);
-        let is_reachable = |node: &NodeId| self.can_reach(*node);
+        let (mut placement, replica) = (self.host.placement(range)?, self.replicas.get(range)?);
+        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
         let holders = &placement.holders;
         // A shared counter leaves gaps, so do not start unless the preparation can finish.
         if !replica.is_filled() || !holders.members().all(is_reachable) {
@@ -73,10 +73,10 @@ impl Inner {
                 dots.union(&Dots::up_to(Actor::MERGE, merge.number));
             }
             let deadline = Instant::now() + RECORD_TIMEOUT;
-            let catalog = &self.committed_state;
+            let catalog = &self.host.committed_state;
             let recorded = catalog.note_old_names(range, merge.number, &dots, deadline);
             recorded.await?;
-            placement = self.placement(range)?;
+            placement = self.host.placement(range)?;
         }
         match &placement.merge {
             Some(merge) => self.close_old_dots(&replica, &placement, merge).await,
@@ -91,7 +91,7 @@ impl Inner {
         merge: &Merge,
     ) -> Result<(), EventualError> {
         let dots = &merge.old_dots;
-        let committed = self.committed_state.taken_in(replica.range);
+        let committed = self.host.committed_state.taken_in(replica.range);
         if committed.is_none_or(|(committed, _)| dots.is_subset(&committed)) {
             return Ok(());
         }
@@ -104,52 +104,6 @@ impl Inner {
         }
         self.compare_with_all(replica, placement).await?;
         self.close_through_log(replica, dots).await
-    }
-
-    /// Makes a range and its neighbour share a counter until merge `number` ends. Returns the counter's
-    /// value.
-    pub(crate) fn share_counter_for_merge(
-        &self,
-        replica: &Replica,
-        number: u64,
-    ) -> Result<u64, EventualError> {
-        let unknown = || EventualError::Peer("this node does not know the merge".to_owned());
-        let neighbour = || {
-            let placement = self.placements.place(replica.range)?;
-            let merge = placement.merge.as_ref()?;
-            // The merge must be in the saved catalog, so that it survives a restart.
-            (merge.number == number && self.placements.has_saved(number)).then_some(merge.neighbour)
-        };
-        let other = self.replica(neighbour().ok_or_else(unknown)?)?;
-        let _guard = self.opening.lock();
-        neighbour().ok_or_else(unknown)?;
-        self.share_counter(replica, other.range);
-        self.share_counter(&other, replica.range);
-        Ok(other.counter())
-    }
-
-    /// The caller must hold `opening`.
-    pub(crate) fn share_counter(&self, replica: &Replica, neighbour: RangeId) {
-        let open_replica = self.replicas.read().get(&neighbour).cloned();
-        replica.share_counter(
-            neighbour,
-            open_replica.as_deref(),
-            self.move_state.counter(neighbour),
-        );
-    }
-
-    /// Gives a replica its own counter again if its merge was aborted.
-    pub(crate) fn unshare_counter(&self, replica: &Replica) {
-        if replica.counter_shared_with().is_none() {
-            return;
-        }
-        let _guard = self.opening.lock();
-        if let Some(placement) = self.placements.place(replica.range)
-            && placement.merge.as_ref().map(|merge| merge.neighbour)
-                != replica.counter_shared_with()
-        {
-            replica.unshare_counter();
-        }
     }
 }
 

@@ -1,27 +1,54 @@
-//! Background work that makes replicas converge: hinted handoff, Merkle tree repair, filling the replicas of
-//! a moved range, and retiring finished incarnations.
+//! Background work that makes replicas converge: hinted handoff (`hinted_handoff`), Merkle tree repair and filling
+//! the replicas of a moved range (`repair`), and closing the dots that no write will use (`retire_incarnations`).
 
 pub(crate) mod backlog;
 mod foreign_dots;
 pub(crate) mod hinted_handoff;
 mod inherited_dots;
-pub(crate) mod merging;
+mod merging;
 pub(crate) mod repair;
 mod repair_history;
-pub(crate) mod replica_moves;
+pub(crate) mod repair_requests;
+mod replica_moves;
 pub(crate) mod retire_incarnations;
 pub(crate) mod takeover;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_types::NodeId;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
-pub(crate) use self::repair_history::RepairHistory;
-use crate::node::Inner;
+use crate::anti_entropy::repair::Repairer;
+use crate::anti_entropy::retire_incarnations::DotCloser;
+use crate::host::Host;
+
+/// Starts the background repair task, which runs one comparison at a time.
+pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortHandle {
+    let (repairer, closer) = (Arc::downgrade(repairer), Arc::downgrade(closer));
+    let task = tokio::spawn(async move {
+        let mut closed = Instant::now();
+        loop {
+            let Some((repairer, closer)) = repairer.upgrade().zip(closer.upgrade()) else { return };
+            let pause = repairer.host.options.repair_interval;
+            repairer.compare_all().await;
+            closer.prepare_merges().await;
+            closer.close_foreign_dots().await;
+            if closed.elapsed() >= repairer.host.options.close_interval {
+                closer.close_all().await;
+                closed = Instant::now();
+            }
+            drop((repairer, closer));
+            tokio::time::sleep(pause).await;
+        }
+    });
+    task.abort_handle()
+}
 
 /// Keeps background traffic within its budget.
-async fn throttle(inner: &Inner, node: NodeId, bytes: usize) {
-    inner.peers.pace(node, bytes).await;
-    let budget = inner.options.background_bytes_per_second.max(1) as f64;
+async fn throttle(host: &Host, node: NodeId, bytes: usize) {
+    host.peers.pace(node, bytes).await;
+    let budget = host.options.background_bytes_per_second.max(1) as f64;
     tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / budget)).await;
 }

@@ -10,37 +10,40 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::{
-    ClockMerge, Join, KeyState as WireState, RepairedNow, TreeKeyHashes, TreeKeys, TreeLeafSums,
-    TreeLeaves, TreeRoot, TreeSums, eventual_request::Request, eventual_response::Response,
-    tree_key_hashes,
+    ClockMerge, Join, KeyState as WireState, RepairedNow, TreeKeys, TreeLeaves, TreeRoot,
+    eventual_request::Request, eventual_response::Response,
 };
 use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task, boxed_future};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::anti_entropy::backlog::Backlog;
+use crate::anti_entropy::repair_history::RepairHistory;
+use crate::anti_entropy::replica_moves::MoveState;
 use crate::anti_entropy::throttle;
+use crate::coordinator::replication_stats::ReplicationStats;
 use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner, settle_all};
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
-use crate::replica::tree::{
-    FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of,
-};
+use crate::replica::tree::{FANOUT, SUM_BYTES, Sum, decode_sums, differing, hash_of};
+use crate::transport::Transport;
 
 /// Most branches requested in one message.
-const BRANCHES_MAX: usize = 32;
+pub(super) const BRANCHES_MAX: usize = 32;
 /// Most leaves requested in one message.
-const LEAVES_MAX: usize = 64;
+pub(super) const LEAVES_MAX: usize = 64;
 /// Most key hashes in one response.
-const KEYS_MAX: usize = 4_096;
+pub(super) const KEYS_MAX: usize = 4_096;
 /// Most keys exchanged in one message.
 const EXCHANGE_KEYS_MAX: usize = 256;
 /// Bytes of the states in one request; the key that crosses it is the last.
@@ -53,10 +56,6 @@ const THROTTLE_BYTES: usize = 64 << 10;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a pending request checks whether its peer is still reachable.
 const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum wait for the local committed state to be durable as far as a peer's was.
-const LOG_TIMEOUT: Duration = Duration::from_secs(2);
-/// Polling interval during that wait.
-const LOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed for absorption before the overlay is repaired as well.
 const ABSORB_GRACE: Duration = Duration::from_secs(2);
 /// Extra time per overlay row on this node beyond `BACKLOG_ROWS`, up to a limit. Replicas trim absorbed rows
@@ -80,96 +79,103 @@ pub struct RepairResult {
     pub is_paused: bool,
 }
 
-/// Starts the background repair task, which runs one comparison at a time.
-pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
-    let weak = Arc::downgrade(inner);
-    let task = tokio::spawn(async move {
-        let mut closed = Instant::now();
-        loop {
-            let Some(inner) = weak.upgrade() else { return };
-            let pause = inner.options.repair_interval;
-            Repairer::new(&inner).compare_all().await;
-            inner.prepare_merges().await;
-            inner.close_foreign_dots().await;
-            if closed.elapsed() >= inner.options.close_interval {
-                inner.close_all().await;
-                closed = Instant::now();
-            }
-            drop(inner);
-            tokio::time::sleep(pause).await;
+/// Runs Merkle tree repair for one node, and with it fills and hands off the replicas of moved ranges.
+pub(crate) struct Repairer {
+    pub(super) host: Arc<Host>,
+    transport: Arc<Transport>,
+    pub(super) replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+    replication_stats: Arc<ReplicationStats>,
+    backlog: Arc<Backlog>,
+    pub(super) history: RepairHistory,
+    pub(super) move_state: MoveState,
+    /// Keys that differed, since the node started.
+    pub(crate) keys_repaired: AtomicU64,
+    /// Bytes of repair, both ways, since the node started.
+    pub(crate) repair_bytes: AtomicU64,
+}
+
+impl Repairer {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+        replication_stats: Arc<ReplicationStats>,
+        backlog: Arc<Backlog>,
+    ) -> Repairer {
+        let history = RepairHistory::new(host.node, Instant::now());
+        Repairer {
+            host,
+            transport,
+            replicas,
+            logs,
+            replication_stats,
+            backlog,
+            history,
+            move_state: MoveState::default(),
+            keys_repaired: AtomicU64::new(0),
+            repair_bytes: AtomicU64::new(0),
         }
-    });
-    task.abort_handle()
-}
-
-/// Runs Merkle tree repair for one node.
-pub(crate) struct Repairer<'a> {
-    inner: &'a Inner,
-}
-
-impl<'a> Repairer<'a> {
-    pub(crate) fn new(inner: &'a Inner) -> Self {
-        Repairer { inner }
     }
 
-    async fn compare_all(&self) {
-        let replicas = self.inner.active_replicas();
+    pub(super) async fn compare_all(&self) {
+        let replicas = self.replicas.active();
         let rows: usize = replicas.iter().map(|replica| replica.overlay_rows()).sum();
         let backlog = u32::try_from(rows.saturating_sub(BACKLOG_ROWS)).unwrap_or(u32::MAX);
         let with_backlog = (ABSORB_GRACE + ABSORB_GRACE_PER_ROW * backlog).min(ABSORB_GRACE_MAX);
         for replica in replicas {
-            let Ok(placement) = self.inner.placement(replica.range) else {
+            let Ok(placement) = self.host.placement(replica.range) else {
                 continue;
             };
             // Repair with the nearest replicas first, so that less data comes from distant ones.
             let mut primaries = placement.holders.primaries.clone();
-            primaries.sort_by_cached_key(|node| self.inner.peers.distance(*node));
-            if placement.holders.is_primary(self.inner.node) {
-                self.inner.fill_without_source(&replica, &placement);
+            primaries.sort_by_cached_key(|node| self.host.peers.distance(*node));
+            if placement.holders.is_primary(self.host.node) {
+                self.fill_without_source(&replica, &placement);
                 // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
                 let has_log = replica.has_log() && replica.is_filled();
-                let leader = self.inner.committed_state.leader(replica.range);
-                let has_leader = leader
-                    .is_some_and(|it| it == self.inner.node || self.inner.peers.reachable(it));
+                let leader = self.host.committed_state.leader(replica.range);
+                let has_leader =
+                    leader.is_some_and(|it| it == self.host.node || self.host.peers.reachable(it));
                 let grace = if has_leader { with_backlog } else { ABSORB_GRACE };
                 if has_log && !replica.is_absorption_stalled(grace) {
                     continue;
                 }
                 let leaving = placement.leaving.iter().filter(|_| !replica.is_filled());
                 for node in primaries.iter().chain(leaving) {
-                    if *node != self.inner.node && (has_log || self.is_due(&replica, *node)) {
+                    if *node != self.host.node && (has_log || self.is_due(&replica, *node)) {
                         self.compare(&replica, *node).await;
                     }
                 }
             } else {
-                self.inner.repair_as_non_primary(&replica, &placement).await;
+                self.repair_as_non_primary(&replica, &placement).await;
             }
         }
     }
 
     /// Whether this node is to compare a range with another primary now.
     fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
-        let inner = self.inner;
-        let has_losses = inner.replication_stats.unacknowledged(node).has_losses;
-        inner.peers.reachable(node) && inner.repair_history.is_due(replica, node, has_losses)
+        let has_losses = self.replication_stats.unacknowledged(node).has_losses;
+        self.host.peers.reachable(node) && self.history.is_due(replica, node, has_losses)
     }
 
-    /// See [`EventualNode::repair_lag`].
+    /// See [`crate::EventualNode::repair_lag`].
     pub(crate) fn repair_lag(&self) -> Duration {
         let mut lag = Duration::ZERO;
-        for replica in self.inner.active_replicas() {
+        for replica in self.replicas.active() {
             let placement = if replica.has_log() {
                 continue;
             } else {
-                self.inner.placement(replica.range)
+                self.host.placement(replica.range)
             };
             let Ok(placement) = placement else { continue };
-            if !placement.holders.is_primary(self.inner.node) {
+            if !placement.holders.is_primary(self.host.node) {
                 continue;
             }
             let others = placement.holders.primaries.iter();
-            for node in others.filter(|node| **node != self.inner.node) {
-                let behind = self.inner.repair_history.behind(&replica, *node);
+            for node in others.filter(|node| **node != self.host.node) {
+                let behind = self.history.behind(&replica, *node);
                 lag = lag.max(behind);
             }
         }
@@ -177,7 +183,7 @@ impl<'a> Repairer<'a> {
     }
 
     pub(crate) async fn compare(&self, replica: &Arc<Replica>, node: NodeId) {
-        if !self.inner.peers.reachable(node) {
+        if !self.host.peers.reachable(node) {
             return;
         }
         let index = replica.index();
@@ -187,10 +193,10 @@ impl<'a> Repairer<'a> {
         }
         let equal = repaired.as_ref().is_ok_and(|repaired| repaired.equal);
         let pair = (replica.range, node);
-        self.inner.repair_history.record_comparison(pair, equal.then_some(index));
-        self.inner.record_task(Task::Repair(node), replica.range, &repaired);
+        self.history.record_comparison(pair, equal.then_some(index));
+        self.host.record_task(Task::Repair(node), replica.range, &repaired);
         match repaired {
-            Ok(_) => self.inner.repair_history.record_completed(pair),
+            Ok(_) => self.history.record_completed(pair),
             Err(error) => {
                 tracing::debug!(range = %replica.range, peer = %node, %error, "repair failed");
             }
@@ -218,7 +224,7 @@ impl<'a> Repairer<'a> {
         }
         let mut session = RepairSession {
             may_pause,
-            inner: self.inner,
+            repairer: self,
             replica,
             peer,
             result: RepairResult::default(),
@@ -230,36 +236,24 @@ impl<'a> Repairer<'a> {
         metrics::counter!("quorate_repairs_total").increment(1);
         metrics::counter!("quorate_repair_keys_total").increment(done.keys);
         metrics::counter!("quorate_repair_bytes_total").increment(done.bytes);
-        let counts = &self.inner.counts;
-        counts.keys_repaired.fetch_add(done.keys, Ordering::Relaxed);
-        counts.repair_bytes.fetch_add(done.bytes, Ordering::Relaxed);
+
+        self.keys_repaired.fetch_add(done.keys, Ordering::Relaxed);
+        self.repair_bytes.fetch_add(done.bytes, Ordering::Relaxed);
         Ok(done)
     }
-}
 
-impl EventualNode {
-    /// Repairs a range with all other reachable primaries. This node must be a primary of the range.
-    ///
-    /// # Errors
-    /// [`EventualError`] if this node does not hold the range, or cannot compare yet.
-    pub async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
-        Repairer::new(&self.inner).repair_now(range).await
-    }
-}
-
-impl Repairer<'_> {
     pub(crate) async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
-        let placement = self.inner.placement(range)?;
-        if !placement.holders.is_primary(self.inner.node) {
+        let placement = self.host.placement(range)?;
+        if !placement.holders.is_primary(self.host.node) {
             return Err(EventualError::NoRange(range));
         }
-        let replica = self.inner.replica(range)?;
+        let replica = self.replicas.get(range)?;
         let mut done = RepairedNow::default();
         // A second round gives the first peers the keys that were received from later ones.
         for round in 0..2 {
             let before = done.keys;
             let peers = placement.holders.primaries.iter();
-            for peer in peers.filter(|node| **node != self.inner.node) {
+            for peer in peers.filter(|node| **node != self.host.node) {
                 match self.repair_with(&replica, *peer).await {
                     Ok(repaired) => {
                         done.keys += repaired.keys;
@@ -304,7 +298,7 @@ pub(crate) struct PeerState {
     pub(crate) generation: u32,
 }
 
-impl Repairer<'_> {
+impl Repairer {
     /// Merges a peer's clock. Marks a new replica as filled once it has compared with enough peers.
     pub(crate) async fn merge_clock(
         &self,
@@ -316,7 +310,7 @@ impl Repairer<'_> {
             if replica.lacks_log() {
                 return Ok(());
             }
-            if !self.wait_for_durable_log(replica, peer.committed).await {
+            if !self.logs.wait_for_durable_log(replica, peer.committed).await {
                 tracing::debug!(range = %replica.range, "clock merge skipped: log not durable yet");
                 return Ok(());
             }
@@ -330,48 +324,20 @@ impl Repairer<'_> {
                 return Ok(());
             };
             merged.wait().await?;
-            settle_all(replica).await?;
+            replica.settle_all().await?;
         }
         if let Some(peer_state) = peer.peer_state.filter(|_| !replica.is_filled())
-            && self.inner.record_fill_source(replica.range, peer_state)
+            && self.record_fill_source(replica.range, peer_state)
         {
             replica.submit_step(&Step::Filled)?.wait().await?;
         }
         Ok(())
     }
-
-    /// Waits until the committed state on this disk is as new as the peer's, and as this node's was when keys
-    /// were compared; returns false on timeout. A key without a row on one side was not compared, so the
-    /// clock is valid for it only together with that state.
-    pub(crate) async fn wait_for_durable_log(
-        &self,
-        replica: &Replica,
-        peer_committed: u64,
-    ) -> bool {
-        if !replica.has_log() || is_planted(Bug::ClockWithoutLog) {
-            return true;
-        }
-        let range = replica.range;
-        let (applied, _) = self.inner.committed_state.applied_and_durable(range);
-        let needed = applied.max(peer_committed);
-        let until = Instant::now() + LOG_TIMEOUT;
-        loop {
-            let (_, durable) = self.inner.committed_state.applied_and_durable(range);
-            if durable >= needed {
-                return true;
-            }
-            if Instant::now() >= until {
-                return false;
-            }
-            self.inner.committed_state.flush(range).await;
-            tokio::time::sleep(LOG_POLL_INTERVAL).await;
-        }
-    }
 }
 
 /// One comparison.
 struct RepairSession<'a> {
-    inner: &'a Inner,
+    repairer: &'a Repairer,
     replica: &'a Arc<Replica>,
     peer: NodeId,
     result: RepairResult,
@@ -383,7 +349,7 @@ struct RepairSession<'a> {
     may_pause: bool,
 }
 
-fn unexpected() -> EventualError {
+pub(super) fn unexpected() -> EventualError {
     EventualError::Peer("unexpected response type".to_owned())
 }
 
@@ -391,13 +357,14 @@ impl RepairSession<'_> {
     async fn call(&mut self, request: Request) -> Result<Response, EventualError> {
         let request_bytes = request.encoded_len();
         let range = self.replica.range;
-        let (inner, peer) = (self.inner, self.peer);
-        let mut pending = std::pin::pin!(inner.request(peer, range, request, STEP_TIMEOUT));
+        let (repairer, peer) = (self.repairer, self.peer);
+        let mut pending =
+            std::pin::pin!(repairer.transport.request(peer, range, request, STEP_TIMEOUT));
         // A peer that has failed must not delay the comparisons with all others.
         let response = loop {
             match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut pending).await {
                 Ok(response) => break response?,
-                Err(_) if inner.peers.reachable(peer) => {}
+                Err(_) if repairer.host.peers.reachable(peer) => {}
                 Err(_) => return Err(PeerFailure::NoResponse(peer).into()),
             }
         };
@@ -407,19 +374,19 @@ impl RepairSession<'_> {
             _ => false,
         };
         self.result.is_paused |=
-            self.may_pause && (has_backlog || self.inner.backlog.is_arriving());
+            self.may_pause && (has_backlog || self.repairer.backlog.is_arriving());
         let bytes = request_bytes + response.encoded_len();
         self.result.bytes += bytes as u64;
         self.unthrottled_bytes += bytes;
         if self.unthrottled_bytes >= THROTTLE_BYTES {
             let owed = std::mem::take(&mut self.unthrottled_bytes);
-            throttle(self.inner, self.peer, owed).await;
+            throttle(&self.repairer.host, self.peer, owed).await;
         }
         Ok(response)
     }
 
     async fn run(&mut self) -> Result<(), EventualError> {
-        let generation = self.inner.placement(self.replica.range)?.change.generation;
+        let generation = self.repairer.host.placement(self.replica.range)?.change.generation;
         let filled = self.replica.is_filled();
         let epoch = self.replica.begin_comparison();
         // Read before the first sum: the clock must not run ahead of the compared records.
@@ -442,10 +409,10 @@ impl RepairSession<'_> {
             self.result.equal = true;
             self.replica.record_equal();
             let peer = PeerClock { clock: None, committed: 0, epoch, peer_state };
-            return Repairer::new(self.inner).merge_clock(self.replica, peer).await;
+            return self.repairer.merge_clock(self.replica, peer).await;
         }
         let peer_clock = sums.clock.clone();
-        self.inner.check_clock(self.replica, &Clock::decode(&peer_clock)?)?;
+        self.repairer.replicas.check_clock(self.replica, &Clock::decode(&peer_clock)?)?;
         if is_planted(Bug::ClockFirst) {
             let peer = PeerClock {
                 clock: Some(peer_clock.clone()),
@@ -453,7 +420,7 @@ impl RepairSession<'_> {
                 epoch,
                 peer_state: None,
             };
-            Repairer::new(self.inner).merge_clock(self.replica, peer).await?;
+            self.repairer.merge_clock(self.replica, peer).await?;
         }
         let theirs = decode_sums(&sums.branches).ok_or_else(unexpected)?;
         let branches = differing(&self.replica.with_tree(|tree| tree.branches()), &theirs);
@@ -472,14 +439,15 @@ impl RepairSession<'_> {
             return Err(error);
         }
         let clock = if is_planted(Bug::ClockNewer) { self.replica.base() } else { clock };
-        let (_, committed) = self.inner.committed_state.applied_and_durable(self.replica.range);
+        let (_, committed) =
+            self.repairer.host.committed_state.applied_and_durable(self.replica.range);
         let merge = ClockMerge { clock, filled, committed, epoch: sums.epoch };
         let Response::Joined(merged) = self.call(Request::ClockMerge(merge)).await? else {
             return Err(unexpected());
         };
         let peer =
             PeerClock { clock: Some(peer_clock), committed: merged.committed, epoch, peer_state };
-        Repairer::new(self.inner).merge_clock(self.replica, peer).await
+        self.repairer.merge_clock(self.replica, peer).await
     }
 
     /// The leaves of some branches in which the trees differ.
@@ -579,7 +547,7 @@ impl RepairSession<'_> {
             // their values on as deleted.
             if self.replica.lacks_log() {
                 let range = self.replica.range;
-                if self.inner.placement(range)?.incoming == Some(self.inner.node) {
+                if self.repairer.host.placement(range)?.incoming == Some(self.repairer.host.node) {
                     // The log opens soon, and the peer's clock must not be merged without these keys.
                     return Err(EventualError::Filling(range));
                 }
@@ -610,92 +578,6 @@ impl RepairSession<'_> {
     }
 }
 
-fn sum_bytes(sum: Sum) -> Bytes {
+pub(super) fn sum_bytes(sum: Sum) -> Bytes {
     Bytes::copy_from_slice(&sum.to_be_bytes())
-}
-
-fn check_tree_built(replica: &Replica) -> Result<(), EventualError> {
-    if replica.is_tree_built() {
-        return Ok(());
-    }
-    Err(EventualError::Filling(replica.range))
-}
-
-/// Responds that the replicas are equal, or else with the sums of the branches.
-///
-/// `left`: the range has moved away from this node.
-///
-/// # Errors
-/// [`EventualError`] until the tree is fully built.
-pub(crate) fn serve_root(
-    replica: &Replica,
-    root: &TreeRoot,
-    left: bool,
-) -> Result<Response, EventualError> {
-    check_tree_built(replica)?;
-    let filled = replica.is_filled();
-    // Must come before reading the clock and the sums.
-    let epoch = replica.begin_comparison();
-    let clock = replica.base();
-    let (ours, branches) = replica.with_tree(|tree| (tree.root(), tree.branches()));
-    let clock_hash = sum_bytes(hash_of(&clock));
-    let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
-    let sums = if equal {
-        replica.record_equal();
-        TreeSums { equal, filled, left, ..TreeSums::default() }
-    } else {
-        TreeSums {
-            equal,
-            filled,
-            branches: encode_sums(&branches).into(),
-            clock,
-            epoch,
-            left,
-            has_backlog: false,
-        }
-    };
-    Ok(Response::TreeSums(sums))
-}
-
-/// Responds with the leaf sums of the requested branches.
-pub(crate) fn serve_leaves(
-    replica: &Replica,
-    leaves: &TreeLeaves,
-) -> Result<Response, EventualError> {
-    check_tree_built(replica)?;
-    let requested = leaves.branches.iter().take(BRANCHES_MAX);
-    let sums = requested.map(|branch| {
-        let branch = usize::try_from(*branch).unwrap_or(LEAVES);
-        encode_sums(&replica.with_tree(|tree| tree.leaves(branch))).into()
-    });
-    Ok(Response::TreeLeafSums(TreeLeafSums { branches: sums.collect() }))
-}
-
-/// Responds with the key hashes of the requested leaves.
-pub(crate) fn serve_keys(replica: &Replica, request: &TreeKeys) -> Result<Response, EventualError> {
-    let mut response = TreeKeyHashes::default();
-    let mut after = &request.after[..];
-    for leaf in request.leaves.iter().take(LEAVES_MAX) {
-        let leaf = u16::try_from(*leaf).map_err(|_| unexpected())?;
-        let capacity = KEYS_MAX.saturating_sub(response.keys.len());
-        if capacity == 0 {
-            break;
-        }
-        let (keys, more) = replica.leaf_keys(leaf, after, capacity)?;
-        let count_before = response.keys.len();
-        response.keys.extend(
-            keys.into_iter().map(|(key, hash)| tree_key_hashes::Key { key, hash: sum_bytes(hash) }),
-        );
-        if more {
-            if response.keys.len() == count_before {
-                // All keys of the page were removed meanwhile, so there is no key to resume from.
-                return Err(EventualError::Peer("tree leaf changed too fast".to_owned()));
-            }
-            response.begun = true;
-            break;
-        }
-        response.leaves_done += 1;
-        after = &[];
-    }
-    Ok(Response::TreeKeyHashes(response))
 }

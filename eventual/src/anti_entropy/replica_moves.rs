@@ -11,35 +11,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::repair::{PeerState, Repairer};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 
-/// A node's in-memory state about ranges that arrive, leave or end.
+/// A node's in-memory state about ranges that arrive or leave.
 #[derive(Default)]
-pub(crate) struct MoveState {
-    /// Notified when a request needs a new primary that is not filled yet.
-    pub(super) demand: Arc<Notify>,
-    /// See [`MoveState::is_dropping`].
-    dropping: Mutex<BTreeSet<RangeId>>,
+pub(super) struct MoveState {
     /// By range, the peers with which a filling replica has compared all keys.
     sources: Mutex<BTreeMap<RangeId, FillSources>>,
     /// Ranges whose local data has been fully handed over to the current primaries.
     handed_off: Mutex<BTreeSet<RangeId>>,
     /// Incoming replicas that have compared all keys with a primary.
     copied: Mutex<BTreeSet<RangeId>>,
-    /// For removed replicas, the last dot counter that this incarnation issued.
-    counters: Mutex<BTreeMap<RangeId, u64>>,
-    /// Ranges that have ended, with the successors that inherited their local state.
-    inherited_by: Mutex<BTreeMap<RangeId, Vec<RangeId>>>,
-    /// The subset of `inherited_by` that was filled, and whose successors continue from their logs.
-    inherited_filled: Mutex<BTreeSet<RangeId>>,
 }
 
 #[derive(Debug, Default)]
@@ -68,126 +56,50 @@ impl FillSources {
     }
 }
 
-impl MoveState {
-    /// Whether a range's stored data is being removed.
-    pub(crate) fn is_dropping(&self, range: RangeId) -> bool {
-        self.dropping.lock().contains(&range)
-    }
-
-    /// The counter from which the next replica of a range continues.
-    pub(crate) fn counter(&self, range: RangeId) -> u64 {
-        self.counters.lock().get(&range).copied().unwrap_or(0)
-    }
-
-    /// The ranges for which [`MoveState::counter`] has a value.
-    pub(crate) fn counted_ranges(&self) -> Vec<RangeId> {
-        self.counters.lock().keys().copied().collect()
-    }
-
-    /// The successors that inherited the local state of an ended range.
-    pub(crate) fn inherited_by(&self, range: RangeId) -> Option<Vec<RangeId>> {
-        self.inherited_by.lock().get(&range).cloned()
-    }
-
-    /// Whether successors have inherited the local state of an ended range.
-    pub(crate) fn was_inherited(&self, range: RangeId) -> bool {
-        self.inherited_by.lock().contains_key(&range)
-    }
-
-    /// Whether that state included every write that this node had acknowledged in the range.
-    pub(crate) fn was_inherited_filled(&self, range: RangeId) -> bool {
-        self.inherited_filled.lock().contains(&range)
-    }
-
-    /// Records that `successors` inherited a range's state, and the last counter that this incarnation issued in
-    /// it.
-    pub(crate) fn record_inherited(
-        &self,
-        range: RangeId,
-        successors: Vec<RangeId>,
-        counter: u64,
-        is_filled: bool,
-    ) {
-        if is_filled {
-            self.inherited_filled.lock().insert(range);
-        }
-        self.counters.lock().insert(range, counter);
-        self.inherited_by.lock().insert(range, successors);
-    }
-}
-
-impl EventualNode {
+impl Repairer {
     /// Whether an incoming replica has compared all keys with a primary. Opens the replica, so that it does.
-    pub fn has_copied(&self, range: RangeId) -> bool {
-        self.inner.replica(range).is_ok() && self.inner.move_state.copied.lock().contains(&range)
+    pub(crate) fn has_copied(&self, range: RangeId) -> bool {
+        self.replicas.get(range).is_ok() && self.move_state.copied.lock().contains(&range)
     }
 
     /// Whether the current primaries of a range that moved away have all of this node's data.
-    pub fn has_handed_off(&self, range: RangeId) -> bool {
-        let inner = &self.inner;
-        if inner.placement(range).is_err() {
+    pub(crate) fn has_handed_off(&self, range: RangeId) -> bool {
+        if self.host.placement(range).is_err() {
             // The range has no eventual store.
             return true;
         }
         // Open even an unused replica: its handoff makes the new primary fill. Otherwise further moves could
         // leave the range without any filled replica.
-        let has_no_replica = inner.replica(range).is_err() && !self.has_replica(range);
+        let has_no_replica = self.replicas.get(range).is_err() && !self.replicas.is_open(range);
         // The rows of ranges that split while this node was dead may still arrive, and then set the flag again.
         let is_absent =
-            inner.placement(range).is_ok_and(|it| it.change.absent.contains(&inner.node));
-        if is_absent && inner.has_ended_replicas()
-            || inner.replica(range).is_ok_and(|it| it.is_filled())
+            self.host.placement(range).is_ok_and(|it| it.change.absent.contains(&self.host.node));
+        if is_absent && self.replicas.has_ended_replicas()
+            || self.replicas.get(range).is_ok_and(|it| it.is_filled())
         {
             return false;
         }
-        has_no_replica || inner.move_state.handed_off.lock().contains(&range)
-    }
-}
-
-impl Inner {
-    /// Returns the replica that stores writes of a range, whether this node is a primary, and whether its
-    /// acknowledgement counts as a primary's.
-    pub(crate) fn write_target(
-        &self,
-        range: RangeId,
-    ) -> Result<(Arc<Replica>, bool, bool), EventualError> {
-        let placement = self.placement(range)?;
-        let primary = placement.holders.is_primary(self.node);
-        let replica = self.replica(range)?;
-        if !primary {
-            self.check_hint_capacity(&replica)?;
-        }
-        let counts_as_primary = self.counts_as_primary(&placement, &replica);
-        Ok((replica, primary, counts_as_primary))
-    }
-
-    /// Whether this node's acknowledgement counts as a primary's. While a former primary is leaving, a new
-    /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
-    /// Otherwise two disjoint majorities could acknowledge writes.
-    pub(crate) fn counts_as_primary(&self, placement: &RangePlacement, replica: &Replica) -> bool {
-        let replaces_dead =
-            placement.change.filling == Some(self.node) && !placement.change.is_growing;
-        let is_safe = placement.leaving.is_empty() && !replaces_dead || replica.is_filled();
-        placement.holders.is_primary(self.node) && is_safe
+        has_no_replica || self.move_state.handed_off.lock().contains(&range)
     }
 
     /// Records that a new replica has compared all keys with a peer. Returns whether it is now filled.
     pub(crate) fn record_fill_source(&self, range: RangeId, peer: PeerState) -> bool {
-        let Ok(placement) = self.placement(range) else {
+        let Ok(placement) = self.host.placement(range) else {
             return false;
         };
-        if placement.incoming == Some(self.node) {
+        if placement.incoming == Some(self.host.node) {
             self.move_state.copied.lock().insert(range);
         } else {
             self.move_state.copied.lock().remove(&range);
         }
         let change = &placement.change;
-        if !placement.holders.is_primary(self.node) || peer.generation != change.generation {
+        if !placement.holders.is_primary(self.host.node) || peer.generation != change.generation {
             return false;
         }
         self.move_state.handed_off.lock().remove(&range);
         let others = placement.holders.primaries.iter().chain(&placement.leaving);
-        let others: BTreeSet<NodeId> = others.copied().filter(|node| *node != self.node).collect();
+        let others: BTreeSet<NodeId> =
+            others.copied().filter(|node| *node != self.host.node).collect();
         // A former primary acknowledges writes until it learns that it has left.
         let is_usable = !placement.leaving.contains(&peer.node) || peer.has_left;
         let mut all = self.move_state.sources.lock();
@@ -204,7 +116,7 @@ impl Inner {
         );
         // Release 2 could move all replicas of a `mixed` range without filling any. No other node has its writes.
         let has_all_sources = placement.has_log && sources.compared.len() == sources.others.len();
-        let is_added = change.filling == Some(self.node);
+        let is_added = change.filling == Some(self.host.node);
         let mut live = sources.others.iter().filter(|node| !change.dead.contains(node));
         // A majority of an even number contains a majority of the others, so it overlaps all earlier ones. It also
         // needs the new primary as soon as another one fails.
@@ -224,7 +136,7 @@ impl Inner {
 
     /// Lets the only primary serve what it has, once an operator has given up the node that it replaces.
     pub(crate) fn fill_without_source(&self, replica: &Replica, placement: &RangePlacement) {
-        if placement.change.filling == Some(self.node)
+        if placement.change.filling == Some(self.host.node)
             && placement.holders.primaries.len() == 1
             && placement.leaving.is_empty()
             && let Err(error) = replica.submit_step(&Step::Filled)
@@ -241,14 +153,14 @@ impl Inner {
         placement: &RangePlacement,
     ) {
         let range = replica.range;
-        let is_leaving = placement.owes_handoff(self.node);
+        let is_leaving = placement.owes_handoff(self.host.node);
         if !is_leaving {
             self.move_state.handed_off.lock().remove(&range);
         }
         // A replica that is still filled has the rows of an earlier time on this node, and must be filled again.
-        if placement.incoming == Some(self.node) && !replica.is_filled() {
+        if placement.incoming == Some(self.host.node) && !replica.is_filled() {
             for node in &placement.holders.primaries {
-                Repairer::new(self).compare(replica, *node).await;
+                self.compare(replica, *node).await;
             }
             return;
         }
@@ -276,8 +188,8 @@ impl Inner {
             return Err(EventualError::Peer("too many primaries are dead".to_owned()));
         }
         for node in &recipients {
-            let repaired = Repairer::new(self).repair_with(replica, *node).await?;
-            if placement.leaving.contains(&self.node) && !repaired.peer_is_filled {
+            let repaired = self.repair_with(replica, *node).await?;
+            if placement.leaving.contains(&self.host.node) && !repaired.peer_is_filled {
                 return Err(EventualError::Filling(range));
             }
         }
@@ -289,50 +201,15 @@ impl Inner {
 
     /// Removes the replica of a range that has moved away, unless it is in use.
     pub(crate) async fn remove_if_moved_away(&self, range: RangeId) {
-        if self.detach_if_moved_away(range).is_some() {
-            self.drop_data(range).await;
+        let has_no_role = self.host.placement(range).is_ok_and(|placement| {
+            !placement.holders.is_primary(self.host.node)
+                && placement.incoming != Some(self.host.node)
+                && !placement.owes_handoff(self.host.node)
+        });
+        if has_no_role {
+            self.move_state.handed_off.lock().remove(&range);
+            self.replicas.drop_if_leftover(range).await;
         }
-    }
-
-    fn detach_if_moved_away(&self, range: RangeId) -> Option<()> {
-        let placement = self.placement(range).ok()?;
-        let has_role = placement.holders.is_primary(self.node)
-            || placement.incoming == Some(self.node)
-            || placement.owes_handoff(self.node);
-        if has_role {
-            return None;
-        }
-        self.move_state.handed_off.lock().remove(&range);
-        let _guard = self.opening.lock();
-        let mut replicas = self.replicas.write();
-        // Every user of a replica holds a clone of this `Arc`.
-        let is_idle = |replica: &&Arc<Replica>| Arc::strong_count(replica) == 1;
-        let replica = replicas.get(&range).filter(is_idle);
-        let counter = replica.filter(|one| one.is_leftover())?.counter();
-        self.move_state.counters.lock().insert(range, counter);
-        self.move_state.dropping.lock().insert(range);
-        replicas.remove(&range).map(drop)
-    }
-
-    /// Removes the replica of a range that no longer exists, and its data.
-    pub(crate) async fn drop_replica(&self, range: RangeId) {
-        self.move_state.dropping.lock().insert(range);
-        let removed = self.replicas.write().remove(&range);
-        if let Some(replica) = removed {
-            // No entry may follow the removal of its log group.
-            replica.flush_appends();
-        }
-        self.drop_data(range).await;
-    }
-
-    /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
-    async fn drop_data(&self, range: RangeId) {
-        let id = crate::replica::rows::store_id(range);
-        self.log.remove_group(id, Box::new(|_| {}));
-        if let Err(error) = self.engine.drop_range_in_background(id).await {
-            tracing::error!(%range, %error, "failed to delete dropped range from the engine");
-        }
-        self.move_state.dropping.lock().remove(&range);
     }
 }
 

@@ -16,27 +16,31 @@
 //! A `mixed` range also closes the gaps of a running incarnation, up to the counter that its node reported.
 //! An aborted merge leaves such gaps (`merging`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_proto::internal::{
     StartsAsked, StartsHeld, eventual_request::Request, eventual_response::Response, starts_held,
 };
-use quorate_types::NodeId;
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::merging::hinted_dots;
 use crate::anti_entropy::repair::Repairer;
 use crate::dependencies::{PeerFailure, Proposal, RangePlacement};
 use crate::error::EventualError;
-use crate::node::{Inner, settle_all};
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Step;
+use crate::transport::Transport;
 
 /// Timeout for a node to report its incarnation and hints.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,14 +52,55 @@ const REPAIR_ROUNDS: usize = 2;
 /// For each disk, the lowest incarnation that must stay open.
 type OpenIncarnations = BTreeMap<u64, u32>;
 
-impl Inner {
+/// Closes dots that no write will use: those of finished incarnations, those of other ranges after a split
+/// (`foreign_dots`), and the old dots of a merge (`merging`). Each begins with a query of all nodes.
+pub(crate) struct DotCloser {
+    pub(super) host: Arc<Host>,
+    transport: Arc<Transport>,
+    pub(super) replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+    repairer: Arc<Repairer>,
+    /// The ranges whose foreign dots this incarnation has closed.
+    pub(super) without_gaps: Mutex<BTreeSet<RangeId>>,
+    /// See [`DotCloser::inherited_dots`].
+    pub(super) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
+    /// How many times incarnations were closed since the node started.
+    pub(crate) incarnations_closed: AtomicU64,
+}
+
+impl DotCloser {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+        repairer: Arc<Repairer>,
+    ) -> DotCloser {
+        DotCloser {
+            host,
+            transport,
+            replicas,
+            logs,
+            repairer,
+            without_gaps: Mutex::default(),
+            inherited_dots: Mutex::default(),
+            incarnations_closed: AtomicU64::new(0),
+        }
+    }
+
+    /// Forgets a range that has ended.
+    pub(crate) fn forget(&self, range: RangeId) {
+        self.without_gaps.lock().remove(&range);
+        self.inherited_dots.lock().remove(&range);
+    }
+
     /// Closes finished incarnations in all ranges for which this node is responsible.
     pub(crate) async fn close_all(&self) {
-        for replica in self.active_replicas() {
-            let Ok(placement) = self.placement(replica.range) else {
+        for replica in self.replicas.active() {
+            let Ok(placement) = self.host.placement(replica.range) else {
                 continue;
             };
-            if !placement.holders.is_primary(self.node) {
+            if !placement.holders.is_primary(self.host.node) {
                 continue;
             }
             if let Err(error) = self.close_rows(&replica).await {
@@ -77,16 +122,16 @@ impl Inner {
     /// Whether this node is the one that closes dots in a range.
     pub(crate) fn is_responsible(&self, replica: &Replica, placement: &RangePlacement) -> bool {
         if replica.has_log() {
-            self.committed_state.leader(replica.range) == Some(self.node)
+            self.host.committed_state.leader(replica.range) == Some(self.host.node)
         } else {
-            placement.holders.primaries.iter().min() == Some(&self.node)
+            placement.holders.primaries.iter().min() == Some(&self.host.node)
         }
     }
 
     /// The union of the dots that this replica and its log have received.
     pub(crate) fn received_dots(&self, replica: &Replica) -> Dots {
         let mut dots = replica.clock().dots().clone();
-        if let Some((committed, _)) = self.committed_state.taken_in(replica.range) {
+        if let Some((committed, _)) = self.host.committed_state.taken_in(replica.range) {
             dots.union(&committed);
         }
         dots
@@ -94,7 +139,7 @@ impl Inner {
 
     /// Closes in the overlay's clock the dots that the log has closed.
     async fn close_rows(&self, replica: &Replica) -> Result<(), EventualError> {
-        let Some((committed, index)) = self.committed_state.taken_in(replica.range) else {
+        let Some((committed, index)) = self.host.committed_state.taken_in(replica.range) else {
             return Ok(());
         };
         let clock = replica.clock();
@@ -107,11 +152,11 @@ impl Inner {
         }
         let is_known = closed_dots.dots().is_subset(clock.dots());
         // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
-        if is_known || !Repairer::new(self).wait_for_durable_log(replica, index).await {
+        if is_known || !self.logs.wait_for_durable_log(replica, index).await {
             return Ok(());
         }
         replica.close_overlay_dots(&closed_dots)?.wait().await?;
-        settle_all(replica).await
+        replica.settle_all().await
     }
 
     async fn close_incarnations(
@@ -129,7 +174,7 @@ impl Inner {
         let open = open_incarnations(&reports, placement).into_iter();
         let incarnations: Vec<_> = open.filter(is_old).collect();
         if !incarnations.is_empty() {
-            self.counts.incarnations_closed.fetch_add(1, Ordering::Relaxed);
+            self.incarnations_closed.fetch_add(1, Ordering::Relaxed);
         }
         if !replica.has_log() {
             if incarnations.is_empty() {
@@ -155,15 +200,15 @@ impl Inner {
         placement: &RangePlacement,
     ) -> Result<(), EventualError> {
         let others = placement.holders.primaries.iter();
-        let others: Vec<NodeId> = others.copied().filter(|node| *node != self.node).collect();
+        let others: Vec<NodeId> = others.copied().filter(|node| *node != self.host.node).collect();
         for _ in 0..REPAIR_ROUNDS {
             for node in &others {
                 if !is_planted(Bug::CloseBeforeRepair) {
-                    Repairer::new(self).repair_with(replica, *node).await?;
+                    self.repairer.repair_with(replica, *node).await?;
                 }
             }
         }
-        if self.placement(replica.range)?.holders != placement.holders {
+        if self.host.placement(replica.range)?.holders != placement.holders {
             return Err(EventualError::Peer("the primaries have changed".to_owned()));
         }
         Ok(())
@@ -180,7 +225,7 @@ impl Inner {
         if is_planted(Bug::CloseUnabsorbed) {
             rows.clear();
         }
-        for items in self.split_into_entries(replica.range, rows)? {
+        for items in self.logs.split_into_entries(replica.range, rows)? {
             self.commit_proposal(replica, Proposal::Absorb { items, base: None }).await?;
         }
         let (items, base) = (Vec::new(), Some(closed_dots.to_bytes()));
@@ -193,7 +238,7 @@ impl Inner {
         proposal: Proposal,
     ) -> Result<(), EventualError> {
         let deadline = Instant::now() + COMMIT_TIMEOUT;
-        let committed = self.committed_state.decide(replica.range, proposal, deadline);
+        let committed = self.host.committed_state.decide(replica.range, proposal, deadline);
         committed.await.map(drop)
     }
 
@@ -210,11 +255,11 @@ impl Inner {
         let holders = &placement.holders;
         let mut all = Vec::new();
         for node in holders.members().copied() {
-            let mut report = if node == self.node {
+            let mut report = if node == self.host.node {
                 self.incarnation_report(replica, holders.is_primary(node), request)?
             } else {
                 let request = Request::StartsAsked(request);
-                match self.request(node, replica.range, request, QUERY_TIMEOUT).await? {
+                match self.transport.request(node, replica.range, request, QUERY_TIMEOUT).await? {
                     Response::StartsHeld(report) => report,
                     _ => return Err(PeerFailure::NoResponse(node).into()),
                 }
@@ -242,7 +287,7 @@ impl Inner {
             let merging = || EventualError::Peer("the range is being merged".to_owned());
             replica.unshared_counter().ok_or_else(merging)?
         } else {
-            self.share_counter_for_merge(replica, request.merge)?
+            self.replicas.share_counter_for_merge(replica, request.merge)?
         };
         let hinted = replica.with_hints(Hints::lowest).into_iter();
         let hinted = hinted.map(|dot| starts_held::Hinted {
@@ -257,11 +302,11 @@ impl Inner {
         });
         Ok(StartsHeld {
             dots,
-            start: self.actor().start,
+            start: self.host.actor().start,
             count,
             hinted: hinted.collect(),
             // The leftovers of an ended range may still contain writes of this one.
-            is_leaving: !primary && replica.is_filled() || self.has_ended_replicas(),
+            is_leaving: !primary && replica.is_filled() || self.replicas.has_ended_replicas(),
         })
     }
 }

@@ -16,8 +16,10 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::replicate::Replication;
+use crate::coordinator::replication_stats::ReplicationStats;
 use crate::dependencies::PeerFailure;
-use crate::node::Inner;
+use crate::host::Host;
+use crate::transport::Transport;
 
 /// A node that has not stored a write within this time is treated as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -133,7 +135,7 @@ impl Lane {
 
 /// All lanes of a node. Idle lanes are removed.
 #[derive(Default)]
-pub(crate) struct Lanes(Mutex<HashMap<LaneKey, Lane>>);
+struct Lanes(Mutex<HashMap<LaneKey, Lane>>);
 
 impl Lanes {
     /// See [`Lane::try_delay_sender`].
@@ -161,7 +163,23 @@ impl Lanes {
     }
 }
 
-impl Inner {
+/// Sends the writes that this node coordinates to the other holders.
+pub(crate) struct Replicator {
+    pub(super) host: Arc<Host>,
+    transport: Arc<Transport>,
+    pub(super) replication_stats: Arc<ReplicationStats>,
+    lanes: Lanes,
+}
+
+impl Replicator {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        replication_stats: Arc<ReplicationStats>,
+    ) -> Replicator {
+        Replicator { host, transport, replication_stats, lanes: Lanes::default() }
+    }
+
     /// Queues a write for a node. The write is notified of the acknowledgement or the failure.
     pub(crate) fn send_store(self: &Arc<Self>, to: NodeId, write: Arc<Replication>) {
         let lane_key = LaneKey { to, range: write.range, memory: write.memory };
@@ -220,7 +238,7 @@ impl Inner {
     ) -> Result<StoresTaken, PeerFailure> {
         let stores = batch.iter().map(|waiting| waiting.write.store());
         let request = Request::Stores(Stores { stores: stores.collect(), memory });
-        match self.request(to, range, request, STORE_TIMEOUT).await? {
+        match self.transport.request(to, range, request, STORE_TIMEOUT).await? {
             Response::StoresTaken(result) => Ok(result),
             _ => Err(PeerFailure::NoResponse(to)),
         }

@@ -9,8 +9,8 @@ use quorate_types::RangeId;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::coordinator::read::Reader;
 use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
-use crate::node::Inner;
 use crate::quorum::Holders;
 
 /// How long an estimate is cached. Computing one costs about as much as twenty reads.
@@ -52,7 +52,7 @@ impl Estimates {
     }
 }
 
-impl Inner {
+impl Reader {
     /// Estimates the time after which 99.9 % of reads of `reads` replicas through this node see a write that
     /// was acknowledged with one copy. `None` as in [`crate::coordinator::staleness::visible_after`]. Unreachable
     /// primaries and unacknowledged copies are checked on every call; only the part that depends on latencies
@@ -63,11 +63,11 @@ impl Inner {
         holders: &Holders,
         reads: usize,
     ) -> Option<Duration> {
-        let is_reachable = |node: &_| self.can_reach(*node);
+        let is_reachable = |node: &_| self.host.can_reach(*node);
         if !holders.primaries.iter().all(is_reachable) {
             return None;
         }
-        let compute = || from_latencies(self.node, &self.measurements(holders), reads);
+        let compute = || from_latencies(self.host.node, &self.measurements(holders), reads);
         let estimate = self.estimates.get_or_compute((range, reads), Instant::now(), compute)?;
         let primaries = holders.primaries.iter();
         with_unacknowledged(

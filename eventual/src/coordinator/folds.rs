@@ -13,14 +13,14 @@ use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Dots, KeyState, Part};
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::node::Inner;
+use crate::coordinator::Writer;
 
 /// On a slow disk, an increment folds once its key has this many values of the coordinator.
 const UNFOLDED_MAX: usize = 1_024;
 
 /// The reasons not to fold. They need not survive a restart, because an incarnation folds only its own amounts.
 #[derive(Default)]
-pub(crate) struct Folds {
+pub(super) struct Folds {
     is_disk_slow: AtomicBool,
     /// By key, the amounts of ladders that the local replica of the log does not know yet.
     undecided: Mutex<BTreeMap<Bytes, Dots>>,
@@ -84,19 +84,19 @@ fn hide<'a>(view: &KeyState, hidden: &Dots) -> Cow<'a, KeyState> {
     Cow::Owned(KeyState::new(live.cloned(), view.context().without(hidden)))
 }
 
-impl Inner {
+impl Writer {
     /// Forgets the undecided amounts that the log knows by now.
     pub(crate) fn forget_decided_amounts(&self) {
         let keys: Vec<Bytes> = self.folds.undecided.lock().keys().cloned().collect();
         for key in keys {
-            let Some(range) = self.placements.range_of(&key) else {
+            let Some(range) = self.host.placements.range_of(&key) else {
                 self.folds.undecided.lock().remove(&key);
                 continue;
             };
-            let Ok(Some((committed, _))) = self.committed_state.committed(range, &key) else {
+            let Ok(Some((committed, _))) = self.host.committed_state.committed(range, &key) else {
                 continue;
             };
-            let Ok(replica) = self.replica(range) else {
+            let Ok(replica) = self.replicas.get(range) else {
                 continue;
             };
             // Under the replica's lock, so that no write is being planned from an older committed state.

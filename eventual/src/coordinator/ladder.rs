@@ -5,41 +5,36 @@
 //! The log then decides the request ID, and the coordinator publishes the deltas whether or not it got a response.
 //! If the log has already committed the request with other dots, it publishes empty deltas instead.
 //!
-//! Not here: how the log applies an attempt (`quorate_types::causal`), and its expiry (`leader_clocks`).
+//! Not here: how the log applies an attempt (`quorate_types::causal`), and its expiry (`mixed::leader_clocks`).
 
 use std::collections::BTreeMap;
 
-use quorate_proto::changes;
-use quorate_proto::internal::write_attempt::LogEffect;
-use quorate_proto::internal::{
-    self as wire, Command, LadderOutcome, WriteAttempt, command::Operation,
-};
+use quorate_proto::internal::{Command, LadderOutcome, command::Operation};
+use quorate_proto::{changes, internal as wire};
 use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
 use tokio::time::Instant;
 
 use crate::coordinator::StrongOutcome;
-use crate::coordinator::local::{AppliedWrite, LocalWriter, Stored, decode_all};
+use crate::coordinator::local::{LocalWriter, Stored, decode_all};
 use crate::error::EventualError;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
-use crate::node::dots_from_wire;
 use crate::replica::log_entry::Step;
-use crate::request::removal::Removal;
-use crate::retries::attempts;
-use crate::retries::dedup::AppliedRecord;
+use crate::request::{AppliedRecord, AppliedWrite, Removal};
+use crate::wire::dots_from_wire;
 
 /// Why a strong rung fails although the log is available.
 const NOT_ORDERED: &str = "an earlier attempt may have been an eventual write";
 
 impl LocalWriter<'_> {
     /// Tries the strong rungs, and stores the write for replication.
-    pub(crate) async fn run_ladder(&self, strong: &mut StrongOutcome) -> Stored {
+    pub(super) async fn run_ladder(&self, strong: &mut StrongOutcome) -> Stored {
         let request = self.request;
         if let Some(reason) = self.reason_to_skip().await? {
             strong.fail_rest(request, reason);
             return self.store(None);
         }
-        let mut hold = self.inner.held_hints.hold(&request.key);
+        let mut hold = self.writer.held_hints.hold(&request.key);
         let (mut held, held_durability) = match self.store(Some(&mut hold)) {
             // An eventual increment folds the amounts that failed attempts have left.
             Err(EventualError::Write(WriteError::Parts { .. })) => {
@@ -55,14 +50,14 @@ impl LocalWriter<'_> {
         let outcome = self.try_rungs(&held.record, strong).await?;
         self.add_replaced(&mut held.record, &outcome)?;
         // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write,
-        // and if they have no value whose removal `duplicates` would take for a client's delete.
+        // and if they have no value whose removal `retries` would take for a client's delete.
         let is_discarded = if held.replayed {
             outcome.has_other_dots && !request.may_restore_value()
         } else {
             outcome.has_other_dots || outcome.is_reused
         };
         if let Some(attempt) = &mut held.attempt {
-            self.record_outcome(attempt, &outcome, is_discarded).await?;
+            self.writer.retries.record_outcome(request, attempt, &outcome, is_discarded).await?;
         }
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
@@ -76,30 +71,10 @@ impl LocalWriter<'_> {
         Ok((applied, durability))
     }
 
-    /// Adds the log's response to the attempt log. Call it while the deltas are held.
-    async fn record_outcome(
-        &self,
-        attempt: &mut WriteAttempt,
-        outcome: &LadderOutcome,
-        is_discarded: bool,
-    ) -> Result<(), EventualError> {
-        let log = &self.inner.attempt_log;
-        if is_discarded {
-            attempt.set_log_effect(LogEffect::Discarded);
-            log.append(attempt);
-            // If a crash lost this entry, the empty deltas on other nodes would look like a client's delete.
-            self.request.await_disk(log.sync().wait()).await??;
-        } else if outcome.revision != 0 && !outcome.is_replayed {
-            attempts::set_applied(attempt, outcome)?;
-            log.append(attempt);
-        }
-        Ok(())
-    }
-
     /// Why the log is not asked, if there is a reason.
     async fn reason_to_skip(&self) -> Result<Option<&'static str>, EventualError> {
-        let (inner, request) = (self.inner, self.request);
-        if !inner.has_majority(self.placement) {
+        let (writer, request) = (self.writer, self.request);
+        if !writer.host.has_majority(self.placement) {
             return Ok(Some(ProposeError::NoMajority.reason()));
         }
         if matches!(request.update, Update::Put(_) | Update::Delete) {
@@ -114,7 +89,7 @@ impl LocalWriter<'_> {
             && differs(self.known, &self.committed_key()?)
         {
             let states = BTreeMap::from([(request.key.clone(), self.known.clone())]);
-            if inner.commit_fence(request.range, states, *deadline).await.is_err() {
+            if writer.logs.commit_fence(request.range, states, *deadline).await.is_err() {
                 return Ok(Some(ProposeError::TimedOut.reason()));
             }
         }
@@ -127,16 +102,17 @@ impl LocalWriter<'_> {
         record: &AppliedRecord,
         strong: &mut StrongOutcome,
     ) -> Result<LadderOutcome, EventualError> {
-        let (inner, request, range) = (self.inner, self.request, self.request.range);
+        let (writer, request, range) = (self.writer, self.request, self.request.range);
         if !record.fits_log_entry() {
             strong.fail_rest(request, TOO_LARGE);
             return Ok(LadderOutcome::default());
         }
         let command = &self.command(record);
         for (index, deadline) in request.strong.iter().copied().enumerate() {
-            let attempt =
-                |to| async move { Ok((to, inner.attempt_at(to, range, command, deadline).await?)) };
-            match inner.ask_leader(range, deadline, attempt).await {
+            let attempt = |to| async move {
+                Ok((to, writer.logs.attempt_at(to, range, command, deadline).await?))
+            };
+            match writer.logs.ask_leader(range, deadline, attempt).await {
                 Ok((leader, outcome)) => {
                     let has_result = !self.placement.policy.is_typed() || !outcome.state.is_empty();
                     if outcome.revision == 0 {
@@ -150,7 +126,10 @@ impl LocalWriter<'_> {
                     return Ok(outcome);
                 }
                 // The caller continues this rung in the successor.
-                Err(_) if inner.placements.place(range).is_none() && Instant::now() < deadline => {
+                Err(_)
+                    if writer.host.placements.place(range).is_none()
+                        && Instant::now() < deadline =>
+                {
                     let reason = "the range has ended".to_owned();
                     return Err(EventualError::NotCommitted { range, reason });
                 }
@@ -216,7 +195,7 @@ impl LocalWriter<'_> {
         let delete_hints = Step::DeleteHints { dots: dots.to_vec() };
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
-            self.forget_request_id();
+            self.writer.retries.forget_request_id(self.request, self.placement);
             self.replica.submit_step(&delete_hints)?;
         }
         let published = self.store_again(record, None)?;
@@ -225,15 +204,6 @@ impl LocalWriter<'_> {
             self.replica.submit_step(&delete_hints)?;
         }
         Ok(published)
-    }
-
-    /// Removes this write from the coordinator's table of request IDs.
-    fn forget_request_id(&self) {
-        if let Some((id, _)) = self.request.request_id {
-            let mut dedup = self.inner.dedup.lock();
-            let range = dedup.range_of(self.request.range, &self.placement.ancestors, id);
-            dedup.remove(range, id);
-        }
     }
 
     /// Replaces the coordinator's result with the log's.

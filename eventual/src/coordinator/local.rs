@@ -4,26 +4,21 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteAttempt};
+use quorate_proto::internal::Store;
 use quorate_types::ExpiryClock;
 use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
-    WriteError, WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
+    WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
 };
-use quorate_types::planted::{Bug, is_planted};
 
-use super::WriteRequest;
-use super::overlap::Fallback;
+use crate::coordinator::Writer;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::Hold;
-use crate::node::Inner;
 use crate::replica::log_entry::Step;
 use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
-use crate::request::removal::Removal;
-use crate::retries::dedup::{AppliedRecord, DedupLookup};
-use crate::retries::late_writes::written_since;
-use crate::retries::search::AttemptSearch;
+use crate::request::{AppliedRecord, AppliedWrite, Fallback, Removal, WriteRequest};
+use crate::retries::{AttemptSearch, PlannedAttempt, later_values};
 
 /// Largest key whose whole state is the basis of an update.
 const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
@@ -31,88 +26,48 @@ const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
 const BASIS_MAX_BYTES: usize = 64 << 10;
 
 /// One attempt of a write at its coordinator.
-pub(crate) struct LocalWriter<'a> {
-    pub(crate) inner: &'a Inner,
-    pub(crate) request: &'a WriteRequest,
-    pub(crate) placement: &'a RangePlacement,
-    pub(crate) replica: &'a Replica,
+pub(super) struct LocalWriter<'a> {
+    pub(super) writer: &'a Writer,
+    pub(super) request: &'a WriteRequest,
+    pub(super) placement: &'a RangePlacement,
+    pub(super) replica: &'a Replica,
     /// The key's state on other replicas.
-    pub(crate) known: &'a KeyState,
+    pub(super) known: &'a KeyState,
     /// For a retry whose earlier attempt was not found.
-    pub(crate) search: Option<&'a AttemptSearch>,
-    pub(crate) is_primary: bool,
-    pub(crate) required_copies: u8,
+    pub(super) search: Option<&'a AttemptSearch>,
+    pub(super) is_primary: bool,
+    pub(super) required_copies: u8,
     /// Why `known` may be incomplete.
-    pub(crate) fallback: Option<Fallback>,
-}
-
-/// A write that its coordinator has stored.
-pub(crate) struct AppliedWrite {
-    pub(crate) record: AppliedRecord,
-    /// The dots of all its deltas.
-    pub(crate) dots: Dots,
-    /// The key's state after the write.
-    pub(crate) state: KeyState,
-    /// Whether it is in a primary's view. Otherwise it is a hint.
-    pub(crate) is_in_view: bool,
-    /// Whether an earlier attempt had applied it.
-    pub(crate) replayed: bool,
-    /// Whether its deltas were emptied, and only fill the gap of their dots.
-    pub(crate) is_discarded: bool,
-    /// Its entry in the attempt log, if it is a ladder that this attempt has planned.
-    pub(crate) attempt: Option<Box<WriteAttempt>>,
+    pub(super) fallback: Option<Fallback>,
 }
 
 /// The progress of a stored write to the coordinator's disk; see `LocalWrite`.
-pub(crate) struct Durability {
-    pub(crate) folds: bool,
-    pub(crate) flush: PendingFlush,
-    pub(crate) synced: SyncHandle,
+pub(super) struct Durability {
+    pub(super) folds: bool,
+    pub(super) flush: PendingFlush,
+    pub(super) synced: SyncHandle,
 }
 
 /// The result of storing a write.
-pub(crate) type Stored = Result<(AppliedWrite, Durability), EventualError>;
+pub(super) type Stored = Result<(AppliedWrite, Durability), EventualError>;
 
 impl LocalWriter<'_> {
     /// Stores the write. With `hold`, it is stored as a hint that is not delivered yet.
-    pub(crate) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
-        let (inner, request) = (self.inner, self.request);
+    pub(super) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
+        let request = self.request;
         if let Update::Assigned(deltas) = &request.update {
             let deltas = deltas.iter().map(Delta::encode).collect();
-            return self.store_again(record_of(Store { deltas, ..Store::default() })?, None);
+            let record = AppliedRecord::from_store(Store { deltas, ..Store::default() })?;
+            return self.store_again(record, None);
         }
-        let Some((id, first_tried)) = request.request_id else {
-            return self.store_new(hold);
-        };
-        let (range, lookup) = {
-            let mut dedup = inner.dedup.lock();
-            let range = dedup.range_of(request.range, &self.placement.ancestors, id);
-            (range, dedup.begin(range, id, request.digest))
-        };
-        let reuses_dots = !is_planted(Bug::NewDotOnRetry);
-        match lookup {
-            DedupLookup::Applied(earlier) if reuses_dots => return self.store_again(earlier, hold),
-            DedupLookup::InFlight => return Err(EventualError::RetryUnknown),
-            DedupLookup::Reused => return Err(EventualError::RequestIdReused),
-            DedupLookup::New | DedupLookup::Applied(_) => {}
-        }
-        let identity = request.identity(self.placement).filter(|_| reuses_dots);
-        let elsewhere = identity
-            .and_then(|it| inner.peer_writes.find(request.range, self.placement, &request.key, it));
-        let stored = match elsewhere {
-            Some(earlier) => record_of(earlier).and_then(|record| self.store_again(record, hold)),
-            None if request.update.is_repeatable() || inner.remembers_writes_since(first_tried) => {
-                self.store_new(hold)
-            }
-            None => Err(EventualError::RetryUnknown),
-        };
-        let record = stored.as_ref().ok().map(|(applied, _)| applied.record.clone());
-        inner.dedup.lock().end((range, id), first_tried, record);
-        stored
+        self.writer.retries.store_once(request, self.placement, |earlier| match earlier {
+            Some(record) => self.store_again(record, hold),
+            None => self.store_new(hold),
+        })
     }
 
     fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
-        let LocalWriter { inner, request, placement, replica, known, .. } = *self;
+        let LocalWriter { writer, request, placement, replica, known, .. } = *self;
         let is_ladder = hold.is_some();
         let is_in_view = self.is_primary && !is_ladder;
         let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
@@ -130,7 +85,7 @@ impl LocalWriter<'_> {
         let now = request.timestamp;
         // Only increments and deletes depend on which values have expired.
         let lead = if has_amounts || request.update == Update::Delete {
-            inner.peers.expiry_clock().lead
+            writer.host.peers.expiry_clock().lead
         } else {
             Duration::ZERO
         };
@@ -142,9 +97,9 @@ impl LocalWriter<'_> {
                 view.to_mut().join(known);
             }
             if has_amounts {
-                view = inner.folds.without_undecided(&request.key, view);
+                view = writer.folds.without_undecided(&request.key, view);
                 if !sees_log {
-                    view = inner.folds.without_decided(
+                    view = writer.folds.without_decided(
                         request.range,
                         &placement.ancestors,
                         actor,
@@ -152,11 +107,11 @@ impl LocalWriter<'_> {
                     );
                 }
             }
-            let later = self.later_values(&view, &committed);
+            let later = later_values(request, &view, &committed);
             if !later.is_empty() {
                 fallback = fallback.max(Some(Fallback::Retry));
             }
-            let may_fold = has_amounts && !is_ladder && !inner.folds.is_deferred(&view, actor);
+            let may_fold = has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor);
             let source = WriteSource {
                 seen: WriteContext::Coordinator,
                 // An increment folds the amounts of its actor, and the second one never has any.
@@ -172,10 +127,14 @@ impl LocalWriter<'_> {
                 if has_amounts {
                     let amounts =
                         dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
-                    inner.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
+                    writer
+                        .folds
+                        .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
                 }
             }
-            attempt = self.record_attempt(&planned, &view, Dot::new(actor, last + 1), is_ladder);
+            let first = Dot::new(actor, last + 1);
+            let new = PlannedAttempt { planned: &planned, view: &view, first, is_ladder };
+            attempt = writer.retries.record_attempt(request, placement, self.search, new);
             removal = (request.update == Update::Delete).then(|| {
                 Removal::classify(placement.policy, &view, &planned, ExpiryClock { now, lead })
             });
@@ -192,7 +151,7 @@ impl LocalWriter<'_> {
         let mut written = if is_in_view {
             replica.write(&request.key, plan_deltas, stamp)?
         } else {
-            let is_visible = |dot| inner.held_hints.is_released(&request.key, dot);
+            let is_visible = |dot| writer.held_hints.is_released(&request.key, dot);
             replica.write_hints(
                 &request.key,
                 self.required_copies,
@@ -201,7 +160,7 @@ impl LocalWriter<'_> {
                 stamp,
             )?
         };
-        inner.options.witness.observe(request.range, &request.key, &written.deltas);
+        writer.host.options.witness.observe(request.range, &request.key, &written.deltas);
         if !known.context().is_empty() {
             written.state.join(known);
         }
@@ -233,7 +192,7 @@ impl LocalWriter<'_> {
     }
 
     /// Stores deltas that already have dots. Changes nothing if they are present.
-    pub(crate) fn store_again(
+    pub(super) fn store_again(
         &self,
         mut record: AppliedRecord,
         hold: Option<&mut Hold<'_>>,
@@ -253,7 +212,7 @@ impl LocalWriter<'_> {
             (replica.submit_step(&step)?, replica.key_state(key)?)
         } else {
             let synced = replica.store_hints(key, &record.deltas, self.required_copies)?;
-            let mut state = self.inner.read_hints(replica, key)?.unwrap_or_default();
+            let mut state = self.writer.reader.read_hints(replica, key)?.unwrap_or_default();
             state.join_deltas(&deltas);
             (synced, state)
         };
@@ -278,7 +237,7 @@ impl LocalWriter<'_> {
     }
 
     /// The message that replicates the write.
-    pub(crate) fn to_store(&self, applied: &AppliedWrite) -> Store {
+    pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
         let identity = self.request.identity(self.placement);
         let identity = identity.filter(|_| !applied.is_discarded);
         Store {
@@ -317,26 +276,10 @@ impl LocalWriter<'_> {
         Ok(is_self_contained)
     }
 
-    /// The values in `view` that the write must keep, because they may follow an earlier attempt of it.
-    fn later_values(&self, view: &KeyState, committed: &KeyState) -> Dots {
-        let request = self.request;
-        let replaces_view =
-            request.seen.is_none() && !matches!(request.update, Update::Increment(_));
-        let Some(sent_at) = request.sent_at.filter(|_| replaces_view) else {
-            return Dots::new();
-        };
-        // An equal value is most likely that attempt itself.
-        let is_equal =
-            |payload: &Bytes| matches!(&request.update, Update::Put(value) if value == payload);
-        let equal = view.live().filter(|(_, value)| is_equal(&value.payload));
-        written_since(sent_at, &request.session.dots, view, committed)
-            .without(&equal.map(|(dot, _)| *dot).collect())
-    }
-
     /// The committed state of the key. It is empty while the range has no open replica here: failing a
     /// stored write because its range just ended would cause a duplicate.
-    pub(crate) fn committed_key(&self) -> Result<KeyState, EventualError> {
-        match self.inner.committed_state.committed(self.request.range, &self.request.key) {
+    pub(super) fn committed_key(&self) -> Result<KeyState, EventualError> {
+        match self.writer.host.committed_state.committed(self.request.range, &self.request.key) {
             Err(EventualError::NoRange(_) | EventualError::Filling(_)) => Ok(KeyState::default()),
             committed => Ok(committed?.unwrap_or_default().0),
         }
@@ -361,22 +304,8 @@ impl LocalWriter<'_> {
 }
 
 /// Decodes the deltas of a write.
-pub(crate) fn decode_all(deltas: &[Bytes]) -> Result<Vec<Delta>, EventualError> {
+pub(super) fn decode_all(deltas: &[Bytes]) -> Result<Vec<Delta>, EventualError> {
     deltas.iter().map(|delta| Ok(Delta::decode(delta)?)).collect()
-}
-
-/// The record of a write that was planned elsewhere.
-fn record_of(store: Store) -> Result<AppliedRecord, EventualError> {
-    let first = store.deltas.first().ok_or(WriteError::Empty("a replicated write"))?;
-    Ok(AppliedRecord {
-        dot: Delta::decode(first)?.dot,
-        deltas: store.deltas,
-        prerequisites: Vec::new(),
-        removal: store.has_deleted_key.then_some(Removal::All),
-        is_ladder: store.is_ladder,
-        fallback: Fallback::from_name(&store.fallback),
-        required_copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
-    })
 }
 
 /// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.

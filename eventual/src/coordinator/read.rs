@@ -6,6 +6,7 @@
 //! in Terry et al. ("Session guarantees for weakly consistent replicated data", 1994). Not here: writes
 //! (`coordinator`) and scans (`scan`).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,16 +19,27 @@ use quorate_proto::internal::{
     eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Copies, NodeId, RangeId, Timestamp};
+use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::overlap::{Fallback, REACHABILITY_INTERVAL};
+use crate::coordinator::estimates::Estimates;
+use crate::coordinator::latency::Latencies;
+use crate::coordinator::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire, missing_from_hints};
+use crate::held_hints::HeldHints;
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::quorum::Acks;
+use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::request::{Fallback, SessionRequirement};
+use crate::retries::Retries;
+use crate::transport::Transport;
+use crate::wire::{dots_from_wire, dots_to_wire};
 
 /// A node that has not responded to a read within this time is treated as unreachable.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,15 +51,6 @@ const READ_REPAIRS_MAX: usize = 1_024;
 pub(crate) const SESSION_BACKOFF: Duration = Duration::from_millis(5);
 /// Maximum backoff of a session read.
 pub(crate) const SESSION_BACKOFF_MAX: Duration = Duration::from_millis(80);
-
-/// The writes of a range that a session has seen.
-#[derive(Clone, Debug, Default)]
-pub struct SessionRequirement {
-    /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
-    pub dots: Dots,
-    /// After this time, return the best available state. `None`: fail instead of returning less.
-    pub best_effort_after: Option<Instant>,
-}
 
 /// A client's read.
 #[derive(Clone, Debug)]
@@ -86,12 +89,53 @@ pub struct ReadResult {
     pub visible_after: Option<Duration>,
 }
 
-impl EventualNode {
+/// Coordinates reads and scans, and serves those of other coordinators.
+pub(crate) struct Reader {
+    pub(super) host: Arc<Host>,
+    pub(super) transport: Arc<Transport>,
+    held_hints: Arc<HeldHints>,
+    retries: Arc<Retries>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) logs: Arc<RaftLogs>,
+    pub(super) replication_stats: Arc<ReplicationStats>,
+    pub(super) latencies: Latencies,
+    pub(super) estimates: Estimates,
+    /// The keys under read repair.
+    read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
+}
+
+impl Reader {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        held_hints: Arc<HeldHints>,
+        retries: Arc<Retries>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+        replication_stats: Arc<ReplicationStats>,
+    ) -> Reader {
+        Reader {
+            host,
+            transport,
+            held_hints,
+            retries,
+            replicas,
+            logs,
+            replication_stats,
+            latencies: Latencies::default(),
+            estimates: Estimates::default(),
+            read_repairs: Mutex::default(),
+        }
+    }
+
     /// Queries as many nodes as the level requires, and joins their states.
     ///
     /// # Errors
     /// [`EventualError`]; a read changes nothing.
-    pub async fn read(&self, request: ReadRequest) -> Result<ReadResult, EventualError> {
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        request: ReadRequest,
+    ) -> Result<ReadResult, EventualError> {
         let started = Instant::now();
         loop {
             let result = self.read_once(&request).await;
@@ -105,19 +149,21 @@ impl EventualNode {
             let may_wait =
                 lacks_primaries && !matches!(request.copies, Copies::One | Copies::Local);
             if !(may_wait
-                && self.inner.await_takeover(request.range, started, request.deadline).await)
+                && self.replicas.await_takeover(request.range, started, request.deadline).await)
             {
                 return result;
             }
         }
     }
 
-    async fn read_once(&self, request: &ReadRequest) -> Result<ReadResult, EventualError> {
-        let inner = &self.inner;
-        if let Some(result) = inner.read_own_copy(request)? {
+    async fn read_once(
+        self: &Arc<Self>,
+        request: &ReadRequest,
+    ) -> Result<ReadResult, EventualError> {
+        if let Some(result) = self.read_own_copy(request)? {
             return Ok(result);
         }
-        let mut reading = ReadOperation::begin(inner, request)?;
+        let mut reading = ReadOperation::begin(self, request)?;
         let placement = reading.placement.clone();
         let copies = placement.holders.required_copies(request.copies)?;
         if reading.reachable() < copies {
@@ -130,7 +176,7 @@ impl EventualNode {
         }
         let log_timeout = placement
             .overlaps_log(request.copies)
-            .then(|| inner.step_timeout(&placement, request.deadline));
+            .then(|| self.host.step_timeout(&placement, request.deadline));
         // Boxed, to keep the future of a local read small.
         let needs_peers = log_timeout.is_some() || reading.primaries() < copies;
         let is_behind_log =
@@ -146,7 +192,7 @@ impl EventualNode {
         let done = reading.join()?;
         // A stand-in that responded in place of a primary does not receive other writes.
         let primaries = done.tally.primaries.len().min(copies);
-        let visible_after = inner.visible_after(request.range, &placement.holders, primaries);
+        let visible_after = self.visible_after(request.range, &placement.holders, primaries);
         let fallback = if primaries < copies {
             Some(Fallback::Primaries)
         } else {
@@ -155,40 +201,17 @@ impl EventualNode {
         Ok(ReadResult { fallback, missing, visible_after, ..done })
     }
 
-    /// The dots in `wanted` that this node's replica of a range has not received.
-    ///
-    /// # Errors
-    /// [`EventualError::Filling`] if the replica is not filled yet.
-    pub fn missing_dots(&self, range: RangeId, wanted: &Dots) -> Result<Dots, EventualError> {
-        self.inner.replica(range)?.missing_dots(wanted)
-    }
-
-    /// Like [`EventualNode::missing_dots`], for the dots of one key.
-    ///
-    /// # Errors
-    /// As [`EventualNode::missing_dots`].
-    pub fn missing_dots_of_key(
-        &self,
-        range: RangeId,
-        key: &[u8],
-        wanted: &Dots,
-    ) -> Result<Dots, EventualError> {
-        Ok(self.inner.replica(range)?.fetch_with_missing(key, wanted)?.missing)
-    }
-}
-
-impl Inner {
     /// Serves a read of one copy from this primary, without ranking all other nodes of the cluster. Returns `None`
     /// if the read needs another node.
     fn read_own_copy(&self, request: &ReadRequest) -> Result<Option<ReadResult>, EventualError> {
         if !matches!(request.copies, Copies::One | Copies::Local) {
             return Ok(None);
         }
-        let holders = &self.placement(request.range)?.holders;
-        if !holders.is_primary(self.node) {
+        let holders = &self.host.placement(request.range)?.holders;
+        if !holders.is_primary(self.host.node) {
             return Ok(None);
         }
-        let replica = self.replica(request.range)?;
+        let replica = self.replicas.get(request.range)?;
         let read = match replica.fetch_with_missing(&request.key, &request.wanted.dots) {
             Err(EventualError::Filling(_)) => return Ok(None),
             fetched => fetched?,
@@ -196,7 +219,7 @@ impl Inner {
         Ok(read.missing.is_empty().then(|| ReadResult {
             state: read.state,
             matches_log: !read.has_row,
-            tally: Acks { primaries: vec![self.node], stand_ins: Vec::new() },
+            tally: Acks { primaries: vec![self.host.node], stand_ins: Vec::new() },
             partial: false,
             fallback: None,
             missing: read.missing,
@@ -205,7 +228,7 @@ impl Inner {
     }
 
     /// A key's state on this stand-in. A ladder's write stays invisible while the log decides it.
-    pub(crate) fn read_hints(
+    pub(super) fn read_hints(
         &self,
         replica: &Replica,
         key: &[u8],
@@ -214,7 +237,7 @@ impl Inner {
     }
 
     /// Reads a key on a peer.
-    pub(crate) async fn fetch(
+    pub(super) async fn fetch(
         &self,
         to: NodeId,
         range: RangeId,
@@ -223,13 +246,13 @@ impl Inner {
         let started = Instant::now();
         let timeout = FETCH_TIMEOUT + Duration::from_millis(fetch.catch_up_ms.into());
         let Response::Fetched(fetched) =
-            self.request(to, range, Request::Fetch(fetch), timeout).await?
+            self.transport.request(to, range, Request::Fetch(fetch), timeout).await?
         else {
             return Err(PeerFailure::NoResponse(to));
         };
         self.latencies.record(to, started.elapsed());
         if let Some(earlier) = fetched.earlier_attempt.as_deref() {
-            self.peer_writes.record(range, [earlier]);
+            self.retries.remember(range, [earlier]);
         }
         Ok(fetched)
     }
@@ -242,9 +265,9 @@ impl Inner {
         fetch: Fetch,
     ) -> Result<Fetched, EventualError> {
         let (range, key) = (replica.range, &fetch.key[..]);
-        let primary = placement.holders.is_primary(self.node);
+        let primary = placement.holders.is_primary(self.host.node);
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
-        let is_caught_up = primary && self.catch_up_with_log(range, Some(key), timeout).await;
+        let is_caught_up = primary && self.logs.catch_up_with_log(range, Some(key), timeout).await;
         let wanted = dots_from_wire(&fetch.wanted)?;
         let (state, missing) = if primary {
             let read = replica.fetch_with_missing(key, &wanted)?;
@@ -254,28 +277,13 @@ impl Inner {
             let missing = missing_from_hints(state.as_ref(), &wanted);
             (state, missing)
         };
-        let is_retry = fetch.first_tried != 0;
-        let earlier = fetch.write.and_then(|write| {
-            if is_retry {
-                self.known_attempt(range, placement, &fetch.key, write)
-            } else {
-                self.peer_writes.find(range, placement, key, write)
-            }
-        });
-        let attempts = match fetch.write.filter(|_| is_retry) {
-            Some(write) => self.logged_attempts(range, placement, key, write)?,
-            None => Some(Vec::new()),
-        };
+        let attempts = self.retries.report_attempts(range, placement, &fetch)?;
         Ok(Fetched {
-            has_pending_attempt: attempts.is_none(),
-            attempts: attempts.unwrap_or_default(),
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
             missing: Some(dots_to_wire(&missing)),
             is_caught_up,
-            earlier_attempt: earlier.map(Box::new),
-            may_have_forgotten: is_retry
-                && !self.remembers_writes_since(Timestamp(fetch.first_tried)),
+            ..attempts
         })
     }
 }
@@ -294,14 +302,14 @@ struct ReplicaResponse {
 type PendingFetch = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerFailure>)>;
 
 /// A read in progress.
-pub(crate) struct ReadOperation {
-    inner: Arc<Inner>,
+pub(super) struct ReadOperation {
+    reader: Arc<Reader>,
     placement: Arc<RangePlacement>,
     /// The write that the read is made for. Peers return its earlier attempt.
-    pub(crate) write: Option<WriteIdentity>,
+    pub(super) write: Option<WriteIdentity>,
     strict: bool,
     /// How many nodes have rejected the read.
-    pub(crate) refusals: usize,
+    pub(super) refusals: usize,
     /// See `Fetch::catch_up_ms`.
     catch_up_ms: u32,
     /// The primaries that were unreachable at the start.
@@ -328,13 +336,13 @@ pub(crate) struct ReadOperation {
 
 impl ReadOperation {
     /// Starts a read with the local state.
-    pub(crate) fn begin(
-        inner: &Arc<Inner>,
+    pub(super) fn begin(
+        reader: &Arc<Reader>,
         request: &ReadRequest,
     ) -> Result<ReadOperation, EventualError> {
-        let placement = inner.placement(request.range)?;
-        let (holders, me) = (&placement.holders, inner.node);
-        let targets = inner.targets(holders);
+        let placement = reader.host.placement(request.range)?;
+        let (holders, me) = (&placement.holders, reader.host.node);
+        let targets = reader.host.targets(holders);
         let reachable_nodes: Vec<NodeId> =
             targets.primaries.iter().chain(&targets.stand_ins).rev().copied().collect();
         let counts = |node: &NodeId| {
@@ -342,7 +350,7 @@ impl ReadOperation {
                 && (!request.strict || holders.is_primary(*node))
         };
         let mut reading = ReadOperation {
-            inner: inner.clone(),
+            reader: reader.clone(),
             write: None,
             strict: request.strict,
             catch_up_ms: 0,
@@ -352,7 +360,7 @@ impl ReadOperation {
             key: request.key.clone(),
             wanted: request.wanted.dots.clone(),
             is_primary: holders.is_primary(me),
-            replica: inner.replica(request.range)?,
+            replica: reader.replicas.get(request.range)?,
             applied_index: 0,
             is_local_committed: false,
             responses: Vec::new(),
@@ -367,7 +375,7 @@ impl ReadOperation {
     }
 
     /// How many primaries have responded.
-    pub(crate) fn primaries(&self) -> usize {
+    pub(super) fn primaries(&self) -> usize {
         self.responses.iter().filter(|it| it.is_primary).count()
     }
 
@@ -377,7 +385,7 @@ impl ReadOperation {
     }
 
     /// How many nodes can count towards the level, before any is asked.
-    pub(crate) fn reachable(&self) -> usize {
+    pub(super) fn reachable(&self) -> usize {
         self.counted() + self.candidates.len()
     }
 
@@ -386,7 +394,7 @@ impl ReadOperation {
     ///
     /// # Errors
     /// [`EventualError`] if the local replica fails, or if the range has ended.
-    pub(crate) async fn query(
+    pub(super) async fn query(
         &mut self,
         copies: usize,
         log_timeout: Option<Duration>,
@@ -394,10 +402,12 @@ impl ReadOperation {
     ) -> Result<bool, EventualError> {
         let is_behind_log = match log_timeout {
             Some(timeout) if self.primaries() > 0 => {
-                let (inner, key) = (self.inner.clone(), self.key.clone());
-                let catch_up = inner.catch_up_with_log(self.range, Some(&key), timeout);
+                let (reader, key) = (self.reader.clone(), self.key.clone());
+                let catch_up = reader.logs.catch_up_with_log(self.range, Some(&key), timeout);
                 let (is_caught_up, ()) = futures::join!(catch_up, self.gather(copies, deadline));
-                if inner.committed_state.applied_and_durable(self.range).0 != self.applied_index {
+                if reader.host.committed_state.applied_and_durable(self.range).0
+                    != self.applied_index
+                {
                     self.read_local(false)?;
                 }
                 !is_caught_up
@@ -410,14 +420,14 @@ impl ReadOperation {
             }
         };
         if is_behind_log || self.primaries() < copies {
-            self.inner.placement(self.range)?;
+            self.reader.host.placement(self.range)?;
         }
         Ok(is_behind_log)
     }
 
     /// Reads the local state. `alone`: no other primary is reachable.
     fn read_local(&mut self, alone: bool) -> Result<(), EventualError> {
-        let node = self.inner.node;
+        let node = self.reader.host.node;
         if self.is_primary {
             match self.replica.fetch_with_missing(&self.key, &self.wanted) {
                 Ok(read) => {
@@ -436,7 +446,7 @@ impl ReadOperation {
             }
             return Ok(());
         }
-        let state = self.inner.read_hints(&self.replica, &self.key)?;
+        let state = self.reader.read_hints(&self.replica, &self.key)?;
         // A primary knows more, but this node's hints may still add something.
         if alone || state.is_some() {
             let missing = missing_from_hints(state.as_ref(), &self.wanted);
@@ -469,8 +479,8 @@ impl ReadOperation {
     fn query_next(&mut self) -> Option<Duration> {
         let to = self.candidates.pop()?;
         self.in_flight.push(to);
-        let inner = self.inner.clone();
-        let hedge_delay = inner.latencies.hedge_delay(to);
+        let reader = self.reader.clone();
+        let hedge_delay = reader.latencies.hedge_delay(to);
         let (range, wanted) = (self.range, self.wanted.clone());
         let fetch = Fetch {
             key: self.key.clone(),
@@ -480,7 +490,7 @@ impl ReadOperation {
             first_tried: 0,
         };
         self.pending.push(Box::pin(async move {
-            let response = inner.fetch(to, range, fetch).await;
+            let response = reader.fetch(to, range, fetch).await;
             (to, response.and_then(|response| fetched(to, response, wanted)))
         }));
         Some(hedge_delay)
@@ -490,7 +500,7 @@ impl ReadOperation {
     fn awaits_primary(&self) -> bool {
         let mut awaited = self.in_flight.iter().chain(&self.candidates);
         awaited.any(|node| {
-            self.placement.holders.is_primary(*node) && self.inner.peers.reachable(*node)
+            self.placement.holders.is_primary(*node) && self.reader.host.peers.reachable(*node)
         })
     }
 
@@ -576,7 +586,7 @@ impl ReadOperation {
                 () = tokio::time::sleep_until(until) => {}
                 () = tokio::time::sleep_until(retry_at) => {
                     self.read_local(false)?;
-                    let reachable = |node: &NodeId| self.inner.peers.reachable(*node);
+                    let reachable = |node: &NodeId| self.reader.host.peers.reachable(*node);
                     let idle = self.reachable_nodes.iter().filter(|node| !self.in_flight.contains(node));
                     self.candidates = idle.copied().filter(reachable).collect();
                     pause = SESSION_BACKOFF_MAX.min(pause * 2);
@@ -587,7 +597,7 @@ impl ReadOperation {
     }
 
     /// The join of the responses; `None` if only stand-ins without hints have responded.
-    pub(crate) fn joined(&self) -> Option<KeyState> {
+    pub(super) fn joined(&self) -> Option<KeyState> {
         let mut states = self.responses.iter().filter_map(|it| it.state.as_ref());
         let mut joined = states.next()?.clone();
         states.for_each(|state| joined.join(state));
@@ -612,7 +622,7 @@ impl ReadOperation {
         };
         let lagging = self.responses.iter().filter(is_stale);
         let lagging: Vec<NodeId> = lagging.map(|replica_response| replica_response.node).collect();
-        let matches_log = self.is_local_committed && !lagging.contains(&self.inner.node);
+        let matches_log = self.is_local_committed && !lagging.contains(&self.reader.host.node);
         if !lagging.is_empty() {
             self.repair(lagging, &state);
         }
@@ -629,10 +639,10 @@ impl ReadOperation {
 
     /// Sends the joined state to stale primaries. At most one repair per key runs at a time.
     fn repair(self, lagging: Vec<NodeId>, state: &KeyState) {
-        let (inner, range, key) = (self.inner, self.range, self.key);
+        let (reader, range, key) = (self.reader, self.range, self.key);
         let repair_key = (range, key.clone());
         {
-            let mut running = inner.read_repairs.lock();
+            let mut running = reader.read_repairs.lock();
             if running.len() >= READ_REPAIRS_MAX || !running.insert(repair_key.clone()) {
                 return;
             }
@@ -643,8 +653,8 @@ impl ReadOperation {
             for node in lagging {
                 let state = state.clone();
                 let key = key.clone();
-                if node == inner.node {
-                    if let Ok(replica) = inner.replica(range) {
+                if node == reader.host.node {
+                    if let Ok(replica) = reader.replicas.get(range) {
                         // If this fails, Merkle repair fixes the key later.
                         let _ = replica.submit_step(&Step::Join { key, state });
                     }
@@ -654,12 +664,12 @@ impl ReadOperation {
                     states: vec![WireState { key, state }],
                     ..Join::default()
                 });
-                let result = inner.request(node, range, request, REPAIR_TIMEOUT).await;
+                let result = reader.transport.request(node, range, request, REPAIR_TIMEOUT).await;
                 if let Err(error) = result {
                     tracing::debug!(%range, %error, "read repair failed");
                 }
             }
-            inner.read_repairs.lock().remove(&repair_key);
+            reader.read_repairs.lock().remove(&repair_key);
         });
     }
 }
@@ -688,4 +698,12 @@ fn fetched(node: NodeId, fetched: Fetched, wanted: Dots) -> Result<ReplicaRespon
         state,
         missing,
     })
+}
+
+/// The dots in `wanted` that a stand-in's hints for a key do not cover.
+fn missing_from_hints(hinted_state: Option<&KeyState>, wanted: &Dots) -> Dots {
+    match hinted_state {
+        Some(state) => wanted.without(state.context()),
+        None => wanted.clone(),
+    }
 }

@@ -12,8 +12,8 @@ use quorate_types::{Copies, NodeId, RangeId};
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::coordinator::batching::Replicator;
 use crate::dependencies::PeerFailure;
-use crate::node::Inner;
 use crate::quorum::{Acks, Targets};
 use crate::replica::{Replica, SyncHandle};
 
@@ -80,7 +80,7 @@ pub(crate) enum Progress {
 
 /// A handle for waiting on a write's acknowledgements. Replication continues after it is dropped.
 pub(crate) struct Waiter {
-    inner: Arc<Inner>,
+    replicator: Arc<Replicator>,
     write: Arc<Replication>,
 }
 
@@ -91,9 +91,13 @@ pub(crate) fn prefers_primaries(copies: Copies) -> bool {
 
 impl Replication {
     /// Sends a write to the reachable primaries, and to stand-ins for the others.
-    pub(crate) fn begin(inner: &Arc<Inner>, stored: StoredWrite, targets: Targets) -> Waiter {
+    pub(crate) fn begin(
+        replicator: &Arc<Replicator>,
+        stored: StoredWrite,
+        targets: Targets,
+    ) -> Waiter {
         for node in &targets.missing {
-            inner.replication_stats.record_lost(*node);
+            replicator.replication_stats.record_lost(*node);
         }
         let mut state = State {
             stand_ins_used: usize::from(!stored.is_local_primary),
@@ -103,7 +107,7 @@ impl Replication {
         };
         let is_synced = stored.pending_sync.is_none();
         if is_synced {
-            state.acks.add(inner.node, stored.counts_as_primary);
+            state.acks.add(replicator.host.node, stored.counts_as_primary);
         }
         let mut recipients = targets.primaries;
         // A flapping primary gets its copy as usual, and a stand-in also keeps a hint.
@@ -128,23 +132,28 @@ impl Replication {
             changed: Notify::new(),
         });
         for node in recipients {
-            inner.send_store(node, write.clone());
+            replicator.send_store(node, write.clone());
         }
         if let Some(sync) = stored.pending_sync {
-            write.count_after(inner, sync, stored.counts_as_primary);
+            write.count_after(replicator, sync, stored.counts_as_primary);
         }
-        Waiter { inner: inner.clone(), write }
+        Waiter { replicator: replicator.clone(), write }
     }
 
     /// Counts the coordinator's own copy once `sync` completes, like a response from another holder.
-    fn count_after(self: &Arc<Self>, inner: &Arc<Inner>, sync: SyncHandle, is_primary: bool) {
-        let (write, inner) = (self.clone(), Arc::downgrade(inner));
+    fn count_after(
+        self: &Arc<Self>,
+        replicator: &Arc<Replicator>,
+        sync: SyncHandle,
+        is_primary: bool,
+    ) {
+        let (write, replicator) = (self.clone(), Arc::downgrade(replicator));
         tokio::spawn(async move {
             let synced = sync.wait().await;
-            let Some(inner) = inner.upgrade() else { return };
-            let failure = PeerFailure::NoResponse(inner.node);
+            let Some(replicator) = replicator.upgrade() else { return };
+            let failure = PeerFailure::NoResponse(replicator.host.node);
             let result = synced.map(|()| is_primary).map_err(|_| &failure);
-            write.record_response(&inner, inner.node, result);
+            write.record_response(&replicator, replicator.host.node, result);
         });
     }
 
@@ -163,12 +172,12 @@ impl Replication {
     /// stand-in.
     pub(crate) fn record_response(
         self: &Arc<Self>,
-        inner: &Arc<Inner>,
+        replicator: &Arc<Replicator>,
         node: NodeId,
         result: Result<bool, &PeerFailure>,
     ) {
         if result.is_err() {
-            inner.replication_stats.record_lost(node);
+            replicator.replication_stats.record_lost(node);
         }
         let mut state = self.state.lock();
         state.in_flight -= 1;
@@ -186,7 +195,7 @@ impl Replication {
         let has_ended = state.is_waiter_dropped && state.in_flight == 0;
         drop(state);
         if let Some(stand_in) = fallback {
-            inner.send_store(stand_in, self.clone());
+            replicator.send_store(stand_in, self.clone());
         }
         self.changed.notify_one();
         if has_ended {
@@ -237,19 +246,19 @@ impl Waiter {
             let state = self.write.state.lock();
             let omits_own = state.is_own_hint_spare
                 && prefers_primaries(copies)
-                && state.acks.stand_ins.contains(&self.inner.node);
+                && state.acks.stand_ins.contains(&self.replicator.host.node);
             return state.acks.count(false) - usize::from(omits_own);
         }
         // Count only current primaries. Some may have acknowledged before the range moved, and a mix of old
         // and new primaries would be a majority of neither set.
-        let Ok(placement) = self.inner.placement(self.write.range) else {
+        let Ok(placement) = self.replicator.host.placement(self.write.range) else {
             return if strict { 0 } else { self.write.state.lock().acks.count(false) };
         };
         let (holders, state) = (&placement.holders, self.write.state.lock());
         let primaries =
             state.acks.primaries.iter().filter(|node| !strict || holders.is_primary(**node));
         let all = primaries.chain(state.acks.stand_ins.iter().filter(|_| !strict));
-        all.filter(|node| holders.counts(copies, self.inner.node, **node)).count()
+        all.filter(|node| holders.counts(copies, self.replicator.host.node, **node)).count()
     }
 
     /// Whether `required` nodes have acknowledged for a level, and whether more responses may come.
@@ -277,7 +286,7 @@ impl Waiter {
         }
         let next = self.write.state.lock().next_stand_in();
         if let Some(stand_in) = next {
-            self.inner.send_store(stand_in, self.write.clone());
+            self.replicator.send_store(stand_in, self.write.clone());
         }
         next.is_some()
     }

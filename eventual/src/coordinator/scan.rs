@@ -4,15 +4,14 @@
 //! deleted or has not arrived yet. Stand-ins do not take part, because they cannot prove absence.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use quorate_proto::internal::page::{self, Only};
 use quorate_proto::internal::{
     KeyState as WireState, Page, PageOf, eventual_request::Request, eventual_response::Response,
+    page, page::Only,
 };
 use quorate_storage::engine::{IndexPage, IndexRequest};
 use quorate_types::causal::{Dots, KeyState};
@@ -20,11 +19,11 @@ use quorate_types::query::IndexPlace;
 use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::coordinator::overlap::Fallback;
-use crate::coordinator::read::{SESSION_BACKOFF, SESSION_BACKOFF_MAX, SessionRequirement};
+use crate::coordinator::read::{Reader, SESSION_BACKOFF, SESSION_BACKOFF_MAX};
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
 use crate::replica::{Replica, ViewPage};
+use crate::request::{Fallback, SessionRequirement};
+use crate::wire::{dots_from_wire, dots_to_wire};
 
 /// A primary that has not returned its page by then may have just failed, so the next one is asked too.
 const PAGE_HEDGE_DELAY: Duration = Duration::from_millis(500);
@@ -95,21 +94,15 @@ struct ReplicaPage {
     entries: Vec<Bytes>,
 }
 
-impl EventualNode {
+impl Reader {
     /// Reads a page.
-    ///
-    /// # Errors
-    /// [`EventualError`]; a scan changes nothing.
-    pub async fn scan(&self, request: ScanRequest) -> Result<ScanResult, EventualError> {
+    pub(crate) async fn scan(&self, request: ScanRequest) -> Result<ScanResult, EventualError> {
         let (parts, done) = self.gather(&request, None).await?;
         Ok(done.attach_to(join_pages(parts, request.reverse)))
     }
 
     /// Reads the given sorted keys instead of the request's interval.
-    ///
-    /// # Errors
-    /// As [`EventualNode::scan`].
-    pub async fn scan_keys(
+    pub(crate) async fn scan_keys(
         &self,
         request: &ScanRequest,
         keys: Vec<Bytes>,
@@ -120,12 +113,9 @@ impl EventualNode {
     }
 
     /// The union of the queried primaries' index entries for keys in the request's interval, starting at
-    /// `from` and below the stored term `end_term`. Use [`EventualNode::scan_keys`] to check whether such a
+    /// `from` and below the stored term `end_term`. Use [`Reader::scan_keys`] to check whether such a
     /// value is live.
-    ///
-    /// # Errors
-    /// As [`EventualNode::scan`].
-    pub async fn entries(
+    pub(crate) async fn entries(
         &self,
         request: &ScanRequest,
         index: u64,
@@ -144,11 +134,6 @@ impl EventualNode {
         Ok((IndexPage::merge(pages), done.fallback))
     }
 
-    /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.
-    pub fn changes(&self, range: RangeId) -> Option<u64> {
-        Some(self.inner.replica(range).ok()?.index())
-    }
-
     /// Fetches pages from as many primaries as the request requires.
     async fn gather(
         &self,
@@ -160,7 +145,7 @@ impl EventualNode {
             match self.gather_once(request, only).await {
                 Err(EventualError::TooFewResponses { .. })
                     if self
-                        .inner
+                        .replicas
                         .await_takeover(request.range, started, request.deadline)
                         .await => {}
                 gathered => return gathered,
@@ -173,11 +158,10 @@ impl EventualNode {
         request: &ScanRequest,
         only: Option<&Only>,
     ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
-        let inner = &self.inner;
-        let placement = inner.placement(request.range)?;
+        let placement = self.host.placement(request.range)?;
         let required = placement.holders.required_copies(request.copies)?;
-        let me = inner.node;
-        let targets = inner.targets(&placement.holders);
+        let me = self.host.node;
+        let targets = self.host.targets(&placement.holders);
         // The last in the list is asked first.
         let mut candidates: Vec<NodeId> = targets.primaries.iter().rev().copied().collect();
         if placement.holders.is_primary(me) {
@@ -197,7 +181,7 @@ impl EventualNode {
         let best_effort_at = request.wanted.best_effort_after.unwrap_or(request.deadline);
         let mut pause = SESSION_BACKOFF;
         loop {
-            let parts = parts(inner, (request, only), candidates, required).await?;
+            let parts = parts(self, (request, only), candidates, required).await?;
             let missing_dots =
                 parts.iter().fold(request.wanted.dots.clone(), |missing_dots, part| {
                     missing_dots.intersection(&part.missing)
@@ -210,12 +194,12 @@ impl EventualNode {
                     && !parts.iter().any(|part| part.is_caught_up);
                 if is_behind_log {
                     // Fails if the range has ended.
-                    inner.placement(request.range)?;
+                    self.host.placement(request.range)?;
                 }
                 let gathered = GatherMetadata {
                     fallback: is_behind_log.then_some(Fallback::Leader),
                     missing: missing_dots,
-                    visible_after: inner.visible_after(request.range, &placement.holders, required),
+                    visible_after: self.visible_after(request.range, &placement.holders, required),
                 };
                 return Ok((parts, gathered));
             }
@@ -228,9 +212,61 @@ impl EventualNode {
             }
             tokio::time::sleep_until(retry_at).await;
             pause = SESSION_BACKOFF_MAX.min(pause * 2);
-            let is_reachable = |node: &NodeId| *node == me || inner.peers.reachable(*node);
+            let is_reachable = |node: &NodeId| *node == me || self.host.peers.reachable(*node);
             candidates = all_primaries.iter().copied().filter(is_reachable).collect();
         }
+    }
+
+    /// Builds this primary's response to a page request.
+    pub(crate) async fn serve_page(
+        &self,
+        replica: &Replica,
+        page: &Page,
+    ) -> Result<PageOf, EventualError> {
+        let timeout = Duration::from_millis(page.catch_up_ms.into());
+        let is_caught_up = self.logs.catch_up_with_log(replica.range, None, timeout).await;
+        let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
+        let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
+        // Check before reading the rows, so that they are at least as new.
+        let missing = replica.missing_dots(&dots_from_wire(&page.wanted)?)?;
+        let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
+        let interval = (&page.start, &page.end, page.reverse);
+        let mut entries = Vec::new();
+        let page = match &page.only {
+            Some(Only::Keys(only)) => replica.view_of_keys(&only.keys, bytes)?,
+            Some(Only::Entries(only)) => {
+                let found = replica.entries(&IndexRequest {
+                    index: only.index,
+                    from: decode_position(&only.from)?,
+                    end_term: only.end_term.clone(),
+                    keys: KeyInterval::new(page.start.clone(), page.end.clone()),
+                    at: None,
+                    entries_max: rows,
+                })?;
+                entries.extend(found.entries.iter().map(IndexPlace::encode));
+                ViewPage {
+                    resume: found.resume.as_ref().map(IndexPlace::encode),
+                    ..ViewPage::default()
+                }
+            }
+            None if replica.has_log() => replica.scan_view(interval, rows, bytes)?,
+            None => {
+                let (start, end, reverse) = interval;
+                let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
+                ViewPage { states, base, resume, tentative: false }
+            }
+        };
+        let states =
+            page.states.into_iter().map(|(key, state)| WireState { key, state: state.encode() });
+        Ok(PageOf {
+            states: states.collect(),
+            base: KeyState::new([], page.base).encode(),
+            resume: page.resume.unwrap_or_default(),
+            missing: Some(dots_to_wire(&missing)),
+            tentative: page.tentative,
+            is_caught_up,
+            entries,
+        })
     }
 }
 
@@ -259,7 +295,7 @@ fn decode_position(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
 
 /// Fetches pages from at least `copies` primaries, and from more until they cover the session's writes.
 async fn parts(
-    inner: &Arc<Inner>,
+    reader: &Reader,
     (request, only): (&ScanRequest, Option<&Only>),
     mut candidates: Vec<NodeId>,
     copies: usize,
@@ -276,11 +312,11 @@ async fn parts(
         while parts.len() + pending.len() < needed
             && let Some(node) = candidates.pop()
         {
-            pending.push(part(inner, node, request, only));
+            pending.push(part(reader, node, request, only));
         }
         tokio::select! {
             () = tokio::time::sleep(PAGE_HEDGE_DELAY), if !candidates.is_empty() => {
-                pending.extend(candidates.pop().map(|node| part(inner, node, request, only)));
+                pending.extend(candidates.pop().map(|node| part(reader, node, request, only)));
             }
             part = pending.next() => match part {
                 Some(Ok(part)) => {
@@ -304,20 +340,20 @@ async fn parts(
 }
 
 async fn part(
-    inner: &Arc<Inner>,
+    reader: &Reader,
     node: NodeId,
     request: &ScanRequest,
     only: Option<&Only>,
 ) -> Result<ReplicaPage, EventualError> {
-    let placement = inner.placement(request.range)?;
+    let placement = reader.host.placement(request.range)?;
     // One primary that has caught up with the log is enough, and the local one is always asked.
     let serves_locally = || {
-        placement.holders.is_primary(inner.node)
-            && inner.replica(request.range).is_ok_and(|it| it.is_filled())
+        placement.holders.is_primary(reader.host.node)
+            && reader.replicas.get(request.range).is_ok_and(|it| it.is_filled())
     };
     let must_catch_up =
-        placement.overlaps_log(request.copies) && (node == inner.node || !serves_locally());
-    let log_timeout = must_catch_up.then(|| inner.step_timeout(&placement, request.deadline));
+        placement.overlaps_log(request.copies) && (node == reader.host.node || !serves_locally());
+    let log_timeout = must_catch_up.then(|| reader.host.step_timeout(&placement, request.deadline));
     let page = Page {
         catch_up_ms: log_timeout.map_or(0, |timeout| timeout.as_millis() as u32),
         start: request.start.clone(),
@@ -328,11 +364,11 @@ async fn part(
         wanted: dots_to_wire(&request.wanted.dots),
         only: only.cloned(),
     };
-    let response = if node == inner.node {
-        serve_page(inner, &*inner.replica(request.range)?, &page).await?
+    let response = if node == reader.host.node {
+        reader.serve_page(&*reader.replicas.get(request.range)?, &page).await?
     } else {
         let page_request = Request::Page(page);
-        match inner.request(node, request.range, page_request, PAGE_TIMEOUT).await? {
+        match reader.transport.request(node, request.range, page_request, PAGE_TIMEOUT).await? {
             Response::PageOf(response) => response,
             _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
         }
@@ -396,58 +432,6 @@ fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
         visible_after: None,
         fallback: None,
     }
-}
-
-/// Builds this primary's response to a page request.
-pub(crate) async fn serve_page(
-    inner: &Inner,
-    replica: &Replica,
-    page: &Page,
-) -> Result<PageOf, EventualError> {
-    let timeout = Duration::from_millis(page.catch_up_ms.into());
-    let is_caught_up = inner.catch_up_with_log(replica.range, None, timeout).await;
-    let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
-    let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
-    // Check before reading the rows, so that they are at least as new.
-    let missing = replica.missing_dots(&dots_from_wire(&page.wanted)?)?;
-    let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
-    let interval = (&page.start, &page.end, page.reverse);
-    let mut entries = Vec::new();
-    let page = match &page.only {
-        Some(Only::Keys(only)) => replica.view_of_keys(&only.keys, bytes)?,
-        Some(Only::Entries(only)) => {
-            let found = replica.entries(&IndexRequest {
-                index: only.index,
-                from: decode_position(&only.from)?,
-                end_term: only.end_term.clone(),
-                keys: KeyInterval::new(page.start.clone(), page.end.clone()),
-                at: None,
-                entries_max: rows,
-            })?;
-            entries.extend(found.entries.iter().map(IndexPlace::encode));
-            ViewPage {
-                resume: found.resume.as_ref().map(IndexPlace::encode),
-                ..ViewPage::default()
-            }
-        }
-        None if replica.has_log() => replica.scan_view(interval, rows, bytes)?,
-        None => {
-            let (start, end, reverse) = interval;
-            let (states, base, resume) = replica.scan(start, end, reverse, rows, bytes)?;
-            ViewPage { states, base, resume, tentative: false }
-        }
-    };
-    let states =
-        page.states.into_iter().map(|(key, state)| WireState { key, state: state.encode() });
-    Ok(PageOf {
-        states: states.collect(),
-        base: KeyState::new([], page.base).encode(),
-        resume: page.resume.unwrap_or_default(),
-        missing: Some(dots_to_wire(&missing)),
-        tentative: page.tentative,
-        is_caught_up,
-        entries,
-    })
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
+use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId};
+
+use crate::coordinator::read::Reader;
+use crate::quorum::Holders;
 
 pub use crate::coordinator::replication_stats::Unacknowledged;
-use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
-use crate::quorum::Holders;
 
 /// Simulated writes per estimate.
 const TRIALS: u32 = 2_000;
@@ -39,26 +39,15 @@ pub struct ReplicaMeasurements {
     pub unacknowledged: Unacknowledged,
 }
 
-impl EventualNode {
+impl Reader {
     /// Measurements of a range's primaries, then of its stand-ins in order.
-    ///
-    /// # Errors
-    /// [`EventualError`] if the catalog has no such range with an eventual store.
-    pub fn measurements(&self, range: RangeId) -> Result<Vec<ReplicaMeasurements>, EventualError> {
-        let inner = &self.inner;
-        Ok(inner.measurements(&inner.placement(range)?.holders))
-    }
-}
-
-impl Inner {
-    /// As [`EventualNode::measurements`].
     pub(crate) fn measurements(&self, holders: &Holders) -> Vec<ReplicaMeasurements> {
         let all = holders.primaries.iter().map(|node| (*node, true));
         let all = all.chain(holders.stand_ins.iter().map(|node| (*node, false)));
         let holders = all.map(|(node, is_primary)| ReplicaMeasurements {
             node,
             is_primary,
-            reachable: self.can_reach(node),
+            reachable: self.host.can_reach(node),
             reads: self.latencies.recent(node),
             copies: self.replication_stats.latencies(node),
             unacknowledged: self.replication_stats.unacknowledged(node),

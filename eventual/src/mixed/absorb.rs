@@ -19,8 +19,10 @@ use tokio::time::Instant;
 
 use crate::dependencies::Proposal;
 use crate::error::EventualError;
+use crate::host::Host;
+use crate::mixed::RaftLogs;
 use crate::mixed::absorb_parts::Items;
-use crate::node::Inner;
+use crate::registry::Replicas;
 use crate::replica::{Replica, TrimAction};
 
 /// Pause between absorption rounds.
@@ -42,15 +44,15 @@ const TRIM_PAUSE_PER_RANGE: Duration = Duration::from_millis(50);
 const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Starts the background absorption task.
-pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
-    let weak = Arc::downgrade(inner);
+pub(crate) fn start(absorber: &Arc<Absorber>) -> AbortHandle {
+    let weak = Arc::downgrade(absorber);
     let task = tokio::spawn(async move {
         let (mut reported, mut trimmed) = (BTreeSet::new(), Instant::now());
         let mut pause = ABSORB_INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
-            let Some(inner) = weak.upgrade() else { return };
-            let mut replicas = inner.active_replicas();
+            let Some(absorber) = weak.upgrade() else { return };
+            let mut replicas = absorber.replicas.active();
             replicas.retain(|replica| replica.has_log());
             update_gauges(&replicas, &mut reported);
             let with_rows = u32::try_from(reported.len()).unwrap_or(u32::MAX);
@@ -59,13 +61,13 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
             if may_start_pass {
                 trimmed = Instant::now();
             }
-            let (inner, keys_max) = (&inner, &AtomicUsize::new(0));
+            let (absorber, keys_max) = (&absorber, &AtomicUsize::new(0));
             stream::iter(replicas)
                 .for_each_concurrent(CONCURRENT_RANGES_MAX, |replica| async move {
-                    let absorbed = inner.absorb(&replica).await;
+                    let absorbed = absorber.absorb(&replica).await;
                     keys_max.fetch_max(*absorbed.as_ref().unwrap_or(&0), Ordering::Relaxed);
-                    inner.record_task(Task::Absorption, replica.range, &absorbed);
-                    inner.trim(&replica, may_start_pass).await;
+                    absorber.host.record_task(Task::Absorption, replica.range, &absorbed);
+                    absorber.trim(&replica, may_start_pass).await;
                 })
                 .await;
             let is_busy = keys_max.load(Ordering::Relaxed) >= BUSY_KEYS_MIN;
@@ -112,7 +114,18 @@ struct PendingKeys {
     since: Vec<Instant>,
 }
 
-impl Inner {
+/// Absorbs the eventual writes of the ranges that this node leads.
+pub(crate) struct Absorber {
+    host: Arc<Host>,
+    replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+}
+
+impl Absorber {
+    pub(crate) fn new(host: Arc<Host>, replicas: Arc<Replicas>, logs: Arc<RaftLogs>) -> Absorber {
+        Absorber { host, replicas, logs }
+    }
+
     /// Absorbs what has changed in a range that this node leads, and returns the number of keys. Keys that
     /// failed are tried again by the next call.
     async fn absorb(&self, replica: &Replica) -> Result<usize, EventualError> {
@@ -133,10 +146,10 @@ impl Inner {
     ) -> Result<usize, EventualError> {
         let mut absorbed = 0;
         for _ in 0..ENTRIES_PER_ROUND {
-            if self.committed_state.leader(replica.range) != Some(self.node) {
+            if self.host.committed_state.leader(replica.range) != Some(self.host.node) {
                 break;
             }
-            let Some(next) = replica.next_absorption(self.options.absorb_keys_max)? else {
+            let Some(next) = replica.next_absorption(self.host.options.absorb_keys_max)? else {
                 break;
             };
             if is_planted(Bug::TrimWhenProposed)
@@ -146,9 +159,9 @@ impl Inner {
             }
             let (mut small, mut large) = (PendingKeys::default(), PendingKeys::default());
             for (item, since) in next.items.into_iter().zip(next.since) {
-                let list = if self.committed_state.is_reserved(replica.range, &item.0) {
+                let list = if self.host.committed_state.is_reserved(replica.range, &item.0) {
                     &mut *reserved
-                } else if self.is_large(&item.1) {
+                } else if self.logs.is_large(&item.1) {
                     &mut large
                 } else {
                     &mut small
@@ -187,8 +200,8 @@ impl Inner {
     fn dots_to_commit(&self, range: RangeId, clock: &Dots) -> Dots {
         let mut dots = clock.gapless();
         if dots != *clock
-            && self.placement(range).is_ok_and(|it| it.absorbs_above_gaps)
-            && let Some((committed, _)) = self.committed_state.taken_in(range)
+            && self.host.placement(range).is_ok_and(|it| it.absorbs_above_gaps)
+            && let Some((committed, _)) = self.host.committed_state.taken_in(range)
         {
             let missing = clock.without(&committed);
             for (actor, counters) in missing.actors().filter(|(actor, _)| !actor.is_link()) {
@@ -210,13 +223,13 @@ impl Inner {
         if !small.items.is_empty() || large.items.is_empty() && base.is_some() {
             entries.push(small.items.clone());
         }
-        entries.extend(self.split_into_entries(range, large.items.clone())?);
+        entries.extend(self.logs.split_into_entries(range, large.items.clone())?);
         let mut entries = entries.into_iter().peekable();
         while let Some(items) = entries.next() {
             let base = base.take_if(|_| entries.peek().is_none());
             let proposal = Proposal::Absorb { items, base };
             let deadline = Instant::now() + ABSORB_TIMEOUT;
-            self.committed_state.decide(range, proposal, deadline).await?;
+            self.host.committed_state.decide(range, proposal, deadline).await?;
             metrics::counter!("quorate_absorptions_total").increment(1);
         }
         Ok(())
@@ -224,14 +237,16 @@ impl Inner {
 
     async fn trim(&self, replica: &Replica, may_start_pass: bool) {
         if replica.overlay_rows() > 0 {
-            let placement = self.placement(replica.range);
+            let placement = self.host.placement(replica.range);
             replica.set_ending(placement.is_ok_and(|placement| placement.is_ending()));
         }
         loop {
             match replica.trim(may_start_pass) {
                 Ok(TrimAction::Done) => return,
                 Ok(TrimAction::Continue) => tokio::task::yield_now().await,
-                Ok(TrimAction::Flush) => return self.committed_state.flush(replica.range).await,
+                Ok(TrimAction::Flush) => {
+                    return self.host.committed_state.flush(replica.range).await;
+                }
                 Err(error) => {
                     tracing::debug!(range = %replica.range, %error, "failed to trim rows");
                     return;

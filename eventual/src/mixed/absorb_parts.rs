@@ -12,7 +12,7 @@ use quorate_types::causal::{Dot, Dots, KeyState, Value};
 use quorate_types::planted::{Bug, is_planted};
 
 use crate::error::EventualError;
-use crate::node::Inner;
+use crate::mixed::RaftLogs;
 
 /// Bytes of the states in one entry; the key that crosses it is the last. A key of this size is
 /// large.
@@ -23,10 +23,10 @@ const VALUE_OVERHEAD_BYTES: usize = 64;
 /// The keys of one entry, each with its encoded state.
 pub(crate) type Items = Vec<(Bytes, Bytes)>;
 
-impl Inner {
+impl RaftLogs {
     /// Most bytes of one key's state in an entry. A key within the limit of client writes fits.
     fn part_max_bytes(&self) -> usize {
-        self.options.message_max_bytes / 8 * 7
+        self.host.options.message_max_bytes / 8 * 7
     }
 
     /// Whether an encoded state gets entries of its own.
@@ -48,7 +48,8 @@ impl Inner {
             let item_bytes = item.0.len() + item.1.len();
             match entries.last_mut() {
                 Some(last)
-                    if bytes < ENTRY_BYTES_MAX && last.len() < self.options.absorb_keys_max =>
+                    if bytes < ENTRY_BYTES_MAX
+                        && last.len() < self.host.options.absorb_keys_max =>
                 {
                     bytes += item_bytes;
                     last.push(item);
@@ -60,7 +61,7 @@ impl Inner {
             }
         }
         for (key, state) in large {
-            let committed = self.committed_state.committed(range, &key)?;
+            let committed = self.host.committed_state.committed(range, &key)?;
             let (committed, _) = committed.unwrap_or_default();
             let state = KeyState::decode(&state)?;
             for part in parts(&state, committed.context(), self.part_max_bytes()) {

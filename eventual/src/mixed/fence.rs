@@ -20,18 +20,19 @@ use quorate_proto::internal::{
     Collect, Collected, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
-use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::RangeId;
+use quorate_types::causal::KeyState;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{RangeId, boxed_future};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::dependencies::Proposal;
 use crate::error::EventualError;
-use crate::mixed::propose::{ProposeError, differs};
-use crate::node::{EventualNode, Inner};
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::registry::Replicas;
 use crate::replica::Replica;
+use crate::transport::Transport;
 
 /// A round continues without a primary that has not responded within this time.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,9 +71,9 @@ struct Lane {
 
 /// Waiting fences, by lane. A lane exists while a round is in flight.
 #[derive(Default)]
-pub(crate) struct Fences(Mutex<BTreeMap<LaneKey, Lane>>);
+struct Lanes(Mutex<BTreeMap<LaneKey, Lane>>);
 
-impl Fences {
+impl Lanes {
     /// Queues a fence. Returns true if the lane was idle, in which case the caller must run its rounds.
     fn enqueue(&self, lane_key: &LaneKey, fence: Fence) -> bool {
         let mut lanes = self.0.lock();
@@ -105,19 +106,19 @@ impl Fences {
 
 /// A guard that spawns a task for the remaining rounds when the first round finishes or is cancelled.
 struct RoundGuard {
-    inner: Arc<Inner>,
+    fences: Arc<Fences>,
     lane: LaneKey,
 }
 
 impl Drop for RoundGuard {
     fn drop(&mut self) {
-        if self.inner.fences.close(&self.lane) {
+        if self.fences.lanes.close(&self.lane) {
             return;
         }
-        let (inner, lane) = (self.inner.clone(), self.lane.clone());
+        let (fences, lane) = (self.fences.clone(), self.lane.clone());
         // Without a runtime, no fence is waiting any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { while !inner.run_fence_round(&lane).await {} });
+            runtime.spawn(async move { while !fences.run_fence_round(&lane).await {} });
         }
     }
 }
@@ -139,16 +140,33 @@ impl CollectedStates {
     }
 }
 
-impl EventualNode {
+/// Runs this node's fences, and serves those of its peers.
+pub(crate) struct Fences {
+    host: Arc<Host>,
+    transport: Arc<Transport>,
+    replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+    lanes: Lanes,
+}
+
+impl Fences {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+    ) -> Fences {
+        Fences { host, transport, replicas, logs, lanes: Lanes::default() }
+    }
+
     /// Commits a key's state from a majority of primaries to the range's log. Returns whether the round found
     /// anything new for the log, for this key or another.
     ///
     /// # Errors
     /// [`EventualError`] if no majority responds, or the log does not commit in time. A late commit is
     /// harmless.
-    #[boxed_future]
-    pub async fn fence(
-        &self,
+    pub(crate) async fn fence(
+        self: &Arc<Self>,
         range: RangeId,
         key: &Bytes,
         deadline: Instant,
@@ -156,20 +174,18 @@ impl EventualNode {
         let mut lane = LaneKey { range, large_key: None };
         let started = Instant::now();
         loop {
-            match self.inner.wait_for_round(&lane, key, deadline).await {
+            match self.wait_for_round(&lane, key, deadline).await {
                 // The round timed out to unblock later fences: retry.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
                 Err(EventualError::TooFewResponses { .. })
-                    if self.inner.await_takeover(range, started, deadline).await => {}
+                    if self.replicas.await_takeover(range, started, deadline).await => {}
                 Err(error) => return Err(error),
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => lane.large_key = Some(key.clone()),
             }
         }
     }
-}
 
-impl Inner {
     /// Waits for the next round.
     async fn wait_for_round(
         self: &Arc<Self>,
@@ -179,10 +195,10 @@ impl Inner {
     ) -> Outcome {
         let (result_sender, outcome) = oneshot::channel();
         let fence = Fence { key: key.clone(), deadline, result_sender };
-        if self.fences.enqueue(lane, fence) {
+        if self.lanes.enqueue(lane, fence) {
             // Run the first round inline to save a task wakeup. The guard takes over if this future is
             // dropped, and serves the fences that have arrived since.
-            let guard = RoundGuard { inner: self.clone(), lane: lane.clone() };
+            let guard = RoundGuard { fences: self.clone(), lane: lane.clone() };
             let _ = tokio::time::timeout_at(deadline, self.run_fence_round(lane)).await;
             drop(guard);
         }
@@ -197,7 +213,7 @@ impl Inner {
 
     /// Runs the next round, if any fence waits. Returns whether the lane is closed.
     async fn run_fence_round(&self, lane: &LaneKey) -> bool {
-        let Some(mut fences) = self.fences.next(lane) else {
+        let Some(mut fences) = self.lanes.next(lane) else {
             return true;
         };
         // Skip fences that have timed out.
@@ -217,7 +233,7 @@ impl Inner {
                 for fence in fences.extract_if(.., |fence| omitted.contains(&fence.key)) {
                     let _ = fence.result_sender.send(Ok(None));
                 }
-                self.commit_fence(lane.range, states, deadline).await.map(Some)
+                self.logs.commit_fence(lane.range, states, deadline).await.map(Some)
             }
             Err(error) => Err(error),
         };
@@ -225,37 +241,6 @@ impl Inner {
             let _ = fence.result_sender.send(outcome.clone());
         }
         false
-    }
-
-    /// Commits the collected states that are new to the log. Returns whether there were any.
-    pub(crate) async fn commit_fence(
-        &self,
-        range: RangeId,
-        collected_states: BTreeMap<Bytes, KeyState>,
-        deadline: Instant,
-    ) -> Result<bool, EventualError> {
-        let mut items = Vec::new();
-        for (key, state) in collected_states {
-            let committed = self.committed_state.committed(range, &key)?;
-            if committed.is_none_or(|(committed, _)| has_uncommitted_writes(&state, &committed)) {
-                items.push((key, state.encode()));
-            }
-        }
-        let found = !items.is_empty();
-        metrics::counter!("quorate_fences_absorbed_total").increment(items.len() as u64);
-        for items in self.split_into_entries(range, items)? {
-            let proposal = Proposal::Absorb { items, base: None };
-            match self.propose(range, &proposal, deadline).await {
-                Ok(_) => {}
-                Err(ProposeError::NoMajority | ProposeError::TimedOut) => {
-                    return Err(EventualError::NotCommitted {
-                        range,
-                        reason: "no majority committed the fence in time".to_owned(),
-                    });
-                }
-            }
-        }
-        Ok(found)
     }
 
     /// Collects the states of these keys from a majority of primaries. A primary skips keys without an
@@ -266,18 +251,18 @@ impl Inner {
         collect: &Collect,
         deadline: Instant,
     ) -> Result<CollectedStates, EventualError> {
-        let placement = self.placement(range)?;
+        let placement = self.host.placement(range)?;
         let primaries = &placement.holders.primaries;
         let required = if is_planted(Bug::FenceOfOne) { 1 } else { primaries.len() / 2 + 1 };
         let (mut collected_states, mut responded) = (CollectedStates::default(), 0);
         let mut pending = FuturesUnordered::new();
-        for node in primaries.iter().filter(|node| **node != self.node) {
+        for node in primaries.iter().filter(|node| **node != self.host.node) {
             let request = Request::Collect(collect.clone());
-            let response = self.request(*node, range, request, COLLECT_TIMEOUT);
+            let response = self.transport.request(*node, range, request, COLLECT_TIMEOUT);
             pending.push(async move { (*node, response.await) });
         }
-        if primaries.contains(&self.node) {
-            let replica = self.replica(range)?;
+        if primaries.contains(&self.host.node) {
+            let replica = self.replicas.get(range)?;
             match collect_local(&replica, collect) {
                 Ok(states) => {
                     collected_states.join(states);
@@ -311,9 +296,9 @@ impl Inner {
         range: RangeId,
         collect: &Collect,
     ) -> Result<Response, EventualError> {
-        let primary = self.placement(range)?.holders.is_primary(self.node);
+        let primary = self.host.placement(range)?.holders.is_primary(self.host.node);
         let collected_states = if primary {
-            collect_local(&*self.replica(range)?, collect)?
+            collect_local(&*self.replicas.get(range)?, collect)?
         } else {
             CollectedStates::default()
         };
@@ -365,17 +350,4 @@ fn decode_collected(response: Response) -> Result<CollectedStates, EventualError
         states: states.collect::<Result<_, EventualError>>()?,
         omitted: collected.omitted.into_iter().collect(),
     })
-}
-
-/// Whether a view has tentative writes of the key that the log does not know.
-fn has_uncommitted_writes(view: &KeyState, committed: &KeyState) -> bool {
-    let tentative = view.context().actors();
-    let tentative: Dots = tentative.filter(|(actor, _)| *actor != Actor::LOG).fold(
-        Dots::new(),
-        |mut all, (actor, counters)| {
-            all.insert_all(actor, counters);
-            all
-        },
-    );
-    differs(view, committed) || !tentative.is_subset(committed.context())
 }

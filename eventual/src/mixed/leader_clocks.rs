@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::error::EventualError;
-use crate::node::Inner;
+use crate::mixed::RaftLogs;
 
 /// A peer's clock may run slower than this node's by one part in this many.
 const DRIFT_DIVISOR: u32 = 1_000;
@@ -45,7 +45,7 @@ impl LeaderClocks {
     }
 }
 
-impl Inner {
+impl RaftLogs {
     /// Asks a node, which must be the leader, to propose a ladder's command before `deadline`.
     pub(crate) async fn attempt_at(
         &self,
@@ -54,8 +54,8 @@ impl Inner {
         command: &Command,
         deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
-        if to == self.node {
-            return self.committed_state.decide_ladder(range, command.clone(), deadline).await;
+        if to == self.host.node {
+            return self.host.committed_state.decide_ladder(range, command.clone(), deadline).await;
         }
         // The first request may only return a reading.
         for _ in 0..2 {
@@ -63,7 +63,8 @@ impl Inner {
             let command = expires.map(|_| Box::new(command.clone()));
             let request = Request::Ladder(LadderAttempt { command, expires });
             let timeout = deadline.saturating_duration_since(Instant::now());
-            let Response::Ladder(response) = self.request(to, range, request, timeout).await?
+            let Response::Ladder(response) =
+                self.transport.request(to, range, request, timeout).await?
             else {
                 return Err(EventualError::Peer("unexpected response type".to_owned()));
             };
@@ -82,14 +83,15 @@ impl Inner {
         range: RangeId,
         attempt: LadderAttempt,
     ) -> Result<Response, EventualError> {
-        let (incarnation, started) = (self.actor().start, self.leader_clocks.started);
+        let (incarnation, started) = (self.host.actor().start, self.leader_clocks.started);
         let expires = attempt.expires.filter(|it| it.incarnation == incarnation);
         let deadline = expires.and_then(|it| started.checked_add(Duration::from_micros(it.micros)));
         let mut outcome = None;
         if let (Some(command), Some(deadline)) = (attempt.command, deadline)
             && (Instant::now() < deadline || is_planted(Bug::TentativeAsPut))
         {
-            outcome = Some(self.committed_state.decide_ladder(range, *command, deadline).await?);
+            outcome =
+                Some(self.host.committed_state.decide_ladder(range, *command, deadline).await?);
         }
         let micros = started.elapsed().as_micros() as u64;
         let now = Some(Uptime { incarnation, micros });

@@ -1,8 +1,28 @@
-//! The link between the eventual store and the Raft log of a `mixed` range: absorbing eventual writes into
-//! the log, fences, proposals, and preparing for splits and merges.
+//! The link between the eventual store and the Raft log of a `mixed` range: proposals ([`RaftLogs`]), fences
+//! (`fence`), and absorbing eventual writes into the log (`absorb`).
 
 pub(crate) mod absorb;
-pub(crate) mod absorb_parts;
+mod absorb_parts;
 pub(crate) mod fence;
-pub(crate) mod leader_clocks;
+mod leader_clocks;
+pub(crate) mod log_steps;
 pub(crate) mod propose;
+
+use std::sync::Arc;
+
+use crate::host::Host;
+use crate::mixed::leader_clocks::LeaderClocks;
+use crate::transport::Transport;
+
+/// Proposes to the logs of `mixed` ranges through their leaders, and waits for those logs.
+pub(crate) struct RaftLogs {
+    host: Arc<Host>,
+    transport: Arc<Transport>,
+    leader_clocks: LeaderClocks,
+}
+
+impl RaftLogs {
+    pub(crate) fn new(host: Arc<Host>, transport: Arc<Transport>) -> RaftLogs {
+        RaftLogs { host, transport, leader_clocks: LeaderClocks::new() }
+    }
+}

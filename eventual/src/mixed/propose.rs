@@ -2,11 +2,10 @@
 //! committed.
 //!
 //! Not here: the log, which is reached through `dependencies::CommittedState`, fences (`fence`), and ladders
-//! from cluster version 10 on (`ladder`).
+//! from cluster version 10 on (`coordinator::ladder`).
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{
     Committed, Decide, eventual_request::Request, eventual_response::Response,
@@ -15,11 +14,9 @@ use quorate_types::causal::{Actor, KeyState};
 use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
-use crate::coordinator::{StrongOutcome, WriteRequest};
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
-use crate::retries::dedup::AppliedRecord;
+use crate::mixed::RaftLogs;
 
 /// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -45,7 +42,7 @@ impl ProposeError {
     }
 }
 
-impl Inner {
+impl RaftLogs {
     /// Commits a proposal through the range's leader, retrying until `deadline`.
     pub(crate) async fn propose(
         &self,
@@ -63,16 +60,16 @@ impl Inner {
         deadline: Instant,
         ask: impl Fn(NodeId) -> Asked,
     ) -> Result<T, ProposeError> {
-        let Ok(placement) = self.placement(range) else {
+        let Ok(placement) = self.host.placement(range) else {
             return Err(ProposeError::NoMajority);
         };
-        if !self.has_majority(&placement) {
+        if !self.host.has_majority(&placement) {
             return Err(ProposeError::NoMajority);
         }
         let attempts = async {
             let mut attempt = 0;
             // The log of a range that has ended commits nothing more.
-            while self.placements.place(range).is_some() && Instant::now() < deadline {
+            while self.host.placements.place(range).is_some() && Instant::now() < deadline {
                 let to = self.next_proposal_target(range, &placement, attempt);
                 attempt += 1;
                 match ask(to).await {
@@ -87,13 +84,6 @@ impl Inner {
         committed.ok().flatten().ok_or(ProposeError::TimedOut)
     }
 
-    /// Whether a majority of the range's primaries is reachable.
-    pub(crate) fn has_majority(&self, placement: &RangePlacement) -> bool {
-        let is_reachable = |node: &&NodeId| self.can_reach(**node);
-        let primaries = &placement.holders.primaries;
-        primaries.iter().filter(is_reachable).count() * 2 > primaries.len()
-    }
-
     /// The node to try next: the known leader on even turns, otherwise the replicas in rotation.
     fn next_proposal_target(
         &self,
@@ -104,10 +94,10 @@ impl Inner {
         // A replica that is leaving may still be the leader.
         let replicas = placement.holders.primaries.iter().chain(&placement.leaving);
         let guessed = replicas.cycle().nth(attempt).copied();
-        let leader = self.committed_state.leader(range);
+        let leader = self.host.committed_state.leader(range);
         // A leader that failed to commit may have been deposed without this node's knowledge.
         let leader = leader.filter(|_| attempt.is_multiple_of(2));
-        leader.or(guessed).unwrap_or(self.node)
+        leader.or(guessed).unwrap_or(self.host.node)
     }
 
     async fn propose_at(
@@ -117,14 +107,14 @@ impl Inner {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
-        if to == self.node {
-            let committed = self.committed_state.decide(range, proposal.clone(), deadline);
+        if to == self.host.node {
+            let committed = self.host.committed_state.decide(range, proposal.clone(), deadline);
             return committed.await;
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
-        let request = Request::Decide(proposal.to_wire(timeout_ms));
-        match self.request(to, range, request, remaining).await? {
+        let request = Request::Decide(to_wire(proposal, timeout_ms));
+        match self.transport.request(to, range, request, remaining).await? {
             Response::Committed(committed) => Ok(Revision(committed.revision)),
             _ => Err(EventualError::Peer("unexpected response type".to_owned())),
         }
@@ -137,41 +127,10 @@ impl Inner {
         decide: Decide,
     ) -> Result<Response, EventualError> {
         let deadline = Instant::now() + Duration::from_millis(u64::from(decide.timeout_ms));
-        let proposal = Proposal::from_wire(decide);
-        let revision = self.committed_state.decide(range, proposal, deadline).await?;
+        let proposal = from_wire(decide);
+        let revision = self.host.committed_state.decide(range, proposal, deadline).await?;
         let revision = revision.0;
         Ok(Response::Committed(Committed { revision }))
-    }
-}
-
-impl EventualNode {
-    /// Whether this node's view of a key has uncommitted changes. Cheap if the range's overlay is empty.
-    ///
-    /// # Errors
-    /// [`EventualError`] if the stored state cannot be read.
-    pub fn is_tentative(&self, range: RangeId, key: &Bytes) -> Result<bool, EventualError> {
-        let replica = self.inner.replicas.read().get(&range).cloned();
-        let Some(replica) = replica.filter(|replica| replica.may_have_rows()) else {
-            return Ok(false);
-        };
-        let view = replica.key_state(key)?;
-        let committed = self.inner.committed_state.committed(range, key)?;
-        Ok(committed.is_some_and(|(committed, _)| differs(&view, &committed)))
-    }
-
-    /// Whether a key's state differs from the locally applied committed state. `None` if this node has no
-    /// replica of the Raft log.
-    ///
-    /// # Errors
-    /// [`EventualError`] if the stored state cannot be read.
-    pub fn differs_from_log(
-        &self,
-        range: RangeId,
-        key: &Bytes,
-        state: &KeyState,
-    ) -> Result<Option<bool>, EventualError> {
-        let committed = self.inner.committed_state.committed(range, key)?;
-        Ok(committed.map(|(committed, _)| differs(state, &committed)))
     }
 }
 
@@ -185,62 +144,24 @@ pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
     uncommitted || replaced
 }
 
-/// Wire conversion of proposals.
-impl Proposal {
-    fn to_wire(&self, timeout_ms: u32) -> Decide {
-        match self.clone() {
-            Proposal::Tentative { key, deltas } => {
-                Decide { key, deltas, timeout_ms, states: Vec::new() }
-            }
-            // The base is not sent: only the leader proposes one, from its own clock.
-            Proposal::Absorb { items, .. } => Decide {
-                states: items
-                    .into_iter()
-                    .map(|(key, state)| wire::KeyState { key, state })
-                    .collect(),
-                timeout_ms,
-                ..Decide::default()
-            },
+fn to_wire(proposal: &Proposal, timeout_ms: u32) -> Decide {
+    match proposal.clone() {
+        Proposal::Tentative { key, deltas } => {
+            Decide { key, deltas, timeout_ms, states: Vec::new() }
         }
-    }
-
-    fn from_wire(decide: Decide) -> Proposal {
-        if decide.states.is_empty() {
-            return Proposal::Tentative { key: decide.key, deltas: decide.deltas };
-        }
-        let items = decide.states.into_iter();
-        Proposal::Absorb {
-            items: items.map(|known| (known.key, known.state)).collect(),
-            base: None,
-        }
+        // The base is not sent: only the leader proposes one, from its own clock.
+        Proposal::Absorb { items, .. } => Decide {
+            states: items.into_iter().map(|(key, state)| wire::KeyState { key, state }).collect(),
+            timeout_ms,
+            ..Decide::default()
+        },
     }
 }
 
-impl EventualNode {
-    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
-    /// coordinator has already published.
-    pub(crate) async fn try_strong_rungs(
-        &self,
-        request: &WriteRequest,
-        record: &AppliedRecord,
-    ) -> StrongOutcome {
-        let mut strong = StrongOutcome::default();
-        if request.strong.is_empty() || !record.fits_log_entry() {
-            strong.fail_rest(request, TOO_LARGE);
-            return strong;
-        }
-        let proposal =
-            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
-        for (index, deadline) in request.strong.iter().enumerate() {
-            // Boxed, to keep the future of a write without strong rungs small.
-            match Box::pin(self.inner.propose(request.range, &proposal, *deadline)).await {
-                Ok(revision) => {
-                    strong.met_rung = Some((index, revision));
-                    return strong;
-                }
-                Err(error) => strong.failed.push(error.reason()),
-            }
-        }
-        strong
+fn from_wire(decide: Decide) -> Proposal {
+    if decide.states.is_empty() {
+        return Proposal::Tentative { key: decide.key, deltas: decide.deltas };
     }
+    let items = decide.states.into_iter();
+    Proposal::Absorb { items: items.map(|known| (known.key, known.state)).collect(), base: None }
 }

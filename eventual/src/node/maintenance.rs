@@ -1,7 +1,6 @@
 //! The background task that flushes a node's replicas, builds their Merkle trees and removes expired data.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_types::Task;
@@ -9,10 +8,9 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::task::AbortHandle;
 
-use super::{Inner, settle_all};
-use crate::anti_entropy::hinted_handoff::HintedHandoff;
-use crate::anti_entropy::repair::Repairer;
 use crate::error::EventualError;
+use crate::host::Host;
+use crate::node::{Components, EventualNode};
 use crate::replica::Replica;
 
 /// Pause between maintenance rounds.
@@ -21,91 +19,72 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
 const EXPIRE_STEPS_MAX: usize = 16;
 
 /// Starts the task.
-pub(super) fn start(inner: &Arc<Inner>) -> AbortHandle {
-    let weak = Arc::downgrade(inner);
+pub(super) fn start(node: &EventualNode) -> AbortHandle {
+    let weak = node.downgrade();
     let task = tokio::spawn(async move {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-            let Some(inner) = weak.upgrade() else { return };
-            inner.run_maintenance().await;
+            let Some(node) = weak.upgrade() else { return };
+            node.run_maintenance().await;
         }
     });
     task.abort_handle()
 }
 
-impl Inner {
+impl EventualNode {
     /// Runs one round of periodic maintenance.
     async fn run_maintenance(&self) {
-        self.complete_inheritances();
-        self.transfers.drop_idle();
-        self.forget_decided_amounts();
-        self.expire_attempts();
-        for replica in self.replicas_including_ended() {
+        let Components { host, transport, retries, replicas, writer, handoff, repairer, .. } =
+            &*self.parts;
+        replicas.complete_inheritances();
+        transport.drop_idle();
+        writer.forget_decided_amounts();
+        let place = |replica: &Arc<Replica>| host.placements.place(replica.range);
+        let any_placement = replicas.including_ended().iter().find_map(place);
+        retries.expire_attempts(any_placement.as_deref());
+        for replica in replicas.including_ended() {
             // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
             replica.flush_if_due();
-            if self.has_ended(replica.range) {
+            if host.has_ended(replica.range) {
                 continue;
             }
-            self.unshare_counter(&replica);
+            replicas.unshare_counter(&replica);
             replica.purge_wal();
-            let maintained = settle_all(&replica).await;
-            self.record_task(Task::EventualMaintenance, replica.range, &maintained);
+            let maintained = replica.settle_all().await;
+            host.record_task(Task::EventualMaintenance, replica.range, &maintained);
             if let Err(error) = maintained {
                 tracing::error!(range = %replica.range, %error, "replica maintenance failed");
             }
-            self.build_tree(&replica).await;
+            build_tree(&replica).await;
             if replica.is_copy() {
                 continue;
             }
-            let expired = self.expire(&replica).await;
-            self.record_task(Task::Expiry, replica.range, &expired);
+            let expired = expire(host, &replica).await;
+            host.record_task(Task::Expiry, replica.range, &expired);
             if let Err(error) = expired {
                 tracing::error!(range = %replica.range, %error, "failed to remove expired values");
             }
-            if let Ok(placement) = self.placement(replica.range) {
-                HintedHandoff::new(self).sweep_hints(&replica, &placement);
+            if let Ok(placement) = host.placement(replica.range) {
+                handoff.sweep_hints(&replica, &placement);
             }
         }
-        let hint_bytes = self.hint_bytes();
-        let is_full = hint_bytes > self.options.hints_max_bytes;
-        self.were_hints_full.store(is_full, Ordering::Relaxed);
+        let hint_bytes = replicas.refresh_hint_bytes();
         metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);
-        metrics::gauge!("quorate_repair_lag_seconds")
-            .set(Repairer::new(self).repair_lag().as_secs_f64());
+        metrics::gauge!("quorate_repair_lag_seconds").set(repairer.repair_lag().as_secs_f64());
     }
+}
 
-    /// Finishes building a replica's Merkle tree.
-    async fn build_tree(&self, replica: &Replica) {
-        loop {
-            match replica.build_tree_step() {
-                Ok(false) => break,
-                Ok(true) => tokio::task::yield_now().await,
-                Err(error) => {
-                    tracing::error!(range = %replica.range, %error, "failed to build Merkle tree");
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Removes values that have expired on every clock within the offset bound. Reads already hide them.
-    async fn expire(&self, replica: &Replica) -> Result<(), EventualError> {
-        if !self.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
-            return Ok(());
-        }
-        let Some(placement) = self.placements.place(replica.range) else {
-            return Ok(());
-        };
-        let mut clock = self.peers.expiry_clock();
-        clock.now = clock.now.saturating_sub(CLOCK_OFFSET_MAX);
-        for _ in 0..EXPIRE_STEPS_MAX {
-            let rule = placement.expiry_rule;
-            if !replica.expire_batch(clock.wall(), rule)? && !replica.sweep_expired(clock, rule)? {
+/// Finishes building a replica's Merkle tree.
+async fn build_tree(replica: &Replica) {
+    loop {
+        match replica.build_tree_step() {
+            Ok(false) => break,
+            Ok(true) => tokio::task::yield_now().await,
+            Err(error) => {
+                tracing::error!(range = %replica.range, %error, "failed to build Merkle tree");
                 break;
             }
-            tokio::task::yield_now().await;
         }
-        Ok(())
     }
 }
 

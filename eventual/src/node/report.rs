@@ -2,18 +2,21 @@
 //!
 //! Not here: the state itself (`replica`), and the work that the counters measure.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_proto::internal::RepairedNow;
 use quorate_storage::engine::RangeTable;
 use quorate_types::causal::{Clock, Record, settle};
 use quorate_types::{NodeId, RangeId, Timestamp};
 
-use crate::anti_entropy::repair::{RepairResult, Repairer};
+use crate::anti_entropy::repair::RepairResult;
 use crate::error::EventualError;
-use crate::node::EventualNode;
+use crate::node::{Components, EventualNode};
+use crate::replica::hints::Hints;
 use crate::replica::tree::Sum;
 
 /// The state of a node's replica of a range.
@@ -53,24 +56,37 @@ pub struct BackgroundWork {
     pub incarnations_closed: u64,
 }
 
-/// The atomic counters for [`BackgroundWork`].
-#[derive(Debug, Default)]
-pub(crate) struct WorkCounters {
-    pub(crate) hints_handed_over: AtomicU64,
-    pub(crate) keys_repaired: AtomicU64,
-    pub(crate) repair_bytes: AtomicU64,
-    pub(crate) incarnations_closed: AtomicU64,
-}
-
 impl EventualNode {
+    /// Whether this node has an open replica of a range.
+    pub fn has_replica(&self, range: RangeId) -> bool {
+        self.parts.replicas.is_open(range)
+    }
+
+    /// How many hints this node keeps, and their bytes.
+    pub fn hints(&self) -> (u64, u64) {
+        (self.parts.replicas.sum_hints(Hints::len), self.parts.replicas.hint_bytes())
+    }
+
+    /// The primaries that have not received some hint stored on this node.
+    pub fn hint_targets(&self) -> BTreeSet<NodeId> {
+        let mut targets = BTreeSet::new();
+        for replica in self.parts.replicas.active() {
+            let Ok(placement) = self.parts.host.placement(replica.range) else {
+                continue;
+            };
+            targets.extend(replica.with_hints(|hints| hints.targets(&placement.holders.primaries)));
+        }
+        targets
+    }
+
     /// Reports on this node's replica of a range. Reads all its rows.
     ///
     /// # Errors
     /// [`EventualError`] if the node does not serve, or its engine fails.
     pub fn report(&self, range: RangeId) -> Result<RangeReport, EventualError> {
         // Check the placement first, so that reporting on an unknown range does not create a replica.
-        let placement = self.inner.placement(range)?;
-        let replica = self.inner.replica(range)?;
+        let placement = self.parts.host.placement(range)?;
+        let replica = self.parts.replicas.get(range)?;
         let (record_bytes, hint_bytes) = replica.stored_bytes()?;
         let primaries = &placement.holders.primaries;
         let (hints, counted) = replica.with_hints(|hints| (hints.len(), hints.counted(primaries)));
@@ -87,25 +103,10 @@ impl EventualNode {
         })
     }
 
-    /// Whether this node's replica of a range is filled. True if the node is not a primary of the range.
-    pub fn is_filled(&self, range: RangeId) -> bool {
-        let Ok(placement) = self.inner.placement(range) else {
-            return true;
-        };
-        let is_primary = placement.holders.is_primary(self.inner.node);
-        !is_primary || self.inner.replica(range).is_ok_and(|r| r.is_filled())
-    }
-
-    /// Whether the local replica has inherited this node's state from its ancestor ranges.
-    pub fn has_inherited(&self, range: RangeId) -> bool {
-        self.inner.placement(range).is_err()
-            || !matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
-    }
-
     /// The table of an `eventual` range and the row interval of its records, if this node has them. Opens no
     /// replica.
     pub fn records_table(&self, range: RangeId) -> Option<(RangeTable, (Bytes, Bytes))> {
-        let replica = self.inner.replicas.read().get(&range).cloned()?;
+        let replica = self.parts.replicas.get_if_open(range)?;
         (!replica.has_log()).then(|| replica.records_table())
     }
 
@@ -114,7 +115,7 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`] if the node does not serve.
     pub fn hash(&self, range: RangeId) -> Result<Option<Sum>, EventualError> {
-        Ok(self.inner.replica(range)?.hash())
+        Ok(self.parts.replicas.get(range)?.hash())
     }
 
     /// The dots of all writes of a range that this node has received as a primary.
@@ -122,28 +123,28 @@ impl EventualNode {
     /// # Errors
     /// [`EventualError`] if the node does not serve.
     pub fn clock(&self, range: RangeId) -> Result<Clock, EventualError> {
-        Ok(self.inner.replica(range)?.clock())
+        Ok(self.parts.replicas.get(range)?.clock())
     }
 
     /// This node's wall clock.
     pub fn now(&self) -> Timestamp {
-        self.inner.peers.now()
+        self.parts.host.peers.now()
     }
 
     /// The longest time since a changed local replica last completed a repair with another primary. `mixed`
     /// ranges are excluded, because their log keeps them equal.
     pub fn repair_lag(&self) -> Duration {
-        Repairer::new(&self.inner).repair_lag()
+        self.parts.repairer.repair_lag()
     }
 
     /// Counters of this node's background work since it started.
     pub fn background_work(&self) -> BackgroundWork {
-        let counts = &self.inner.counts;
+        let Components { handoff, repairer, closer, .. } = &*self.parts;
         BackgroundWork {
-            hints_handed_over: counts.hints_handed_over.load(Ordering::Relaxed),
-            keys_repaired: counts.keys_repaired.load(Ordering::Relaxed),
-            repair_bytes: counts.repair_bytes.load(Ordering::Relaxed),
-            incarnations_closed: counts.incarnations_closed.load(Ordering::Relaxed),
+            hints_handed_over: handoff.hints_handed_over.load(Ordering::Relaxed),
+            keys_repaired: repairer.keys_repaired.load(Ordering::Relaxed),
+            repair_bytes: repairer.repair_bytes.load(Ordering::Relaxed),
+            incarnations_closed: closer.incarnations_closed.load(Ordering::Relaxed),
         }
     }
 
@@ -156,8 +157,16 @@ impl EventualNode {
         range: RangeId,
         peer: NodeId,
     ) -> Result<RepairResult, EventualError> {
-        let replica = self.inner.replica(range)?;
-        Repairer::new(&self.inner).repair_with(&replica, peer).await
+        let replica = self.parts.replicas.get(range)?;
+        self.parts.repairer.repair_with(&replica, peer).await
+    }
+
+    /// Repairs a range with all other reachable primaries. This node must be a primary of the range.
+    ///
+    /// # Errors
+    /// [`EventualError`] if this node does not hold the range, or cannot compare yet.
+    pub async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
+        self.parts.repairer.repair_now(range).await
     }
 
     /// Checks the invariants of this node's replica: every record is settled or due, is not empty, and
@@ -167,7 +176,7 @@ impl EventualNode {
     /// A description of the first violated invariant.
     #[doc(hidden)]
     pub fn validate(&self, range: RangeId) -> Result<(), String> {
-        let replica: Arc<_> = self.inner.replica(range).map_err(|error| error.to_string())?;
+        let replica: Arc<_> = self.parts.replicas.get(range).map_err(|error| error.to_string())?;
         replica.validate(|clock, record: &Record| {
             if record.is_empty() {
                 return Some("a record is empty");

@@ -7,8 +7,9 @@ use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Actor, Copies, Dot, NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::anti_entropy::repair_requests::handle_join;
 use crate::error::EventualError;
-use crate::node::{EventualNode, handle_join};
+use crate::node::EventualNode;
 
 /// Gives a row's values dots that follow from its position in the restore. Its context covers all earlier
 /// dots, so rows may be loaded twice and in any order.
@@ -28,7 +29,7 @@ impl EventualNode {
     /// # Errors
     /// If its replica cannot be opened.
     pub fn received_dots(&self, range: RangeId) -> Result<Dots, EventualError> {
-        Ok(self.inner.replica(range)?.clock().dots().clone())
+        Ok(self.parts.replicas.get(range)?.clock().dots().clone())
     }
 
     /// Loads rows, by encoded key, into the primaries of an `eventual` range. Returns once all reachable
@@ -42,21 +43,24 @@ impl EventualNode {
         rows: Vec<SavedRow>,
         deadline: Instant,
     ) -> Result<(), EventualError> {
-        let inner = &self.inner;
-        let placement = inner.placement(range)?;
+        let placement = self.parts.host.placement(range)?;
         let join = &Join {
             states: rows.into_iter().map(assign_restore_dots).collect(),
             ..Join::default()
         };
         let send_to = |node: NodeId| async move {
-            if node == inner.node {
-                return handle_join(&*inner.replica(range)?, join.clone()).await;
+            if node == self.parts.host.node {
+                return handle_join(&*self.parts.replicas.get(range)?, join.clone()).await;
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
-            Ok(inner.request(node, range, Request::Join(join.clone()), remaining).await?)
+            Ok(self
+                .parts
+                .transport
+                .request(node, range, Request::Join(join.clone()), remaining)
+                .await?)
         };
         let mut nodes = placement.holders.primaries.clone();
-        nodes.retain(|node| inner.can_reach(*node));
+        nodes.retain(|node| self.parts.host.can_reach(*node));
         let required = placement.holders.required_copies(Copies::Quorum)?.max(nodes.len());
         let responded = join_all(nodes.into_iter().map(send_to)).await.iter().flatten().count();
         if responded < required {

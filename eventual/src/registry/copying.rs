@@ -1,18 +1,13 @@
-//! Transfers pages to successor ranges in the background, and delays the split of an `eventual` range until
-//! its primaries have copied it.
+//! Transfers pages to successor ranges in the background.
 //!
 //! Ranges that have ended go first and at full speed, because their successors do not serve on this node
 //! meanwhile. Copies of ranges that still serve leave most of the time to the range's requests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proto::internal::{
-    SplitStatus, SplitStatusRequest, eventual_request::Request, eventual_response::Response,
-};
 use quorate_types::RangeId;
-use quorate_types::causal::Dots;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -20,7 +15,7 @@ use tracing_mutex::parkinglot::Mutex;
 
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
+use crate::registry::Replicas;
 use crate::replica::{PageOutcome, Replica, TransferTerms};
 
 /// Most rows in a page. The range's writes wait while it is transferred.
@@ -32,51 +27,30 @@ const PAUSE_FACTOR: u32 = 3;
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(10);
 /// A successor may use the engine's memory budget divided by this. The engine flushes it at the same size.
 const MEMORY_DIVISOR: usize = 4;
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time that a leader whose own copy is complete waits for the other primaries.
-const PEERS_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A leader's wait for the copies of the other primaries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PeersWait {
-    Since(Instant),
-    Over,
-}
-
-/// A node's in-memory state about transfers and splits.
+/// The work of the background task.
 #[derive(Default)]
-pub(crate) struct Copying {
+pub(super) struct Copying {
     /// The ranges that may have pages left.
     scheduled: Mutex<BTreeSet<RangeId>>,
     wake: Arc<Notify>,
-    waits: Mutex<BTreeMap<RangeId, PeersWait>>,
-    /// The ranges whose foreign dots this incarnation has closed.
-    pub(crate) without_gaps: Mutex<BTreeSet<RangeId>>,
-    /// See [`EventualNode::inherited_dots`].
-    pub(crate) inherited_dots: Mutex<BTreeMap<RangeId, Dots>>,
 }
 
 impl Copying {
-    pub(crate) fn schedule(&self, range: RangeId) {
+    pub(super) fn schedule(&self, range: RangeId) {
         self.scheduled.lock().insert(range);
         self.wake.notify_one();
-    }
-
-    pub(crate) fn forget(&self, range: RangeId) {
-        self.waits.lock().remove(&range);
-        self.without_gaps.lock().remove(&range);
-        self.inherited_dots.lock().remove(&range);
     }
 }
 
 /// Starts the background task.
-pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
-    let (weak, wake) = (Arc::downgrade(inner), inner.copying.wake.clone());
+pub(crate) fn start(replicas: &Arc<Replicas>) -> AbortHandle {
+    let (weak, wake) = (Arc::downgrade(replicas), replicas.copying.wake.clone());
     let task = tokio::spawn(async move {
         loop {
-            let Some(inner) = weak.upgrade() else { return };
-            let pause = inner.transfer_next_page();
-            drop(inner);
+            let Some(replicas) = weak.upgrade() else { return };
+            let pause = replicas.transfer_next_page();
+            drop(replicas);
             match pause {
                 None => wake.notified().await,
                 Some(Duration::ZERO) => tokio::task::yield_now().await,
@@ -87,10 +61,10 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     task.abort_handle()
 }
 
-impl Inner {
+impl Replicas {
     /// Rows per page. Tests lower it together with the size of an absorption entry.
-    pub(crate) fn page_rows(&self) -> usize {
-        self.options.absorb_keys_max.clamp(1, PAGE_ROWS_MAX)
+    pub(super) fn page_rows(&self) -> usize {
+        self.host.options.absorb_keys_max.clamp(1, PAGE_ROWS_MAX)
     }
 
     /// Transfers one page. Returns the pause before the next one, or `None` if nothing is scheduled.
@@ -99,19 +73,19 @@ impl Inner {
         if scheduled.is_empty() {
             return None;
         }
-        if !self.log.is_ready() {
+        if !self.host.log.is_ready() {
             return Some(BACKPRESSURE_PAUSE);
         }
-        scheduled.sort_by_cached_key(|range| self.placements.place(*range).is_some());
-        let unflushed_bytes_max = self.engine.memory_bytes_max() / MEMORY_DIVISOR;
+        scheduled.sort_by_cached_key(|range| self.host.placements.place(*range).is_some());
+        let unflushed_bytes_max = self.host.engine.memory_bytes_max() / MEMORY_DIVISOR;
         for range in scheduled {
             // Removed first, so that a transfer that begins meanwhile schedules it again.
             self.copying.scheduled.lock().remove(&range);
-            let Some(replica) = self.replicas.read().get(&range).cloned() else {
+            let Some(replica) = self.get_if_open(range) else {
                 continue;
             };
             let started = Instant::now();
-            let outcome = if self.peers.has_disk_space(replica.has_ended()) {
+            let outcome = if self.host.peers.has_disk_space(replica.has_ended()) {
                 replica.transfer_page(self.page_rows(), unflushed_bytes_max)
             } else {
                 Ok(PageOutcome::Blocked)
@@ -122,7 +96,7 @@ impl Inner {
             match outcome {
                 Ok(PageOutcome::Transferred { bytes, completes }) => {
                     if !replica.has_ended() {
-                        let budget = self.options.background_bytes_per_second.max(1) as f64;
+                        let budget = self.host.options.background_bytes_per_second.max(1) as f64;
                         let pause = Duration::from_secs_f64(bytes as f64 / budget);
                         return Some(pause.max(started.elapsed() * PAUSE_FACTOR));
                     }
@@ -132,7 +106,7 @@ impl Inner {
                     return Some(Duration::ZERO);
                 }
                 Ok(PageOutcome::Blocked | PageOutcome::Idle) => {}
-                // The registry's next round schedules it again.
+                // The next round of `succession` schedules it again.
                 Err(error @ (EventualError::Filling(_) | EventualError::NoRange(_))) => {
                     tracing::debug!(%range, %error, "successor range is not ready for rows");
                 }
@@ -145,7 +119,7 @@ impl Inner {
     }
 
     /// Begins to copy a range that is about to split, if necessary. Returns whether the copies are complete.
-    fn copy_for_split(
+    pub(crate) fn copy_for_split(
         &self,
         replica: &Replica,
         placement: &RangePlacement,
@@ -155,7 +129,7 @@ impl Inner {
         }
         for range in &placement.successors {
             let _guard = self.opening.lock();
-            let Some(planned) = self.placements.former(*range) else {
+            let Some(planned) = self.host.placements.former(*range) else {
                 continue;
             };
             if replica.has_ended() || replica.transfer_terms(*range).is_some() {
@@ -179,72 +153,5 @@ impl Inner {
             self.copying.schedule(replica.range);
         }
         Ok(!has_pages)
-    }
-
-    /// This node's response to a leader that waits for its copy.
-    pub(crate) fn split_status(
-        &self,
-        replica: &Replica,
-        placement: &RangePlacement,
-    ) -> Result<SplitStatus, EventualError> {
-        let is_copied = placement.is_ending() && self.copy_for_split(replica, placement)?;
-        Ok(SplitStatus { is_copied })
-    }
-
-    /// Advances the preparation of an `eventual` range's split, if one has begun.
-    pub(crate) async fn prepare_split(&self, replica: &Replica) {
-        let range = replica.range;
-        let placement = self.placements.place(range);
-        let Some(placement) = placement.filter(|it| it.is_ending() && !it.has_log) else {
-            return;
-        };
-        if !replica.has_inherited() {
-            return;
-        }
-        match self.copy_for_split(replica, &placement) {
-            Ok(true) if self.committed_state.leader(range) == Some(self.node) => {
-                self.poll_primaries(range, &placement).await;
-            }
-            Ok(_) => {}
-            Err(error) => tracing::error!(%range, %error, "failed to prepare the split"),
-        }
-    }
-
-    /// Ends the leader's wait if no other reachable primary is still copying.
-    async fn poll_primaries(&self, range: RangeId, placement: &RangePlacement) {
-        let begun = PeersWait::Since(Instant::now());
-        let wait = *self.copying.waits.lock().entry(range).or_insert(begun);
-        let PeersWait::Since(since) = wait else {
-            return;
-        };
-        let primaries = placement.holders.primaries.iter().copied();
-        for node in primaries.filter(|node| *node != self.node) {
-            if !self.peers.reachable(node) || since.elapsed() >= PEERS_WAIT_MAX {
-                continue;
-            }
-            let request = Request::SplitStatus(SplitStatusRequest {});
-            let response = self.request(node, range, request, STATUS_TIMEOUT).await;
-            // A node that does not respond serves no requests either.
-            if matches!(response, Ok(Response::SplitStatus(status)) if !status.is_copied) {
-                return;
-            }
-        }
-        self.copying.waits.lock().insert(range, PeersWait::Over);
-    }
-
-    /// Whether the leader of an `eventual` range may end it.
-    pub(crate) fn is_copied_everywhere(&self, range: RangeId) -> bool {
-        // Opens an unused replica, so that the registry prepares its split.
-        self.replica(range).is_ok()
-            && self.copying.waits.lock().get(&range) == Some(&PeersWait::Over)
-    }
-}
-
-impl EventualNode {
-    /// Whether this node is still copying an `eventual` range from its ancestor, and cannot serve it yet.
-    pub fn is_copying(&self, range: RangeId) -> bool {
-        let replica = self.inner.replicas.read().get(&range).cloned();
-        replica.is_some_and(|it| !it.has_inherited() && !it.has_log())
-            && matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
     }
 }

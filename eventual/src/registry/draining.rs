@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::dependencies::RangePlacement;
-use crate::node::{EventualNode, Inner};
+use crate::registry::Replicas;
 use crate::replica::Replica;
 
 /// Writes wait while the overlay has more rows than this.
@@ -19,7 +18,7 @@ const ROWS_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Inner {
+impl Replicas {
     /// Delays a write while a range drains, for at most half of the time until `deadline`. Without a majority
     /// nothing can be absorbed, so writes do not wait.
     pub(crate) async fn await_drained(
@@ -33,24 +32,10 @@ impl Inner {
         replica.set_ending(true);
         while replica.is_draining()
             && replica.overlay_rows() > ROWS_MAX
-            && self.has_majority(placement)
+            && self.host.has_majority(placement)
             && Instant::now() < until
         {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-}
-
-impl EventualNode {
-    /// Whether the range may end: this node's overlay is small enough, or an `eventual` range has been copied.
-    pub fn is_drained(&self, range: RangeId) -> bool {
-        if self.inner.placement(range).is_ok_and(|it| !it.has_log) {
-            return self.inner.is_copied_everywhere(range);
-        }
-        let replica = self.inner.replicas.read().get(&range).cloned();
-        replica.is_none_or(|replica| {
-            replica.set_ending(true);
-            replica.is_drained()
-        })
     }
 }

@@ -5,9 +5,8 @@
 //! acknowledged). Writes keep their dots and the node continues its counter, so no dot is issued twice. The
 //! ancestor is removed once its successors have all of that on disk.
 //!
-//! `copying` transfers pages in the background, and prepares the split of an `eventual` range. `foreign_dots`
-//! closes the gaps that a split leaves in a clock, and `inherited_dots` bounds what a range has inherited. Not here:
-//! the pages themselves (`replica::transfer`).
+//! `copying` transfers pages in the background. Not here: the pages themselves (`replica::transfer`), and removing
+//! the ancestor (`succession`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_types::RangeId;
 
-use crate::anti_entropy::repair::Repairer;
 use crate::dependencies::{RangeEnd, RangePlacement};
 use crate::error::EventualError;
-use crate::node::Inner;
+use crate::registry::Replicas;
 use crate::replica::{PageOutcome, Replica, TransferTerms};
 
 /// Pages that a request may transfer itself. The background task transfers the rest.
@@ -39,14 +37,14 @@ fn continues_log(ancestors: &[RangeId], former: RangeId, ending: Option<RangeEnd
     }
 }
 
-impl Inner {
+impl Replicas {
     /// Completes the inheritance of replicas that were opened before their ranges began to serve.
     pub(crate) fn complete_inheritances(&self) {
-        let replicas = self.replicas_including_ended().into_iter();
+        let replicas = self.including_ended().into_iter();
         let waiting = replicas.filter(|replica| !replica.has_inherited() && !replica.has_ended());
-        let ranges = waiting.map(|replica| replica.range).chain(self.placements.begun());
-        for range in ranges.filter(|range| self.placements.place(*range).is_some()) {
-            if let Err(error) = self.replica(range) {
+        let ranges = waiting.map(|replica| replica.range).chain(self.host.placements.begun());
+        for range in ranges.filter(|range| self.host.placements.place(*range).is_some()) {
+            if let Err(error) = self.get(range) {
                 tracing::debug!(%range, %error, "range is not ready on this node yet");
             }
         }
@@ -56,8 +54,8 @@ impl Inner {
     ///
     /// # Errors
     /// [`EventualError::Filling`] while pages are left.
-    pub(crate) fn complete_inheritance(&self, successor: &Replica) -> Result<(), EventualError> {
-        let Some(placement) = self.placements.place(successor.range) else {
+    pub(super) fn complete_inheritance(&self, successor: &Replica) -> Result<(), EventualError> {
+        let Some(placement) = self.host.placements.place(successor.range) else {
             // The range is waiting for another one to end, and must not serve requests yet.
             return Ok(());
         };
@@ -67,12 +65,12 @@ impl Inner {
             ancestors.reverse();
         }
         for range in ancestors {
-            let open_replica = self.replicas.read().get(&range).cloned();
+            let open_replica = self.get_if_open(range);
             let former = match open_replica {
                 Some(former) => former,
                 // Nothing was written to it on this node, but its filled flag must still be passed on.
-                None if self.committed_state.ending(range).is_some()
-                    && !self.move_state.was_inherited(range) =>
+                None if self.host.committed_state.ending(range).is_some()
+                    && !self.departures.was_inherited(range) =>
                 {
                     self.get_or_open(range)?
                 }
@@ -95,14 +93,14 @@ impl Inner {
     /// ancestor, if it has data for them.
     fn successors_of(&self, former: &Replica) -> Result<Successors, EventualError> {
         // The catalog may change meanwhile.
-        let place = |range| (self.placement(range)).map_err(|_| EventualError::Filling(range));
+        let place = |range| (self.host.placement(range)).map_err(|_| EventualError::Filling(range));
         let mut successors = Successors::new();
-        for range in self.placements.successors(former.range) {
+        for range in self.host.placements.successors(former.range) {
             successors.insert(range, place(range)?);
         }
         let mut from = Bytes::new();
         while let Some(key) = former.first_key_from(&from)?
-            && let Some(range) = self.placements.range_of(&key)
+            && let Some(range) = self.host.placements.range_of(&key)
         {
             let placement = place(range)?;
             from = placement.keys.end.clone();
@@ -114,18 +112,24 @@ impl Inner {
         Ok(successors)
     }
 
+    /// Like [`Replicas::pass_to_successors`], for a caller that does not hold `opening`.
+    pub(crate) fn pass_on(&self, former: &Replica) -> Result<Vec<RangeId>, EventualError> {
+        let _guard = self.opening.lock();
+        self.pass_to_successors(former)
+    }
+
     /// Passes the remaining state of an ended range to its successors. Returns their IDs once all have its rows.
     fn pass_to_successors(&self, former: &Replica) -> Result<Vec<RangeId>, EventualError> {
-        if let Some(successors) = self.move_state.inherited_by(former.range) {
+        if let Some(successors) = self.departures.inherited_by(former.range) {
             return Ok(successors);
         }
-        let ending = self.committed_state.ending(former.range);
+        let ending = self.host.committed_state.ending(former.range);
         let has_all_parents = match ending {
             // Other replicas have applied the range's end, and this node's log soon will. Until then a restart
             // would make the range serve again.
             Some(RangeEnd::Pending) => return Err(EventualError::Filling(former.range)),
             // A merged range is complete only once it has inherited from both parents.
-            Some(RangeEnd::Merged(neighbour)) => self.move_state.was_inherited_filled(neighbour),
+            Some(RangeEnd::Merged(neighbour)) => self.departures.was_inherited_filled(neighbour),
             Some(RangeEnd::Split) => true,
             // If the log was removed during the transfer, the other parent of a merge may still be missing.
             None => !self.may_have_second_parent(former),
@@ -145,7 +149,7 @@ impl Inner {
         // A primary that could not take the clock yet gets it once repair has filled it.
         if terms().all(|terms| terms.passes_clock || terms.hands_off) {
             let is_filled = former.is_filled() && terms().all(|terms| terms.continues);
-            self.move_state.record_inherited(
+            self.departures.record_inherited(
                 former.range,
                 ranges.clone(),
                 former.counter(),
@@ -157,7 +161,7 @@ impl Inner {
 
     /// Whether a transfer to the only successor of a `mixed` range began while its log was still on this node.
     fn may_have_second_parent(&self, former: &Replica) -> bool {
-        let [successor] = self.placements.successors(former.range)[..] else {
+        let [successor] = self.host.placements.successors(former.range)[..] else {
             return false;
         };
         let terms = former.transfer_terms(successor);
@@ -206,7 +210,7 @@ impl Inner {
         placement: &RangePlacement,
         log_continues: bool,
     ) -> TransferTerms {
-        let is_primary = placement.holders.is_primary(self.node);
+        let is_primary = placement.holders.is_primary(self.host.node);
         TransferTerms {
             copies: false,
             // If the successor's log does not continue from the parent's here, it may know less than the clock
@@ -226,7 +230,7 @@ impl Inner {
     ) -> Option<TransferTerms> {
         let is_listed = placement.ancestors.contains(&former.range);
         let goes_first = |range: &RangeId| {
-            let newer = self.replicas.read().get(range).cloned();
+            let newer = self.get_if_open(*range);
             newer.is_some_and(|newer| !newer.is_blank() && !newer.has_passed_to(successor.range))
         };
         let mut newer = placement.ancestors.iter().filter(|it| **it > former.range);
@@ -238,60 +242,8 @@ impl Inner {
             copies,
             passes_clock: true,
             continues: copies,
-            hands_off: !is_listed && !placement.holders.is_primary(self.node),
+            hands_off: !is_listed && !placement.holders.is_primary(self.host.node),
         })
-    }
-
-    /// Makes the leader of a `mixed` range learn the inherited dots, including those of writes that now belong
-    /// to other ranges. Sessions contain these dots, and wait for a log that knows them.
-    async fn sync_with_leader(&self, range: RangeId) -> Result<(), EventualError> {
-        let placement = self.placements.place(range);
-        // A successor that has also ended passes its state on in turn.
-        if !placement.is_some_and(|it| it.has_log && it.holders.is_primary(self.node)) {
-            return Ok(());
-        }
-        let successor = self.replica(range)?;
-        let committed = self.committed_state.taken_in(range);
-        if committed.is_some_and(|(committed, _)| successor.clock().dots().is_subset(&committed)) {
-            return Ok(());
-        }
-        match self.committed_state.leader(range) {
-            Some(leader) if leader == self.node => Ok(()),
-            Some(leader) => Repairer::new(self).repair_with(&successor, leader).await.map(drop),
-            None => Err(EventualError::NoRange(range)),
-        }
-    }
-
-    /// Passes the state of an ended range to its successors, and removes it once they have it on disk.
-    pub(crate) async fn retire_ended_replica(&self, former: &Replica) {
-        let range = former.range;
-        let passed = {
-            let _guard = self.opening.lock();
-            self.pass_to_successors(former)
-        };
-        let successors = match passed {
-            Ok(successors) => successors,
-            Err(error) => {
-                tracing::debug!(%range, %error, "successor ranges lack some state");
-                return;
-            }
-        };
-        for successor in successors {
-            let open_replica = self.replicas.read().get(&successor).cloned();
-            let synced = open_replica.map(|successor| successor.sync_all());
-            let sync_result = match synced {
-                Some(synced) => synced.wait().await,
-                None => Ok(()),
-            };
-            if let Err(error) = sync_result.and(self.sync_with_leader(successor).await) {
-                tracing::debug!(%range, %error, "failed to sync successor range");
-                return;
-            }
-        }
-        if self.move_state.was_inherited(range) {
-            self.copying.forget(range);
-            self.drop_replica(range).await;
-        }
     }
 }
 

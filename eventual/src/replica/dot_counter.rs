@@ -1,7 +1,7 @@
 //! The counter from which an incarnation issues dots in one range. Two ranges that are about to merge share
 //! one counter, so that no dot is issued in both.
 //!
-//! Not here: when they start sharing it (`merging`).
+//! Not here: when they start sharing it (`registry::shared_counters`).
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! The successor's side of a transfer: receives the rows of an ancestor range, and then its clock.
 //!
-//! Not here: reading the ancestor's rows (`transfer`), and which successor gets them when (`succession`).
+//! Not here: reading the ancestor's rows (`transfer`), and which successor gets them when (`registry`).
 
 use std::sync::atomic::Ordering;
 

@@ -38,6 +38,14 @@ fn is_due_by_revision_time(record: &Record, clock: ExpiryClock, rule: ExpiryRule
 }
 
 impl Replica {
+    /// Settles all records that are due. In repair, an unsettled record differs from a peer's settled one.
+    pub(crate) async fn settle_all(&self) -> Result<(), EventualError> {
+        while self.settle_batch()? {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
     /// Removes expired values. They are then dead here and on every replica that joins these records.
     pub(super) fn expire(
         &self,

@@ -31,7 +31,7 @@ const EXPIRY_BYTES: usize = 8;
 const STORE_BIT: u64 = 1 << 62;
 /// The log group whose vote is the node's incarnation number.
 pub const INCARNATION_GROUP: u64 = 1 << 63;
-/// The log group with one entry for each of the latest attempts of writes; see `coordinator::attempt_log`.
+/// The log group with one entry for each of the latest attempts of writes; see `retries::attempt_log`.
 pub const RECENT_ATTEMPTS_GROUP: u64 = INCARNATION_GROUP | 2;
 /// The log group with blocks of older attempts.
 pub const PACKED_ATTEMPTS_GROUP: u64 = INCARNATION_GROUP | 3;

@@ -7,7 +7,7 @@
 //! Progress is kept in memory. After a restart a transfer starts over, and writes only what differs. An
 //! ancestor's lock is taken before its successor's.
 //!
-//! Not here: the successor's side (`inheritance`), and when transfers begin (`succession`).
+//! Not here: the successor's side (`inheritance`), and when transfers begin (`registry`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

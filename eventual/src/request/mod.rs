@@ -1,3 +1,13 @@
-//! The values that describe a request and its effect.
+//! The values that describe a request and its effect. The coordinator and `retries` share them.
 
-pub(crate) mod removal;
+mod applied;
+mod fallback;
+mod removal;
+mod session;
+mod write;
+
+pub(crate) use self::applied::{AppliedRecord, AppliedWrite};
+pub use self::fallback::Fallback;
+pub use self::removal::Removal;
+pub use self::session::SessionRequirement;
+pub use self::write::{SessionDots, WriteRequest, WriteResult, WriteRung};

@@ -12,7 +12,7 @@ use quorate_types::causal::{Actor, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::{Timestamp, stable_hash};
 
 use crate::error::EventualError;
-use crate::node::{dots_from_wire, dots_to_wire};
+use crate::wire::{dots_from_wire, dots_to_wire};
 
 /// The values of the deltas that were planned from `view`, and what they replace. `first` is the first delta's dot.
 pub(super) fn describe(
@@ -49,7 +49,7 @@ pub(super) fn describe(
 ///
 /// # Errors
 /// [`EventualError`] if the dots do not decode.
-pub(crate) fn set_applied(
+pub(super) fn set_applied(
     attempt: &mut WriteAttempt,
     outcome: &LadderOutcome,
 ) -> Result<(), EventualError> {

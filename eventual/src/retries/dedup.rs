@@ -4,67 +4,14 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
-use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteIdentity};
-use quorate_types::causal::Dot;
 use quorate_types::{RangeId, RequestId, Timestamp};
 
-use crate::coordinator::overlap::Fallback;
-use crate::request::removal::Removal;
+use crate::request::AppliedRecord;
 
 /// Most writes that a coordinator remembers for retries.
 const DEDUP_ENTRIES_MAX: usize = 65_536;
 /// Most bytes of these writes.
 const DEDUP_MAX_BYTES: usize = 64 << 20;
-
-/// Most bytes of other values that a write may carry to the log with its own.
-const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
-
-/// A write as its first attempt planned it.
-#[derive(Clone, Debug)]
-pub(crate) struct AppliedRecord {
-    pub(crate) dot: Dot,
-    pub(crate) deltas: Vec<Bytes>,
-    /// Deltas that the log must apply first; see `local`.
-    pub(crate) prerequisites: Vec<Bytes>,
-    /// What a delete removed.
-    pub(crate) removal: Option<Removal>,
-    /// Whether the deltas were planned for the attempt of a ladder.
-    pub(crate) is_ladder: bool,
-    /// Why the deltas may not replace all earlier writes.
-    pub(crate) fallback: Option<Fallback>,
-    /// The most copies that a rung required when it was planned. It has read no more primaries than that.
-    pub(crate) required_copies: u8,
-}
-
-impl AppliedRecord {
-    /// The deltas that commit the write to the log.
-    pub(crate) fn log_deltas(&self) -> Vec<Bytes> {
-        [&self.prerequisites[..], &self.deltas].concat()
-    }
-
-    /// The message that replicates the write.
-    pub(crate) fn to_store(&self, key: Bytes, identity: Option<WriteIdentity>) -> Store {
-        Store {
-            key,
-            deltas: self.deltas.clone(),
-            holders_wanted: u32::from(self.required_copies),
-            identity,
-            has_deleted_key: self.removal == Some(Removal::All),
-            is_ladder: self.is_ladder,
-            fallback: self.fallback.map_or("", Fallback::as_str).to_owned(),
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        self.prerequisites.iter().chain(&self.deltas).map(Bytes::len).sum()
-    }
-
-    /// Whether the write can be proposed together with its prerequisites.
-    pub(crate) fn fits_log_entry(&self) -> bool {
-        self.prerequisites.iter().map(Bytes::len).sum::<usize>() <= PREREQUISITES_MAX_BYTES
-    }
-}
 
 /// The result of looking up a request ID.
 #[derive(Debug)]
@@ -178,9 +125,9 @@ impl DedupTable {
 #[cfg(test)]
 mod tests {
     use quorate_types::ClientId;
-    use quorate_types::causal::Actor;
+    use quorate_types::causal::{Actor, Dot};
 
-    use crate::retries::dedup::*;
+    use super::*;
 
     #[test]
     fn eviction_raises_the_floor() {

@@ -17,10 +17,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::coordinator::{SessionDots, WriteRequest, WriteRung};
-use crate::error::EventualError;
-use crate::node::{EventualNode, Inner};
+use crate::host::Host;
+use crate::request::{SessionDots, WriteRequest, WriteRung};
+use crate::retries::KeyAccess;
 use crate::retries::attempts::Attempts;
+use crate::retries::search::fetch_from;
 
 /// Approximate memory for the retries that wait for other nodes. Further retries are not checked.
 const RETRIES_MAX_BYTES: usize = 16 << 20;
@@ -59,11 +60,11 @@ pub(crate) struct UnconfirmedRetries {
 }
 
 impl UnconfirmedRetries {
-    /// Returns the queue of this node, and its receiver for [`start`].
-    pub(crate) fn new(node: NodeId) -> (Self, mpsc::UnboundedReceiver<UnconfirmedRetry>) {
+    /// Returns the queue of this node, and its receiver.
+    pub(crate) fn new(node: NodeId) -> (Self, RetryQueue) {
         let (queue, receiver) = mpsc::unbounded_channel();
         let memory = Arc::new(Semaphore::new(RETRIES_MAX_BYTES));
-        (Self { node, queue, memory }, receiver)
+        (Self { node, queue, memory }, RetryQueue(receiver))
     }
 
     /// Continues the search of an entry of the attempt log, if it has one.
@@ -94,73 +95,60 @@ impl UnconfirmedRetries {
     }
 }
 
-/// Starts the background task.
-pub(crate) fn start(
-    inner: &Arc<Inner>,
-    mut queue: mpsc::UnboundedReceiver<UnconfirmedRetry>,
-) -> AbortHandle {
-    let weak = Arc::downgrade(inner);
-    let task = tokio::spawn(async move {
-        let mut retries = Vec::new();
-        while !retries.is_empty() || queue.recv_many(&mut retries, 1).await > 0 {
-            tokio::time::sleep(ROUND_INTERVAL).await;
-            retries.extend(std::iter::from_fn(|| queue.try_recv().ok()));
-            let Some(inner) = weak.upgrade() else { return };
-            let node = EventualNode { inner };
-            futures::stream::iter(&mut retries)
-                .for_each_concurrent(CONCURRENCY, |retry| retry.check(&node))
-                .await;
-            retries.retain(|it| it.rounds_left > 0 || !it.remaining.is_empty());
-            let count = retries.len().min(LOCAL_READS_PER_ROUND);
-            for retry in &mut retries[..count] {
-                if let Ok(Some(state)) = local_state(&node.inner, &retry.fetch.key) {
-                    retry.attempts.observe(&state);
-                }
-            }
-            retries.rotate_left(count);
-        }
-    });
-    task.abort_handle()
-}
+/// The receiving end of [`UnconfirmedRetries`].
+pub(crate) struct RetryQueue(mpsc::UnboundedReceiver<UnconfirmedRetry>);
 
-/// The state of a key in this node's view or hints.
-fn local_state(inner: &Inner, key: &Bytes) -> Result<Option<KeyState>, EventualError> {
-    let Some(range) = inner.placements.range_of(key) else {
-        return Ok(None);
-    };
-    let replica = inner.replica(range)?;
-    if inner.placement(range)?.holders.is_primary(inner.node) {
-        replica.key_state(key).map(Some)
-    } else {
-        inner.read_hints(&replica, key)
+impl RetryQueue {
+    /// Starts the background task.
+    pub(crate) fn start(self, host: &Arc<Host>, keys: &Arc<impl KeyAccess>) -> AbortHandle {
+        let (mut queue, host, keys) = (self.0, Arc::downgrade(host), Arc::downgrade(keys));
+        let task = tokio::spawn(async move {
+            let mut retries = Vec::new();
+            while !retries.is_empty() || queue.recv_many(&mut retries, 1).await > 0 {
+                tokio::time::sleep(ROUND_INTERVAL).await;
+                retries.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+                let Some((host, keys)) = host.upgrade().zip(keys.upgrade()) else { return };
+                futures::stream::iter(&mut retries)
+                    .for_each_concurrent(CONCURRENCY, |retry| retry.check(&host, &*keys))
+                    .await;
+                retries.retain(|it| it.rounds_left > 0 || !it.remaining.is_empty());
+                let count = retries.len().min(LOCAL_READS_PER_ROUND);
+                for retry in &mut retries[..count] {
+                    if let Ok(Some(state)) = keys.local_state(&retry.fetch.key) {
+                        retry.attempts.observe(&state);
+                    }
+                }
+                retries.rotate_left(count);
+            }
+        });
+        task.abort_handle()
     }
 }
 
 impl UnconfirmedRetry {
     /// Asks the nodes that have become reachable, and deletes outdated values.
-    async fn check(&mut self, node: &EventualNode) {
-        let inner = &node.inner;
-        let Some(range) = inner.placements.range_of(&self.fetch.key) else {
+    async fn check(&mut self, host: &Host, keys: &impl KeyAccess) {
+        let Some(range) = host.placements.range_of(&self.fetch.key) else {
             // The keyspace was dropped.
             (self.rounds_left, self.remaining) = (0, Vec::new());
             return;
         };
-        let Ok(placement) = inner.placement(range) else {
+        let Ok(placement) = host.placement(range) else {
             return;
         };
         let (holders, remaining) = (&placement.holders, &mut self.remaining);
         remaining.retain(|node| holders.is_member(*node));
-        let is_reachable = |node: &NodeId| inner.can_reach(*node);
+        let is_reachable = |node: &NodeId| host.can_reach(*node);
         if self.rounds_left > 0 || remaining.iter().any(is_reachable) {
-            let mut others = [&holders.primaries[..], &[inner.node]].concat();
+            let mut others = [&holders.primaries[..], &[host.node]].concat();
             others.retain(|node| !remaining.contains(node));
             others.sort_unstable();
             others.dedup();
-            let (state, primaries) = self.read(inner, range, others).await;
+            let (state, primaries) = self.read(host, keys, range, others).await;
             let outdated = self.attempts.outdated_values(&state);
             self.rounds_left = self.rounds_left.saturating_sub(1);
             if !outdated.is_empty() {
-                self.delete(node, range, outdated).await;
+                self.delete(host, keys, range, outdated).await;
             } else if !primaries.is_empty() && primaries.iter().all(|it| self.attempts.are_in(it)) {
                 // From now on, a delete at any primary sees all values.
                 self.rounds_left = 0;
@@ -172,14 +160,15 @@ impl UnconfirmedRetry {
     /// state, and that of each primary.
     async fn read(
         &mut self,
-        inner: &Inner,
+        host: &Host,
+        keys: &impl KeyAccess,
         range: RangeId,
         others: Vec<NodeId>,
     ) -> (KeyState, Vec<KeyState>) {
         let key_only = Fetch { key: self.fetch.key.clone(), ..Fetch::default() };
         let responses = futures::stream::select(
-            inner.fetch_from(self.remaining.clone(), range, &self.fetch),
-            inner.fetch_from(others, range, &key_only),
+            fetch_from(host, keys, self.remaining.clone(), range, &self.fetch),
+            fetch_from(host, keys, others, range, &key_only),
         );
         let responses: Vec<_> = responses.collect().await;
         let (mut joined, mut primaries) = (KeyState::default(), Vec::new());
@@ -202,7 +191,7 @@ impl UnconfirmedRetry {
     }
 
     /// Deletes exactly these values. If it fails, the next round tries again.
-    async fn delete(&self, node: &EventualNode, range: RangeId, dots: Dots) {
+    async fn delete(&self, host: &Host, keys: &impl KeyAccess, range: RangeId, dots: Dots) {
         tracing::debug!(%range, %dots, "deleting the duplicate of a retried write");
         let request = WriteRequest {
             range,
@@ -213,7 +202,7 @@ impl UnconfirmedRetry {
             sent_at: None,
             is_retry: false,
             expiry: None,
-            timestamp: node.inner.peers.expiry_clock().now,
+            timestamp: host.peers.expiry_clock().now,
             author: self.author,
             request_id: None,
             digest: 0,
@@ -225,7 +214,7 @@ impl UnconfirmedRetry {
                 deadline: Instant::now() + DELETE_TIMEOUT,
             }],
         };
-        if let Err(error) = Box::pin(node.write(&request)).await {
+        if let Err(error) = keys.submit(&request).await {
             tracing::debug!(%range, %error, "failed to delete the duplicate");
         }
     }

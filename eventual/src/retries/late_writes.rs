@@ -1,15 +1,32 @@
 //! Protects newer values from a write that may have taken effect before: a retry whose first attempt is unknown
 //! here, or a forwarded write that arrives after its gateway has retried elsewhere.
 
+use bytes::Bytes;
 use quorate_types::Timestamp;
-use quorate_types::causal::{Actor, Dot, Dots, KeyState};
+use quorate_types::causal::{Actor, Dot, Dots, KeyState, Update};
+
+use crate::request::WriteRequest;
+
+/// The values in `view` that the write must keep, because they may follow an earlier attempt of it.
+pub(crate) fn later_values(request: &WriteRequest, view: &KeyState, committed: &KeyState) -> Dots {
+    let replaces_view = request.seen.is_none() && !matches!(request.update, Update::Increment(_));
+    let Some(sent_at) = request.sent_at.filter(|_| replaces_view) else {
+        return Dots::new();
+    };
+    // An equal value is most likely that attempt itself.
+    let is_equal =
+        |payload: &Bytes| matches!(&request.update, Update::Put(value) if value == payload);
+    let equal = view.live().filter(|(_, value)| is_equal(&value.payload));
+    written_since(sent_at, &request.session.dots, view, committed)
+        .without(&equal.map(|(dot, _)| *dot).collect())
+}
 
 /// The dots of the values in `view` that were written after `sent_at`. A value that the `session` has seen is
 /// earlier, even if a fast clock gave it a later timestamp.
 ///
 /// A long session names committed values only by a revision. The log caps a value's timestamp at the revision
 /// of its entry, so the `committed` state shows which values that covers.
-pub(crate) fn written_since(
+fn written_since(
     sent_at: Timestamp,
     session: &Dots,
     view: &KeyState,

@@ -1,7 +1,7 @@
 //! The recent writes that this node has received from their coordinators or replayed from its WAL, by request ID. A
 //! client that lost a response retries at any node, which then replicates the same deltas instead of making a second write.
 //!
-//! The table is in memory and bounded. `retries` handles a retry that is not found here.
+//! The table is in memory and bounded. `search` handles a retry that is not found here.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

@@ -12,7 +12,27 @@ use crate::tokens::{Token, group_length, starts_with, tokenize};
 const LAYERS: [(&str, &[&str]); 4] = [
     ("raft", &["machine", "consensus", "group", "node"]),
     ("crates/cluster", &["catalog", "transport"]),
-    ("eventual", &["replica", "coordinator", "mixed", "anti_entropy"]),
+    (
+        "eventual",
+        &[
+            "quorum",
+            "dependencies",
+            "replica",
+            "wire",
+            "options",
+            "host",
+            "transport",
+            "held_hints",
+            "request",
+            "retries",
+            "registry",
+            "mixed",
+            "coordinator",
+            "anti_entropy",
+            "succession",
+            "node",
+        ],
+    ),
     (
         "gateway",
         &[

@@ -1,0 +1,170 @@
+//! The steps in which a request or a repair waits for a range's log. None waits for a log that is unreachable or
+//! slow: the caller continues without it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::dependencies::Proposal;
+use crate::error::EventualError;
+use crate::mixed::RaftLogs;
+use crate::mixed::propose::{ProposeError, differs};
+use crate::replica::Replica;
+use crate::request::{AppliedWrite, WriteRequest};
+
+/// Interval at which a waiting step checks whether its nodes are still reachable.
+pub(crate) const REACHABILITY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Maximum wait for the local committed state to be durable as far as a peer's was.
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Polling interval during that wait.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl RaftLogs {
+    /// Whether the range's log can be expected to respond. An election is waited for only if no primary has
+    /// failed, as after a split or a leadership transfer.
+    fn is_log_reachable(&self, range: RangeId) -> bool {
+        let Some(placement) = self.host.placements.place(range) else {
+            return false;
+        };
+        let is_reachable = |node: &NodeId| self.host.can_reach(*node);
+        self.host.has_majority(&placement)
+            && match self.host.committed_state.leader(range) {
+                Some(leader) => is_reachable(&leader),
+                None => placement.holders.primaries.iter().all(is_reachable),
+            }
+    }
+
+    /// Runs a step that needs the range's log, for as long as the log is reachable. Returns whether it succeeded.
+    async fn while_log_reachable(&self, range: RangeId, step: impl Future<Output = bool>) -> bool {
+        let mut step = std::pin::pin!(step);
+        while self.is_log_reachable(range) {
+            if let Ok(has_succeeded) = tokio::time::timeout(REACHABILITY_INTERVAL, &mut step).await
+            {
+                return has_succeeded;
+            }
+        }
+        false
+    }
+
+    /// Tries to apply everything that is committed, for `key` or for the whole range. Returns whether it did.
+    pub(crate) async fn catch_up_with_log(
+        &self,
+        range: RangeId,
+        key: Option<&[u8]>,
+        timeout: Duration,
+    ) -> bool {
+        if timeout.is_zero() {
+            return false;
+        }
+        let step = self.host.committed_state.catch_up(range, key, Instant::now() + timeout);
+        self.while_log_reachable(range, step).await
+    }
+
+    /// Tries to commit a write that this node has stored. Returns whether the log has it.
+    pub(crate) async fn commit_stored(
+        &self,
+        request: &WriteRequest,
+        applied: &AppliedWrite,
+        deadline: Instant,
+    ) -> bool {
+        let mut range = request.range;
+        loop {
+            let key = request.key.clone();
+            let step = async {
+                // The prerequisites of a retry may be known only to its first coordinator.
+                if applied.replayed || !applied.record.fits_log_entry() {
+                    let states = BTreeMap::from([(key, applied.state.clone())]);
+                    return Box::pin(self.commit_fence(range, states, deadline)).await.is_ok();
+                }
+                let deltas = applied.record.log_deltas();
+                self.propose(range, &Proposal::Tentative { key, deltas }, deadline).await.is_ok()
+            };
+            if self.while_log_reachable(range, step).await {
+                return true;
+            }
+            match self.host.placements.range_of(&request.key) {
+                Some(successor) if successor != range => range = successor,
+                Some(_) | None => return false,
+            }
+        }
+    }
+
+    /// Commits the collected states that are new to the log. Returns whether there were any.
+    pub(crate) async fn commit_fence(
+        &self,
+        range: RangeId,
+        collected_states: BTreeMap<Bytes, KeyState>,
+        deadline: Instant,
+    ) -> Result<bool, EventualError> {
+        let mut items = Vec::new();
+        for (key, state) in collected_states {
+            let committed = self.host.committed_state.committed(range, &key)?;
+            if committed.is_none_or(|(committed, _)| has_uncommitted_writes(&state, &committed)) {
+                items.push((key, state.encode()));
+            }
+        }
+        let found = !items.is_empty();
+        metrics::counter!("quorate_fences_absorbed_total").increment(items.len() as u64);
+        for items in self.split_into_entries(range, items)? {
+            let proposal = Proposal::Absorb { items, base: None };
+            match self.propose(range, &proposal, deadline).await {
+                Ok(_) => {}
+                Err(ProposeError::NoMajority | ProposeError::TimedOut) => {
+                    return Err(EventualError::NotCommitted {
+                        range,
+                        reason: "no majority committed the fence in time".to_owned(),
+                    });
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Waits until the committed state on this disk is as new as the peer's, and as this node's was when keys
+    /// were compared; returns false on timeout. A key without a row on one side was not compared, so the
+    /// clock is valid for it only together with that state.
+    pub(crate) async fn wait_for_durable_log(
+        &self,
+        replica: &Replica,
+        peer_committed: u64,
+    ) -> bool {
+        if !replica.has_log() || is_planted(Bug::ClockWithoutLog) {
+            return true;
+        }
+        let range = replica.range;
+        let (applied, _) = self.host.committed_state.applied_and_durable(range);
+        let needed = applied.max(peer_committed);
+        let until = Instant::now() + LOG_TIMEOUT;
+        loop {
+            let (_, durable) = self.host.committed_state.applied_and_durable(range);
+            if durable >= needed {
+                return true;
+            }
+            if Instant::now() >= until {
+                return false;
+            }
+            self.host.committed_state.flush(range).await;
+            tokio::time::sleep(LOG_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether a view has tentative writes of the key that the log does not know.
+fn has_uncommitted_writes(view: &KeyState, committed: &KeyState) -> bool {
+    let tentative = view.context().actors();
+    let tentative: Dots = tentative.filter(|(actor, _)| *actor != Actor::LOG).fold(
+        Dots::new(),
+        |mut all, (actor, counters)| {
+            all.insert_all(actor, counters);
+            all
+        },
+    );
+    differs(view, committed) || !tentative.is_subset(committed.context())
+}

@@ -1,0 +1,212 @@
+//! Passes the requests of other nodes to the components that serve them, and stores replicated writes.
+
+use std::sync::Arc;
+
+use quorate_proto::internal::{
+    EventualChunk as Chunk, EventualRequest, EventualResponse, Store, Stores, StoresTaken,
+    eventual_request::Request, eventual_response::Response, stores_taken::Refused,
+};
+use quorate_storage::log::LogError;
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, RangeId};
+use tokio::sync::oneshot;
+
+use crate::anti_entropy::repair_requests::{
+    handle_join, respond_after_sync, serve_keys, serve_leaves,
+};
+use crate::error::EventualError;
+use crate::mixed::fence::COLLECT_INLINE_KEYS_MAX;
+use crate::node::EventualNode;
+use crate::replica::hints_step;
+use crate::replica::log_entry::Step;
+
+/// Sends a response to a peer. Must not block.
+pub type ResponseCallback = Box<dyn FnOnce(EventualResponse) + Send>;
+
+impl EventualNode {
+    /// Handles a peer's request and passes the response, including any error, to `reply`. Writes are applied
+    /// inline and acknowledged by the WAL worker. Small fence requests are served inline; all others run in a
+    /// new task.
+    pub fn handle_with_callback(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        request: EventualRequest,
+        reply: ResponseCallback,
+    ) {
+        match request.request {
+            Some(Request::Stores(stores)) => self.handle_stores(range, stores, reply),
+            // A reader is waiting for it, and it is cheap.
+            Some(Request::Collect(collect)) if collect.keys.len() <= COLLECT_INLINE_KEYS_MAX => {
+                let response = response_of(self.parts.fences.handle_collect(range, &collect));
+                reply(self.parts.transport.chunk_if_large(from, response));
+            }
+            _ => {
+                let node = self.clone();
+                tokio::spawn(async move { reply(node.handle(from, range, request).await) });
+            }
+        }
+    }
+
+    /// Handles a peer's request. Errors are returned in the response.
+    pub async fn handle(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        request: EventualRequest,
+    ) -> EventualResponse {
+        let request = match &request.request {
+            Some(Request::NextChunk(asked)) => {
+                return response_of(self.parts.transport.next_chunk(from, asked));
+            }
+            Some(Request::Chunk(chunk)) => match self.parts.transport.receive(from, chunk) {
+                Ok(Some(request)) => request,
+                Ok(None) => return response_of(Ok(Response::Chunk(Chunk::default()))),
+                Err(error) => return response_of(Err(error)),
+            },
+            _ => request,
+        };
+        let served = self.serve(from, range, request).await;
+        self.parts
+            .transport
+            .chunk_if_large(from, response_of(served.map(|it| self.parts.backlog.report_in(it))))
+    }
+
+    async fn serve(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        request: EventualRequest,
+    ) -> Result<Response, EventualError> {
+        let placement = self.parts.host.placement(range)?;
+        let replica = self.parts.replicas.get(range)?;
+        let primary = placement.holders.is_primary(self.parts.host.node);
+        let has_left = !primary && placement.leaving.contains(&self.parts.host.node);
+        self.parts.replicas.request_takeover(&replica, &placement);
+        let request = request
+            .request
+            .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
+        match request {
+            Request::Stores(stores) => self.handle_stores_async(range, stores).await,
+            Request::Fetch(fetch) => Ok(Response::Fetched(
+                self.parts.reader.handle_fetch(&replica, &placement, fetch).await?,
+            )),
+            Request::HandOver(hand_over) => {
+                self.parts.handoff.take_hand_over(&replica, primary, hand_over).await
+            }
+            Request::Join(mut join) => {
+                if !primary && !has_left {
+                    return Err(EventualError::NoRange(range));
+                }
+                // Without its log, a former primary cannot seed rows, and would return their values as deleted.
+                if has_left && replica.lacks_log() {
+                    join.states.iter_mut().for_each(|it| it.state.clear());
+                }
+                handle_join(&replica, join).await
+            }
+            Request::Page(page) if primary => {
+                Ok(Response::PageOf(self.parts.reader.serve_page(&replica, &page).await?))
+            }
+            Request::RepairNow(_) => {
+                let repaired = self.parts.repairer.repair_now(range).await?;
+                Ok(Response::RepairedNow(repaired))
+            }
+            Request::StartsAsked(request) => {
+                let report = self.parts.closer.incarnation_report(&replica, primary, request)?;
+                Ok(Response::StartsHeld(report))
+            }
+            Request::SplitStatus(_) => {
+                Ok(Response::SplitStatus(self.parts.succession.split_status(&replica, &placement)?))
+            }
+            Request::Page(_) => Err(EventualError::NoRange(range)),
+            Request::Chunk(_) | Request::NextChunk(_) => {
+                Err(EventualError::Peer("nested chunk request".to_owned()))
+            }
+            Request::Ladder(attempt) => self.parts.logs.handle_attempt(range, attempt).await,
+            Request::Decide(decide) => self.parts.logs.handle_proposal(range, decide).await,
+            Request::Collect(collect) => self.parts.fences.handle_collect(range, &collect),
+            Request::TreeRoot(root) => {
+                self.parts.repairer.handle_root(from, &replica, &root, has_left).await
+            }
+            Request::TreeLeaves(leaves) => {
+                respond_after_sync(&replica, serve_leaves(&replica, &leaves)?).await
+            }
+            Request::TreeKeys(keys) => {
+                respond_after_sync(&replica, serve_keys(&replica, &keys)?).await
+            }
+            Request::ClockMerge(merge) => {
+                self.parts.repairer.handle_clock_merge(from, &replica, merge).await
+            }
+        }
+    }
+
+    /// Applies writes as a primary, or stores hints as a stand-in. Responds once they are in memory or on
+    /// disk, as requested.
+    fn handle_stores(&self, range: RangeId, stores: Stores, reply: ResponseCallback) {
+        let respond = |response| EventualResponse { response: Some(response) };
+        if self.parts.host.peers.is_disk_stalled() && !self.parts.host.log.is_ready() {
+            let problem = "the disk is stalled and the WAL queue is full";
+            return reply(respond(Response::Problem(problem.to_owned())));
+        }
+        let memory = stores.memory || is_planted(Bug::AcknowledgeBeforeSync);
+        let (replica, primary, counts) = match self.parts.replicas.write_target(range) {
+            Ok(storing) => storing,
+            Err(error) => return reply(respond(Response::Problem(error.to_string()))),
+        };
+        self.parts.retries.remember(range, &stores.stores);
+        let steps = stores.stores.into_iter().map(|store| {
+            let Store { key, deltas, .. } = store;
+            if primary {
+                return Ok(Step::accept(key, deltas));
+            }
+            if is_planted(Bug::HintsNotStored) {
+                return Ok(Step::StoreHints { hints: Vec::new() });
+            }
+            let wanted = u8::try_from(store.holders_wanted).unwrap_or(u8::MAX);
+            hints_step(&key, &deltas, wanted)
+        });
+        replica.apply_batch(steps, |refused| {
+            let refused = refused.into_iter().map(|(placement, error)| Refused {
+                place: u32::try_from(placement).unwrap_or(u32::MAX),
+                problem: error.to_string(),
+            });
+            let refused = refused.collect();
+            let ack = Response::StoresTaken(StoresTaken { primary: counts, refused });
+            if memory {
+                reply(respond(ack));
+                return Box::new(|_| {});
+            }
+            Box::new(move |result| {
+                reply(respond(match result {
+                    Ok(()) => ack,
+                    Err(error) => Response::Problem(EventualError::Log(error).to_string()),
+                }));
+            })
+        });
+    }
+
+    /// The async form of `handle_stores`.
+    async fn handle_stores_async(
+        &self,
+        range: RangeId,
+        stores: Stores,
+    ) -> Result<Response, EventualError> {
+        let (sender, receiver) = oneshot::channel();
+        let reply = Box::new(move |response: EventualResponse| {
+            // The receiver waits below.
+            let _ = sender.send(response);
+        });
+        self.handle_stores(range, stores, reply);
+        let response = receiver.await.ok().and_then(|reply| reply.response);
+        response.ok_or_else(|| EventualError::Log(Arc::new(LogError::Closed)))
+    }
+}
+
+/// Converts a result, including an error, to a response.
+fn response_of(served: Result<Response, EventualError>) -> EventualResponse {
+    let response = served.unwrap_or_else(|error| {
+        tracing::debug!(%error, "rejected a peer request");
+        Response::Problem(error.to_string())
+    });
+    EventualResponse { response: Some(response) }
+}

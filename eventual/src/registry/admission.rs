@@ -1,0 +1,74 @@
+//! Whether a replica may store a write, and whether its copy counts as a primary's. Only hints have a space limit.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_types::RangeId;
+
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::registry::Replicas;
+use crate::replica::Replica;
+use crate::replica::hints::Hints;
+
+impl Replicas {
+    /// Returns the replica that stores writes of a range, whether this node is a primary, and whether its
+    /// acknowledgement counts as a primary's.
+    pub(crate) fn write_target(
+        &self,
+        range: RangeId,
+    ) -> Result<(Arc<Replica>, bool, bool), EventualError> {
+        let placement = self.host.placement(range)?;
+        let primary = placement.holders.is_primary(self.host.node);
+        let replica = self.get(range)?;
+        if !primary {
+            self.check_hint_capacity(&replica)?;
+        }
+        let counts_as_primary = self.counts_as_primary(&placement, &replica);
+        Ok((replica, primary, counts_as_primary))
+    }
+
+    /// Whether this node's acknowledgement counts as a primary's. While a former primary is leaving, a new
+    /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
+    /// Otherwise two disjoint majorities could acknowledge writes.
+    pub(crate) fn counts_as_primary(&self, placement: &RangePlacement, replica: &Replica) -> bool {
+        let replaces_dead =
+            placement.change.filling == Some(self.host.node) && !placement.change.is_growing;
+        let is_safe = placement.leaving.is_empty() && !replaces_dead || replica.is_filled();
+        placement.holders.is_primary(self.host.node) && is_safe
+    }
+
+    /// Rejects new hints once their space is used up.
+    pub(crate) fn check_hint_capacity(&self, replica: &Replica) -> Result<(), EventualError> {
+        let limit_bytes = self.host.options.hints_max_bytes;
+        // Summing over all replicas is too slow for every write.
+        let replica_bytes = replica.with_hints(|hints| hints.bytes()) as u64;
+        let may_be_full =
+            replica_bytes * 2 > limit_bytes || self.were_hints_full.load(Ordering::Relaxed);
+        if may_be_full && self.hint_bytes() > limit_bytes {
+            metrics::counter!("quorate_hints_declined_total").increment(1);
+            return Err(EventualError::HintsFull { limit_bytes });
+        }
+        Ok(())
+    }
+
+    /// Measures the hints of all replicas for [`Replicas::check_hint_capacity`], and returns their bytes.
+    pub(crate) fn refresh_hint_bytes(&self) -> u64 {
+        let hint_bytes = self.hint_bytes();
+        let is_full = hint_bytes > self.host.options.hints_max_bytes;
+        self.were_hints_full.store(is_full, Ordering::Relaxed);
+        hint_bytes
+    }
+
+    /// The total size of this node's hints, in bytes.
+    pub(crate) fn hint_bytes(&self) -> u64 {
+        self.sum_hints(Hints::bytes)
+    }
+
+    /// Adds up a measure of the hints of all replicas. Copies for a split do not count twice.
+    pub(crate) fn sum_hints(&self, measure: fn(&Hints) -> usize) -> u64 {
+        let replicas = self.open.read();
+        let originals = replicas.values().filter(|replica| !replica.is_copy());
+        originals.map(|it| it.with_hints(measure) as u64).sum()
+    }
+}

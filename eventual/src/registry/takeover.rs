@@ -1,0 +1,71 @@
+//! The end of a replica move, when the former primary has left and the new one is not filled yet. The range then
+//! lacks one primary, so requests that need it start the last comparisons at once and wait for them.
+//!
+//! Not here: when a replica counts as filled (`anti_entropy::replica_moves`), and the comparisons
+//! (`anti_entropy::takeover`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_types::{NodeId, RangeId};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::dependencies::RangePlacement;
+use crate::registry::Replicas;
+use crate::replica::Replica;
+
+/// Interval at which a request asks the primaries again, and shortest pause between rounds of comparisons.
+pub(crate) const TAKEOVER_INTERVAL: Duration = Duration::from_millis(25);
+/// Longest time that a request waits for a new primary.
+pub(crate) const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+impl Replicas {
+    fn are_reachable(&self, nodes: &[NodeId]) -> bool {
+        nodes.iter().all(|node| self.host.can_reach(*node))
+    }
+
+    /// Whether the local replica is a new primary that lacks only the last comparisons.
+    pub(crate) fn can_take_over(&self, replica: &Replica, placement: &RangePlacement) -> bool {
+        (!placement.leaving.is_empty() || placement.change.filling == Some(self.host.node))
+            && placement.holders.is_primary(self.host.node)
+            && self.are_reachable(&placement.leaving)
+            && !replica.is_filled()
+    }
+
+    /// Notified when a request needs a new primary that is not filled yet.
+    pub(crate) fn takeover_demand(&self) -> Arc<Notify> {
+        self.takeover_demand.clone()
+    }
+
+    /// Starts the last comparisons if the local replica is a new primary.
+    pub(crate) fn request_takeover(&self, replica: &Replica, placement: &RangePlacement) {
+        if self.can_take_over(replica, placement) {
+            self.takeover_demand.notify_one();
+        }
+    }
+
+    /// Pauses a request for which too few primaries have responded, if a move can explain that and no node has
+    /// failed. Returns whether it should try again. It waits for at most half of its time.
+    pub(crate) async fn await_takeover(
+        &self,
+        range: RangeId,
+        started: Instant,
+        deadline: Instant,
+    ) -> bool {
+        let (Ok(placement), Ok(replica)) = (self.host.placement(range), self.get(range)) else {
+            return false;
+        };
+        self.request_takeover(&replica, &placement);
+        // This node's catalog may be older than that of the former primary.
+        let should_wait = placement.change.is_pending
+            && self.are_reachable(&placement.holders.primaries)
+            && self.are_reachable(&placement.leaving)
+            && started.elapsed() + TAKEOVER_INTERVAL
+                < TAKEOVER_WAIT_MAX.min((deadline - started) / 2);
+        if should_wait {
+            sleep(TAKEOVER_INTERVAL).await;
+        }
+        should_wait
+    }
+}
