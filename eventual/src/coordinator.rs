@@ -1,8 +1,8 @@
 //! The write coordinator: applies a client's write locally, replicates it, and responds once as many nodes
-//! have it as the level requires.
+//! have it as the level requires. [`Writer::write`] lists the steps.
 //!
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
-//! instead of vector clocks. Not here: planning and storing a write (`local`), and reads (`read`).
+//! instead of vector clocks. Not here: planning and storing a write (`planning`, `local`), and reads (`read`).
 
 pub(crate) mod batching;
 mod estimates;
@@ -11,9 +11,11 @@ mod ladder;
 mod latency;
 mod local;
 mod overlap;
+mod planning;
 pub(crate) mod read;
 mod replicate;
 pub(crate) mod replication_stats;
+mod rungs;
 pub(crate) mod scan;
 pub mod staleness;
 
@@ -25,7 +27,7 @@ use futures::future::BoxFuture;
 use quorate_proto::internal::{Fetch, Fetched};
 use quorate_types::causal::{Dots, KeyState, Update};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Ack, Copies, NodeId, RangeId, Revision};
+use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::coordinator::batching::Replicator;
@@ -33,8 +35,9 @@ use crate::coordinator::folds::Folds;
 use crate::coordinator::local::{Durability, LocalWriter};
 use crate::coordinator::overlap::CollectedState;
 use crate::coordinator::read::{ReadRequest, Reader};
-use crate::coordinator::replicate::{
-    Progress, Replication, StoredWrite, Waiter, prefers_primaries,
+use crate::coordinator::replicate::{Replication, StoredWrite, Waiter};
+use crate::coordinator::rungs::{
+    FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
 };
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
@@ -44,37 +47,50 @@ use crate::mixed::RaftLogs;
 use crate::mixed::propose::TOO_LARGE;
 use crate::quorum::Targets;
 use crate::registry::Replicas;
-use crate::replica::SyncHandle;
+use crate::replica::{Replica, SyncHandle};
 use crate::request::{
-    AppliedRecord, AppliedWrite, Fallback, SessionDots, SessionRequirement, WriteRequest,
-    WriteResult,
+    AppliedRecord, AppliedWrite, SessionDots, SessionRequirement, WriteRequest, WriteResult,
 };
-use crate::retries::{KeyAccess, Retries};
+use crate::retries::{AttemptSearch, KeyAccess, Retries};
 
-/// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
-/// also sent to stand-ins. Primaries that have just responded get longer: see [`Host::step_timeout`].
-const STAND_IN_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
 const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The outcome of a ladder's strong rungs.
-#[derive(Default)]
-pub(crate) struct StrongOutcome {
-    /// The rung that was met, and the revision.
-    pub(crate) met_rung: Option<(usize, Revision)>,
-    /// The node that committed that rung, if it is known.
-    pub(crate) leader: Option<NodeId>,
-    /// Why each earlier rung failed.
-    pub(crate) failed: Vec<&'static str>,
-    /// The log knows the request ID for a different write, so this one was discarded.
-    pub(crate) is_reused: bool,
+/// Where a write goes, according to the placement that was read last.
+struct PlacedWrite {
+    placement: Arc<RangePlacement>,
+    replica: Arc<Replica>,
+    targets: Targets,
+    rungs: Vec<FeasibleRung>,
 }
 
-impl StrongOutcome {
-    /// Records that all remaining strong rungs fail for one reason.
-    pub(crate) fn fail_rest(&mut self, request: &WriteRequest, reason: &'static str) {
-        self.failed.resize(request.strong.len(), reason);
-    }
+/// What a write has learned from other nodes before it is planned.
+struct Findings {
+    /// The key's state on other replicas.
+    known: KeyState,
+    /// For a retry whose earlier attempt was not found.
+    search: Option<AttemptSearch>,
+    collected: CollectedState,
+    /// The most copies that a rung requires.
+    required_copies: usize,
+}
+
+/// A write that its coordinator has stored, and may now replicate.
+struct LocalCopy {
+    applied: AppliedWrite,
+    strong: StrongOutcome,
+    /// Whether nodes acknowledge it once it is in memory.
+    memory: bool,
+    /// The coordinator's own sync, if it has not completed.
+    pending_sync: Option<SyncHandle>,
+    stored_after: Duration,
+}
+
+/// A write that has been sent to the other holders.
+struct SentWrite {
+    waiter: Waiter,
+    /// The longest round trip to a primary.
+    farthest: Duration,
 }
 
 /// Coordinates writes.
@@ -112,135 +128,78 @@ impl Writer {
     }
 
     /// Applies a write locally, replicates it, and waits for the first rung that is met.
-    ///
-    /// # Errors
-    /// [`EventualError`], which reports its effect on the data.
     pub(crate) async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
-        let mut placement = self.host.placement(request.range)?;
+        let mut placed = self.place(request)?;
+        let (found, session_missing) = self.collect(request, &mut placed).await?;
+        let local = LocalWriter::new(self, request, &placed.placement, &placed.replica, &found);
+        let mut copy = local.store_copy(&placed.rungs).await?;
+        let sent = local.replicate(&mut copy, placed.targets);
+        let met = local.await_level(&copy, &sent, &placed.rungs, &found.collected).await?;
+        Ok(local.to_result(copy, &sent, met, &placed.rungs, session_missing))
+    }
+
+    /// Finds the write's holders, and the rungs that they can meet.
+    fn place(&self, request: &WriteRequest) -> Result<PlacedWrite, EventualError> {
+        let placement = self.host.placement(request.range)?;
         let replica = self.replicas.get(request.range)?;
-        let mut is_primary = placement.holders.is_primary(self.host.node);
-        let mut targets = self.host.targets(&placement.holders);
-        let mut rungs = match feasible_rungs(&placement, self.host.node, &targets, request) {
+        let targets = self.host.targets(&placement.holders);
+        let rungs = match feasible_rungs(&placement, self.host.node, &targets, request) {
             Err(_) if !request.strong.is_empty() && self.host.has_majority(&placement) => {
                 Vec::new()
             }
             rungs => rungs?,
         };
-        if !is_primary {
+        if !placement.holders.is_primary(self.host.node) {
             self.replicas.check_hint_capacity(&replica)?;
         }
+        Ok(PlacedWrite { placement, replica, targets, rungs })
+    }
+
+    /// Reads the placement again after a wait. The caller must then recount the rungs.
+    fn place_again(&self, range: RangeId, placed: &mut PlacedWrite) -> Result<(), EventualError> {
+        placed.placement = self.host.placement(range)?;
+        placed.targets = self.host.targets(&placed.placement.holders);
+        Ok(())
+    }
+
+    /// Waits until the range and the WAL take writes, and asks other nodes for what the write must replace or
+    /// reuse. Also returns the session's writes that no replica had in time. Steps that involve other nodes are
+    /// boxed, to keep the future of a write of one copy small.
+    async fn collect(
+        &self,
+        request: &WriteRequest,
+        placed: &mut PlacedWrite,
+    ) -> Result<(Findings, Dots), EventualError> {
+        let PlacedWrite { placement, replica, .. } = &*placed;
         if placement.is_ending() && placement.has_log {
-            Box::pin(self.replicas.await_drained(&replica, &placement, request.first_deadline()))
+            Box::pin(self.replicas.await_drained(replica, placement, request.first_deadline()))
                 .await;
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
         let mut search = None;
         if request.is_retry {
-            search = Box::pin(self.retries.search_attempts(self, request, &placement)).await?;
+            search = Box::pin(self.retries.search_attempts(self, request, placement)).await?;
         }
         if !self.host.log.is_ready() {
             request.await_disk(self.host.log.ready()).await?;
         }
         // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
         if placement.change.is_pending {
-            placement = self.host.placement(request.range)?;
-            is_primary = placement.holders.is_primary(self.host.node);
-            targets = self.host.targets(&placement.holders);
-            overlap::recount(&mut rungs, &placement)?;
+            self.place_again(request.range, placed)?;
+            recount(&mut placed.rungs, &placed.placement)?;
         }
-        // The steps that involve other nodes are boxed, to keep the future of a write of one copy small.
+        let PlacedWrite { placement, replica, rungs, .. } = &mut *placed;
+        let is_changing_role = placement.change.is_pending
+            && !(placement.holders.is_primary(self.host.node) && replica.is_filled());
         let mut collected = CollectedState::default();
-        let is_changing_role = placement.change.is_pending && !(is_primary && replica.is_filled());
-        if overlap::must_collect(request, &placement, &rungs, is_changing_role) {
-            collected = Box::pin(self.collect_state(request, &placement, &mut rungs)).await?;
+        if overlap::must_collect(request, placement, rungs, is_changing_role) {
+            collected = Box::pin(self.collect_state(request, placement, rungs)).await?;
             known.join(&collected.state);
             // A replica may have moved meanwhile.
-            placement = self.host.placement(request.range)?;
-            is_primary = placement.holders.is_primary(self.host.node);
-            targets = self.host.targets(&placement.holders);
+            self.place_again(request.range, placed)?;
         }
-        let required_copies = overlap::recount(&mut rungs, &placement)?;
-        let writer = LocalWriter {
-            writer: self,
-            request,
-            placement: &placement,
-            replica: &replica,
-            known: &known,
-            search: search.as_ref(),
-            is_primary,
-            required_copies: u8::try_from(required_copies).unwrap_or(u8::MAX),
-            fallback: collected
-                .fallback(required_copies)
-                .max(search.as_ref().and_then(|it| it.fallback(&self.host, &placement))),
-        };
-        let mut started = Instant::now();
-        let mut strong = StrongOutcome::default();
-        let is_decided_first = placement.supports_one_copy && !request.strong.is_empty();
-        let (applied, durability) = if is_decided_first {
-            let stored = Box::pin(writer.run_ladder(&mut strong)).await?;
-            started = Instant::now();
-            stored
-        } else {
-            writer.store(None)?
-        };
-        let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
-        let pending_sync = match strong.met_rung {
-            Some(_) => Some(durability.synced),
-            None => writer.await_sync(&applied, durability, memory).await?,
-        };
-        let stored_after = started.elapsed();
-        if !is_decided_first {
-            strong = self.try_strong_rungs(request, &applied.record).await;
-        }
-        let stored = StoredWrite {
-            range: request.range,
-            dot: applied.record.dot,
-            store: writer.to_store(&applied),
-            memory,
-            counts_as_primary: applied.is_in_view
-                && self.replicas.counts_as_primary(&placement, &replica),
-            replica: replica.clone(),
-            is_local_primary: is_primary,
-            pending_sync,
-        };
-        if required_copies > 1 {
-            self.retries.remember(request.range, [&stored.store]);
-        }
-        let farthest = targets.primaries.iter().map(|node| self.host.peers.distance(*node)).max();
-        // Replicate even a committed write, so that the replicas' clocks have no gaps.
-        let waiter = Replication::begin(&self.replicator, stored, targets);
-        if strong.is_reused {
-            return Err(EventualError::RequestIdReused);
-        }
-        let met = if let Some((index, _)) = strong.met_rung {
-            MetRung { index, fallback: None, is_committed: true }
-        } else {
-            writer
-                .await_rungs(&waiter, &rungs, &applied, &collected, farthest.unwrap_or_default())
-                .await?
-        };
-        let mut tally = waiter.acks();
-        if let Some(leader) = strong.leader {
-            tally.add(leader, true);
-        }
-        let mut failed = strong.failed;
-        failed.extend(failure_reasons(met.index, request, &rungs));
-        Ok(WriteResult {
-            range: request.range,
-            removal: applied.record.removal,
-            rung: met.index,
-            committed: strong.met_rung.map(|(_, revision)| revision),
-            is_tentative: placement.has_log && !met.is_committed,
-            fallback: met.fallback,
-            session_missing,
-            failed,
-            dot: applied.record.dot,
-            dots: applied.dots,
-            tally,
-            state: applied.state,
-            replayed: applied.replayed,
-            stored_after,
-        })
+        let required_copies = recount(&mut placed.rungs, &placed.placement)?;
+        Ok((Findings { known, search, collected, required_copies }, session_missing))
     }
 
     /// Fetches the key's state from replicas that have the session's awaited writes. Also returns the writes that
@@ -289,65 +248,82 @@ impl Writer {
         }
         Ok((state, missing))
     }
-}
 
-/// How a write was served.
-struct MetRung {
-    /// The rung's index, counting the strong rungs first.
-    index: usize,
-    fallback: Option<Fallback>,
-    /// Whether the log has the write.
-    is_committed: bool,
-}
-
-impl LocalWriter<'_> {
-    /// Waits for the first eventual rung that is met and, if a rung overlaps `linearizable`, for the log.
-    /// `farthest` is the longest round trip to a primary.
-    async fn await_rungs(
+    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
+    /// coordinator has already published.
+    async fn try_strong_rungs(
         &self,
-        waiter: &Waiter,
-        rungs: &[FeasibleRung],
-        applied: &AppliedWrite,
-        collected: &CollectedState,
-        farthest: Duration,
-    ) -> Result<MetRung, EventualError> {
-        let LocalWriter { writer, request, placement, .. } = *self;
-        let needs_log = |rung: &FeasibleRung| {
-            placement.overlaps_log(rung.copies) && !rung.memory && request.is_from_client()
-        };
-        let commit = async {
-            // Do not wait twice for a log that has just failed to respond, unless a ladder gave it little time.
-            let is_worth_trying = !collected.is_behind_log || !request.strong.is_empty();
-            let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung)) else {
-                return false;
-            };
-            // This is the last step, so it leaves time only for the response.
-            let now = Instant::now();
-            let deadline =
-                now + writer.host.step_timeout_max(placement).min((rung.deadline - now) * 3 / 4);
-            Box::pin(writer.logs.commit_stored(request, applied, deadline)).await
-        };
-        let stand_in_delay = |rung: &FeasibleRung| {
-            if rung.copies.is_local() {
-                STAND_IN_DELAY
-            } else if prefers_primaries(rung.copies) && collected.has_primaries(rung.required) {
-                writer.host.step_timeout(placement, rung.deadline)
-            } else {
-                STAND_IN_DELAY + farthest
+        request: &WriteRequest,
+        record: &AppliedRecord,
+    ) -> StrongOutcome {
+        let mut strong = StrongOutcome::default();
+        if request.strong.is_empty() || !record.fits_log_entry() {
+            strong.fail_rest(request, TOO_LARGE);
+            return strong;
+        }
+        let proposal =
+            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
+        for (index, deadline) in request.strong.iter().enumerate() {
+            // Boxed, to keep the future of a write without strong rungs small.
+            match Box::pin(self.logs.propose(request.range, &proposal, *deadline)).await {
+                Ok(revision) => {
+                    strong.met_rung = Some((index, revision));
+                    return strong;
+                }
+                Err(error) => strong.failed.push(error.reason()),
             }
-        };
-        let (met, is_committed) =
-            futures::join!(wait_for_rung(waiter, rungs, stand_in_delay), commit);
-        let met = met?;
-        let fallback = if waiter.primaries() < met.required {
-            Some(Fallback::Primaries)
+        }
+        strong
+    }
+}
+
+impl<'a> LocalWriter<'a> {
+    fn new(
+        writer: &'a Writer,
+        request: &'a WriteRequest,
+        placement: &'a RangePlacement,
+        replica: &'a Arc<Replica>,
+        found: &'a Findings,
+    ) -> Self {
+        let search = found.search.as_ref();
+        LocalWriter {
+            writer,
+            request,
+            placement,
+            replica,
+            known: &found.known,
+            search,
+            is_primary: placement.holders.is_primary(writer.host.node),
+            required_copies: u8::try_from(found.required_copies).unwrap_or(u8::MAX),
+            fallback: found
+                .collected
+                .fallback(found.required_copies)
+                .max(search.and_then(|it| it.fallback(&writer.host, placement))),
+        }
+    }
+
+    /// Tries the strong rungs, stores the write on this node, and waits until other nodes may see it.
+    async fn store_copy(&self, rungs: &[FeasibleRung]) -> Result<LocalCopy, EventualError> {
+        let is_ladder = !self.request.strong.is_empty();
+        let mut started = Instant::now();
+        let mut strong = StrongOutcome::default();
+        let (applied, durability) = if is_ladder && self.placement.supports_one_copy {
+            let stored = Box::pin(self.run_ladder(&mut strong)).await?;
+            started = Instant::now();
+            stored
         } else {
-            applied
-                .record
-                .fallback
-                .or((needs_log(met) && !is_committed).then_some(Fallback::Leader))
+            self.store(None)?
         };
-        Ok(MetRung { index: request.strong.len() + met.index, fallback, is_committed })
+        let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
+        let pending_sync = match strong.met_rung {
+            Some(_) => Some(durability.synced),
+            None => self.await_sync(&applied, durability, memory).await?,
+        };
+        let stored_after = started.elapsed();
+        if is_ladder && !self.placement.supports_one_copy {
+            strong = self.writer.try_strong_rungs(self.request, &applied.record).await;
+        }
+        Ok(LocalCopy { applied, strong, memory, pending_sync, stored_after })
     }
 
     /// Waits for the coordinator's own sync, and returns it if replication should start without it.
@@ -380,152 +356,77 @@ impl LocalWriter<'_> {
             pending => Ok(pending),
         }
     }
-}
 
-/// A rung that can be met now.
-struct FeasibleRung {
-    /// Its index in the request.
-    index: usize,
-    copies: Copies,
-    required: usize,
-    strict: bool,
-    memory: bool,
-    deadline: Instant,
-}
-
-/// The rungs that can be met with the reachable nodes.
-fn feasible_rungs(
-    placement: &RangePlacement,
-    me: NodeId,
-    targets: &Targets,
-    request: &WriteRequest,
-) -> Result<Vec<FeasibleRung>, EventualError> {
-    let mut rungs = Vec::with_capacity(request.rungs.len());
-    let mut unmet = None;
-    for (index, rung) in request.rungs.iter().enumerate() {
-        let required = placement.holders.required_copies(rung.copies)?;
-        let counted = |nodes: &[NodeId]| {
-            let counts = |node: &&NodeId| placement.holders.counts(rung.copies, me, **node);
-            nodes.iter().filter(counts).count()
-        };
-        let primary = placement.holders.is_primary(me);
-        let primaries = usize::from(primary) + counted(&targets.primaries);
-        let stand_ins = usize::from(!primary) + counted(&targets.stand_ins);
-        let strict = rung.strict && !is_planted(Bug::SloppyAsStrict);
-        let reachable = primaries + if strict { 0 } else { stand_ins };
-        if reachable < required {
-            unmet = Some(EventualError::Unreachable {
-                range: request.range,
-                required,
-                reachable,
-                missing: targets.missing.clone(),
-            });
-            continue;
-        }
-        rungs.push(FeasibleRung {
-            index,
-            copies: rung.copies,
-            required,
-            strict,
-            memory: rung.ack == Ack::Memory,
-            deadline: rung.deadline,
-        });
-    }
-    match unmet {
-        Some(unmet) if rungs.is_empty() => Err(unmet),
-        // Before cluster version 10, a linearizable update has only a strong rung.
-        None if rungs.is_empty() => Err(EventualError::Unreachable {
+    /// Sends the write to the other holders. Even a committed write is sent, so that their clocks have no gaps.
+    fn replicate(&self, copy: &mut LocalCopy, targets: Targets) -> SentWrite {
+        let LocalWriter { writer, request, placement, replica, .. } = *self;
+        let stored = StoredWrite {
             range: request.range,
-            required: placement.holders.required_copies(Copies::Quorum)?,
-            reachable: placement.holders.primaries.len() - targets.missing.len(),
-            missing: targets.missing.clone(),
-        }),
-        Some(_) | None => Ok(rungs),
-    }
-}
-
-/// Waits until a rung is met, trying each in turn until its deadline. Sends the write to stand-ins if
-/// primaries are slow.
-async fn wait_for_rung<'a>(
-    waiter: &Waiter,
-    rungs: &'a [FeasibleRung],
-    stand_in_delay: impl Fn(&FeasibleRung) -> Duration,
-) -> Result<&'a FeasibleRung, EventualError> {
-    for rung in rungs {
-        let mut next_stand_in_at = Instant::now() + stand_in_delay(rung);
-        loop {
-            match waiter.progress(rung.required, rung.copies, rung.strict) {
-                Progress::Met => return Ok(rung),
-                Progress::Ended if rung.strict || !waiter.send_to_stand_in() => break,
-                Progress::InFlight | Progress::Ended => {}
-            }
-            tokio::select! {
-                biased;
-                () = waiter.changed() => {}
-                () = tokio::time::sleep_until(rung.deadline) => {
-                    if !waiter.count_own_hint() {
-                        break;
-                    }
-                }
-                () = tokio::time::sleep_until(next_stand_in_at), if !rung.strict => {
-                    next_stand_in_at = Instant::now() + STAND_IN_DELAY;
-                    if !waiter.send_to_stand_in() {
-                        next_stand_in_at = rung.deadline;
-                    }
-                }
-            }
+            dot: copy.applied.record.dot,
+            store: self.to_store(&copy.applied),
+            memory: copy.memory,
+            counts_as_primary: copy.applied.is_in_view
+                && writer.replicas.counts_as_primary(placement, replica),
+            replica: replica.clone(),
+            is_local_primary: self.is_primary,
+            pending_sync: copy.pending_sync.take(),
+        };
+        if self.required_copies > 1 {
+            writer.retries.remember(request.range, [&stored.store]);
         }
+        let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
+        let farthest = distances.max().unwrap_or_default();
+        SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
     }
-    let last = rungs.last();
-    Err(EventualError::TooFewAcks {
-        required: last.map_or(1, |rung| rung.required),
-        stored: last.map_or(1, |rung| waiter.count(rung.copies, rung.strict)),
-    })
-}
 
-/// Why each eventual rung before `rung` failed.
-fn failure_reasons(
-    rung: usize,
-    request: &WriteRequest,
-    rungs: &[FeasibleRung],
-) -> Vec<&'static str> {
-    let above = 0..rung.saturating_sub(request.strong.len());
-    let reason = |index| {
-        if rungs.iter().any(|feasible_rungs| feasible_rungs.index == index) {
-            "too few copies in time"
-        } else {
-            "too few holders in reach"
-        }
-    };
-    above.map(reason).collect()
-}
-
-impl Writer {
-    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
-    /// coordinator has already published.
-    async fn try_strong_rungs(
+    /// Waits for an eventual rung, unless the log has decided the write.
+    async fn await_level(
         &self,
-        request: &WriteRequest,
-        record: &AppliedRecord,
-    ) -> StrongOutcome {
-        let mut strong = StrongOutcome::default();
-        if request.strong.is_empty() || !record.fits_log_entry() {
-            strong.fail_rest(request, TOO_LARGE);
-            return strong;
+        copy: &LocalCopy,
+        sent: &SentWrite,
+        rungs: &[FeasibleRung],
+        collected: &CollectedState,
+    ) -> Result<MetRung, EventualError> {
+        if copy.strong.is_reused {
+            return Err(EventualError::RequestIdReused);
         }
-        let proposal =
-            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
-        for (index, deadline) in request.strong.iter().enumerate() {
-            // Boxed, to keep the future of a write without strong rungs small.
-            match Box::pin(self.logs.propose(request.range, &proposal, *deadline)).await {
-                Ok(revision) => {
-                    strong.met_rung = Some((index, revision));
-                    return strong;
-                }
-                Err(error) => strong.failed.push(error.reason()),
-            }
+        if let Some((index, _)) = copy.strong.met_rung {
+            return Ok(MetRung { index, fallback: None, is_committed: true });
         }
-        strong
+        self.await_rungs(&sent.waiter, rungs, &copy.applied, collected, sent.farthest).await
+    }
+
+    fn to_result(
+        &self,
+        copy: LocalCopy,
+        sent: &SentWrite,
+        met: MetRung,
+        rungs: &[FeasibleRung],
+        session_missing: Dots,
+    ) -> WriteResult {
+        let LocalCopy { applied, strong, stored_after, .. } = copy;
+        let mut tally = sent.waiter.acks();
+        if let Some(leader) = strong.leader {
+            tally.add(leader, true);
+        }
+        let mut failed = strong.failed;
+        failed.extend(failure_reasons(met.index, self.request, rungs));
+        WriteResult {
+            range: self.request.range,
+            removal: applied.record.removal,
+            rung: met.index,
+            committed: strong.met_rung.map(|(_, revision)| revision),
+            is_tentative: self.placement.has_log && !met.is_committed,
+            fallback: met.fallback,
+            session_missing,
+            failed,
+            dot: applied.record.dot,
+            dots: applied.dots,
+            tally,
+            state: applied.state,
+            replayed: applied.replayed,
+            stored_after,
+        }
     }
 }
 

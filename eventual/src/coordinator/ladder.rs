@@ -15,8 +15,8 @@ use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
 use tokio::time::Instant;
 
-use crate::coordinator::StrongOutcome;
 use crate::coordinator::local::{LocalWriter, Stored, decode_all};
+use crate::coordinator::rungs::StrongOutcome;
 use crate::error::EventualError;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
 use crate::replica::log_entry::Step;

@@ -1,36 +1,33 @@
-//! Plans a write and stores it at its coordinator. A retry reuses the deltas of its earlier attempt.
+//! Stores a write at its coordinator. A retry reuses the deltas of its earlier attempt.
+//!
+//! Not here: planning the deltas of a new write (`planning`).
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::Store;
-use quorate_types::ExpiryClock;
+use quorate_proto::internal::{Store, WriteAttempt};
 use quorate_types::causal::{
-    Actor, Context, Delta, Dot, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext,
-    WriteSource, missing_concurrent_deltas, narrow_contexts, plan,
+    Actor, Delta, Dot, KeyState, Part, PlannedDelta, Update, missing_concurrent_deltas,
 };
 
 use crate::coordinator::Writer;
+use crate::coordinator::planning::{PlanInput, plan_write};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::Hold;
 use crate::replica::log_entry::Step;
 use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
 use crate::request::{AppliedRecord, AppliedWrite, Fallback, Removal, WriteRequest};
-use crate::retries::{AttemptSearch, PlannedAttempt, later_values};
-
-/// Largest key whose whole state is the basis of an update.
-const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
-/// Largest basis of an update of several copies. Such a write has already read the key from other nodes.
-const BASIS_MAX_BYTES: usize = 64 << 10;
+use crate::retries::{AttemptSearch, PlannedAttempt};
 
 /// One attempt of a write at its coordinator.
 pub(super) struct LocalWriter<'a> {
     pub(super) writer: &'a Writer,
     pub(super) request: &'a WriteRequest,
     pub(super) placement: &'a RangePlacement,
-    pub(super) replica: &'a Replica,
+    pub(super) replica: &'a Arc<Replica>,
     /// The key's state on other replicas.
     pub(super) known: &'a KeyState,
     /// For a retry whose earlier attempt was not found.
@@ -46,6 +43,30 @@ pub(super) struct Durability {
     pub(super) folds: bool,
     pub(super) flush: PendingFlush,
     pub(super) synced: SyncHandle,
+}
+
+/// What a new write reads before it takes the replica's lock.
+struct EarlyReads {
+    /// Whether the write adds amounts to a counter.
+    has_amounts: bool,
+    /// See [`PlanInput::committed`].
+    committed: KeyState,
+    /// The view of a primary that stores the write as a hint.
+    own_view: Option<KeyState>,
+    /// Whether the view includes the amounts that the log has decided.
+    sees_log: bool,
+    /// See [`PlanInput::lead`].
+    lead: Duration,
+}
+
+/// What the record of a new write takes from its plan.
+#[derive(Default)]
+struct PlanNotes {
+    fallback: Option<Fallback>,
+    removal: Option<Removal>,
+    attempt: Option<WriteAttempt>,
+    /// The view, if the log may need some of its values.
+    planned_from: Option<KeyState>,
 }
 
 /// The result of storing a write.
@@ -66,81 +87,17 @@ impl LocalWriter<'_> {
         })
     }
 
+    /// Plans a write, gives its deltas new dots, and stores them.
     fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
         let LocalWriter { writer, request, placement, replica, known, .. } = *self;
         let is_ladder = hold.is_some();
         let is_in_view = self.is_primary && !is_ladder;
-        let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
-        let may_reach_log = !request.strong.is_empty()
-            || request.rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
-        let committed = if request.sent_at.is_some() && !request.session.awaited.dots.is_empty() {
-            self.committed_key()?
-        } else {
-            KeyState::default()
-        };
-        // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
-        let own_view =
-            (self.is_primary && is_ladder).then(|| replica.key_state(&request.key)).transpose()?;
-        let sees_log = !has_amounts || self.is_primary && replica.is_filled();
-        let now = request.timestamp;
-        // Only increments and deletes depend on which values have expired.
-        let lead = if has_amounts || request.update == Update::Delete {
-            writer.host.peers.expiry_clock().lead
-        } else {
-            Duration::ZERO
-        };
-        let (mut planned_from, mut removal, mut fallback) = (None, None, self.fallback);
-        let mut attempt = None;
+        let early = self.read_early(is_ladder)?;
+        let mut notes = PlanNotes::default();
         let plan_deltas = |stored: &KeyState, actor, last| {
-            let mut view = Cow::Borrowed(own_view.as_ref().unwrap_or(stored));
-            if !known.context().is_empty() {
-                view.to_mut().join(known);
-            }
-            if has_amounts {
-                view = writer.folds.without_undecided(&request.key, view);
-                if !sees_log {
-                    view = writer.folds.without_decided(
-                        request.range,
-                        &placement.ancestors,
-                        actor,
-                        view,
-                    );
-                }
-            }
-            let later = later_values(request, &view, &committed);
-            if !later.is_empty() {
-                fallback = fallback.max(Some(Fallback::Retry));
-            }
-            let may_fold = has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor);
-            let source = WriteSource {
-                seen: WriteContext::Coordinator,
-                // An increment folds the amounts of its actor, and the second one never has any.
-                actor: if may_fold { actor } else { Actor::MERGE },
-                now,
-                lead,
-            };
-            let mut planned = planned(request, placement, &view, &later, actor, last, source)?;
-            let is_self_contained = self.make_self_contained(&mut planned, &view)?;
-            if let Some(hold) = hold {
-                let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&planned);
-                hold.add(dots.clone().map(|(dot, _)| dot));
-                if has_amounts {
-                    let amounts =
-                        dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
-                    writer
-                        .folds
-                        .add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
-                }
-            }
-            let first = Dot::new(actor, last + 1);
-            let new = PlannedAttempt { planned: &planned, view: &view, first, is_ladder };
-            attempt = writer.retries.record_attempt(request, placement, self.search, new);
-            removal = (request.update == Update::Delete).then(|| {
-                Removal::classify(placement.policy, &view, &planned, ExpiryClock { now, lead })
-            });
-            planned_from = (may_reach_log && placement.policy.is_typed() && !is_self_contained)
-                .then(|| view.into_owned());
-            Ok(planned)
+            let deltas;
+            (deltas, notes) = self.plan_locked(&early, stored, actor, last, hold)?;
+            Ok(deltas)
         };
         let stamp = WriteMetadata {
             timestamp: request.timestamp,
@@ -164,7 +121,7 @@ impl LocalWriter<'_> {
         if !known.context().is_empty() {
             written.state.join(known);
         }
-        let prerequisites = match planned_from {
+        let prerequisites = match notes.planned_from {
             Some(view) => self.prerequisites(&view, &written.deltas)?,
             None => Vec::new(),
         };
@@ -173,22 +130,109 @@ impl LocalWriter<'_> {
                 dot: written.dot,
                 deltas: written.deltas,
                 prerequisites,
-                removal,
+                removal: notes.removal,
                 is_ladder,
-                fallback,
+                fallback: notes.fallback,
                 required_copies: self.required_copies,
             },
             dots: written.dots,
             state: written.state,
             is_in_view,
             replayed: false,
-            attempt: attempt.filter(|_| is_ladder).map(Box::new),
+            attempt: notes.attempt.filter(|_| is_ladder).map(Box::new),
             is_discarded: false,
         };
         Ok((
             applied,
             Durability { folds: written.folds, flush: written.flush, synced: written.synced },
         ))
+    }
+
+    fn read_early(&self, is_ladder: bool) -> Result<EarlyReads, EventualError> {
+        let LocalWriter { writer, request, placement, replica, .. } = *self;
+        let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
+        let committed = if request.sent_at.is_some() && !request.session.awaited.dots.is_empty() {
+            self.committed_key()?
+        } else {
+            KeyState::default()
+        };
+        // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
+        let own_view =
+            (self.is_primary && is_ladder).then(|| replica.key_state(&request.key)).transpose()?;
+        let sees_log = !has_amounts || self.is_primary && replica.is_filled();
+        // Only increments and deletes depend on which values have expired.
+        let lead = if has_amounts || request.update == Update::Delete {
+            writer.host.peers.expiry_clock().lead
+        } else {
+            Duration::ZERO
+        };
+        Ok(EarlyReads { has_amounts, committed, own_view, sees_log, lead })
+    }
+
+    /// Plans the deltas under the replica's lock, and registers their dots before any reader can see them.
+    /// `last` is the last counter that `actor` has issued.
+    fn plan_locked(
+        &self,
+        early: &EarlyReads,
+        stored: &KeyState,
+        actor: Actor,
+        last: u64,
+        hold: Option<&mut Hold<'_>>,
+    ) -> Result<(Vec<PlannedDelta>, PlanNotes), EventualError> {
+        let LocalWriter { writer, request, placement, required_copies, .. } = *self;
+        let is_ladder = hold.is_some();
+        let view = self.planning_view(early, stored, actor);
+        let input = PlanInput {
+            request,
+            placement,
+            view: &view,
+            committed: &early.committed,
+            actor,
+            last,
+            may_fold: early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor),
+            lead: early.lead,
+            required_copies,
+        };
+        let plan = plan_write(&input, || self.committed_key())?;
+        if let Some(hold) = hold {
+            let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
+            hold.add(dots.clone().map(|(dot, _)| dot));
+            if early.has_amounts {
+                let amounts = dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
+                writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
+            }
+        }
+        let first = Dot::new(actor, last + 1);
+        let attempt = PlannedAttempt { planned: &plan.deltas, view: &view, first, is_ladder };
+        let notes = PlanNotes {
+            fallback: self.fallback.max(plan.keeps_later_values.then_some(Fallback::Retry)),
+            removal: plan.removal,
+            attempt: writer.retries.record_attempt(request, placement, self.search, attempt),
+            planned_from: plan.needs_prerequisites.then(|| view.into_owned()),
+        };
+        Ok((plan.deltas, notes))
+    }
+
+    /// The local state joined with that of other replicas, without the amounts that must not be folded.
+    fn planning_view<'a>(
+        &self,
+        early: &'a EarlyReads,
+        stored: &'a KeyState,
+        actor: Actor,
+    ) -> Cow<'a, KeyState> {
+        let LocalWriter { writer, request, placement, known, .. } = *self;
+        let mut view = Cow::Borrowed(early.own_view.as_ref().unwrap_or(stored));
+        if !known.context().is_empty() {
+            view.to_mut().join(known);
+        }
+        if early.has_amounts {
+            view = writer.folds.without_undecided(&request.key, view);
+            if !early.sees_log {
+                view =
+                    writer.folds.without_decided(request.range, &placement.ancestors, actor, view);
+            }
+        }
+        view
     }
 
     /// Stores deltas that already have dots. Changes nothing if they are present.
@@ -246,36 +290,6 @@ impl LocalWriter<'_> {
         }
     }
 
-    /// Narrows the contexts of a set or map update, and adds its basis. Returns whether the log can then apply it
-    /// without prerequisites.
-    fn make_self_contained(
-        &self,
-        planned: &mut [PlannedDelta],
-        view: &KeyState,
-    ) -> Result<bool, EventualError> {
-        let update = &self.request.update;
-        let has_parts = matches!(update, Update::Add(_) | Update::Remove(_) | Update::Fields(_));
-        if !(has_parts && self.placement.supports_one_copy && narrow_contexts(planned, view)) {
-            return Ok(false);
-        }
-        let basis = if matches!(update, Update::Add(_)) {
-            // A reader cannot tell an older addition of an element from the new one.
-            None
-        } else if view.live_bytes() <= SMALL_KEY_MAX_BYTES {
-            Some(view.clone())
-        } else if self.required_copies > 1 {
-            Some(view.beyond(&self.committed_key()?))
-                .filter(|it| it.live_bytes() <= BASIS_MAX_BYTES)
-        } else {
-            None
-        };
-        let is_self_contained = basis.is_some() || planned.iter().all(|it| !it.folds);
-        if let Some(first) = planned.first_mut() {
-            first.basis = basis.map(Box::new);
-        }
-        Ok(is_self_contained)
-    }
-
     /// The committed state of the key. It is empty while the range has no open replica here: failing a
     /// stored write because its range just ended would cause a duplicate.
     pub(super) fn committed_key(&self) -> Result<KeyState, EventualError> {
@@ -306,64 +320,4 @@ impl LocalWriter<'_> {
 /// Decodes the deltas of a write.
 pub(super) fn decode_all(deltas: &[Bytes]) -> Result<Vec<Delta>, EventualError> {
     deltas.iter().map(|delta| Ok(Delta::decode(delta)?)).collect()
-}
-
-/// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
-fn planned(
-    request: &WriteRequest,
-    placement: &RangePlacement,
-    current_state: &KeyState,
-    later: &Dots,
-    actor: Actor,
-    last: u64,
-    source: WriteSource<'_>,
-) -> Result<Vec<PlannedDelta>, EventualError> {
-    let limits = Limits::default();
-    let mut session;
-    let replaced = &request.session.replaced;
-    let seen = match &request.seen {
-        None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
-        None => {
-            Context::refuse_unwritten(replaced, actor, last)?;
-            session = context_without(current_state, later);
-            session.union(replaced);
-            WriteContext::Client(&session)
-        }
-        Some(seen) => {
-            Context::refuse_unwritten(seen, actor, last)?;
-            WriteContext::Client(seen)
-        }
-    };
-    let source = WriteSource { seen, ..source };
-    Ok(plan(placement.policy, &limits, current_state, source, &request.update)?)
-}
-
-/// The context of `state` without the live dots in `kept`.
-fn context_without(state: &KeyState, kept: &Dots) -> Dots {
-    // The difference drops retired incarnations, whose values may still be live.
-    let mut context = state.context().without(kept);
-    for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
-        context.insert(*dot);
-    }
-    context
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_types::causal::Clock;
-
-    use super::*;
-
-    #[test]
-    fn a_narrowed_context_covers_the_values_of_retired_incarnations() {
-        let dots = [1, 2].map(|counter| Dot::new(Actor { disk: 1, start: 1 }, counter));
-        let value =
-            Delta { value: Some("v".into()), ..Delta::no_op(dots[0]) }.live_value().unwrap();
-        let mut clock = Clock::default();
-        clock.close(1, 2);
-        assert!(clock.dots().is_closed(dots[0].actor));
-        let state = KeyState::new(dots.map(|dot| (dot, value.clone())), clock.dots().clone());
-        let context = context_without(&state, &[dots[1]].into_iter().collect());
-        assert_eq!(dots.map(|dot| context.contains(dot)), [true, false]);
-    }
 }

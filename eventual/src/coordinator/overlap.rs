@@ -16,9 +16,9 @@ use quorate_types::Copies;
 use quorate_types::causal::{KeyState, Update};
 use tokio::time::Instant;
 
-use crate::coordinator::FeasibleRung;
 use crate::coordinator::Writer;
 use crate::coordinator::read::{ReadOperation, ReadRequest};
+use crate::coordinator::rungs::{FeasibleRung, recount};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::request::{Fallback, SessionRequirement, WriteRequest};
@@ -50,17 +50,6 @@ impl CollectedState {
             Some(Fallback::Primaries)
         }
     }
-}
-
-/// Adapts rungs to the current number of primaries. Returns the most copies that one of them requires.
-pub(super) fn recount(
-    rungs: &mut [FeasibleRung],
-    placement: &RangePlacement,
-) -> Result<usize, EventualError> {
-    for rung in &mut *rungs {
-        rung.required = placement.holders.required_copies(rung.copies)?;
-    }
-    Ok(rungs.iter().map(|rung| rung.required).max().unwrap_or(1))
 }
 
 impl FeasibleRung {

@@ -1,0 +1,161 @@
+//! Plans the deltas of a new write from its coordinator's view of the key. Pure code.
+//!
+//! Not here: the rules of each conflict policy (`quorate_types::causal`), and storing the deltas (`local`).
+
+use std::time::Duration;
+
+use quorate_types::ExpiryClock;
+use quorate_types::causal::{
+    Actor, Context, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext, WriteSource,
+    narrow_contexts, plan,
+};
+
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::request::{Removal, WriteRequest};
+use crate::retries::later_values;
+
+/// Largest key whose whole state is the basis of an update.
+const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
+
+/// Largest basis of an update of several copies. Such a write has already read the key from other nodes.
+const BASIS_MAX_BYTES: usize = 64 << 10;
+
+/// What the deltas of a write depend on.
+pub(super) struct PlanInput<'a> {
+    pub(super) request: &'a WriteRequest,
+    pub(super) placement: &'a RangePlacement,
+    /// The coordinator's view of the key.
+    pub(super) view: &'a KeyState,
+    /// The key's committed state, if [`later_values`] needs it. Otherwise empty.
+    pub(super) committed: &'a KeyState,
+    /// The actor that issues the dots.
+    pub(super) actor: Actor,
+    /// The last counter that it has issued.
+    pub(super) last: u64,
+    /// Whether an increment folds the earlier amounts of `actor`.
+    pub(super) may_fold: bool,
+    /// The lead of timestamps over the wall clock.
+    pub(super) lead: Duration,
+    pub(super) required_copies: u8,
+}
+
+/// The deltas of a write, before they get their dots.
+pub(super) struct WritePlan {
+    pub(super) deltas: Vec<PlannedDelta>,
+    /// Whether they keep values that may follow an earlier attempt of the write.
+    pub(super) keeps_later_values: bool,
+    /// What a delete removes.
+    pub(super) removal: Option<Removal>,
+    /// Whether the log may need other values of the view before it can apply them.
+    pub(super) needs_prerequisites: bool,
+}
+
+/// Plans a write. `read_committed` returns the key's committed state; only an update of a large key calls it.
+pub(super) fn plan_write(
+    input: &PlanInput<'_>,
+    read_committed: impl FnOnce() -> Result<KeyState, EventualError>,
+) -> Result<WritePlan, EventualError> {
+    let PlanInput { request, placement, view, .. } = *input;
+    let later = later_values(request, view, input.committed);
+    let mut deltas = plan_deltas(input, &later)?;
+    let is_self_contained = make_self_contained(input, &mut deltas, read_committed)?;
+    let clock = ExpiryClock { now: request.timestamp, lead: input.lead };
+    let removal = (request.update == Update::Delete)
+        .then(|| Removal::classify(placement.policy, view, &deltas, clock));
+    let may_reach_log = !request.strong.is_empty()
+        || request.rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
+    Ok(WritePlan {
+        deltas,
+        keeps_later_values: !later.is_empty(),
+        removal,
+        needs_prerequisites: may_reach_log && placement.policy.is_typed() && !is_self_contained,
+    })
+}
+
+/// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
+fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>, EventualError> {
+    let PlanInput { request, placement, view, actor, last, .. } = *input;
+    let mut session;
+    let replaced = &request.session.replaced;
+    let seen = match &request.seen {
+        None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
+        None => {
+            Context::refuse_unwritten(replaced, actor, last)?;
+            session = context_without(view, later);
+            session.union(replaced);
+            WriteContext::Client(&session)
+        }
+        Some(seen) => {
+            Context::refuse_unwritten(seen, actor, last)?;
+            WriteContext::Client(seen)
+        }
+    };
+    let source = WriteSource {
+        seen,
+        // An increment folds the amounts of its actor, and the second one never has any.
+        actor: if input.may_fold { actor } else { Actor::MERGE },
+        now: request.timestamp,
+        lead: input.lead,
+    };
+    Ok(plan(placement.policy, &Limits::default(), view, source, &request.update)?)
+}
+
+/// Narrows the contexts of a set or map update, and adds its basis. Returns whether the log can then apply it
+/// without prerequisites.
+fn make_self_contained(
+    input: &PlanInput<'_>,
+    planned: &mut [PlannedDelta],
+    read_committed: impl FnOnce() -> Result<KeyState, EventualError>,
+) -> Result<bool, EventualError> {
+    let (update, view) = (&input.request.update, input.view);
+    let has_parts = matches!(update, Update::Add(_) | Update::Remove(_) | Update::Fields(_));
+    if !(has_parts && input.placement.supports_one_copy && narrow_contexts(planned, view)) {
+        return Ok(false);
+    }
+    let basis = if matches!(update, Update::Add(_)) {
+        // A reader cannot tell an older addition of an element from the new one.
+        None
+    } else if view.live_bytes() <= SMALL_KEY_MAX_BYTES {
+        Some(view.clone())
+    } else if input.required_copies > 1 {
+        Some(view.beyond(&read_committed()?)).filter(|it| it.live_bytes() <= BASIS_MAX_BYTES)
+    } else {
+        None
+    };
+    let is_self_contained = basis.is_some() || planned.iter().all(|it| !it.folds);
+    if let Some(first) = planned.first_mut() {
+        first.basis = basis.map(Box::new);
+    }
+    Ok(is_self_contained)
+}
+
+/// The context of `state` without the live dots in `kept`.
+fn context_without(state: &KeyState, kept: &Dots) -> Dots {
+    // The difference drops retired incarnations, whose values may still be live.
+    let mut context = state.context().without(kept);
+    for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
+        context.insert(*dot);
+    }
+    context
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::causal::{Clock, Delta, Dot};
+
+    use super::*;
+
+    #[test]
+    fn a_narrowed_context_covers_the_values_of_retired_incarnations() {
+        let dots = [1, 2].map(|counter| Dot::new(Actor { disk: 1, start: 1 }, counter));
+        let value =
+            Delta { value: Some("v".into()), ..Delta::no_op(dots[0]) }.live_value().unwrap();
+        let mut clock = Clock::default();
+        clock.close(1, 2);
+        assert!(clock.dots().is_closed(dots[0].actor));
+        let state = KeyState::new(dots.map(|dot| (dot, value.clone())), clock.dots().clone());
+        let context = context_without(&state, &[dots[1]].into_iter().collect());
+        assert_eq!(dots.map(|dot| context.contains(dot)), [true, false]);
+    }
+}
