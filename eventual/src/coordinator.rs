@@ -9,6 +9,7 @@ mod estimates;
 mod folds;
 mod ladder;
 mod latency;
+mod legacy;
 mod local;
 mod overlap;
 mod planning;
@@ -39,18 +40,15 @@ use crate::coordinator::replicate::{Replication, StoredWrite, Waiter};
 use crate::coordinator::rungs::{
     FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
 };
-use crate::dependencies::{Proposal, RangePlacement};
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::HeldHints;
 use crate::host::Host;
 use crate::mixed::RaftLogs;
-use crate::mixed::propose::TOO_LARGE;
 use crate::quorum::Targets;
 use crate::registry::Replicas;
 use crate::replica::{Replica, SyncHandle};
-use crate::request::{
-    AppliedRecord, AppliedWrite, SessionDots, SessionRequirement, WriteRequest, WriteResult,
-};
+use crate::request::{AppliedWrite, SessionDots, SessionRequirement, WriteRequest, WriteResult};
 use crate::retries::{AttemptSearch, KeyAccess, Retries};
 
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
@@ -248,33 +246,6 @@ impl Writer {
         }
         Ok((state, missing))
     }
-
-    /// Tries the strong rungs of a ladder before cluster version 10. The log only commits the deltas that the
-    /// coordinator has already published.
-    async fn try_strong_rungs(
-        &self,
-        request: &WriteRequest,
-        record: &AppliedRecord,
-    ) -> StrongOutcome {
-        let mut strong = StrongOutcome::default();
-        if request.strong.is_empty() || !record.fits_log_entry() {
-            strong.fail_rest(request, TOO_LARGE);
-            return strong;
-        }
-        let proposal =
-            Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
-        for (index, deadline) in request.strong.iter().enumerate() {
-            // Boxed, to keep the future of a write without strong rungs small.
-            match Box::pin(self.logs.propose(request.range, &proposal, *deadline)).await {
-                Ok(revision) => {
-                    strong.met_rung = Some((index, revision));
-                    return strong;
-                }
-                Err(error) => strong.failed.push(error.reason()),
-            }
-        }
-        strong
-    }
 }
 
 impl<'a> LocalWriter<'a> {
@@ -321,7 +292,8 @@ impl<'a> LocalWriter<'a> {
         };
         let stored_after = started.elapsed();
         if is_ladder && !self.placement.supports_one_copy {
-            strong = self.writer.try_strong_rungs(self.request, &applied.record).await;
+            strong =
+                legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
         }
         Ok(LocalCopy { applied, strong, memory, pending_sync, stored_after })
     }

@@ -6,6 +6,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Copies, NodeId, Revision};
 use tokio::time::Instant;
 
+use crate::coordinator::legacy;
 use crate::coordinator::local::LocalWriter;
 use crate::coordinator::overlap::CollectedState;
 use crate::coordinator::replicate::{Progress, Waiter, prefers_primaries};
@@ -98,13 +99,7 @@ pub(super) fn feasible_rungs(
     }
     match unmet {
         Some(unmet) if rungs.is_empty() => Err(unmet),
-        // Before cluster version 10, a linearizable update has only a strong rung.
-        None if rungs.is_empty() => Err(EventualError::Unreachable {
-            range: request.range,
-            required: placement.holders.required_copies(Copies::Quorum)?,
-            reachable: placement.holders.primaries.len() - targets.missing.len(),
-            missing: targets.missing.clone(),
-        }),
+        None if rungs.is_empty() => Err(legacy::no_eventual_rung(request, placement, targets)),
         Some(_) | None => Ok(rungs),
     }
 }

@@ -1,0 +1,53 @@
+//! Writes in a cluster that has not reached version 10. No other cluster runs this code.
+
+use quorate_types::Copies;
+
+use crate::coordinator::rungs::StrongOutcome;
+use crate::dependencies::{Proposal, RangePlacement};
+use crate::error::EventualError;
+use crate::mixed::RaftLogs;
+use crate::mixed::propose::TOO_LARGE;
+use crate::quorum::Targets;
+use crate::request::{AppliedRecord, WriteRequest};
+
+/// Tries the strong rungs of a ladder. The log only commits the deltas that the coordinator has already published.
+pub(super) async fn try_strong_rungs(
+    logs: &RaftLogs,
+    request: &WriteRequest,
+    record: &AppliedRecord,
+) -> StrongOutcome {
+    let mut strong = StrongOutcome::default();
+    if !record.fits_log_entry() {
+        strong.fail_rest(request, TOO_LARGE);
+        return strong;
+    }
+    let proposal = Proposal::Tentative { key: request.key.clone(), deltas: record.log_deltas() };
+    for (index, deadline) in request.strong.iter().enumerate() {
+        // Boxed, to keep the future of a write without strong rungs small.
+        match Box::pin(logs.propose(request.range, &proposal, *deadline)).await {
+            Ok(revision) => {
+                strong.met_rung = Some((index, revision));
+                return strong;
+            }
+            Err(error) => strong.failed.push(error.reason()),
+        }
+    }
+    strong
+}
+
+/// Why a write without eventual rungs cannot be placed. A linearizable update has only a strong rung.
+pub(super) fn no_eventual_rung(
+    request: &WriteRequest,
+    placement: &RangePlacement,
+    targets: &Targets,
+) -> EventualError {
+    match placement.holders.required_copies(Copies::Quorum) {
+        Ok(required) => EventualError::Unreachable {
+            range: request.range,
+            required,
+            reachable: placement.holders.primaries.len() - targets.missing.len(),
+            missing: targets.missing.clone(),
+        },
+        Err(error) => error.into(),
+    }
+}
