@@ -197,6 +197,13 @@ impl Writer {
             self.place_again(request.range, placed)?;
         }
         let required_copies = recount(&mut placed.rungs, &placed.placement)?;
+        debug_assert!(
+            required_copies <= 1
+                || request.seen.is_some()
+                || !request.is_from_client()
+                || collected.primaries.is_some(),
+            "a quorum write reads before it publishes"
+        );
         Ok((Findings { known, search, collected, required_copies }, session_missing))
     }
 
@@ -285,11 +292,16 @@ impl<'a> LocalWriter<'a> {
         } else {
             self.store(None)?
         };
-        let memory = rungs.iter().all(|rung| rung.memory) && !durability.folds;
+        let folds = durability.folds;
+        let memory = rungs.iter().all(|rung| rung.memory) && !folds;
         let pending_sync = match strong.met_rung {
             Some(_) => Some(durability.synced),
             None => self.await_sync(&applied, durability, memory).await?,
         };
+        debug_assert!(
+            !folds || strong.met_rung.is_some() || pending_sync.is_none(),
+            "a fold is on its coordinator's disk before another node sees it"
+        );
         let stored_after = started.elapsed();
         if is_ladder && !self.placement.supports_one_copy {
             strong =
@@ -343,6 +355,10 @@ impl<'a> LocalWriter<'a> {
             is_local_primary: self.is_primary,
             pending_sync: copy.pending_sync.take(),
         };
+        debug_assert!(
+            stored.is_local_primary || !stored.counts_as_primary,
+            "a hint is data: a stand-in's copy must not count as a primary's"
+        );
         if self.required_copies > 1 {
             writer.retries.remember(request.range, [&stored.store]);
         }

@@ -136,6 +136,10 @@ async fn next_incarnation(log: &NodeLog) -> Result<u32, EventualError> {
     let group = log.group(INCARNATION_GROUP);
     let vote = group.vote().unwrap_or_default();
     let term = if is_planted(Bug::ReuseIncarnation) { vote.term.max(1) } else { vote.term + 1 };
+    debug_assert!(
+        term > vote.term || is_planted(Bug::ReuseIncarnation),
+        "a dot is used once: each start must take a new incarnation"
+    );
     let (done, synced) = SyncHandle::pair();
     group.save_vote(Vote { term, ..vote }, done);
     synced.wait().await?;

@@ -209,6 +209,23 @@ fn record_hash(key: &[u8], record: &Record) -> Sum {
     hash_of(&bytes)
 }
 
+/// Those of `dots` that are known but not live. Only assertions need them, so it is empty in a release build.
+fn dead_dots(record: &Record, clock: &Clock, dots: impl Iterator<Item = Dot>) -> BTreeSet<Dot> {
+    if !cfg!(debug_assertions) {
+        return BTreeSet::new();
+    }
+    let mut dead: BTreeSet<Dot> = dots.filter(|dot| record.knows(clock, *dot)).collect();
+    for (dot, _) in record.live() {
+        dead.remove(dot);
+    }
+    dead
+}
+
+/// Whether a changed record has a value with one of these dots.
+fn revives(changed: Option<&Record>, dead: &BTreeSet<Dot>) -> bool {
+    changed.is_some_and(|record| record.live().any(|(dot, _)| dead.contains(dot)))
+}
+
 /// When the first value of a record expires.
 fn first_expiry(record: &Record) -> Option<Timestamp> {
     record.live().filter_map(|(_, value)| value.expiry).min()
@@ -249,11 +266,16 @@ impl Replica {
                 let before = row_before.map_or_else(|| self.row(key), Ok)?;
                 let dots = peer.live().map(|(dot, _)| *dot);
                 let new = state.visible.new_dots(&before.record, &state.clock, dots);
+                let dead = dead_dots(&before.record, &state.clock, peer.live().map(|it| it.0));
                 let outcome = if is_planted(Bug::RepairOverwrites) {
                     join_key(&mut Clock::default(), &Record::default(), &peer)
                 } else {
                     join_key(&mut state.clock, &before.record, &peer)
                 };
+                debug_assert!(
+                    !revives(outcome.record.as_ref(), &dead) || is_planted(Bug::RepairOverwrites),
+                    "a dead dot stays dead: repair must not accept it again"
+                );
                 // If nothing changed, settle nothing either. Changes to other keys would make this step a WAL
                 // entry and, in a `mixed` range, write a row of this key that tree and overlay do not track.
                 if !outcome.has_changes() {
@@ -357,11 +379,17 @@ impl Replica {
         let dots = writes.map(|delta| delta.dot).chain(carried);
         let new = state.visible.new_dots(&before.record, &state.clock, dots);
         let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
-        let outcome = if is_planted(Bug::AcceptReplaced) || is_collected {
+        let ignores_clock = is_planted(Bug::AcceptReplaced) || is_collected;
+        let dead = dead_dots(&before.record, &state.clock, deltas.iter().map(|it| it.dot));
+        let outcome = if ignores_clock {
             self.accept_ignoring_clock(&mut state.clock, &before.record, deltas)
         } else {
             accept_all(&mut state.clock, &before.record, deltas)
         };
+        debug_assert!(
+            ignores_clock || !revives(outcome.record.as_ref(), &dead),
+            "a dead dot stays dead: a hint or a retry must not be accepted again"
+        );
         if !outcome.has_changes() {
             return None;
         }

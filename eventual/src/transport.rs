@@ -173,6 +173,10 @@ impl Transport {
             offset += chunk.data.len() as u64;
             last = Some(self.request_once(to, range, Request::Chunk(chunk), timeout).await?);
         }
+        debug_assert!(
+            offset == data.len() as u64,
+            "no key is too large to move: all chunks are sent"
+        );
         last.ok_or(PeerFailure::NotSent(to))
     }
 

@@ -128,6 +128,14 @@ impl Repairer {
         let replicas_before =
             placement.holders.primaries.len() - usize::from(is_added && change.is_growing);
         let is_complete = has_all_sources || sources.is_enough(replicas_before, &placement.leaving);
+        debug_assert!(
+            !is_complete
+                || placement
+                    .leaving
+                    .iter()
+                    .all(|node| *node == self.host.node || sources.compared.contains_key(node)),
+            "a new primary serves no reads until it has compared with every leaving one"
+        );
         if is_complete {
             all.remove(&range);
         }

@@ -173,6 +173,16 @@ impl DotCloser {
         };
         let open = open_incarnations(&reports, placement).into_iter();
         let incarnations: Vec<_> = open.filter(is_old).collect();
+        debug_assert!(
+            reports.len() == placement.holders.members().count(),
+            "retiring an incarnation is the last step: every node must have reported its hints"
+        );
+        debug_assert!(
+            hinted_dots(&reports).all(|Dot { actor, .. }| {
+                incarnations.iter().all(|(disk, open)| *disk != actor.disk || *open <= actor.start)
+            }),
+            "retiring an incarnation is the last step: no node may hold a hint from it"
+        );
         if !incarnations.is_empty() {
             self.incarnations_closed.fetch_add(1, Ordering::Relaxed);
         }
@@ -221,6 +231,10 @@ impl DotCloser {
         replica: &Replica,
         closed_dots: &Dots,
     ) -> Result<(), EventualError> {
+        debug_assert!(
+            closed_dots.actors().all(|(actor, _)| !actor.is_link()),
+            "no clock covers a link's dot before the write has arrived: its actor is never closed"
+        );
         let mut rows = replica.unabsorbed()?;
         if is_planted(Bug::CloseUnabsorbed) {
             rows.clear();

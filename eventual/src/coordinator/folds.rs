@@ -81,7 +81,12 @@ impl Folds {
 
 fn hide<'a>(view: &KeyState, hidden: &Dots) -> Cow<'a, KeyState> {
     let live = view.live().filter(|(dot, _)| !hidden.contains(*dot));
-    Cow::Owned(KeyState::new(live.cloned(), view.context().without(hidden)))
+    let rest = KeyState::new(live.cloned(), view.context().without(hidden));
+    debug_assert!(
+        rest.context().intersection(hidden).is_empty(),
+        "a ladder's amount is folded only once the log knows its dot"
+    );
+    Cow::Owned(rest)
 }
 
 impl Writer {

@@ -47,6 +47,10 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, NOT_ORDERED);
             return Ok((held, held_durability));
         }
+        debug_assert!(
+            !held.is_in_view && hold.dots().iter().all(|dot| held.dots.contains(*dot)),
+            "a ladder's attempt is proposed only before its deltas are published"
+        );
         let outcome = self.try_rungs(&held.record, strong).await?;
         self.add_replaced(&mut held.record, &outcome)?;
         // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write,

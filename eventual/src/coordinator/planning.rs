@@ -137,6 +137,10 @@ fn context_without(state: &KeyState, kept: &Dots) -> Dots {
     for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
         context.insert(*dot);
     }
+    debug_assert!(
+        context.intersection(kept).is_empty(),
+        "a retry keeps the values written since its first attempt"
+    );
     context
 }
 

@@ -190,6 +190,10 @@ impl Reader {
         }
         let missing = reading.catch_up(request).await?;
         let done = reading.join()?;
+        debug_assert!(
+            !done.tally.primaries.is_empty() || done.state.live().len() > 0,
+            "only a primary can report that a key is absent"
+        );
         // A stand-in that responded in place of a primary does not receive other writes.
         let primaries = done.tally.primaries.len().min(copies);
         let visible_after = self.visible_after(request.range, &placement.holders, primaries);

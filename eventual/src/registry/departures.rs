@@ -35,6 +35,15 @@ impl Departures {
         self.counters.lock().get(&range).copied().unwrap_or(0)
     }
 
+    /// Records the last counter of a replica that issues no more dots.
+    fn record_counter(&self, range: RangeId, counter: u64) {
+        let earlier = self.counters.lock().insert(range, counter);
+        debug_assert!(
+            earlier <= Some(counter),
+            "a dot is used once: a range's counter must not fall"
+        );
+    }
+
     /// The ranges for which [`Departures::counter`] has a value.
     pub(super) fn counted_ranges(&self) -> Vec<RangeId> {
         self.counters.lock().keys().copied().collect()
@@ -67,7 +76,7 @@ impl Departures {
         if is_filled {
             self.inherited_filled.lock().insert(range);
         }
-        self.counters.lock().insert(range, counter);
+        self.record_counter(range, counter);
         self.inherited_by.lock().insert(range, successors);
     }
 }
@@ -92,7 +101,7 @@ impl Replicas {
         let is_idle = |replica: &&Arc<Replica>| Arc::strong_count(replica) == 1;
         let replica = replicas.get(&range).filter(is_idle);
         let counter = replica.filter(|one| one.is_leftover())?.counter();
-        self.departures.counters.lock().insert(range, counter);
+        self.departures.record_counter(range, counter);
         self.departures.dropping.lock().insert(range);
         replicas.remove(&range).map(drop)
     }
@@ -110,6 +119,10 @@ impl Replicas {
 
     /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
     async fn drop_data(&self, range: RangeId) {
+        debug_assert!(
+            self.departures.is_dropping(range) && !self.is_open(range),
+            "record and clock change atomically: no replica is open while its data is removed"
+        );
         let id = crate::replica::rows::store_id(range);
         self.host.log.remove_group(id, Box::new(|_| {}));
         if let Err(error) = self.host.engine.drop_range_in_background(id).await {

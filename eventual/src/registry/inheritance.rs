@@ -85,6 +85,7 @@ impl Replicas {
         if successor.is_copy() {
             successor.complete_empty_copy()?;
         }
+        debug_assert!(!successor.is_copy(), "an unfinished copy serves nothing");
         successor.set_inherited();
         Ok(())
     }

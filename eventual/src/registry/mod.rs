@@ -126,11 +126,12 @@ impl Replicas {
             .as_ref()
             .map_or_else(|| self.host.placements.was_dropped(range), |placement| placement.has_log);
         let ancestor_ids = placement.as_ref().map_or(&[][..], |placement| &placement.ancestors);
+        let counter = self.last_counter(range, ancestor_ids);
         let opening = OpenParams {
             range,
             actor: self.host.actor(),
             is_initial_member,
-            counter: self.last_counter(range, ancestor_ids),
+            counter,
             committed_state: has_log.then(|| self.host.committed_state.clone()),
         };
         let remember = |write| self.retries.remember(range, [&write]);
@@ -143,7 +144,12 @@ impl Replicas {
         if has_inherited {
             replica.set_inherited();
         }
-        self.open.write().insert(range, replica.clone());
+        debug_assert!(
+            replica.counter() >= counter,
+            "a dot is valid only in its range: a successor's counter continues above its ancestors'"
+        );
+        let earlier = self.open.write().insert(range, replica.clone());
+        debug_assert!(earlier.is_none(), "a dot is used once: a range has one replica on a node");
         Ok(replica)
     }
 

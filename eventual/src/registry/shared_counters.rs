@@ -29,6 +29,11 @@ impl Replicas {
         neighbour().ok_or_else(unknown)?;
         self.share_counter(replica, other.range);
         self.share_counter(&other, replica.range);
+        debug_assert!(
+            replica.counter_shared_with() == Some(other.range)
+                && other.counter_shared_with() == Some(replica.range),
+            "each dot identifies one write: both ranges of a merge must share the counter"
+        );
         Ok(other.counter())
     }
 
