@@ -238,7 +238,7 @@ mod tests {
                     .unwrap_or_else(|problem| panic!("{problem}"));
             assert_eq!(initial.with_simplest(setting), initial.with(simplest, value));
         }
-        let mut changed = initial.with_simplest(&SETTINGS[10]);
+        let mut changed = initial.with_simplest(Setting::parse("keys=1").unwrap().0);
         changed.replication = 7;
         let names: Vec<&str> = changed.diff(&initial).map(|(one, _)| one.name).collect();
         assert_eq!(names, ["replication", "keys"]);

@@ -218,6 +218,49 @@ fn lease_read_despite_a_wrong_clock_is_detected() {
     assert_eq!(problems_of(Bugs::default()), [""; 0]);
 }
 
+/// Searches runs of one workload in one range, with further `settings`, and without the slow final checks.
+fn assert_workload_detects(
+    first: u64,
+    family: Family,
+    work: Workload,
+    settings: &str,
+    bug: Bug,
+    symptom: Symptom,
+) {
+    let settings = ["liveness=0", "rolling-restart=0", "idle-fault=0", "ranges=1"]
+        .into_iter()
+        .chain(settings.split_terminator(','));
+    let options = Options {
+        family,
+        workloads: vec![work],
+        settings: settings.map(|text| Setting::parse(text).unwrap()).collect(),
+        planted: bug.into(),
+        ..Options::default()
+    };
+    find_failing_seed(first.., &options, symptom);
+}
+
+macro_rules! workload_controls {
+    ($($name:ident: $bug:ident in $family:ident $work:ident $settings:literal from $first:literal causes $symptom:expr,)*) => {$(
+        #[test]
+        #[ignore = "extended: searches for a planted bug"]
+        fn $name() {
+            assert_workload_detects($first, Family::$family, Workload::$work, $settings, Bug::$bug, $symptom);
+        }
+    )*};
+}
+
+workload_controls! {
+    row_without_seed: RowWithoutSeed in All Mixed "" from 0 causes Text("nonlinearizable"),
+    base_while_fresh: BaseWhileFresh in All Mixed "absorb-keys=1,keys=8" from 2 causes Text("vanished"),
+    snapshot_without_clock: SnapshotWithoutClock in All Mixed "purge-entries=20,kept-entries=3" from 6 causes OnlyWithBug,
+    ignore_tokens: IgnoreTokens in All Sessions "" from 0 causes Text("read-your-writes"),
+    watch_skips_history: WatchSkipsHistory in All Watches "small-watch-buffers=1" from 0 causes Text("watches: lost"),
+    watch_misses_snapshot: FeedOverSnapshot in All Watches "purge-entries=20,kept-entries=3" from 7 causes Text("watches: lost"),
+    tentative_after_commit: WatchCommittedAsTentative in All Await "" from 5 causes Text("tentative after it was committed"),
+    etcd_revision_not_stored: ForgetRevisions in Crashes Etcd "" from 0 causes Text("was acknowledged after"),
+}
+
 /// Searches the default sweep. If the bug needs one of `needed`, skips the seeds without these workloads.
 fn assert_default_sweep_detects(first: u64, bug: Bug, needed: &[Workload], symptom: Symptom) {
     let options = Options { planted: bug.into(), ..Options::default() };

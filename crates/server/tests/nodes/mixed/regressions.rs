@@ -148,16 +148,26 @@ fn a_row_created_during_a_clock_merge_erases_nothing() {
     }
 }
 
-/// Negative control: the scenario above detects the bug when it is planted again.
-#[test]
-fn detects_clock_merge_over_outdated_rows() {
+/// Negative control: the scenario above detects a bug in the merge of clocks.
+fn assert_clock_wait_detects(bug: Bug) {
     let found = (10..KEYS).step_by(4).any(|heal| {
-        let mut settings = clock_wait_settings();
-        settings.planted = Bug::MergeClockWithStaleRows.into();
+        let settings = Settings { planted: bug.into(), ..clock_wait_settings() };
         let result = run(heal, settings, |world| run_clock_wait(world, heal));
         result.violations.iter().any(|it| it.contains("is in the context but not returned"))
     });
-    assert!(found, "no run detected the bug");
+    assert!(found, "no run detected {bug:?}");
+}
+
+#[test]
+#[ignore = "extended: searches for a planted bug"]
+fn detects_clock_merge_over_outdated_rows() {
+    assert_clock_wait_detects(Bug::MergeClockWithStaleRows);
+}
+
+#[test]
+#[ignore = "extended: searches for a planted bug"]
+fn detects_clock_merge_ahead_of_the_log() {
+    assert_clock_wait_detects(Bug::ClockWithoutLog);
 }
 
 /// Heals the partition after `heal` writes.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
 use crate::mixed::convergence::EMPTY_WITHIN;
 use crate::mixed::requests::{ALL, Level, QUORUM, ReadResult, STALE, WriteContext};
-use crate::mixed::run::assert_no_violations;
+use crate::mixed::run::{assert_bug_detected, assert_no_violations};
 use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
 use crate::requests::{LINEARIZABLE, ONE};
 
@@ -217,6 +218,24 @@ fn a_leader_that_is_killed_while_it_absorbs_loses_nothing() {
             world.assert_converges_to(&["a", "b", "c"]).await;
         });
     }
+}
+
+/// The leader proposes the absorption of a write, but cannot commit it.
+async fn absorb_at_an_isolated_leader(world: SharedCluster) {
+    let leader = world.leader().await;
+    world.isolate(leader);
+    world.add_sibling(leader, "value", ONE).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    world.await_values(leader, KEY, ONE, &["value"], Instant::now()).await;
+    world.network.heal();
+    world.assert_converges_to(&["value"]).await;
+}
+
+#[test]
+fn a_row_stays_until_its_absorption_is_committed() {
+    scenario(absorb_at_an_isolated_leader);
+    let settings = Settings::with_bug(Bug::TrimWhenProposed);
+    assert_bug_detected(1, &settings, &["key is Some([])"], absorb_at_an_isolated_leader);
 }
 
 #[test]
