@@ -330,6 +330,7 @@ mod tests {
     const CHILD_ENV: &str = "QUORATE_MEASURES_MEMORY";
 
     #[test]
+    #[ignore = "extended"]
     fn samples_that_nobody_reads_take_no_memory() {
         if std::env::var_os(CHILD_ENV).is_none() {
             let name = "metrics::tests::samples_that_nobody_reads_take_no_memory";

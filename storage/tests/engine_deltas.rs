@@ -74,7 +74,7 @@ async fn compact_all(opened: &TestEngine) {
     assert_eq!(opened.engine.stats().delta_runs, 0);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn power_failures_during_flushes_and_compactions_lose_nothing() {
     for seed in seeds(4) {
         let (mut disk, mut rng) = (SimDisk::new(), SeededRng::new(!seed));
@@ -121,7 +121,7 @@ async fn with_slow_compaction(disk: &SimDisk, cleaned_runs_max: usize) -> (TestE
     (opened, model)
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn copied_rows_that_await_removal_never_hide_a_write() {
     for seed in seeds(2) {
         let (opened, mut model) = with_slow_compaction(&SimDisk::new(), 2).await;
@@ -275,7 +275,7 @@ async fn several_memtables_in_one_flush_keep_every_version() {
     assert_matches(&opened.table, &model);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::main(flavor = "current_thread", start_paused = true)]
 async fn prefetches_between_writes_and_flushes_keep_every_version() {
     for seed in seeds(4) {
         let disk = SimDisk::new();
@@ -446,3 +446,9 @@ fn a_range_reports_the_flush_of_another_range_in_its_file() {
     }
     assert!(table.durable().is_some());
 }
+
+quorate_seeds::seeded_tests!(
+    power_failures_during_flushes_and_compactions_lose_nothing,
+    copied_rows_that_await_removal_never_hide_a_write,
+    prefetches_between_writes_and_flushes_keep_every_version
+);

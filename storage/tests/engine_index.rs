@@ -269,7 +269,7 @@ async fn run_with_index(seed: u64) {
     engine.close().await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::main(flavor = "current_thread")]
 async fn no_version_lacks_its_entry_and_no_entry_outlives_its_versions() {
     for seed in quorate_seeds::seeds(6) {
         run_with_index(seed).await;
@@ -308,3 +308,5 @@ async fn build_resumes_after_a_power_cut() {
     }
     assert!(were_halfway > 0);
 }
+
+quorate_seeds::seeded_tests!(no_version_lacks_its_entry_and_no_entry_outlives_its_versions);

@@ -153,6 +153,7 @@ async fn a_reader_keeps_its_blocks_and_a_dropped_range_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "extended"]
 async fn deleting_and_reclaiming_on_a_full_disk_survive_power_failures() {
     const KEYS: u64 = 150;
     for operations in (0..).step_by(23) {

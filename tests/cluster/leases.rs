@@ -17,6 +17,7 @@ use crate::harness::Cluster;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended"]
 async fn lease_lock_and_election_commands_work() {
     let cluster = Cluster::start(1).await;
     let create = "keyspace create jobs --mode strong";

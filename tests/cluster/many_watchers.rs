@@ -21,6 +21,7 @@ const DEFAULT_EVENTS: usize = 400;
 const DEFAULT_RATE: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended"]
 async fn many_watch_one_prefix() -> Result<(), BoxError> {
     let watchers = count_from_env("QUORATE_WATCHERS", DEFAULT_WATCHERS);
     let events = u32::try_from(count_from_env("QUORATE_EVENTS", DEFAULT_EVENTS))?;

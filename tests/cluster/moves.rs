@@ -16,6 +16,7 @@ async fn start_four_nodes() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended"]
 async fn node_is_drained_under_load_and_removed() {
     let mut cluster = start_four_nodes().await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");

@@ -9,6 +9,7 @@ const WRITES: u64 = 300;
 const WRITES_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended"]
 async fn split_under_load_survives_restarts() {
     let mut cluster = Cluster::start(3).await;
     let create = "keyspace create orders --mode strong";

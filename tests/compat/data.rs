@@ -94,11 +94,13 @@ async fn a_killed_cluster_of_release_2_opens() {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_stopped_cluster_of_release_3_opens() {
     check_data("release-3", "stopped").await;
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_killed_cluster_of_release_3_opens() {
     check_data("release-3", "killed").await;
 }
@@ -137,6 +139,7 @@ async fn a_backup_of_release_2_is_restored() {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_backup_of_release_3_is_restored() {
     check_backup("release-3").await;
 }

@@ -91,6 +91,7 @@ impl HotKeyWorkload {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_hot_key_stays_small_while_a_primary_is_away() {
     const OVERWRITES: usize = 1_000_000;
     let hot = key("hot");

@@ -87,11 +87,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "extended"]
     fn ten_nodes_share_evenly(ids in ids(10)) {
         check_even(one_zone(&ids));
     }
 
     #[test]
+    #[ignore = "extended"]
     fn a_new_node_takes_only_its_part(ids in ids(3..16), newcomer in any::<u64>()) {
         prop_assume!(!ids.contains(&newcomer));
         check_movement(&ids, newcomer);

@@ -202,6 +202,7 @@ fn increments_count_once_and_additions_are_all_there() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn many_increments_give_exactly_their_number() {
     run_all(1, &Settings::default(), count_many);
 }

@@ -196,6 +196,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "extended"]
     fn waiting_writes_are_bounded_and_skips_are_counted() {
         let mut uncommitted = UncommittedWrites::default();
         for counter in 1..=WAITING_MAX {

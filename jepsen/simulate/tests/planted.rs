@@ -79,6 +79,7 @@ fn problems_with_settings(extra: &[&str], faults: &[Fault], planted: Bugs) -> Ve
 }
 
 #[test]
+#[ignore = "extended"]
 fn ignoring_future_revisions_is_detected() {
     let faults = [0, 1, 2].map(|node| Fault::ClockSkew(node, HOUR_MS));
     let problems = problems_with(&faults, Bug::IgnoreFutureRevisions.into());
@@ -94,6 +95,7 @@ fn single_lying_sync_is_detected() {
 
 /// An isolated leader whose clock is set back keeps trusting its lease.
 #[test]
+#[ignore = "extended"]
 fn wall_clock_lease_is_detected() {
     let bug = Bugs::from(Bug::LeaseByWallClock);
     let faults = |node| [Fault::Isolate(node), Fault::ClockSkew(node, -HOUR_MS)];
@@ -209,6 +211,7 @@ fn token_applied_to_another_range_is_detected() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn lease_read_despite_a_wrong_clock_is_detected() {
     let settings = ["lease-bound-millis=100", "regions=0"];
     let problems_of =

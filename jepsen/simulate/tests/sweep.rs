@@ -41,6 +41,7 @@ fn levels_combine_as_documented() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn runs_are_deterministic() {
     for seed in seeds(1) {
         let once = run_seed(seed, &Options::default());

@@ -93,6 +93,7 @@ async fn follow_many_ranges_with_slow_flushes(world: SharedWorld) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_follower_of_many_ranges_keeps_memory_for_its_own_writes() {
     let settings = Settings {
         memory_bytes: 1 << 20,

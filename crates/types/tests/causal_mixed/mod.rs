@@ -3,8 +3,7 @@
 //! within 500 seeds. A third of the schedules use plain values, a third use expiring last-write-wins values
 //! under clock skew, and a third use counters. Half of all schedules close incarnations.
 //!
-//! `QUORATE_SEEDS=100000` sets the total number of schedules without planted bugs. `QUORATE_SEED=17` replays
-//! one of them.
+//! `QUORATE_SEEDS=100000` sets the number of schedules of each kind without planted bugs.
 
 mod config;
 mod log_writes;
@@ -20,26 +19,17 @@ use config::{PlantedBug, RunConfig, ValueKind};
 use world::Simulation;
 
 /// Default number of seeds for a run without planted bugs. `QUORATE_SEEDS` overrides it.
-const SEEDS_DEFAULT: u64 = 600;
+const SEEDS_DEFAULT: u64 = 200;
 /// Number of seeds within which a planted bug must be detected.
 const PLANTED_BUG_SEEDS: u64 = 500;
 
-fn seeds() -> std::ops::Range<u64> {
-    match quorate_seeds::number_from("QUORATE_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => quorate_seeds::seeds(SEEDS_DEFAULT),
-    }
-}
-
-/// Runs the third of the schedules that use this kind of value. Every other one closes incarnations.
+/// Runs schedules with this kind of value. Every other one closes incarnations.
 fn assert_passes(kind: ValueKind) {
-    let kinds = [ValueKind::Values, ValueKind::Timed, ValueKind::Counters];
-    let matches_kind = |seed: &u64| kinds[(*seed % 3) as usize] == kind;
-    for seed in seeds().filter(matches_kind) {
-        let config = RunConfig { planted_bug: None, closes: seed / 3 % 2 == 1, kind };
+    for seed in quorate_seeds::seeds(SEEDS_DEFAULT) {
+        let config = RunConfig { planted_bug: None, closes: seed % 2 == 1, kind };
         if let Err(error) = Simulation::new(seed, config).run() {
             panic!(
-                "{error}\nreplay: QUORATE_SEED={seed} cargo test --workspace --test types causal_mixed::"
+                "{error}\nreplay: QUORATE_SEED={seed} QUORATE_SEEDS=1 cargo test --workspace --test types causal_mixed::"
             );
         }
     }
@@ -55,17 +45,14 @@ fn assert_detected_in(config: RunConfig) {
     assert!(found.is_some(), "{config:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds");
 }
 
-#[test]
 fn no_write_is_lost_or_resurrected() {
     assert_passes(ValueKind::Values);
 }
 
-#[test]
 fn no_write_is_lost_or_resurrected_with_expiry_and_clock_skew() {
     assert_passes(ValueKind::Timed);
 }
 
-#[test]
 fn every_increment_counts_once() {
     assert_passes(ValueKind::Counters);
 }
@@ -229,3 +216,9 @@ fn an_expiry_before_its_time_is_found() {
 fn detects_log_that_drops_siblings() {
     assert_detected(PlantedBug::LatestOnly);
 }
+
+quorate_seeds::seeded_tests!(
+    no_write_is_lost_or_resurrected,
+    no_write_is_lost_or_resurrected_with_expiry_and_clock_skew,
+    every_increment_counts_once
+);

@@ -125,6 +125,7 @@ impl Range {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_hot_key_stays_small_under_mixed_writes_while_a_primary_is_away() {
     let mut range = Range::new(2);
     let (mut largest, mut largest_context) = (0, 0);

@@ -28,12 +28,10 @@ fn assert_detected(planted_bug: PlantedBug) {
     assert!(found, "{planted_bug:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds");
 }
 
-#[test]
 fn no_write_is_lost_or_resurrected() {
     assert_passes(RunConfig::default());
 }
 
-#[test]
 fn no_write_is_lost_or_resurrected_with_a_primary_offline() {
     assert_passes(RunConfig { one_offline: true, ..RunConfig::default() });
 }
@@ -77,3 +75,8 @@ fn detects_empty_primary_with_its_old_id() {
 fn a_context_of_maxima_is_found() {
     assert_detected(PlantedBug::Maxima);
 }
+
+quorate_seeds::seeded_tests!(
+    no_write_is_lost_or_resurrected,
+    no_write_is_lost_or_resurrected_with_a_primary_offline
+);

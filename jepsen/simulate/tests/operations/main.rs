@@ -73,6 +73,7 @@ fn clusters_match_the_model_after_every_kind_of_step() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn seed_determines_the_run() {
     let seed = seeds(1).start;
     assert_eq!(run_seed(seed, Bugs::default()).log, run_seed(seed, Bugs::default()).log);

@@ -75,6 +75,7 @@ impl Replica {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "extended"]
 async fn counts_match_a_model_on_random_histories() {
     const KEYS: u64 = 200;
     for seed in 0..30 {

@@ -229,6 +229,7 @@ fn conversion_with_commits_survives_power_failures() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn shrinking_and_growing_survive_power_failures() {
     let work = |pages: &Pages| {
         pages.resize(COMMITTED + 1)?;

@@ -101,6 +101,7 @@ async fn every_link_state(is_idle: bool) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn two_connected_nodes_serve_an_active_range_in_every_link_state() {
     run_simulated(async {
         every_link_state(false).await;
@@ -108,6 +109,7 @@ fn two_connected_nodes_serve_an_active_range_in_every_link_state() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn two_connected_nodes_serve_an_idle_range_in_every_link_state() {
     run_simulated(async {
         every_link_state(true).await;

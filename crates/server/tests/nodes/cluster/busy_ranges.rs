@@ -122,6 +122,7 @@ fn hot_keys_are_shown_only_with_read_permission() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn large_or_busy_ranges_are_rebalanced_once() {
     for by_load in [false, true] {
         with_cluster(94, |world| async move {

@@ -115,6 +115,7 @@ fn an_oversized_key_blocks_neither_fences_nor_watches() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn an_oversized_key_converges_and_is_scanned() {
     with_cluster(145, |world| async move {
         let holders = create(&world, "eventual").await;

@@ -14,6 +14,7 @@ use crate::cluster::world::{eventually, strong, with_cluster};
 use crate::requests::{mixed, sorted_values};
 
 #[test]
+#[ignore = "extended"]
 fn watches_and_outcomes_outlive_the_recorded_lineage() {
     with_cluster(410, async |world| {
         let version = || world.nodes[1].catalog().cluster_version();
@@ -68,6 +69,7 @@ fn watches_and_outcomes_outlive_the_recorded_lineage() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_session_does_not_wait_for_the_writes_of_a_neighbouring_range() {
     with_cluster(411, async |world| {
         world.create(KEYSPACE, mixed("siblings")).await;

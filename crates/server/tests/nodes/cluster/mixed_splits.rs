@@ -85,6 +85,7 @@ fn detects_successors_losing_overlay_rows() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn each_increment_counts_once_across_splits_and_merges() {
     with_cluster(62, |world| async move {
         world.create(KEYSPACE, mixed("counter")).await;

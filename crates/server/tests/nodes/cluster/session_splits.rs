@@ -244,6 +244,7 @@ fn a_session_outlives_the_lineage_that_the_catalog_records() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_node_that_missed_the_whole_lineage_does_not_reuse_dots() {
     with_cluster(406, async |world| {
         let nodes = create(&world).await;

@@ -99,6 +99,7 @@ async fn transcript(world: &TestCluster, keyspace: &str, levels: &[&str]) -> Vec
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_split_keyspace_responds_like_a_single_range() {
     for (mode, levels) in
         [("strong", &["linearizable"][..]), ("mixed", &["eventual:one", "eventual"])]

@@ -327,6 +327,7 @@ fn check_state_after_split(seed: u64) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn ranges_split_and_merge_automatically_unless_disabled() {
     with_cluster(54, |world| async move {
         let mut weekly = new_keyspace("w", strong("ordered"));

@@ -348,6 +348,7 @@ fn transfer_with_rolling_isolation(seed: u64) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn an_isolated_gateway_leaves_no_locks() {
     transfer_with_rolling_isolation(76);
 }

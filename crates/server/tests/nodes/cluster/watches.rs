@@ -464,6 +464,7 @@ fn a_watch_continues_after_a_partition() {
 /// Regression: an idle range has only old revisions, so its watches failed as collected when they resumed
 /// after a brief disconnect during which a write happened.
 #[test]
+#[ignore = "extended"]
 fn a_watch_of_an_idle_range_survives_a_brief_disconnect() {
     with_cluster(80, |world| async move {
         let options =

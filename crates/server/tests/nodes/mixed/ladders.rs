@@ -122,6 +122,7 @@ async fn run_partition(
 }
 
 #[test]
+#[ignore = "extended"]
 fn ladders_serve_during_partitions_and_recover() {
     let settings = Settings {
         // Avoid backpressure, because latencies are checked.

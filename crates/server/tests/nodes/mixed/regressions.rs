@@ -141,6 +141,7 @@ fn clock_wait_settings() -> Settings {
 /// merging its clock. A row created meanwhile was seeded from the old committed state. Combined with the
 /// merged clock, it erased newly absorbed values in all stores.
 #[test]
+#[ignore = "extended"]
 fn a_row_created_during_a_clock_merge_erases_nothing() {
     // Repair waits for two seconds out of every few, so one of these heals falls within a wait.
     for heal in (10..KEYS).step_by(4) {

@@ -153,6 +153,7 @@ fn a_retry_at_a_node_that_missed_its_first_attempt_restores_no_value() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn attempts_on_both_sides_of_a_partition_are_removed_together() {
     with_each_removal(28, async |keyspace, at, write, removal| {
         let (majority, isolated) = (keyspace.leader, keyspace.followers[0]);
