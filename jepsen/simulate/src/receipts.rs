@@ -51,7 +51,7 @@ pub(crate) fn target_of(request: &Request) -> Option<(&str, &v1::Consistency)> {
         Request::Update(it) => &it.keyspace,
         _ => return None,
     };
-    Some((keyspace, claims::consistency_of(request)?))
+    Some((keyspace, request.consistency()?))
 }
 
 impl Exchange<'_> {

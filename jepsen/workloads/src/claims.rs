@@ -7,24 +7,6 @@ use quorate_client::{Request, level_from_wire};
 use quorate_proto::v1;
 use quorate_types::{Copies, Level};
 
-/// The consistency field of a request that has a level.
-pub fn consistency_of(request: &Request) -> Option<&v1::Consistency> {
-    match request {
-        Request::Get(v1::GetRequest { consistency, .. })
-        | Request::Put(v1::PutRequest { consistency, .. })
-        | Request::Delete(v1::DeleteRequest { consistency, .. })
-        | Request::Scan(v1::ScanRequest { consistency, .. })
-        | Request::Query(v1::QueryRequest { consistency, .. })
-        | Request::Aggregate(v1::AggregateRequest { consistency, .. })
-        | Request::Batch(v1::BatchRequest { consistency, .. })
-        | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
-        | Request::Txn(v1::TxnRequest { consistency, .. })
-        | Request::History(v1::HistoryRequest { consistency, .. })
-        | Request::Update(v1::UpdateRequest { consistency, .. }) => consistency.as_ref(),
-        _ => None,
-    }
-}
-
 /// Checks a receipt against its request's `rungs`, and the keyspace's `default` level and `replication`.
 ///
 /// # Errors
@@ -64,7 +46,7 @@ pub fn check(
             return Err(format!("a staleness of {staleness_ms} ms exceeds {delivered}"));
         }
     }
-    let has_session = consistency_of(request).is_some_and(|it| !it.session_token.is_empty());
+    let has_session = request.consistency().is_some_and(|it| !it.session_token.is_empty());
     if has_session && receipt.session_token.is_empty() {
         return Err("the session's token is missing".to_owned());
     }
