@@ -11,7 +11,8 @@ use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Dots, ExpiryRule, KeyState};
 use quorate_types::{
-    ConflictPolicy, Copies, ExpiryClock, KeyInterval, NodeId, RangeId, Revision, Task, Timestamp,
+    ConflictPolicy, Copies, ExpiryClock, KeyInterval, NodeId, RangeId, RequestId, Revision, Task,
+    Timestamp,
 };
 use thiserror::Error;
 use tokio::time::Instant;
@@ -276,6 +277,11 @@ pub trait CommittedState: Send + Sync {
     /// All dots that the log has received, including closed incarnations, and the applied index at that time.
     /// `None` if this node has no replica of the range's log.
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)>;
+
+    /// Whether this node's replica of the range's log may have applied a write with this request ID.
+    fn may_know_request(&self, _range: RangeId, _id: RequestId, _first_tried: Timestamp) -> bool {
+        false
+    }
 
     /// The index of the last applied entry, and of the last one whose effects are on this disk.
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64);

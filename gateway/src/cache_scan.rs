@@ -146,6 +146,7 @@ impl CacheScanner {
             session: SessionDots::default(),
             sent_at: None,
             is_retry: false,
+            may_be_late: false,
             expiry: None,
             timestamp: self.node.clock(),
             author: Author::NONE,

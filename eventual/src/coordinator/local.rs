@@ -187,6 +187,7 @@ impl LocalWriter<'_> {
             placement,
             view: &view,
             committed: &early.committed,
+            preceding: self.search.map(|search| &search.preceding),
             actor,
             last,
             may_fold: early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor),

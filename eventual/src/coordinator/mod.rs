@@ -175,7 +175,7 @@ impl Writer {
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
         let mut search = None;
-        if request.is_retry {
+        if request.is_retry || request.may_be_late {
             search = Box::pin(self.retries.search_attempts(self, request, placement)).await?;
         }
         if !self.host.log.is_ready() {

@@ -29,6 +29,8 @@ pub(super) struct PlanInput<'a> {
     pub(super) view: &'a KeyState,
     /// The key's committed state, if [`later_values`] needs it. Otherwise empty.
     pub(super) committed: &'a KeyState,
+    /// For a retry: dots that are no later than its first attempt, whatever their timestamps.
+    pub(super) preceding: Option<&'a Dots>,
     /// The actor that issues the dots.
     pub(super) actor: Actor,
     /// The last counter that it has issued.
@@ -57,7 +59,10 @@ pub(super) fn plan_write(
     read_committed: impl FnOnce() -> Result<KeyState, EventualError>,
 ) -> Result<WritePlan, EventualError> {
     let PlanInput { request, placement, view, .. } = *input;
-    let later = later_values(request, view, input.committed);
+    let mut later = later_values(request, view, input.committed);
+    if let Some(preceding) = input.preceding {
+        later = later.without(preceding);
+    }
     let mut deltas = plan_deltas(input, &later)?;
     let is_self_contained = make_self_contained(input, &mut deltas, read_committed)?;
     let clock = ExpiryClock { now: request.timestamp, lead: input.lead };

@@ -59,6 +59,8 @@ pub struct WriteRequest {
     pub sent_at: Option<Timestamp>,
     /// Whether an earlier attempt may have taken effect at another coordinator.
     pub is_retry: bool,
+    /// Whether it is a first attempt that its retry may have overtaken.
+    pub may_be_late: bool,
     /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.

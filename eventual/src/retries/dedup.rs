@@ -75,6 +75,11 @@ impl DedupTable {
         }
     }
 
+    /// Whether an attempt with this request ID is in flight or stored.
+    pub(crate) fn contains(&self, range: RangeId, id: RequestId) -> bool {
+        self.known.contains_key(&(range, id))
+    }
+
     /// The write of a request, if an attempt has stored it.
     pub(crate) fn get(&self, range: RangeId, id: RequestId, digest: u32) -> Option<&AppliedRecord> {
         let known = self.known.get(&(range, id))?;

@@ -201,6 +201,7 @@ impl UnconfirmedRetry {
             session: SessionDots::default(),
             sent_at: None,
             is_retry: false,
+            may_be_late: false,
             expiry: None,
             timestamp: host.peers.expiry_clock().now,
             author: self.author,

@@ -6,6 +6,11 @@
 //! - One has an attempt: the retry is that write, with its dots.
 //! - None has, and one may have forgotten it: the outcome is unknown.
 //! - Otherwise the retry is a new write. `duplicates` then asks the remaining nodes.
+//!
+//! A new write keeps the values that its timestamps show as later than its first attempt. Clocks can be wrong, so
+//! it first asks all nodes again. If they deny the attempt, those values preceded it.
+//!
+//! A first attempt that may have been overtaken by its retry searches too, and yields to any other attempt.
 
 use std::time::Duration;
 
@@ -13,7 +18,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{Fetch, Fetched, Store, WriteAttempt, WriteIdentity};
-use quorate_types::causal::{KeyState, Update};
+use quorate_types::causal::{Dots, KeyState, Update};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp, stable_hash};
 use tokio::time::Instant;
@@ -23,7 +28,7 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::request::{Fallback, WriteRequest};
 use crate::retries::attempts::Attempts;
-use crate::retries::{KeyAccess, Retries, attempts};
+use crate::retries::{KeyAccess, Retries, attempts, later_values};
 
 /// Longest wait of a retry for the primaries, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -36,6 +41,23 @@ pub(crate) struct AttemptSearch {
     pub(super) remaining: Vec<NodeId>,
     /// The nodes that have coordinated an attempt, but cannot provide its deltas.
     pub(super) coordinators: Vec<NodeId>,
+    /// The key's dots from before any attempt took effect. Empty unless all nodes have denied the attempt.
+    pub(crate) preceding: Dots,
+}
+
+/// What the nodes that were asked know of a write's attempts.
+#[derive(Default)]
+struct Reports {
+    /// The nodes that responded.
+    nodes: Vec<NodeId>,
+    /// How many of them have had no attempt, for certain.
+    denials: usize,
+    /// See [`AttemptSearch::coordinators`].
+    coordinators: Vec<NodeId>,
+    is_forgotten: bool,
+    attempts: Attempts,
+    /// The join of their states of the key.
+    state: KeyState,
 }
 
 impl AttemptSearch {
@@ -48,7 +70,7 @@ impl AttemptSearch {
 }
 
 impl Retries {
-    /// Asks the primaries for an earlier attempt of a retry, and records it in `peer_writes`. Returns `None` if the
+    /// Asks the primaries for another attempt of a retry or a late write, and records it in `peer_writes`. Returns `None` if the
     /// attempt was found or does not matter.
     ///
     /// # Errors
@@ -60,7 +82,9 @@ impl Retries {
         placement: &RangePlacement,
     ) -> Result<Option<AttemptSearch>, EventualError> {
         let (range, key, holders) = (request.range, &request.key, &placement.holders);
-        let identity = request.identity(placement).filter(|_| request.may_restore_value());
+        let identity = request
+            .identity(placement)
+            .filter(|_| request.is_from_client() && request.update.is_repeatable());
         let Some((identity, (_, first_tried))) = identity.zip(request.request_id) else {
             return Ok(None);
         };
@@ -73,23 +97,71 @@ impl Retries {
             first_tried: first_tried.0,
             ..Fetch::default()
         };
-        let members = holders.members().copied();
-        let mut remaining: Vec<NodeId> = members.filter(|node| *node != self.host.node).collect();
+        let Some(reports) = self.ask(keys, request, placement, &holders.primaries, &fetch).await?
+        else {
+            return Ok(None);
+        };
+        let Reports { nodes, denials, coordinators, is_forgotten, attempts, state } = reports;
+        if !request.is_retry {
+            return if coordinators.is_empty() {
+                Ok(None)
+            } else {
+                Err(EventualError::RetryUnknown)
+            };
+        }
+        let members: Vec<NodeId> = holders.members().copied().collect();
+        let mut remaining = members.clone();
+        remaining.retain(|node| *node != self.host.node && !nodes.contains(node));
+        let has_all_primaries = !remaining.iter().any(|node| holders.is_primary(*node));
+        let is_removed = attempts.removed_values(&state).next().is_some();
+        // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
+        // request ID only if the first attempt reached it.
+        if request.may_restore_value()
+            && (is_removed || is_forgotten && has_all_primaries)
+            && !has_value_in(request, &state)
+        {
+            return Err(EventualError::RetryUnknown);
+        }
+        let mut preceding = Dots::new();
+        if denials == holders.primaries.len()
+            && members.iter().all(|node| self.host.can_reach(*node))
+            && !later_values(request, &state, &KeyState::default()).is_empty()
+        {
+            // A node can store the attempt after its first denial, and before another reads its state.
+            match self.ask(keys, request, placement, &members, &fetch).await? {
+                None => return Ok(None),
+                Some(again) if again.denials == members.len() => {
+                    preceding = state.context().clone()
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(Some(AttemptSearch { fetch, remaining, coordinators, preceding }))
+    }
+
+    /// Sends `fetch` to those of `nodes` that the request may use. Returns `None` if one has the deltas of an attempt.
+    async fn ask(
+        &self,
+        keys: &impl KeyAccess,
+        request: &WriteRequest,
+        placement: &RangePlacement,
+        nodes: &[NodeId],
+        fetch: &Fetch,
+    ) -> Result<Option<Reports>, EventualError> {
         // A local level stays in its region.
         let may_ask = |node: &NodeId| {
             let mut rungs = request.rungs.iter();
             !request.strong.is_empty()
-                || rungs.any(|rung| holders.counts(rung.copies, self.host.node, *node))
+                || rungs.any(|rung| placement.holders.counts(rung.copies, self.host.node, *node))
         };
-        let asked: Vec<NodeId> = holders.primaries.iter().copied().filter(may_ask).collect();
+        let asked: Vec<NodeId> = nodes.iter().copied().filter(may_ask).collect();
         let farthest = asked.iter().map(|node| self.host.peers.distance(*node)).max();
         let now = Instant::now();
         let deadline = now
             + (SEARCH_TIMEOUT + farthest.unwrap_or_default())
                 .min((request.first_deadline() - now) / 4);
-        let (mut is_forgotten, mut state) = (false, KeyState::default());
-        let (mut attempts, mut coordinators) = (Attempts::default(), Vec::new());
-        let mut responses = fetch_from(&self.host, keys, asked, range, &fetch);
+        let mut reports = Reports::default();
+        let mut responses = fetch_from(&self.host, keys, asked, request.range, fetch);
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Some((node, fetched)) = response else {
                 continue;
@@ -97,27 +169,20 @@ impl Retries {
             if fetched.earlier_attempt.is_some() {
                 return Ok(None);
             }
-            remaining.retain(|other| *other != node);
-            is_forgotten |= fetched.may_have_forgotten;
+            reports.nodes.push(node);
+            reports.denials += usize::from(fetched.denies_attempt);
+            reports.is_forgotten |= fetched.may_have_forgotten;
             if fetched.has_pending_attempt || !fetched.attempts.is_empty() {
-                coordinators.push(node);
+                reports.coordinators.push(node);
             }
             for attempt in &fetched.attempts {
-                attempts.add(attempt)?;
+                reports.attempts.add(attempt)?;
             }
             if !fetched.state.is_empty() {
-                state.join(&KeyState::decode(&fetched.state)?);
+                reports.state.join(&KeyState::decode(&fetched.state)?);
             }
         }
-        drop(responses);
-        let has_all_primaries = !remaining.iter().any(|node| holders.is_primary(*node));
-        let is_removed = attempts.removed_values(&state).next().is_some();
-        // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
-        // request ID only if the first attempt reached it.
-        if (is_removed || is_forgotten && has_all_primaries) && !has_value_in(request, &state) {
-            return Err(EventualError::RetryUnknown);
-        }
-        Ok(Some(AttemptSearch { fetch, remaining, coordinators }))
+        Ok(Some(reports))
     }
 
     /// The fields of the response to `fetch` that report the attempts of its write.
@@ -142,7 +207,12 @@ impl Retries {
             Some(write) => self.logged_attempts(range, placement, &fetch.key, write)?,
             None => Some(Vec::new()),
         };
+        let is_denied = |write| self.denies(range, placement, write, Timestamp(fetch.first_tried));
         Ok(Fetched {
+            denies_attempt: is_retry
+                && earlier.is_none()
+                && attempts.as_ref().is_some_and(Vec::is_empty)
+                && fetch.write.is_some_and(is_denied),
             has_pending_attempt: attempts.is_none(),
             attempts: attempts.unwrap_or_default(),
             earlier_attempt: earlier.map(Box::new),
@@ -150,6 +220,26 @@ impl Retries {
                 && !self.remembers_writes_since(Timestamp(fetch.first_tried)),
             ..Fetched::default()
         })
+    }
+
+    /// Whether this node has not begun to coordinate the write, and its replica of the log has not applied it.
+    fn denies(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        write: WriteIdentity,
+        first_tried: Timestamp,
+    ) -> bool {
+        let id = RequestId { client: ClientId(write.client), sequence: write.sequence };
+        // The time is by another node's clock.
+        let earliest = first_tried.saturating_sub(CLOCK_OFFSET_MAX);
+        let is_known = {
+            let dedup = self.dedup.lock();
+            dedup.contains(dedup.range_of(range, &placement.ancestors, id), id)
+        };
+        !is_known
+            && self.remembers_writes_since(earliest)
+            && !self.host.committed_state.may_know_request(range, id, earliest)
     }
 
     /// The attempts of a write in this node's attempt log whose dots are valid in `range`. `None` while one of them

@@ -37,6 +37,7 @@ pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung
         session: SessionDots::default(),
         sent_at: None,
         is_retry: false,
+        may_be_late: false,
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),
         request_id: None,

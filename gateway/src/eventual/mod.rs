@@ -32,7 +32,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, range_of};
 use crate::request::receipt::as_micros;
-use crate::request::request_ids::{WriteId, request_id_to_wire};
+use crate::request::request_ids::{WriteId, forwarded_request_id};
 use crate::request::response::OperationResponse;
 use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::routing::Router;
@@ -168,7 +168,7 @@ impl EventualPath {
             let own_retry = lost.load(Ordering::Relaxed).then(|| context.arrived.elapsed());
             WriteId { retry_age: write.request_id.retry_age.or(own_retry), ..write.request_id }
         };
-        let request = || request(request_id_to_wire(&write_id()));
+        let request = || request(forwarded_request_id(&write_id()));
         let is_local = self.runs_ladder_locally(write, context);
         let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
         let forward = || {
@@ -218,6 +218,7 @@ impl EventualPath {
             session: write.session.before_eventual_write(key_ref, context.deadline),
             sent_at,
             is_retry,
+            may_be_late: write.request_id.stale_time.is_some(),
             expiry,
             // A retry must look neither newer than the writes after its first attempt, nor older than those before.
             timestamp: if is_retry && write.update.is_repeatable() {

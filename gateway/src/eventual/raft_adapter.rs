@@ -29,7 +29,7 @@ use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
 use quorate_types::causal::{Delta, Dots, KeyState};
 use quorate_types::{
-    ConflictPolicy, ExpiryClock, Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp,
+    ConflictPolicy, ExpiryClock, Mode, NodeId, RangeId, RequestId, Revision, Ring, Task, Timestamp,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -260,6 +260,10 @@ impl CommittedState for RaftCommittedState {
 
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)> {
         Some(self.0.group(range)?.absorbed_dots())
+    }
+
+    fn may_know_request(&self, range: RangeId, id: RequestId, first_tried: Timestamp) -> bool {
+        self.0.group(range).is_some_and(|group| !group.is_new_request(id, first_tried))
     }
 
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64) {

@@ -28,6 +28,9 @@ pub struct WriteId {
     pub is_generated: bool,
     /// The time since `first_tried`, if an earlier attempt may have been applied.
     pub retry_age: Option<Duration>,
+    /// The time that a first attempt claimed, if that is long past. The client's clock is slow, or the attempt was
+    /// delayed and may have been retried since.
+    pub stale_time: Option<Timestamp>,
 }
 
 impl WriteId {
@@ -46,9 +49,10 @@ impl WriteId {
         let latest = Timestamp(now.0.saturating_sub(id.retry_age_us.unwrap_or(0)));
         let is_ahead = claimed > latest.saturating_add(CLOCK_OFFSET_MAX);
         let earliest = latest.saturating_sub(TRANSIT_MAX);
+        let is_stale = id.retry_age_us == Some(0) && claimed < now.saturating_sub(CLOCK_OFFSET_MAX);
         let first_tried = match id.retry_age_us {
             None | Some(0) if is_ahead => now,
-            Some(0) if claimed < now.saturating_sub(CLOCK_OFFSET_MAX) => now,
+            _ if is_stale => now,
             None | Some(0) => claimed,
             Some(_) if is_ahead => earliest,
             Some(_) => claimed.clamp(earliest, latest),
@@ -58,6 +62,7 @@ impl WriteId {
             id: RequestId { client: ClientId(id.client), sequence: id.sequence },
             first_tried,
             is_generated: false,
+            stale_time: is_stale.then_some(Timestamp(id.first_tried)),
             retry_age: is_retry.then(|| now.saturating_duration_since(first_tried)),
         }
     }
@@ -83,7 +88,7 @@ impl RequestIds {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = ClientId(self.base | (count % CLIENT_IDS));
         let id = RequestId { client, sequence: count / CLIENT_IDS + 1 };
-        WriteId { id, first_tried, is_generated: true, retry_age: None }
+        WriteId { id, first_tried, is_generated: true, retry_age: None, stale_time: None }
     }
 }
 
@@ -99,6 +104,15 @@ pub(crate) fn request_id_to_wire(write_id: &WriteId) -> Option<v1::RequestId> {
         sequence: write_id.id.sequence,
         first_tried: write_id.first_tried.0,
         retry_age_us: write_id.retry_age.map(|age| (age.as_micros() as u64).max(1)),
+    })
+}
+
+/// Like [`request_id_to_wire`], but the receiver also learns that a first attempt may be late.
+pub(crate) fn forwarded_request_id(write_id: &WriteId) -> Option<v1::RequestId> {
+    let id = request_id_to_wire(write_id)?;
+    Some(match write_id.stale_time.filter(|_| write_id.retry_age.is_none()) {
+        Some(claimed) => v1::RequestId { first_tried: claimed.0, retry_age_us: Some(0), ..id },
+        None => id,
     })
 }
 

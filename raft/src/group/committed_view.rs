@@ -9,6 +9,7 @@ use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
 use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::{RequestId, Timestamp};
 
 use crate::group::Group;
 use crate::machine::{Applied, ApplyOutcome, live_values};
@@ -119,6 +120,11 @@ impl Group {
         let index = applied.map_or(0, |position| position.index);
         let clock = machine.causal().clock(machine.last_revision());
         (clock.dots().clone(), index)
+    }
+
+    /// Whether this replica has applied no write with this request ID, for certain.
+    pub fn is_new_request(&self, id: RequestId, first_tried: Timestamp) -> bool {
+        self.shared.machine.lock().is_new_request(id, first_tried)
     }
 
     /// The revision of the last command in this replica's committed state.

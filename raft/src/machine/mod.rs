@@ -35,7 +35,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, ClientId, KeyInterval, Revision};
+use quorate_types::{Author, ClientId, KeyInterval, RequestId, Revision, Timestamp};
 
 pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
@@ -207,6 +207,13 @@ impl Machine {
             records.extend(revisions.take_meta());
         }
         records
+    }
+
+    /// Whether no write with this request ID has been applied, for certain.
+    pub fn is_new_request(&self, id: RequestId, first_tried: Timestamp) -> bool {
+        let (client, sequence) = (id.client, id.sequence);
+        let write = DedupLookup { client, sequence, first_attempt: first_tried.0, digest: 0 };
+        self.windows.verdict(write, || None) == DedupVerdict::New
     }
 
     /// The revision of the last entry.

@@ -389,6 +389,7 @@ async fn apply_change(
             session: SessionDots::default(),
             sent_at: None,
             is_retry: false,
+            may_be_late: false,
             expiry: value.filter(|item| item.expiry > 0).map(|item| Timestamp(item.expiry)),
             timestamp: value
                 .map_or_else(|| gateway.node().clock(), |item| Timestamp(item.timestamp)),

@@ -105,6 +105,7 @@ fn the_hint_of_a_coordinator_does_not_replace_a_reachable_primary() {
                 session: Default::default(),
                 sent_at: None,
                 is_retry: false,
+                may_be_late: false,
                 expiry: None,
                 timestamp: node.now(),
                 author: Author::NONE,

@@ -52,19 +52,98 @@ fn a_ladder_discards_its_deltas_if_the_log_has_its_request() {
 fn a_retry_whose_first_attempt_is_unknown_keeps_later_values() {
     with_cluster(23, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        // This node may have the first attempt.
+        world.isolate(keyspace.stand_in);
+        sleep(SETTLE).await;
         for (at, skew_us) in LEVELS[1..].iter().zip([0, 10_000_000, -120_000_000]) {
             let mut id = keyspace.new_id();
             id.first_tried = id.first_tried.saturating_add_signed(skew_us);
             sleep(Duration::from_millis(100)).await;
-            keyspace.write(0, at, put("later"), "eventual:all").await;
+            keyspace.write(keyspace.leader, at, put("later"), "eventual:all").await;
             sleep(Duration::from_millis(100)).await;
             id.retry_age_us = Some(200_000);
             let retry = keyspace.send(keyspace.leader, at, put("retried"), at, id).await.unwrap();
             assert!(!retry.is_linearizable());
             assert_eq!(retry.receipt.fallback, "retry");
+        }
+        for at in &LEVELS[1..] {
             assert_eq!(keyspace.settled(at).await, ["later", "retried"]);
         }
     });
+}
+
+#[test]
+fn a_retry_that_all_nodes_deny_replaces_recent_values_whatever_the_clocks() {
+    for mode in ["mixed", "eventual"] {
+        with_cluster(41, |world| async move {
+            let keyspace = Keyspace::create(&world, mode, "siblings").await;
+            sleep(SETTLE).await;
+            world.skew_clocks([80_000, 0, 0, 0]);
+            for at in &LEVELS[if mode == "mixed" { 1 } else { 2 }..] {
+                for skew_us in [0, 1_000_000, -3_000_000] {
+                    for (update, expected) in [(Update::Delete, &[][..]), (put("new"), &["new"])] {
+                        keyspace.write(0, "k", put("old"), "eventual:all").await;
+                        let mut id =
+                            v1::RequestId { retry_age_us: Some(1_000), ..keyspace.new_id() };
+                        id.first_tried = world.nodes[1].now().0.saturating_add_signed(skew_us);
+                        let retry = keyspace.send(1, "k", update, at, id).await.unwrap();
+                        assert_eq!(retry.receipt.fallback, "", "{mode} {at} {skew_us}");
+                        sleep(Duration::from_millis(300)).await;
+                        assert_eq!(
+                            keyspace.read(2, "k", "eventual:all").await,
+                            expected,
+                            "{mode} {at} {skew_us}"
+                        );
+                    }
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_retry_at_an_eventual_level_keeps_what_followed_its_linearizable_attempt() {
+    with_cluster(42, |world| async move {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let id = keyspace.new_id();
+        keyspace.send(0, "k", Update::Delete, LINEARIZABLE, id).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        keyspace.write(0, "k", put("later"), "eventual:all").await;
+        let retry = v1::RequestId { retry_age_us: Some(100_000), ..id };
+        keyspace.send(1, "k", Update::Delete, "eventual:quorum", retry).await.unwrap();
+        assert_eq!(keyspace.settled("k").await, ["later"]);
+    });
+}
+
+#[test]
+fn a_first_attempt_that_arrives_after_its_retry_erases_nothing() {
+    for mode in ["mixed", "eventual"] {
+        with_cluster(43, |world| async move {
+            let keyspace = Keyspace::create(&world, mode, "siblings").await;
+            let (isolated, mut attempts) = (keyspace.followers[0], Vec::new());
+            // The retries reach a node that replicates them only through hints, which have no request IDs.
+            world.isolate(isolated);
+            sleep(SETTLE).await;
+            for node in (0..4).filter(|node| *node != isolated) {
+                for update in [put("older"), Update::Delete] {
+                    let (key, id) = (format!("k{}", attempts.len()), keyspace.new_id());
+                    let retry = v1::RequestId { retry_age_us: Some(1), ..id };
+                    keyspace
+                        .send(isolated, &key, update.clone(), "eventual:one", retry)
+                        .await
+                        .unwrap();
+                    attempts.push((node, key, update, id));
+                }
+            }
+            world.network.heal();
+            sleep(SETTLE).await;
+            for (node, key, update, id) in attempts {
+                keyspace.write(node, &key, put("newer"), "eventual:all").await;
+                _ = keyspace.send(node, &key, update.clone(), "eventual:one", id).await;
+                assert_eq!(keyspace.settled(&key).await, ["newer"], "{mode}: {update:?} at {node}");
+            }
+        });
+    }
 }
 
 #[test]
