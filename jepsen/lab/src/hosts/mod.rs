@@ -107,7 +107,7 @@ pub trait Hosts: Send + Sync {
     /// The total number of packets, stream chunks or connections degraded so far.
     async fn strained(&self) -> Result<u64, LabError>;
 
-    /// Bytes sent but not yet acknowledged by the receiver's kernel. Data blocked by a partition
+    /// Bytes that stalled connections have yet to deliver. Data blocked by a partition
     /// arrives only when the sender retransmits it, which can be seconds after the heal.
     async fn on_their_way(&self) -> Result<u64, LabError>;
 

@@ -375,10 +375,16 @@ impl Drop for Netns {
 }
 
 /// Parses the unacknowledged bytes (`tx_queue`, see proc(5)) from a line of the kernel's TCP socket
-/// table. Listening sockets have none.
+/// table, if the socket is retransmitting or probing. A healthy one counts as empty: with heartbeats and delayed
+/// ACKs, some socket nearly always has a few bytes.
 fn unacknowledged(line: &str) -> Option<u64> {
-    let queues = line.split_whitespace().nth(4)?;
-    u64::from_str_radix(queues.split_once(':')?.0, 16).ok()
+    const PROBE_TIMER: &str = "04:";
+    let mut fields = line.split_whitespace().skip(4);
+    let (queues, timer, retransmits) = (fields.next()?, fields.next()?, fields.next()?);
+    let is_stalled =
+        timer.starts_with(PROBE_TIMER) || u64::from_str_radix(retransmits, 16).ok()? > 0;
+    let bytes = u64::from_str_radix(queues.split_once(':')?.0, 16).ok()?;
+    Some(if is_stalled { bytes } else { 0 })
 }
 
 /// Removes the namespaces and bridges of processes that no longer exist.
@@ -470,14 +476,14 @@ mod tests {
 
     #[test]
     fn parses_unacknowledged_bytes() {
-        let of = |state: &str, queues: &str| {
-            unacknowledged(&format!(
-                "   1: 0A400A01:1D1A 0A400A02:9C40 {state} {queues} 01:00000019 00000004  0 0 7 2"
-            ))
+        let of = |fields: &str| {
+            unacknowledged(&format!("   1: 0A400A01:1D1A 0A400A02:9C40 {fields}  0 0 7 2"))
         };
-        assert_eq!(of("01", "000000A3:00000000"), Some(0xa3));
-        assert_eq!(of("01", "00000000:00000011"), Some(0));
-        assert_eq!(of("0A", "00000000:00000000"), Some(0));
+        assert_eq!(of("01 000000A3:00000000 01:00000019 00000004"), Some(0xa3));
+        assert_eq!(of("01 000000A3:00000000 04:00000019 00000000"), Some(0xa3));
+        assert_eq!(of("01 0000002A:00000000 01:00000014 00000000"), Some(0));
+        assert_eq!(of("01 00000000:00000011 01:00000019 00000004"), Some(0));
+        assert_eq!(of("0A 00000000:00000000 00:00000000 00000000"), Some(0));
         assert_eq!(unacknowledged("  sl  local_address"), None);
     }
 
