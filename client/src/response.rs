@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::causal::Dot;
+use quorate_types::causal::{Actor, Dot};
 use quorate_types::{Level, NodeId, RangeId, Revision, Timestamp};
 
 use crate::level::level_from_wire;
@@ -123,11 +123,20 @@ pub struct Got {
     pub receipt: Receipt,
 }
 
+/// Unlike `Dot::from_str`, also accepts the dots of the log, `log:REVISION`.
+fn parse_dot(text: &str) -> Option<Dot> {
+    match text.strip_prefix("log:") {
+        Some(revision) => Some(Dot::new(Actor::LOG, revision.parse().ok()?)),
+        None => text.parse().ok(),
+    }
+}
+
 impl Got {
-    /// The entry and its siblings, sorted by dot. A value that the log has written comes first.
+    /// The entry and its siblings, sorted by dot. Values that the log has written come first, oldest
+    /// first.
     pub fn values_by_dot(&self) -> Vec<&Entry> {
         let mut values: Vec<&Entry> = self.entry.iter().chain(&self.siblings).collect();
-        values.sort_by_cached_key(|value| value.dot.parse::<Dot>().ok());
+        values.sort_by_cached_key(|value| parse_dot(&value.dot));
         values
     }
 
@@ -473,4 +482,28 @@ pub(crate) fn outcome(wire: v1::OutcomeResponse) -> Option<Outcome> {
         State::TooOld => OutcomeState::TooOld,
     };
     Some(Outcome { state, receipt: receipt(wire.receipt) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_of_the_log_come_first_in_the_order_of_their_revisions() {
+        let entry = |dot: &str| {
+            Entry::from(v1::KeyValue { dot: dot.to_owned(), ..v1::KeyValue::default() })
+        };
+        let got = Got {
+            entry: Some(entry("log:10")),
+            siblings: ["a.1:1", "2.1:10", "log:9", "2.1:9"].map(entry).into(),
+            typed: None,
+            parts_expire_at: Vec::new(),
+            read_at: None,
+            partial: false,
+            receipt: receipt(None),
+        };
+        let dots: Vec<_> =
+            got.values_by_dot().into_iter().map(|value| value.dot.as_str()).collect();
+        assert_eq!(dots, ["log:9", "log:10", "2.1:9", "2.1:10", "a.1:1"]);
+    }
 }
