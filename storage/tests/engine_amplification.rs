@@ -1,4 +1,4 @@
-//! Write amplification under uniformly random puts of 256 bytes, with and without delta runs.
+//! Read and write amplification under uniformly random puts of 256 bytes, with and without delta runs.
 //!
 //! The load is a scale model of 10 million keys with the default memory: the keys, the memtables and
 //! the cache shrink by the same factor. To print the costs on a real disk, on Linux:
@@ -101,6 +101,37 @@ async fn delta_runs_reduce_the_bytes_written_by_random_puts() {
     };
     let (in_place, with_runs) = (bytes_per_put(false).await, bytes_per_put(true).await);
     assert!(with_runs * 10 < in_place * 6, "{with_runs} of {in_place}");
+}
+
+/// The bytes that one flush reads per key, if its keys are spread over many more rows than the cache holds.
+async fn bytes_read_per_flushed_key(keeps_history: bool) -> u64 {
+    const ROWS: u64 = 50_000;
+    const DISTANCE: usize = 25;
+    let Load { engine, table, .. } = Load::new(Arc::new(SimDisk::new()), Path::new("/e"), 50, true);
+    table.set_history(keeps_history);
+    let write = async |revision, distance| {
+        let value = Bytes::from_static(&[7; 256]);
+        let version = Version { revision, expiry: None, value, causal: None };
+        let puts = (0..ROWS).step_by(distance).map(|number| Change::Put {
+            key: format!("bench/{number:014}").into(),
+            version: version.clone(),
+            author: Author::NONE,
+        });
+        table.apply(Position { term: 1, index: revision }, puts.collect());
+        table.flush_all(vec![]).await.unwrap();
+        engine.stats()
+    };
+    let (before, after) = (write(1, 1).await, write(2, DISTANCE).await);
+    assert_eq!((before.delta_runs, after.delta_runs), (0, 1));
+    (after.read_bytes - before.read_bytes) / (after.flushed_rows - before.flushed_rows)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flush_without_history_does_not_read_the_rows_that_it_replaces() {
+    let (with_history, without) =
+        (bytes_read_per_flushed_key(true).await, bytes_read_per_flushed_key(false).await);
+    assert!(with_history > 2_048, "the rows are cached: {with_history}");
+    assert!(without < 1_024, "{without}");
 }
 
 fn thread_cpu_time(task: &Path) -> Duration {

@@ -276,6 +276,28 @@ async fn no_version_lacks_its_entry_and_no_entry_outlives_its_versions() {
     }
 }
 
+/// Without history, only the index makes a flush read the rows that it replaces.
+#[tokio::test]
+async fn overwrites_without_history_remove_their_old_entries() {
+    let mut ranges = Ranges::new(1);
+    ranges.tables[0].set_history(false);
+    ranges.model.set_history(false);
+    (0..600).for_each(|_| ranges.write());
+    ranges.flush().await;
+    // This prefetch skips all keys, because it precedes the index.
+    (0..100).for_each(|_| ranges.write());
+    ranges.tables[0].prefetch().await.unwrap();
+    ranges.engine.set_indexes(vec![index()]);
+    wait_until("the index is built", || ranges.engine.index_progress(index().id).is_built).await;
+    for _ in 0..3 {
+        ranges.flush().await;
+        assert!(ranges.engine.stats().delta_runs > 0);
+        assert_eq!(ranges.found(&TermSpan::default(), None).unwrap(), ranges.expected(None));
+        (0..100).for_each(|_| ranges.write());
+    }
+    ranges.engine.close().await.unwrap();
+}
+
 #[tokio::test]
 async fn build_resumes_after_a_power_cut() {
     let mut were_halfway = 0;

@@ -131,7 +131,7 @@ impl RangeTable {
         };
         let (file, common) = (engine.file_for(self.range.id), engine.common.clone());
         let work = move || {
-            delta::prefetch(&frozen.tables, &frozen.view)?;
+            delta::prefetch(&frozen.tables, &frozen.view, frozen.floor)?;
             write_frozen(&file, vec![frozen], Urgency::Urgent, &common)?;
             // The worker must compact the new delta run.
             file.notifier.notify();
@@ -427,7 +427,11 @@ impl<'f> RowWriter<'f, '_> {
                 let is_small = key.len() + self.buffer.len() <= delta::DELTA_ROW_BYTES_MAX;
                 if self.target == Target::DeltaRun && is_small {
                     self.appends.push((key, self.buffer.clone()));
-                    self.rows.get_prefetched(key, prefetched)?
+                    if delta::needs_previous_record(key, slots, self.floor, self.index.indexes()) {
+                        self.rows.get_prefetched(key, prefetched)?
+                    } else {
+                        None
+                    }
                 } else {
                     self.copied_bytes += BLOCK_BYTES as u64;
                     self.rows.insert(key, &self.buffer)?

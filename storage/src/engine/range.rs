@@ -90,6 +90,8 @@ pub(super) struct FrozenData {
     /// Oldest first.
     pub(super) tables: Vec<Arc<MemTable>>,
     pub(super) view: Arc<FileView>,
+    /// The floor as of the newest freeze.
+    pub(super) floor: u64,
     before: u64,
 }
 
@@ -281,12 +283,13 @@ impl Range {
     /// Returns all frozen data, or `None` if nothing is frozen.
     pub(super) fn frozen_data(self: &Arc<Self>) -> Option<FrozenData> {
         let state = self.state.read();
-        let before = state.freezes.back()?.before;
+        let Freeze { before, meta, .. } = state.freezes.back()?;
         Some(FrozenData {
             range: self.clone(),
-            tables: state.tables_before(before),
+            tables: state.tables_before(*before),
             view: state.view.clone(),
-            before,
+            floor: meta.floor,
+            before: *before,
         })
     }
 

@@ -52,6 +52,7 @@ pub(super) struct SharedState {
     /// Notified whenever memory is freed.
     pub(super) memory_freed: Notify,
     memory_bytes: AtomicUsize,
+    pub(super) lookups: AtomicU64,
     flushes: AtomicU64,
     flushed_rows: AtomicU64,
     flushed_bytes: AtomicU64,
@@ -74,6 +75,7 @@ impl SharedState {
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
             flushed_rows: AtomicU64::new(0),
+            lookups: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
             stop: AtomicU8::new(StopMode::Running as u8),
             closed: AtomicBool::new(false),
@@ -283,10 +285,14 @@ impl fmt::Debug for Engine {
 pub struct EngineStats {
     /// Memory used by unflushed data, in bytes.
     pub memory_bytes: usize,
+    /// Number of reads of a single key, in memory or not.
+    pub lookups: u64,
     /// Number of flushes.
     pub flushes: u64,
     /// Keys written by flushes.
     pub flushed_rows: u64,
+    /// Bytes read from the files, which excludes hits in the engine's cache.
+    pub read_bytes: u64,
     /// Bytes written to the files.
     pub written_bytes: u64,
     /// Number of file syncs.
@@ -512,7 +518,9 @@ impl Engine {
         EngineStats {
             memory_bytes: common.memory_bytes(),
             flushes: common.flushes.load(Ordering::Relaxed),
+            lookups: common.lookups.load(Ordering::Relaxed),
             flushed_rows: common.flushed_rows.load(Ordering::Relaxed),
+            read_bytes: counts().map(|counts| counts.bytes_read.load(Ordering::Relaxed)).sum(),
             written_bytes: counts()
                 .map(|counts| counts.bytes_written.load(Ordering::Relaxed))
                 .sum(),

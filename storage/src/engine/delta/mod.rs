@@ -26,6 +26,6 @@ pub(super) use compaction::Compactor;
 pub(super) use iterator::{Direction, Rows};
 pub use policy::DeltaOptions;
 pub(super) use policy::{select_jobs, should_prefetch};
-pub(super) use prefetch::{StoredRecord, prefetch};
+pub(super) use prefetch::{StoredRecord, needs_previous_record, prefetch};
 pub(super) use rows::{DELTA_ROW_BYTES_MAX, ReplacedRecord, RowSnapshot, RowTables};
 pub(super) use runs::RunList;

@@ -1,6 +1,6 @@
 //! Reads the records that a flush will replace, before the flush takes the file's writer lock.
 //!
-//! A flush needs each key's previous record for the history and the indexes. For scattered keys these
+//! A flush needs a key's previous record if the history or an index does. For scattered keys these
 //! are random reads, which take most of the flush's time. A split needs the same lock while its keys
 //! are unavailable, so it must not wait for them.
 //!
@@ -11,7 +11,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::engine::error::EngineError;
-use crate::engine::memtable::MemTable;
+use crate::engine::index::StoredIndex;
+use crate::engine::memtable::{MemTable, Slots};
 use crate::engine::table::RangeTable;
 use crate::engine::view::FileView;
 
@@ -26,8 +27,19 @@ pub(in crate::engine) enum StoredRecord {
     Absent,
     /// The encoded record.
     Present(Box<[u8]>),
-    /// The flush must read it.
+    /// The flush must read it, if it needs it.
     Unknown,
+}
+
+/// Whether a flush of `slots` uses the record that they replace: to move it to the history, or to remove its
+/// index entries. Without history, no write is above the floor.
+pub(in crate::engine) fn needs_previous_record(
+    key: &[u8],
+    slots: &Slots,
+    floor: u64,
+    indexes: &[StoredIndex],
+) -> bool {
+    slots.as_slice()[0].revision > floor || indexes.iter().any(|index| index.covers(key))
 }
 
 impl RangeTable {
@@ -38,33 +50,36 @@ impl RangeTable {
     /// # Errors
     /// As [`RangeTable::get`].
     pub async fn prefetch(&self) -> Result<(), EngineError> {
-        let (tables, view) = {
+        let (tables, view, floor) = {
             let mut state = self.range.state.write();
             if state.active.len() >= ROWS_MIN {
                 state.rotate_memtable();
             }
-            (state.tables_before(u64::MAX), state.view.clone())
+            (state.tables_before(u64::MAX), state.view.clone(), state.effective_floor())
         };
         let pending = tables.iter().filter(|it| it.stored_records.get().is_none());
         if pending.map(|table| table.len()).sum::<usize>() < ROWS_MIN {
             return Ok(());
         }
         let engine = &self.engine;
-        let done = engine.run_in_background("engine-prefetch", move || prefetch(&tables, &view));
+        let done =
+            engine.run_in_background("engine-prefetch", move || prefetch(&tables, &view, floor));
         engine.fail_on_fatal(done.await)
     }
 }
 
 /// Stores the previous records in each memtable that does not have them yet. `tables` are a range's oldest
-/// memtables, oldest first, and `view` is the file below them.
+/// memtables, oldest first, and `view` is the file below them. `floor` and the view's indexes only predict
+/// which records are needed: the flush decides that again.
 pub(in crate::engine) fn prefetch(
     tables: &[Arc<MemTable>],
     view: &FileView,
+    floor: u64,
 ) -> Result<(), EngineError> {
     let mut older_keys: HashSet<&[u8]> = HashSet::new();
     for (at, table) in tables.iter().enumerate() {
         if table.stored_records.get().is_none() {
-            let records = read_records(table, &older_keys, view)?;
+            let records = read_records(table, &older_keys, view, floor)?;
             table.stored_records.get_or_init(|| records);
         }
         if at + 1 < tables.len() {
@@ -74,16 +89,18 @@ pub(in crate::engine) fn prefetch(
     Ok(())
 }
 
-/// The stored record of each of the memtable's keys, in order. Those of `skipped` keys are unknown.
+/// The stored record of each of the memtable's keys, in order. Those of `skipped` keys, and those that are not
+/// needed, are unknown.
 fn read_records(
     table: &MemTable,
     skipped: &HashSet<&[u8]>,
     view: &FileView,
+    floor: u64,
 ) -> Result<Vec<StoredRecord>, EngineError> {
     let mut records = Vec::with_capacity(table.len());
     let (mut keys, mut positions) = (Vec::new(), Vec::new());
-    for (key, _) in table.iter() {
-        if skipped.contains(&key[..]) {
+    for (key, slots) in table.iter() {
+        if !needs_previous_record(key, slots, floor, &view.indexes) || skipped.contains(&key[..]) {
             records.push(StoredRecord::Unknown);
         } else {
             keys.push(&key[..]);

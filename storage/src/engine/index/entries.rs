@@ -44,6 +44,11 @@ impl<'a> Entries<'a> {
         self.table.is_none()
     }
 
+    /// The file's indexes, as of this transaction.
+    pub(in crate::engine) fn indexes(&self) -> &[StoredIndex] {
+        &self.indexes
+    }
+
     /// Calls `change` for each index that is being maintained.
     fn for_each_index(
         &mut self,

@@ -65,6 +65,11 @@ impl StoredIndex {
         self.phase != Phase::Dropping
     }
 
+    /// Whether a write of `key` may change the entries.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.is_maintained() && self.index.is_of(key)
+    }
+
     /// Whether all rows below `end` are indexed. An empty `end` means all rows.
     fn is_built_below(&self, end: &[u8]) -> bool {
         match &self.phase {

@@ -49,6 +49,7 @@ const UNSYNCED_BYTES_MAX: usize = 2 << 20;
 /// Write statistics of a file.
 #[derive(Debug, Default)]
 pub(super) struct PageCounts {
+    pub(super) bytes_read: AtomicU64,
     pub(super) bytes_written: AtomicU64,
     pub(super) syncs: AtomicU64,
     unsynced_bytes: AtomicUsize,
@@ -145,6 +146,7 @@ impl Pages {
 
     /// Fills `out`. A file that ends before that is corrupt.
     fn read_stored(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        self.counts.bytes_read.fetch_add(out.len() as u64, Ordering::Relaxed);
         self.file.read_at(out, offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => self.corruption_error(FileDamage::Structure),
             _ => error,
