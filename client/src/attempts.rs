@@ -79,6 +79,10 @@ struct PendingRequest<'a> {
     attempts: u32,
     /// The age of the request ID when the request started, in microseconds.
     initial_age_us: u64,
+    /// The moment from which the write's age counts.
+    first_tried_at: Instant,
+    /// The number of attempts before the write's time was corrected, or 0.
+    corrected_after: u32,
     timeouts: u32,
     last_failure: Option<Failure>,
     /// The failure to report if no attempt succeeds.
@@ -96,17 +100,20 @@ impl Client {
     ) -> Result<Response, ClientError> {
         let timeout = call.timeout.unwrap_or(self.shared.timeout);
         check_timeout("timeout", timeout)?;
+        let started = Instant::now();
         let mut pending = PendingRequest {
             client: self,
             request,
             generated_id: None,
             range: None,
-            started: Instant::now(),
+            started,
             timeout,
             visited: Visited::default(),
             retry_state: RetryState::default(),
             attempts: 0,
             initial_age_us: 0,
+            first_tried_at: started,
+            corrected_after: 0,
             timeouts: 0,
             last_failure: None,
             best_failure: BestFailure::default(),
@@ -153,7 +160,11 @@ impl PendingRequest<'_> {
             RequestIdSource::Generate if id_field.is_some() => {}
             RequestIdSource::Generate => {
                 let generated_id = identity.next_request_id();
-                *id_field = Some(generated_id.wire());
+                let mut wire = generated_id.wire();
+                if self.corrected_after > 0 {
+                    wire.clock = v1::ClientClock::Corrected.into();
+                }
+                *id_field = Some(wire);
                 self.generated_id = Some(generated_id);
             }
             RequestIdSource::Given { id, first_tried } => {
@@ -163,6 +174,7 @@ impl PendingRequest<'_> {
                     first_tried: first_tried.map_or_else(|| identity.timestamp(), |stamp| stamp.0),
                     retry_age_us: first_tried
                         .map(|stamp| identity.timestamp().saturating_sub(stamp.0).max(1)),
+                    clock: v1::ClientClock::Unspecified.into(),
                 });
             }
             RequestIdSource::NoId => *id_field = None,
@@ -179,6 +191,7 @@ impl PendingRequest<'_> {
             };
             let sent = self.client.destination(&self.request, self.range, self.visited);
             let index = sent.index;
+            let visited_before = self.visited;
             self.visited.add(index);
             self.attempts += 1;
             self.mark_retry();
@@ -198,6 +211,10 @@ impl PendingRequest<'_> {
                 }
                 Err(failure) => failure,
             };
+            if self.correct_time(&failure) {
+                self.visited = visited_before; // the endpoint is not at fault
+                continue;
+            }
             match self.on_failure(failure, sent) {
                 RetryDecision::Retry { pause, .. } if shared.retries && self.may_retry() => {
                     if !self.pause(pause).await {
@@ -210,12 +227,36 @@ impl PendingRequest<'_> {
         }
     }
 
+    /// Adopts the cluster's time after `CLOCK_SKEW`. Returns whether to resend the write at once.
+    fn correct_time(&mut self, failure: &Failure) -> bool {
+        let Some(cluster_time) = failure.cluster_time() else {
+            return false;
+        };
+        if self.generated_id.is_none() || self.corrected_after > 0 {
+            return false;
+        }
+        self.client.identity.set_cluster_time(cluster_time);
+        let now = Instant::now();
+        if now.duration_since(self.started) >= self.timeout {
+            return false;
+        }
+        if !self.retry_state.maybe_applied {
+            self.first_tried_at = now;
+        }
+        if let Some(Some(id)) = self.request.request_id_mut() {
+            id.first_tried = cluster_time.saturating_sub(now.duration_since(self.first_tried_at)).0;
+            id.clock = v1::ClientClock::Corrected.into();
+        }
+        self.corrected_after = self.attempts;
+        true
+    }
+
     /// Sends the age of a write that may have been applied, so that the server keeps what was written since.
     fn mark_retry(&mut self) {
         if self.retry_state.maybe_applied
             && let Some(Some(id)) = self.request.request_id_mut()
         {
-            let elapsed_us = self.started.elapsed().as_micros() as u64;
+            let elapsed_us = self.first_tried_at.elapsed().as_micros() as u64;
             id.retry_age_us = Some(self.initial_age_us.saturating_add(elapsed_us).max(1));
         }
     }
@@ -272,7 +313,8 @@ impl PendingRequest<'_> {
         let remaining = self.timeout.saturating_sub(self.started.elapsed());
         let doubled = 1_u32 << self.timeouts.min(16);
         let attempt_limit = self.client.shared.attempt_timeout.saturating_mul(doubled);
-        let has_enough_time = self.attempts == 0 || remaining >= RETRY_TIME_MIN;
+        // Neither the first attempt nor the corrected one needs a minimum of time.
+        let has_enough_time = self.attempts == self.corrected_after || remaining >= RETRY_TIME_MIN;
         Some(remaining.min(attempt_limit))
             .filter(|remaining| has_enough_time && !remaining.is_zero())
     }

@@ -8,7 +8,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_proto::v1;
-use quorate_types::{Effect, Reason};
+use quorate_types::{Effect, Reason, Timestamp};
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -41,6 +41,17 @@ impl Failure {
             Self::NotSent { .. } => Effect::None,
             Self::Lost { .. } => Effect::Unknown,
         }
+    }
+
+    /// The node's time, if it rejected the attempt because the time in the request ID is off.
+    pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
+        let Self::Refused(error) = self else {
+            return None;
+        };
+        if error.reason != Some(Reason::ClockSkew) || error.fate.effect != Effect::None {
+            return None;
+        }
+        error.metadata.get("cluster_time")?.parse().ok().map(Timestamp)
     }
 
     /// A human-readable description of the failure.

@@ -26,7 +26,8 @@ pub struct ClientOptions {
     pub timeout: Duration,
     /// How long the first attempt may take before another endpoint is tried.
     pub attempt_timeout: Duration,
-    /// Whether to retry failed attempts until the timeout. Only safe retries are made.
+    /// Whether to retry failed attempts until the timeout. Only safe retries are made. A
+    /// write that is refused with `CLOCK_SKEW` is corrected and resent in any case.
     pub retries: bool,
     /// TCP connections to each endpoint, 1 to [`CONNECTIONS_PER_ENDPOINT_MAX`].
     pub connections_per_endpoint: usize,

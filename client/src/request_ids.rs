@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_proto::v1;
-use quorate_types::{ClientId, RequestId, Revision};
+use quorate_types::{ClientId, RequestId, Revision, Timestamp};
 
 use crate::environment;
 use crate::limits::SEQUENCE_SPREAD_MAX;
@@ -26,6 +26,8 @@ pub(crate) struct Identity {
     /// raised to at least this value. A slow local clock alone then cannot put them below the
     /// floor.
     newest_seen: AtomicU64,
+    /// The cluster's time minus the wall clock, as of the last `CLOCK_SKEW`. Shared with all forks.
+    clock_offset_us: Arc<AtomicI64>,
     /// The caller chose the client ID, so a conflict is reported and the ID is kept.
     is_fixed: bool,
 }
@@ -104,6 +106,7 @@ impl Identity {
         Self {
             sequence: Mutex::new(Sequence::new(client, first_sequence)),
             newest_seen: AtomicU64::new(0),
+            clock_offset_us: Arc::default(),
             is_fixed: false,
         }
     }
@@ -118,9 +121,12 @@ impl Identity {
         self.is_fixed
     }
 
-    /// Creates an identity with a new client ID and the same highest seen revision.
+    /// Creates an identity with a new client ID, and the same highest seen revision and clock offset.
     pub(crate) fn fork(&self) -> Self {
-        let fork = Self::new(environment::random_client_id(), 1);
+        let fork = Self {
+            clock_offset_us: Arc::clone(&self.clock_offset_us),
+            ..Self::new(environment::random_client_id(), 1)
+        };
         fork.observe(Revision(self.newest_seen.load(Ordering::Relaxed)));
         fork
     }
@@ -138,13 +144,27 @@ impl Identity {
             wire: v1::RequestId {
                 client: client.0,
                 sequence,
-                first_tried: self.timestamp(),
+                first_tried: self.cluster_timestamp(),
                 retry_age_us: Some(0),
+                clock: v1::ClientClock::Estimated.into(),
             },
         }
     }
 
-    /// The timestamp for a first attempt made now.
+    /// The timestamp for a first attempt made now, by the estimate of the cluster's time.
+    fn cluster_timestamp(&self) -> u64 {
+        let offset_us = self.clock_offset_us.load(Ordering::Relaxed);
+        let seen = self.newest_seen.load(Ordering::Relaxed);
+        environment::wall_clock().0.saturating_add_signed(offset_us).max(seen)
+    }
+
+    /// Records the time that a node has just reported.
+    pub(crate) fn set_cluster_time(&self, cluster_time: Timestamp) {
+        let offset_us = i128::from(cluster_time.0) - i128::from(environment::wall_clock().0);
+        self.clock_offset_us.store(i64::try_from(offset_us).unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// The current time by the local clock, from which the caller takes the times of its own request IDs.
     pub(crate) fn timestamp(&self) -> u64 {
         let seen = self.newest_seen.load(Ordering::Relaxed);
         environment::wall_clock().0.max(seen)

@@ -152,6 +152,7 @@ pub(crate) fn is_transient(error: &ServerError) -> bool {
             | Reason::TimedOut
             | Reason::Overloaded
             | Reason::ClockOffset
+            | Reason::ClockSkew
             | Reason::NodeStopping
             | Reason::HoldersMissing
             | Reason::IndexBuilding

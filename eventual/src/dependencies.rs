@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 use crate::error::EventualError;
 use crate::quorum::Holders;
+use quorate_storage::engine::Position;
+use quorate_types::causal::{Attempt, Dot};
 
 /// The dependencies of a node's eventual store.
 #[derive(Clone)]
@@ -132,6 +134,8 @@ pub struct RangePlacement {
     pub absorbs_above_gaps: bool,
     /// Whether all nodes support ladder attempts, replicated request IDs and deltas with a basis (cluster version 10).
     pub supports_one_copy: bool,
+    /// Whether all nodes support tags in values, overlay marks and shared reads (cluster version 11).
+    pub supports_log_first: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.
@@ -172,6 +176,28 @@ impl RangePlacement {
             && self.holders.required_copies(copies).is_ok_and(is_majority)
     }
 
+    /// The size of a majority of the primaries.
+    pub(crate) const fn majority(&self) -> usize {
+        self.holders.primaries.len() / 2 + 1
+    }
+
+    /// Whether the log may serve eventual puts, deletes and gets alone. Its voters must be the primaries.
+    pub(crate) fn is_log_first(&self) -> bool {
+        self.has_log
+            && self.supports_log_first
+            && !self.policy.is_typed()
+            && !self.change.is_pending
+            && !self.is_ending()
+            && self.merge.is_none()
+    }
+
+    /// Whether a level overlaps the same levels as a majority in the log does, and maybe more. With an even number of
+    /// primaries, a level of half of them overlaps a majority without asking the log.
+    pub(crate) fn is_log_majority(&self, copies: Copies) -> bool {
+        let primaries = self.holders.primaries.len();
+        primaries > 1 && primaries % 2 == 1 && self.overlaps_log(copies)
+    }
+
     /// Whether the range is about to be split or merged.
     pub const fn is_ending(&self) -> bool {
         !self.successors.is_empty()
@@ -206,6 +232,9 @@ pub enum RangeEnd {
 pub trait Placements: Send + Sync {
     /// Where a range lives; `None`: the catalog does not have it, or it has no eventual store.
     fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>>;
+
+    /// The placement of any range that is being served.
+    fn any(&self) -> Option<Arc<RangePlacement>>;
 
     /// Whether the catalog is known and no longer contains a range.
     fn was_dropped(&self, range: RangeId) -> bool;
@@ -283,6 +312,56 @@ pub trait CommittedState: Send + Sync {
         false
     }
 
+    /// The revision of a write that this node's replica of the range's log has applied, and whether it deleted a key.
+    fn applied_request(
+        &self,
+        _range: RangeId,
+        _id: RequestId,
+        _digest: u32,
+    ) -> Option<(Revision, bool)> {
+        None
+    }
+
+    /// The values with tags that this node's logs have applied since the last call.
+    fn take_attempts(&self) -> Vec<LoggedAttempt> {
+        Vec::new()
+    }
+
+    /// The context of [`CommittedState::committed`], without reading the key.
+    ///
+    /// # Errors
+    /// As [`CommittedState::committed`].
+    fn context(&self, range: RangeId, key: &[u8]) -> Result<Dots, EventualError> {
+        Ok(self.committed(range, key)?.unwrap_or_default().0.context().clone())
+    }
+
+    /// The index of the last entry in this node's replica of the range's log, committed or not.
+    fn last_index(&self, _range: RangeId) -> u64 {
+        0
+    }
+
+    /// The majority writes in the next entries after `after` that this node has not applied.
+    ///
+    /// # Errors
+    /// [`EventualError`] if the WAL cannot be read.
+    fn unapplied_writes(
+        &self,
+        _range: RangeId,
+        _after: Option<Position>,
+    ) -> Result<TailPage, EventualError> {
+        Ok(TailPage::default())
+    }
+
+    /// Like [`CommittedState::catch_up`] for one key, and also for the majority writes in other nodes' overlays.
+    async fn catch_up_with_overlays(
+        &self,
+        _range: RangeId,
+        _key: &[u8],
+        _deadline: Instant,
+    ) -> CatchUp {
+        CatchUp::Failed
+    }
+
     /// The index of the last applied entry, and of the last one whose effects are on this disk.
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64);
 
@@ -320,7 +399,8 @@ pub trait CommittedState: Send + Sync {
     /// the whole range. Returns whether it did.
     async fn catch_up(&self, range: RangeId, key: Option<&[u8]>, deadline: Instant) -> bool;
 
-    /// Like [`CommittedState::decide`], for the `Update` command of a ladder.
+    /// Like [`CommittedState::decide`], for the `Update` command of a ladder or of a majority write. One that
+    /// `is_blind` is declined if an overlay may hold a majority write.
     ///
     /// # Errors
     /// [`EventualError`] if it was not committed by `deadline`.
@@ -328,6 +408,7 @@ pub trait CommittedState: Send + Sync {
         &self,
         range: RangeId,
         _command: Command,
+        _is_blind: bool,
         _deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
         Err(EventualError::NoRange(range))
@@ -344,6 +425,39 @@ pub trait CommittedState: Send + Sync {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<Revision, EventualError>;
+}
+
+/// The result of [`CommittedState::catch_up_with_overlays`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    /// The log did not respond.
+    Failed,
+    /// An overlay may hold a majority write that the log lacks.
+    Unabsorbed,
+    /// This node has applied every majority write that these nodes had when it was called.
+    Complete(Vec<NodeId>),
+}
+
+/// A value with a tag that a log has added to a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoggedAttempt {
+    /// The encoded key.
+    pub key: Bytes,
+    /// The value's dot.
+    pub dot: Dot,
+    /// The value's attempt.
+    pub attempt: Attempt,
+    /// Whether the write has replaced what a linearizable one replaces.
+    pub is_linearizable: bool,
+}
+
+/// The majority writes in some unapplied log entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TailPage {
+    /// The encoded key and deltas of each.
+    pub writes: Vec<(Bytes, Vec<Bytes>)>,
+    /// The last entry that was read; `None`: no entry was left.
+    pub last: Option<Position>,
 }
 
 /// A page of committed keys.
@@ -366,6 +480,13 @@ pub enum Proposal {
         items: Vec<(Bytes, Bytes)>,
         /// An encoded base. With this entry, the log has everything that this node knows about its dots.
         base: Option<Bytes>,
+    },
+    /// Joins eventual writes that no overlay has into the committed state.
+    Writes {
+        /// The encoded key of each, and its delta as an encoded state.
+        items: Vec<(Bytes, Bytes)>,
+        /// Their encoded dots, and those of writes without an effect.
+        dots: Bytes,
     },
     /// An eventual write that waits for the log.
     Tentative {

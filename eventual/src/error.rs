@@ -90,9 +90,17 @@ pub enum EventualError {
     /// This node cannot tell whether an earlier attempt was applied, for example because it restarted since.
     /// The outcome is unknown.
     #[error(
-        "a node has restarted, or has forgotten the write, since its first attempt; whether it was applied is unknown"
+        "failed to order this attempt of the write, because another may have been applied on a node that is unreachable or has forgotten it; the outcome is unknown"
     )]
     RetryUnknown,
+    /// The write's time differs from the cluster's. No effect.
+    #[error(
+        "the request's time differs from the cluster's by more than 500 ms: it was delayed, or the client's clock is wrong"
+    )]
+    ClockSkew {
+        /// This node's wall clock.
+        cluster_time: quorate_types::Timestamp,
+    },
     /// The request ID belongs to a different write. No effect.
     #[error("{REQUEST_ID_REUSED}")]
     RequestIdReused,
@@ -191,6 +199,7 @@ impl EventualError {
             | Self::CorruptRow(_)
             | Self::StaleDisk
             | Self::RequestIdReused
+            | Self::ClockSkew { .. }
             | Self::NotAdmitted
             | Self::Engine(_)
             | Self::Corrupt(_) => Effect::None,

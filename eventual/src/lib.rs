@@ -7,13 +7,14 @@
 //!
 //! | module | components | job |
 //! | --- | --- | --- |
+//! | `attempts` | `Attempts` | remembers the tags of recent writes |
 //! | `replica` | `Replica` | a node's state of one range, in the node log (WAL) and the engine |
 //! | `host` | `Host` | the node's identity, settings and dependencies |
 //! | `transport` | `Transport` | requests of any size to other nodes |
 //! | `retries` | `Retries` | makes the attempts of a write act as one |
 //! | `registry` | `Replicas` | opens and removes replicas, and passes their state on after a split or merge |
 //! | `mixed` | `RaftLogs`, `Fences`, `Absorber` | connects a range to its Raft log |
-//! | `coordinator` | `Reader`, `Replicator`, `Writer` | serves reads and writes |
+//! | `coordinator` | `Reader`, `Replicator`, `Batches`, `Writer` | serves reads and writes |
 //! | `anti_entropy` | `HintedHandoff`, `Repairer`, `DotCloser` | makes replicas converge |
 //! | `succession` | `Succession` | prepares splits, and decides when a replica is removed |
 //!
@@ -23,6 +24,7 @@
 //! in `dependencies`.
 
 mod anti_entropy;
+mod attempts;
 mod coordinator;
 mod dependencies;
 mod error;
@@ -46,8 +48,8 @@ pub use coordinator::read::{ReadRequest, ReadResult};
 pub use coordinator::scan::{ScanRequest, ScanResult};
 pub use coordinator::staleness;
 pub use dependencies::{
-    CommittedState, EventualDependencies, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
-    Proposal, QuorumChange, RangeEnd, RangePlacement,
+    CatchUp, CommittedState, EventualDependencies, KeysPage, LoggedAttempt, Merge, NoLogs,
+    PeerFailure, Peers, Placements, Proposal, QuorumChange, RangeEnd, RangePlacement, TailPage,
 };
 pub use error::{EventualError, REQUEST_ID_REUSED};
 pub use node::peer_requests::ResponseCallback;
@@ -57,7 +59,8 @@ pub use options::EventualOptions;
 pub use replica::{SalvagedRange, VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
 pub use replica::{hints, tree};
 pub use request::{
-    Fallback, Removal, SessionDots, SessionRequirement, WriteRequest, WriteResult, WriteRung,
+    AttemptKind, Fallback, Removal, RetryTimes, SessionDots, SessionRequirement, WriteRequest,
+    WriteResult, WriteRung,
 };
 #[doc(hidden)]
 pub use write_observer::WriteObserver;

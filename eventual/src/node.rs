@@ -21,6 +21,7 @@ use crate::anti_entropy::hinted_handoff::HintedHandoff;
 use crate::anti_entropy::repair::Repairer;
 use crate::anti_entropy::retire_incarnations::DotCloser;
 use crate::anti_entropy::{hinted_handoff, takeover};
+use crate::attempts::Attempts;
 use crate::coordinator::Writer;
 use crate::coordinator::batching::Replicator;
 use crate::coordinator::read::Reader;
@@ -34,7 +35,7 @@ use crate::mixed::fence::Fences;
 use crate::mixed::{RaftLogs, absorb};
 use crate::options::EventualOptions;
 use crate::registry::{Replicas, copying};
-use crate::retries::{Retries, RetryQueue};
+use crate::retries::Retries;
 use crate::succession::Succession;
 use crate::transport::Transport;
 use crate::{anti_entropy, succession};
@@ -67,15 +68,15 @@ struct Components {
 }
 
 impl Components {
-    /// Connects the components. Also returns the queue for the task of `retries`.
-    fn connect(host: Host) -> Result<(Components, RetryQueue), EventualError> {
+    /// Connects the components.
+    fn connect(host: Host) -> Result<Components, EventualError> {
         let host = Arc::new(host);
         let transport = Arc::new(Transport::new(host.clone()));
         let held_hints = Arc::new(HeldHints::default());
-        let (retries, retry_queue) = Retries::open(host.clone(), held_hints.clone())?;
-        let retries = Arc::new(retries);
-        let replicas = Arc::new(Replicas::new(host.clone(), retries.clone()));
-        let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone()));
+        let attempts = Arc::new(Attempts::open(&host.log, host.committed_state.clone())?);
+        let retries = Arc::new(Retries::new(host.clone(), attempts.clone()));
+        let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
+        let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone(), attempts));
         let stats = Arc::new(ReplicationStats::default());
         let backlog = Arc::new(Backlog::default());
         let fences =
@@ -147,7 +148,7 @@ impl Components {
             succession,
             tasks: Mutex::default(),
         };
-        Ok((parts, retry_queue))
+        Ok(parts)
     }
 }
 
@@ -196,14 +197,14 @@ impl EventualNode {
         options: EventualOptions,
     ) -> Result<EventualNode, EventualError> {
         let host = Host::open(node, dependencies, options).await?;
-        let (parts, retry_queue) = Components::connect(host)?;
+        let parts = Components::connect(host)?;
         parts.replicas.open_stored_replicas()?;
         let node = EventualNode { parts: Arc::new(parts) };
-        node.start_tasks(retry_queue);
+        node.start_tasks();
         Ok(node)
     }
 
-    fn start_tasks(&self, retry_queue: RetryQueue) {
+    fn start_tasks(&self) {
         let parts = &self.parts;
         let mut tasks = parts.tasks.lock();
         tasks.push(maintenance::start(self));
@@ -217,7 +218,6 @@ impl EventualNode {
             tasks.push(anti_entropy::start(&parts.repairer, &parts.closer));
             tasks.push(takeover::start(&parts.repairer));
         }
-        tasks.push(retry_queue.start(&parts.host, &parts.writer));
     }
 
     /// Returns a handle that does not keep the node alive.

@@ -31,6 +31,8 @@ pub struct EventualOptions {
     /// Larger requests and responses travel in chunks, and a key of about this size is absorbed in
     /// parts. Tests lower it.
     pub message_max_bytes: usize,
+    /// Whether the log alone serves eventual requests on a healthy `mixed` range. Tests force the Dynamo path with it.
+    pub log_first: bool,
     /// Observes every write. Set only by tests.
     #[doc(hidden)]
     pub witness: WriteObserver,
@@ -48,6 +50,7 @@ impl Default for EventualOptions {
             background_bytes_per_second: 32 << 20,
             absorb_keys_max: 1_024,
             message_max_bytes: MESSAGE_MAX_BYTES - ENVELOPE_BYTES,
+            log_first: true,
             witness: WriteObserver::default(),
         }
     }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
 use quorate_storage::disk::DiskMutex;
@@ -20,6 +20,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
 
+use crate::attempts::Attempts;
 use crate::dependencies::CommittedState;
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
@@ -32,11 +33,15 @@ mod append_buffer;
 mod clock_growth;
 mod dot_counter;
 mod drain;
+mod duplicates;
 pub mod hints;
+mod in_transit;
 mod inheritance;
 mod local_write;
 pub(crate) mod log_entry;
+mod log_tail;
 mod maintenance;
+mod mark;
 mod open;
 mod overlay;
 mod pages;
@@ -52,7 +57,9 @@ mod visible;
 use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
-pub(crate) use self::local_write::WriteMetadata;
+pub(crate) use self::in_transit::{Departure, Stage};
+pub(crate) use self::local_write::{LocalWrite, WriteMetadata};
+pub(crate) use self::mark::MARK_UNABSORBED;
 pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
@@ -145,6 +152,11 @@ pub(crate) struct Replica {
     committed_state: Option<Arc<dyn CommittedState>>,
     /// See [`Replica::has_inherited`].
     has_inherited: AtomicBool,
+    attempts: Arc<Attempts>,
+    /// See [`Replica::mark`]. Changed only under the lock.
+    mark: AtomicU64,
+    /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
+    pub(crate) is_log_slow: AtomicBool,
     state: DiskMutex<State>,
 }
 
@@ -169,6 +181,10 @@ struct State {
     tree_build_cursor: Option<Bytes>,
     hints: Hints,
     overlay: Overlay,
+    in_transit: in_transit::InTransit,
+    mark: mark::MarkProgress,
+    /// The last log entry that [`Replica::copy_log_tail`] has read.
+    copied_tail: Option<Position>,
     visible: VisibleWindow,
     purged: u64,
 }
@@ -264,6 +280,10 @@ impl Replica {
             Step::Join { key, state: peer } => {
                 let peer = KeyState::decode(peer)?;
                 let before = row_before.map_or_else(|| self.row(key), Ok)?;
+                // A replica that is being filled receives mostly old values.
+                let is_news = |dot| state.filled && !before.record.knows(&state.clock, dot);
+                let values = peer.live().filter(|(dot, _)| is_news(*dot));
+                self.attempts.record_values(key, values.map(|(dot, it)| (*dot, it.attempt)));
                 let dots = peer.live().map(|(dot, _)| *dot);
                 let new = state.visible.new_dots(&before.record, &state.clock, dots);
                 let dead = dead_dots(&before.record, &state.clock, peer.live().map(|it| it.0));
@@ -326,7 +346,10 @@ impl Replica {
                 changes.extend(known.map(|dot| self.remove(self.rows.hint(*dot), index)));
                 Ok(!changes.is_empty())
             }
-            Step::Filled => Ok(!std::mem::replace(&mut state.filled, true)),
+            Step::Filled => {
+                self.raise_mark_locked(state);
+                Ok(!std::mem::replace(&mut state.filled, true))
+            }
             Step::Seed { key, record } => {
                 let record = Record::decode(record)?;
                 let before = self.row(key)?;
@@ -351,7 +374,10 @@ impl Replica {
                 self.settle_due(state, None, index, changes);
                 Ok(is_new || !changes.is_empty())
             }
-            Step::Left => Ok(std::mem::replace(&mut state.filled, false)),
+            Step::Left => {
+                self.raise_mark_locked(state);
+                Ok(std::mem::replace(&mut state.filled, false))
+            }
             Step::Expire { deadline, keys, rule } => {
                 self.expire(state, *deadline, keys, *rule, index, changes)
             }
@@ -368,6 +394,7 @@ impl Replica {
         index: u64,
         changes: &mut Vec<Change>,
     ) -> Option<Record> {
+        self.attempts.record_values(key, deltas.iter().map(|delta| (delta.dot, delta.attempt)));
         let writes = deltas.iter().filter(|delta| !delta.is_no_op());
         let bases = deltas.iter().filter_map(|delta| delta.basis.as_deref());
         let carried = bases.flat_map(KeyState::live).map(|(dot, _)| *dot);
@@ -572,6 +599,9 @@ impl Replica {
             self.write_seed(state, key, &record, &changes, &mut entries);
         }
         self.write_step(state, step, changes, &mut entries);
+        if let Step::Accept { key, .. } | Step::Join { key, .. } = step {
+            entries.extend(self.stage_duplicate_removal(state, key));
+        }
         Ok(entries)
     }
 
@@ -623,6 +653,7 @@ impl Replica {
     pub(crate) fn apply_batch(
         &self,
         steps: impl Iterator<Item = Result<Step, EventualError>>,
+        raises_mark: bool,
         make_callback: impl FnOnce(Vec<(usize, EventualError)>) -> Done,
     ) {
         let (mut entries, mut refused) = (Vec::with_capacity(steps.size_hint().0), Vec::new());
@@ -632,6 +663,9 @@ impl Replica {
                 Ok(step_entries) => entries.extend(step_entries),
                 Err(error) => refused.push((index, error)),
             }
+        }
+        if raises_mark {
+            self.raise_mark_locked(&mut state);
         }
         // With only duplicates there are no entries; the callback then waits for everything already queued.
         self.appends.append(entries, make_callback(refused));

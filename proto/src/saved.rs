@@ -28,6 +28,7 @@ impl From<SavedValue> for Value {
             timestamp: Timestamp(saved.written_at),
             expiry: (saved.expires_at != 0).then_some(Timestamp(saved.expires_at)),
             author: Author(saved.author),
+            attempt: None,
         }
     }
 }

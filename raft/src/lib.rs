@@ -11,6 +11,7 @@ mod node;
 pub mod salvage;
 
 pub use consensus::key_counts::KeyCounter;
+pub use consensus::overlay_link::{MARK_UNABSORBED, OverlayLink};
 pub use consensus::recent_events::{Event, EventFilter, EventPosition, Subscriber, WindowRead};
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedState;
@@ -18,6 +19,7 @@ pub use group::backpressure::MemoryFull;
 pub use group::backup_pages::PageQuery;
 pub use group::claims::{Claim, ClaimGuard, PendingTerms};
 pub use group::committed_view::CommittedView;
+pub use group::majority_writes::{ContextPoint, TailPage};
 pub use group::quota_claims::{AllowanceState, QuotaClaim};
 pub use group::reservations::ReservationInfo;
 pub use group::space_gate::{DiskFull, adds_data, update_adds_data};

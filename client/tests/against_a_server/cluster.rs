@@ -56,6 +56,8 @@ pub enum Fault {
     HangAfter,
     /// The request is rejected with this reason and effect.
     Refuse(&'static str, &'static str),
+    /// The request is rejected with `CLOCK_SKEW` and this cluster time, in microseconds.
+    ClockSkew(u64),
     /// One operation of a batch is rejected: index, reason, effect.
     RefuseOne(usize, &'static str, &'static str),
     /// The request is served after this delay.
@@ -72,11 +74,12 @@ pub struct ReceivedRequest {
 }
 
 impl ReceivedRequest {
-    /// The request ID of a put. Panics if there is none.
+    /// The request ID of a put or update. Panics if there is none.
     pub fn request_id(&self) -> v1::RequestId {
         match &self.request {
             Request::Put(put) => put.request_id.expect("the put has a request ID"),
-            other => panic!("not a put: {other:?}"),
+            Request::Update(update) => update.request_id.expect("the update has a request ID"),
+            other => panic!("not a put or update: {other:?}"),
         }
     }
 }
@@ -497,6 +500,11 @@ impl Server {
                 std::future::pending().await
             }
             Fault::Refuse(reason, effect) => Reply::Error(refusal(reason, effect)),
+            Fault::ClockSkew(cluster_time_us) => Reply::Error(v1::Error {
+                code: Code::FailedPrecondition as u32,
+                metadata: [("cluster_time".to_owned(), cluster_time_us.to_string())].into(),
+                ..refusal("CLOCK_SKEW", "none")
+            }),
             Fault::RefuseOne(index, reason, effect) => {
                 let error = refusal(reason, effect);
                 Reply::Response(Box::new(self.shared.apply_except(request, index, error)))

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod admin;
+mod clock_skew;
 mod cluster;
 mod frozen;
 mod leases;

@@ -126,6 +126,9 @@ reasons! {
     BelowWindow = "BELOW_WINDOW",
     /// The request ID was already used for a different write.
     RequestIdReused = "REQUEST_ID_REUSED",
+    /// The time of an eventual write differs from the cluster's: the client's clock is wrong, or the request was
+    /// delayed. The client libraries correct the time and resend it.
+    ClockSkew = "CLOCK_SKEW",
     /// The node's clock, or a received timestamp, is too far from the other nodes' clocks.
     ClockOffset = "CLOCK_OFFSET",
     /// A checksum failed and no good copy was found.

@@ -77,6 +77,16 @@ bugs! {
     TentativeAsPut = "ladder-as-put",
     /// A linearizable write replaces the values that its context does not cover.
     LogIgnoresContexts = "context-ignored-by-log",
+    /// A replica without a leader does not show the quorum writes in its unapplied log entries.
+    LogTailIgnored = "log-tail-ignored",
+    /// Quorum requests that the log serves ignore the writes that a majority has stored outside the log.
+    OverlayMarksIgnored = "overlay-marks-ignored",
+    /// The leader does not add the committed values to the context of a quorum write.
+    NoLeaderContext = "quorum-write-without-context",
+    /// A strict quorum write that falls back from the log has not read its key.
+    BlindStrictWrite = "strict-write-without-read",
+    /// A copy of a retried write stays after the other copy was replaced.
+    DuplicatesKept = "duplicate-kept",
     /// Every eighth batch is only half applied, but fully acknowledged.
     HalfBatches = "batch-half-applied",
     /// A range's subscribers are not notified when a snapshot replaces its state.

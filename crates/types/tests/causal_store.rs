@@ -26,6 +26,7 @@ fn delta(dot: Dot, context: Dots, value: Option<&str>) -> Delta {
         expiry: None,
         author: Author::NONE,
         basis: None,
+        attempt: None,
     }
 }
 

@@ -111,6 +111,7 @@ impl HintedHandoff {
     fn next_batch(&self, replica: &Replica, node: NodeId) -> Vec<Dot> {
         let mut dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
         self.held_hints.retain_released(&mut dots);
+        replica.retain_deliverable(&mut dots);
         dots
     }
 

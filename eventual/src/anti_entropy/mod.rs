@@ -32,6 +32,7 @@ pub(crate) fn start(repairer: &Arc<Repairer>, closer: &Arc<DotCloser>) -> AbortH
         loop {
             let Some((repairer, closer)) = repairer.upgrade().zip(closer.upgrade()) else { return };
             let pause = repairer.host.options.repair_interval;
+            closer.close_overlay_gaps().await;
             repairer.compare_all().await;
             closer.prepare_merges().await;
             closer.close_foreign_dots().await;

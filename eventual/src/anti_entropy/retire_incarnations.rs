@@ -103,9 +103,6 @@ impl DotCloser {
             if !placement.holders.is_primary(self.host.node) {
                 continue;
             }
-            if let Err(error) = self.close_rows(&replica).await {
-                tracing::debug!(range = %replica.range, %error, "failed to close overlay dots");
-            }
             let should_close = self.is_responsible(&replica, &placement);
             if !should_close
                 || !replica.is_filled()
@@ -115,6 +112,18 @@ impl DotCloser {
             }
             if let Err(error) = self.close_incarnations(&replica, &placement).await {
                 tracing::debug!(range = %replica.range, %error, "failed to close incarnations");
+            }
+        }
+    }
+
+    /// Brings the clocks of this node's overlays up to their logs. Writes that only the log has carried leave gaps.
+    pub(crate) async fn close_overlay_gaps(&self) {
+        for replica in self.replicas.active() {
+            let placement = self.host.placements.place(replica.range);
+            if placement.is_some_and(|it| it.holders.is_primary(self.host.node))
+                && let Err(error) = self.close_rows(&replica).await
+            {
+                tracing::debug!(range = %replica.range, %error, "failed to close overlay dots");
             }
         }
     }
@@ -297,14 +306,25 @@ impl DotCloser {
         request: StartsAsked,
     ) -> Result<StartsHeld, EventualError> {
         // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
-        let count = if request.merge == 0 {
+        let mut count = if request.merge == 0 {
             let merging = || EventualError::Peer("the range is being merged".to_owned());
             replica.unshared_counter().ok_or_else(merging)?
         } else {
             self.replicas.share_counter_for_merge(replica, request.merge)?
         };
-        let hinted = replica.with_hints(Hints::lowest).into_iter();
-        let hinted = hinted.map(|dot| starts_held::Hinted {
+        // A write leaves transit for the overlay, the log or a hint, so this is read before the hints too.
+        let in_transit = replica.lowest_in_transit();
+        let mut hinted = replica.with_hints(Hints::lowest);
+        match in_transit {
+            // A busy node always has some, which must not keep the dots below them open.
+            Some(lowest) if request.merge == 0 => {
+                count = count.min(lowest.counter - 1);
+                hinted.retain(|dot| dot.actor != lowest.actor || *dot < lowest);
+            }
+            Some(lowest) => hinted.push(lowest),
+            None => {}
+        }
+        let hinted = hinted.into_iter().map(|dot| starts_held::Hinted {
             disk: dot.actor.disk,
             start: dot.actor.start,
             count: dot.counter,

@@ -8,8 +8,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_proto::internal::{
-    Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
+    Fetch, Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
 };
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
@@ -197,6 +198,27 @@ impl Replicator {
         drop(lanes);
         if should_spawn {
             tokio::spawn(self.clone().send_stores(lane_key, timing));
+        }
+    }
+
+    /// Records how long a committed write, which was acknowledged at about `since`, takes to be applied on a node.
+    pub(super) async fn probe(
+        self: Arc<Self>,
+        to: NodeId,
+        range: RangeId,
+        key: Bytes,
+        since: Instant,
+    ) {
+        // A key that does not exist keeps the response small.
+        let key = [&key[..], b"\0probe"].concat().into();
+        let catch_up_ms = (STORE_TIMEOUT / 2).as_millis() as u32;
+        let request = Request::Fetch(Fetch { key, catch_up_ms, ..Fetch::default() });
+        self.replication_stats.record_sent(to, since);
+        let response = self.transport.request(to, range, request, STORE_TIMEOUT).await;
+        let is_applied = matches!(response, Ok(Response::Fetched(fetched)) if fetched.is_caught_up);
+        self.replication_stats.record_finished(to, since, is_applied);
+        if !is_applied {
+            self.replication_stats.record_lost(to);
         }
     }
 

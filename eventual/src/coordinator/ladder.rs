@@ -1,4 +1,5 @@
-//! The linearizable rungs of a write ladder.
+//! The linearizable rungs of a write ladder, where `log_first` does not apply: on a stand-in, for counters, sets and
+//! maps, and while a range changes or its log is unavailable.
 //!
 //! The coordinator plans the deltas that an eventual rung would replicate, but keeps them as a hint that it does
 //! not deliver. No reader of a primary can see them, yet their dots survive a crash, a split or a cancelled request.
@@ -11,16 +12,18 @@ use std::collections::BTreeMap;
 
 use quorate_proto::internal::{Command, LadderOutcome, command::Operation};
 use quorate_proto::{changes, internal as wire};
-use quorate_types::Revision;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
+use quorate_types::{NodeId, Revision};
 use tokio::time::Instant;
 
 use crate::coordinator::local::{LocalWriter, Stored, decode_all};
 use crate::coordinator::rungs::StrongOutcome;
 use crate::error::EventualError;
+use crate::mixed::LogAttempt;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};
 use crate::replica::log_entry::Step;
 use crate::request::{AppliedRecord, AppliedWrite, Removal};
+use crate::retries::SearchResult;
 use crate::wire::dots_from_wire;
 
 /// Why a strong rung fails although the log is available.
@@ -54,15 +57,13 @@ impl LocalWriter<'_> {
         let outcome = self.try_rungs(&held.record, strong).await?;
         self.add_replaced(&mut held.record, &outcome)?;
         // An earlier attempt may have acknowledged these deltas. They can then go only if the log has the same write,
-        // and if they have no value whose removal `retries` would take for a client's delete.
+        // and if they have no value whose removal `attempts` would take for a client's delete.
         let is_discarded = if held.replayed {
             outcome.has_other_dots && !request.may_restore_value()
         } else {
-            outcome.has_other_dots || outcome.is_reused
+            (outcome.has_other_dots || outcome.is_reused)
+                && self.writer.retries.try_forget(request, self.placement)
         };
-        if let Some(attempt) = &mut held.attempt {
-            self.writer.retries.record_outcome(request, attempt, &outcome, is_discarded).await?;
-        }
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
         let published = self.publish(&held, hold.dots(), is_discarded);
@@ -80,6 +81,9 @@ impl LocalWriter<'_> {
         let (writer, request) = (self.writer, self.request);
         if !writer.host.has_majority(self.placement) {
             return Ok(Some(ProposeError::NoMajority.reason()));
+        }
+        if let SearchResult::Found(found) = self.search {
+            return Ok((!found.is_in_log).then_some(NOT_ORDERED));
         }
         if matches!(request.update, Update::Put(_) | Update::Delete) {
             return Ok(None);
@@ -101,7 +105,7 @@ impl LocalWriter<'_> {
     }
 
     /// Tries each strong rung until its deadline. Returns the default outcome if the log did not respond.
-    async fn try_rungs(
+    pub(super) async fn try_rungs(
         &self,
         record: &AppliedRecord,
         strong: &mut StrongOutcome,
@@ -111,19 +115,16 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, TOO_LARGE);
             return Ok(LadderOutcome::default());
         }
-        let command = &self.command(record);
+        let attempt = &self.log_attempt(record, false);
         for (index, deadline) in request.strong.iter().copied().enumerate() {
-            let attempt = |to| async move {
-                Ok((to, writer.logs.attempt_at(to, range, command, deadline).await?))
-            };
-            match writer.logs.ask_leader(range, deadline, attempt).await {
-                Ok((leader, outcome)) => {
+            match writer.logs.attempt(range, self.placement, attempt, deadline).await {
+                Ok(outcome) => {
                     let has_result = !self.placement.policy.is_typed() || !outcome.state.is_empty();
                     if outcome.revision == 0 {
                         strong.fail_rest(request, "the log rejected the write");
                     } else if outcome.is_linearizable && has_result {
                         strong.met_rung = Some((index, Revision(outcome.revision)));
-                        strong.leader = Some(leader);
+                        strong.replicas = outcome.replicas.iter().copied().map(NodeId).collect();
                     } else {
                         strong.fail_rest(request, NOT_ORDERED);
                     }
@@ -143,19 +144,29 @@ impl LocalWriter<'_> {
         Ok(LadderOutcome::default())
     }
 
-    fn command(&self, record: &AppliedRecord) -> Command {
+    /// The log entry of a write. One that `is_majority_write` takes the place of an eventual rung.
+    pub(super) fn log_attempt(
+        &self,
+        record: &AppliedRecord,
+        is_majority_write: bool,
+    ) -> LogAttempt {
         let request = self.request;
+        let is_retry = matches!(self.search, SearchResult::Unconfirmed | SearchResult::Found(_))
+            || is_majority_write && request.sent_at.is_some();
         let is_put = matches!(request.update, Update::Put(_));
+        let overwrites =
+            self.placement.supports_log_first && is_put && request.seen.is_none() && !is_retry;
         let change = if is_put { Update::Delete } else { request.update.clone() };
         let update = wire::Update {
             key: request.key.clone(),
-            conflict: self.placement.policy.to_string(),
-            change: Some(changes::to_wire(change)),
+            conflict: if overwrites { String::new() } else { self.placement.policy.to_string() },
+            change: (!overwrites).then(|| changes::to_wire(change)),
             ttl: request.expiry.map_or(0, |at| at.0.saturating_sub(request.timestamp.0)),
             seen: request.seen.as_ref().map(Dots::to_bytes),
             deltas: record.deltas.clone(),
             prerequisites: record.prerequisites.clone(),
-            is_retry: request.is_retry,
+            is_retry,
+            is_majority_write,
             // The leader sets it.
             lead: 0,
         };
@@ -169,7 +180,8 @@ impl LocalWriter<'_> {
             (command.client, command.sequence) = (id.client.0, id.sequence);
             command.first_tried = first_tried.0;
         }
-        command
+        let tag = self.tag.filter(|_| matches!(self.search, SearchResult::First));
+        LogAttempt { command, is_blind: false, tag }
     }
 
     /// Adds what the log has replaced to the write's last delta. A replica that receives the delta before it
@@ -199,7 +211,6 @@ impl LocalWriter<'_> {
         let delete_hints = Step::DeleteHints { dots: dots.to_vec() };
         if is_discarded {
             record.deltas = dots.iter().map(|dot| Delta::no_op(*dot).encode()).collect();
-            self.writer.retries.forget_request_id(self.request, self.placement);
             self.replica.submit_step(&delete_hints)?;
         }
         let published = self.store_again(record, None)?;

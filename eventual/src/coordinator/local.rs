@@ -7,20 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteAttempt};
+use quorate_proto::internal::Store;
 use quorate_types::causal::{
-    Actor, Delta, Dot, KeyState, Part, PlannedDelta, Update, missing_concurrent_deltas,
+    Actor, Attempt, Delta, Dot, KeyState, Part, PlannedDelta, Update, WriteTag,
+    missing_concurrent_deltas,
 };
 
+use crate::attempts::KnownAttempt;
 use crate::coordinator::Writer;
-use crate::coordinator::planning::{PlanInput, plan_write};
+use crate::coordinator::planning::{PlanInput, plan_write, repeat_state};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::Hold;
 use crate::replica::log_entry::Step;
-use crate::replica::{PendingFlush, Replica, SyncHandle, WriteMetadata};
-use crate::request::{AppliedRecord, AppliedWrite, Fallback, Removal, WriteRequest};
-use crate::retries::{AttemptSearch, PlannedAttempt};
+use crate::replica::{LocalWrite, PendingFlush, Replica, SyncHandle, WriteMetadata};
+use crate::request::{AppliedRecord, AppliedWrite, AttemptKind, Fallback, Removal, WriteRequest};
+use crate::retries::SearchResult;
+use quorate_types::Timestamp;
 
 /// One attempt of a write at its coordinator.
 pub(super) struct LocalWriter<'a> {
@@ -30,8 +33,10 @@ pub(super) struct LocalWriter<'a> {
     pub(super) replica: &'a Arc<Replica>,
     /// The key's state on other replicas.
     pub(super) known: &'a KeyState,
-    /// For a retry whose earlier attempt was not found.
-    pub(super) search: Option<&'a AttemptSearch>,
+    pub(super) search: &'a SearchResult,
+    pub(super) tag: Option<WriteTag>,
+    /// See [`PlanInput::cutoff`].
+    pub(super) cutoff: Option<Timestamp>,
     pub(super) is_primary: bool,
     pub(super) required_copies: u8,
     /// Why `known` may be incomplete.
@@ -64,10 +69,13 @@ struct EarlyReads {
 struct PlanNotes {
     fallback: Option<Fallback>,
     removal: Option<Removal>,
-    attempt: Option<WriteAttempt>,
     /// The view, if the log may need some of its values.
     planned_from: Option<KeyState>,
 }
+
+/// Plans deltas from a key's state, for an actor and its last counter.
+pub(super) type Planner<'a> =
+    &'a mut dyn FnMut(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>;
 
 /// The result of storing a write.
 pub(super) type Stored = Result<(AppliedWrite, Durability), EventualError>;
@@ -77,46 +85,47 @@ impl LocalWriter<'_> {
     pub(super) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
         let request = self.request;
         if let Update::Assigned(deltas) = &request.update {
-            let deltas = deltas.iter().map(Delta::encode).collect();
-            let record = AppliedRecord::from_store(Store { deltas, ..Store::default() })?;
-            return self.store_again(record, None);
+            return self.store_again(AppliedRecord::assigned(deltas)?, None);
         }
-        self.writer.retries.store_once(request, self.placement, |earlier| match earlier {
-            Some(record) => self.store_again(record, hold),
-            None => self.store_new(hold),
-        })
+        let (retries, placement) = (&self.writer.retries, self.placement);
+        if let Some(earlier) = retries.begin(request, placement, self.search)? {
+            return self.store_again(earlier, hold);
+        }
+        let stored = self.store_new(hold);
+        retries.end(request, placement, stored.as_ref().ok().map(|it| it.0.record.clone()));
+        stored
     }
 
-    /// Plans a write, gives its deltas new dots, and stores them.
+    /// Plans a write, gives its deltas new dots, and stores them in the view or as hints.
     fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
-        let LocalWriter { writer, request, placement, replica, known, .. } = *self;
+        let LocalWriter { writer, request, replica, required_copies, .. } = *self;
+        let is_in_view = self.is_primary && hold.is_none();
+        let (applied, durability) = self.store_planned(hold, |plan, stamp| {
+            if is_in_view {
+                return replica.write(&request.key, plan, stamp);
+            }
+            let is_visible = |dot| writer.held_hints.is_released(&request.key, dot);
+            replica.write_hints(&request.key, required_copies, is_visible, plan, stamp)
+        })?;
+        Ok((AppliedWrite { is_in_view, ..applied }, durability))
+    }
+
+    /// Calls `write`, which must plan the deltas under the replica's lock and store them.
+    pub(super) fn store_planned(
+        &self,
+        mut hold: Option<&mut Hold<'_>>,
+        write: impl FnOnce(Planner<'_>, WriteMetadata) -> Result<LocalWrite, EventualError>,
+    ) -> Stored {
+        let LocalWriter { writer, request, known, .. } = *self;
         let is_ladder = hold.is_some();
-        let is_in_view = self.is_primary && !is_ladder;
         let early = self.read_early(is_ladder)?;
         let mut notes = PlanNotes::default();
-        let plan_deltas = |stored: &KeyState, actor, last| {
+        let mut plan = |stored: &KeyState, actor, last| {
             let deltas;
-            (deltas, notes) = self.plan_locked(&early, stored, actor, last, hold)?;
+            (deltas, notes) = self.plan_locked(&early, stored, actor, last, hold.take())?;
             Ok(deltas)
         };
-        let stamp = WriteMetadata {
-            timestamp: request.timestamp,
-            expiry: request.expiry,
-            author: request.author,
-            identity: request.identity(placement).filter(|_| request.may_restore_value()),
-        };
-        let mut written = if is_in_view {
-            replica.write(&request.key, plan_deltas, stamp)?
-        } else {
-            let is_visible = |dot| writer.held_hints.is_released(&request.key, dot);
-            replica.write_hints(
-                &request.key,
-                self.required_copies,
-                is_visible,
-                plan_deltas,
-                stamp,
-            )?
-        };
+        let mut written = write(&mut plan, self.stamp())?;
         writer.host.options.witness.observe(request.range, &request.key, &written.deltas);
         if !known.context().is_empty() {
             written.state.join(known);
@@ -125,7 +134,7 @@ impl LocalWriter<'_> {
             Some(view) => self.prerequisites(&view, &written.deltas)?,
             None => Vec::new(),
         };
-        let applied = AppliedWrite {
+        let mut applied = AppliedWrite {
             record: AppliedRecord {
                 dot: written.dot,
                 deltas: written.deltas,
@@ -134,24 +143,57 @@ impl LocalWriter<'_> {
                 is_ladder,
                 fallback: notes.fallback,
                 required_copies: self.required_copies,
+                is_repetition: false,
             },
             dots: written.dots,
             state: written.state,
-            is_in_view,
+            is_in_view: false,
             replayed: false,
-            attempt: notes.attempt.filter(|_| is_ladder).map(Box::new),
             is_discarded: false,
         };
-        Ok((
-            applied,
-            Durability { folds: written.folds, flush: written.flush, synced: written.synced },
-        ))
+        if let SearchResult::Found(found) = self.search {
+            self.report_found(&mut applied, found.attempt);
+        }
+        let LocalWrite { folds, flush, synced, .. } = written;
+        Ok((applied, Durability { folds, flush, synced }))
+    }
+
+    /// The metadata of the write's deltas. A retry that may have been applied before must look neither newer than the
+    /// writes after its first attempt, nor older than those before.
+    fn stamp(&self) -> WriteMetadata {
+        let request = self.request;
+        let (timestamp, is_retry) = match (self.search, request.attempt) {
+            _ if !request.update.is_repeatable() => (request.timestamp, false),
+            (SearchResult::Unconfirmed, AttemptKind::Retry(times)) => (times.timestamp, true),
+            (search, _) => (request.timestamp, matches!(search, SearchResult::Denied)),
+        };
+        let delay_ms = request.timestamp.saturating_duration_since(timestamp).as_millis() + 1;
+        let delay_ms = if is_retry { u32::try_from(delay_ms).unwrap_or(u32::MAX) } else { 0 };
+        let tag = self.tag.filter(|_| self.placement.supports_log_first);
+        let attempt = tag.map(|tag| Attempt { tag, delay_ms });
+        WriteMetadata { timestamp, expiry: request.expiry, author: request.author, attempt }
+    }
+
+    /// Makes a repetition of a key's state report the attempt that has taken effect.
+    fn report_found(&self, applied: &mut AppliedWrite, found: KnownAttempt) {
+        let record = &mut applied.record;
+        (record.dot, record.is_repetition, applied.replayed) = (found.dot, true, true);
+        if found.dot.actor != Actor::LOG {
+            applied.dots.insert(found.dot);
+        }
+        let has_read_less = self.required_copies > found.copies.max(1);
+        record.fallback =
+            Fallback::from_code(found.fallback).max(has_read_less.then_some(Fallback::Primaries));
+        if self.request.update == Update::Delete {
+            let none = Removal::ValueRemains;
+            record.removal = Some(if found.has_deleted_key { Removal::All } else { none });
+        }
     }
 
     fn read_early(&self, is_ladder: bool) -> Result<EarlyReads, EventualError> {
         let LocalWriter { writer, request, placement, replica, .. } = *self;
         let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
-        let committed = if request.sent_at.is_some() && !request.session.awaited.dots.is_empty() {
+        let committed = if self.cutoff.is_some() && !request.session.awaited.dots.is_empty() {
             self.committed_key()?
         } else {
             KeyState::default()
@@ -187,14 +229,17 @@ impl LocalWriter<'_> {
             placement,
             view: &view,
             committed: &early.committed,
-            preceding: self.search.map(|search| &search.preceding),
+            cutoff: self.cutoff,
             actor,
             last,
             may_fold: early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor),
             lead: early.lead,
             required_copies,
         };
-        let plan = plan_write(&input, || self.committed_key())?;
+        let plan = match self.search {
+            SearchResult::Found(found) => repeat_state(&found.state),
+            _ => plan_write(&input, || self.committed_key())?,
+        };
         if let Some(hold) = hold {
             let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
             hold.add(dots.clone().map(|(dot, _)| dot));
@@ -203,12 +248,9 @@ impl LocalWriter<'_> {
                 writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
             }
         }
-        let first = Dot::new(actor, last + 1);
-        let attempt = PlannedAttempt { planned: &plan.deltas, view: &view, first, is_ladder };
         let notes = PlanNotes {
             fallback: self.fallback.max(plan.keeps_later_values.then_some(Fallback::Retry)),
             removal: plan.removal,
-            attempt: writer.retries.record_attempt(request, placement, self.search, attempt),
             planned_from: plan.needs_prerequisites.then(|| view.into_owned()),
         };
         Ok((plan.deltas, notes))
@@ -264,30 +306,29 @@ impl LocalWriter<'_> {
         state.join(self.known);
         // The client has not seen the values that have replaced its own, so its context must not cover them.
         if let ([delta], Update::Put(_) | Update::Delete) = (&deltas[..], &self.request.update)
+            && !record.is_repetition
             && !state.is_live(delta.dot)
         {
             state = delta.state();
         }
-        let dots = deltas.iter().map(|delta| delta.dot).collect();
-        let applied = AppliedWrite {
-            record,
-            dots,
-            state,
-            is_in_view,
-            replayed: true,
-            attempt: None,
-            is_discarded: false,
-        };
+        let dots = deltas.iter().map(|delta| delta.dot).chain([record.dot]);
+        let dots = dots.filter(|dot| dot.actor != Actor::LOG).collect();
+        let applied =
+            AppliedWrite { record, dots, state, is_in_view, replayed: true, is_discarded: false };
         Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
     }
 
     /// The message that replicates the write.
     pub(super) fn to_store(&self, applied: &AppliedWrite) -> Store {
-        let identity = self.request.identity(self.placement);
-        let identity = identity.filter(|_| !applied.is_discarded);
+        let (request, record) = (self.request, &applied.record);
+        let tag = self.tag.filter(|_| !applied.is_discarded && !record.is_repetition);
         Store {
             holders_wanted: u32::from(self.required_copies),
-            ..applied.record.to_store(self.request.key.clone(), identity)
+            tag: tag.map_or(0, WriteTag::get),
+            identity: request
+                .identity()
+                .filter(|_| tag.is_some() && !self.placement.supports_log_first),
+            ..record.to_store(request.key.clone())
         }
     }
 

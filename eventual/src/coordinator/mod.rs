@@ -4,13 +4,17 @@
 //! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
 //! instead of vector clocks. Not here: planning and storing a write (`planning`, `local`), and reads (`read`).
 
+pub(crate) mod batches;
 pub(crate) mod batching;
 mod estimates;
+pub(crate) mod fetches;
 mod folds;
 mod ladder;
 mod latency;
 mod legacy;
 mod local;
+mod log_first;
+mod log_reads;
 mod overlap;
 mod planning;
 pub(crate) mod read;
@@ -23,20 +27,22 @@ pub mod staleness;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use quorate_proto::internal::{Fetch, Fetched};
+use quorate_proto::internal::{Fetch, Fetched, Store};
 use quorate_types::causal::{Dots, KeyState, Update};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::attempts::Attempts;
+use crate::coordinator::batches::Batches;
 use crate::coordinator::batching::Replicator;
 use crate::coordinator::folds::Folds;
 use crate::coordinator::local::{Durability, LocalWriter};
+use crate::coordinator::log_first::{Route, Stored};
 use crate::coordinator::overlap::CollectedState;
 use crate::coordinator::read::{ReadRequest, Reader};
 use crate::coordinator::replicate::{Replication, StoredWrite, Waiter};
+use crate::coordinator::rungs::LogResult;
 use crate::coordinator::rungs::{
     FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
 };
@@ -45,11 +51,14 @@ use crate::error::EventualError;
 use crate::held_hints::HeldHints;
 use crate::host::Host;
 use crate::mixed::RaftLogs;
+use crate::quorum::Acks;
 use crate::quorum::Targets;
 use crate::registry::Replicas;
 use crate::replica::{Replica, SyncHandle};
 use crate::request::{AppliedWrite, SessionDots, SessionRequirement, WriteRequest, WriteResult};
-use crate::retries::{AttemptSearch, KeyAccess, Retries};
+use crate::request::{AttemptKind, Fallback};
+use crate::retries::{KeyAccess, Retries, SearchResult};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
 const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
@@ -66,8 +75,10 @@ struct PlacedWrite {
 struct Findings {
     /// The key's state on other replicas.
     known: KeyState,
-    /// For a retry whose earlier attempt was not found.
-    search: Option<AttemptSearch>,
+    search: SearchResult,
+    route: Route,
+    /// The session's writes that no replica had in time.
+    session_missing: Dots,
     collected: CollectedState,
     /// The most copies that a rung requires.
     required_copies: usize,
@@ -82,6 +93,24 @@ struct LocalCopy {
     /// The coordinator's own sync, if it has not completed.
     pending_sync: Option<SyncHandle>,
     stored_after: Duration,
+    log: LogResult,
+    /// The rung that it has met without replication, and the nodes that have it.
+    met: Option<(MetRung, Acks)>,
+}
+
+impl LocalCopy {
+    fn new(applied: AppliedWrite, stored_after: Duration) -> LocalCopy {
+        let (strong, log) = (StrongOutcome::default(), LogResult::Unknown);
+        LocalCopy {
+            applied,
+            strong,
+            memory: false,
+            pending_sync: None,
+            stored_after,
+            log,
+            met: None,
+        }
+    }
 }
 
 /// A write that has been sent to the other holders.
@@ -95,11 +124,13 @@ struct SentWrite {
 pub(crate) struct Writer {
     host: Arc<Host>,
     held_hints: Arc<HeldHints>,
+    attempts: Arc<Attempts>,
     retries: Arc<Retries>,
     replicas: Arc<Replicas>,
     logs: Arc<RaftLogs>,
     reader: Arc<Reader>,
     replicator: Arc<Replicator>,
+    batches: Arc<Batches>,
     folds: Folds,
 }
 
@@ -114,6 +145,8 @@ impl Writer {
         replicator: Arc<Replicator>,
     ) -> Writer {
         Writer {
+            attempts: retries.attempts().clone(),
+            batches: Arc::new(Batches::new(host.clone(), logs.clone(), replicator.clone())),
             host,
             held_hints,
             retries,
@@ -125,15 +158,41 @@ impl Writer {
         }
     }
 
-    /// Applies a write locally, replicates it, and waits for the first rung that is met.
+    /// Stores a write locally or in the log, replicates it if necessary, and waits for the first rung that is met.
     pub(crate) async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
-        let mut placed = self.place(request)?;
-        let (found, session_missing) = self.collect(request, &mut placed).await?;
-        let local = LocalWriter::new(self, request, &placed.placement, &placed.replica, &found);
-        let mut copy = local.store_copy(&placed.rungs).await?;
-        let sent = local.replicate(&mut copy, placed.targets);
-        let met = local.await_level(&copy, &sent, &placed.rungs, &found.collected).await?;
-        Ok(local.to_result(copy, &sent, met, &placed.rungs, session_missing))
+        let (mut earliest, mut is_duplicate) = (Route::Batched, false);
+        loop {
+            let mut placed = self.place(request)?;
+            let found = self.collect(request, &mut placed, earliest, is_duplicate).await?;
+            let PlacedWrite { placement, replica, targets, rungs } = placed;
+            let local = LocalWriter::new(self, request, &placement, &replica, &found);
+            let stored = match found.route {
+                Route::Batched => local.store_batched(&rungs).await?,
+                Route::Blind => local.store_logged(&rungs, true).await?,
+                Route::Logged => local.store_logged(&rungs, false).await?,
+                Route::Dynamo => Stored::Copy(Box::new(local.store_copy(&rungs).await?)),
+            };
+            let mut copy = match stored {
+                Stored::Copy(copy) => *copy,
+                Stored::Again(route) => {
+                    earliest = route;
+                    continue;
+                }
+                Stored::Duplicate => {
+                    (earliest, is_duplicate) = (Route::Dynamo, true);
+                    continue;
+                }
+            };
+            let (met, tally) = match copy.met.take() {
+                Some(met) => met,
+                None => {
+                    let sent = local.replicate(&mut copy, targets, &rungs);
+                    let met = local.await_level(&copy, &sent, &rungs, &found.collected).await?;
+                    (met, sent.waiter.acks())
+                }
+            };
+            return Ok(local.to_result(copy, tally, met, &rungs, found.session_missing.clone()));
+        }
     }
 
     /// Finds the write's holders, and the rungs that they can meet.
@@ -161,22 +220,31 @@ impl Writer {
     }
 
     /// Waits until the range and the WAL take writes, and asks other nodes for what the write must replace or
-    /// reuse. Also returns the session's writes that no replica had in time. Steps that involve other nodes are
-    /// boxed, to keep the future of a write of one copy small.
+    /// reuse. Chooses a route from `earliest` on. Steps that involve other nodes are boxed, to keep the future of a
+    /// write of one copy small.
     async fn collect(
         &self,
         request: &WriteRequest,
         placed: &mut PlacedWrite,
-    ) -> Result<(Findings, Dots), EventualError> {
+        earliest: Route,
+        is_duplicate: bool,
+    ) -> Result<Findings, EventualError> {
         let PlacedWrite { placement, replica, .. } = &*placed;
         if placement.is_ending() && placement.has_log {
             Box::pin(self.replicas.await_drained(replica, placement, request.first_deadline()))
                 .await;
         }
         let (mut known, session_missing) = self.fetch_session_state(request).await?;
-        let mut search = None;
-        if request.is_retry || request.may_be_late {
-            search = Box::pin(self.retries.search_attempts(self, request, placement)).await?;
+        let may_be_repeated = match request.attempt {
+            AttemptKind::First => is_duplicate || self.retries.is_known(request, placement),
+            AttemptKind::Stale | AttemptKind::Retry(_) => true,
+        };
+        let mut search = SearchResult::First;
+        if may_be_repeated {
+            search = Box::pin(self.retries.search(self, request, placement)).await?;
+        }
+        if is_duplicate && !matches!(search, SearchResult::Found(_)) {
+            return Err(EventualError::RetryUnknown);
         }
         if !self.host.log.is_ready() {
             request.await_disk(self.host.log.ready()).await?;
@@ -186,25 +254,32 @@ impl Writer {
             self.place_again(request.range, placed)?;
             recount(&mut placed.rungs, &placed.placement)?;
         }
+        let mut route = self.route(request, placed, &search, earliest);
         let PlacedWrite { placement, replica, rungs, .. } = &mut *placed;
         let is_changing_role = placement.change.is_pending
             && !(placement.holders.is_primary(self.host.node) && replica.is_filled());
         let mut collected = CollectedState::default();
-        if overlap::must_collect(request, placement, rungs, is_changing_role) {
+        if route >= Route::Logged
+            && overlap::must_collect(request, placement, rungs, is_changing_role)
+        {
             collected = Box::pin(self.collect_state(request, placement, rungs)).await?;
             known.join(&collected.state);
             // A replica may have moved meanwhile.
             self.place_again(request.range, placed)?;
+            let is_unavailable = collected.is_behind_log && request.strong.is_empty();
+            let earliest = if is_unavailable { Route::Dynamo } else { route };
+            route = self.route(request, placed, &search, earliest).max(route);
         }
         let required_copies = recount(&mut placed.rungs, &placed.placement)?;
         debug_assert!(
             required_copies <= 1
                 || request.seen.is_some()
                 || !request.is_from_client()
+                || route == Route::Blind
                 || collected.primaries.is_some(),
             "a quorum write reads before it publishes"
         );
-        Ok((Findings { known, search, collected, required_copies }, session_missing))
+        Ok(Findings { known, search, route, session_missing, collected, required_copies })
     }
 
     /// Fetches the key's state from replicas that have the session's awaited writes. Also returns the writes that
@@ -263,7 +338,14 @@ impl<'a> LocalWriter<'a> {
         replica: &'a Arc<Replica>,
         found: &'a Findings,
     ) -> Self {
-        let search = found.search.as_ref();
+        let search = &found.search;
+        // A write that has waited here for long keeps what was certainly written after it arrived.
+        let certainly_later = request.timestamp.saturating_add(CLOCK_OFFSET_MAX);
+        let has_waited = || writer.host.peers.expiry_clock().now > certainly_later;
+        let cutoff = match (search, request.attempt) {
+            (SearchResult::Unconfirmed, AttemptKind::Retry(times)) => Some(times.earliest),
+            _ => request.sent_at.or_else(|| has_waited().then_some(certainly_later)),
+        };
         LocalWriter {
             writer,
             request,
@@ -271,12 +353,11 @@ impl<'a> LocalWriter<'a> {
             replica,
             known: &found.known,
             search,
+            tag: request.tag(placement),
+            cutoff,
             is_primary: placement.holders.is_primary(writer.host.node),
             required_copies: u8::try_from(found.required_copies).unwrap_or(u8::MAX),
-            fallback: found
-                .collected
-                .fallback(found.required_copies)
-                .max(search.and_then(|it| it.fallback(&writer.host, placement))),
+            fallback: found.collected.fallback(found.required_copies),
         }
     }
 
@@ -307,7 +388,7 @@ impl<'a> LocalWriter<'a> {
             strong =
                 legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
         }
-        Ok(LocalCopy { applied, strong, memory, pending_sync, stored_after })
+        Ok(LocalCopy { strong, memory, pending_sync, ..LocalCopy::new(applied, stored_after) })
     }
 
     /// Waits for the coordinator's own sync, and returns it if replication should start without it.
@@ -341,13 +422,24 @@ impl<'a> LocalWriter<'a> {
         }
     }
 
-    /// Sends the write to the other holders. Even a committed write is sent, so that their clocks have no gaps.
-    fn replicate(&self, copy: &mut LocalCopy, targets: Targets) -> SentWrite {
+    /// Sends the write to the other holders.
+    fn replicate(
+        &self,
+        copy: &mut LocalCopy,
+        targets: Targets,
+        rungs: &[FeasibleRung],
+    ) -> SentWrite {
         let LocalWriter { writer, request, placement, replica, .. } = *self;
+        let needs_no_mark = copy.log == LogResult::Committed
+            || copy.strong.met_rung.is_some()
+            || !rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
+        if !needs_no_mark {
+            replica.raise_mark();
+        }
         let stored = StoredWrite {
             range: request.range,
             dot: copy.applied.record.dot,
-            store: self.to_store(&copy.applied),
+            store: Store { needs_no_mark, ..self.to_store(&copy.applied) },
             memory: copy.memory,
             counts_as_primary: copy.applied.is_in_view
                 && writer.replicas.counts_as_primary(placement, replica),
@@ -359,9 +451,7 @@ impl<'a> LocalWriter<'a> {
             stored.is_local_primary || !stored.counts_as_primary,
             "a hint is data: a stand-in's copy must not count as a primary's"
         );
-        if self.required_copies > 1 {
-            writer.retries.remember(request.range, [&stored.store]);
-        }
+        writer.retries.remember(&stored.store);
         let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
         let farthest = distances.max().unwrap_or_default();
         SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
@@ -381,22 +471,23 @@ impl<'a> LocalWriter<'a> {
         if let Some((index, _)) = copy.strong.met_rung {
             return Ok(MetRung { index, fallback: None, is_committed: true });
         }
-        self.await_rungs(&sent.waiter, rungs, &copy.applied, collected, sent.farthest).await
+        self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
+            .await
     }
 
     fn to_result(
         &self,
         copy: LocalCopy,
-        sent: &SentWrite,
+        mut tally: Acks,
         met: MetRung,
         rungs: &[FeasibleRung],
         session_missing: Dots,
     ) -> WriteResult {
         let LocalCopy { applied, strong, stored_after, .. } = copy;
-        let mut tally = sent.waiter.acks();
-        if let Some(leader) = strong.leader {
-            tally.add(leader, true);
-        }
+        strong.replicas.into_iter().for_each(|node| tally.add(node, true));
+        let is_unconfirmed = matches!(self.search, SearchResult::Unconfirmed)
+            && strong.met_rung.is_none()
+            && !applied.replayed;
         let mut failed = strong.failed;
         failed.extend(failure_reasons(met.index, self.request, rungs));
         WriteResult {
@@ -405,7 +496,7 @@ impl<'a> LocalWriter<'a> {
             rung: met.index,
             committed: strong.met_rung.map(|(_, revision)| revision),
             is_tentative: self.placement.has_log && !met.is_committed,
-            fallback: met.fallback,
+            fallback: met.fallback.max(is_unconfirmed.then_some(Fallback::Retry)),
             session_missing,
             failed,
             dot: applied.record.dot,
@@ -426,24 +517,5 @@ impl KeyAccess for Writer {
         let (replica, placement) =
             (self.replicas.get(range).ok()?, self.host.placement(range).ok()?);
         self.reader.handle_fetch(&replica, &placement, fetch.clone()).await.ok()
-    }
-
-    fn local_state(&self, key: &Bytes) -> Result<Option<KeyState>, EventualError> {
-        let Some(range) = self.host.placements.range_of(key) else {
-            return Ok(None);
-        };
-        let replica = self.replicas.get(range)?;
-        if self.host.placement(range)?.holders.is_primary(self.host.node) {
-            replica.key_state(key).map(Some)
-        } else {
-            self.reader.read_hints(&replica, key)
-        }
-    }
-
-    fn submit<'a>(
-        &'a self,
-        request: &'a WriteRequest,
-    ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
-        Box::pin(self.write(request))
     }
 }

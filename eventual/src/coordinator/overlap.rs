@@ -5,6 +5,8 @@
 //! - In a `mixed` range, a read of a majority also catches up with the log (ReadIndex), and a write of a majority
 //!   also waits until the log has it. Linearizable requests therefore need no extra step.
 //!
+//! On a healthy range the log does all of that alone (`log_first`, `Reader::read_through_log`).
+//!
 //! None of this may cost availability. Each step is skipped if its nodes are unreachable, and abandoned if they
 //! are slow. The request then reports a [`Fallback`]. Only `strict` levels insist on their primaries.
 //!
@@ -17,6 +19,7 @@ use quorate_types::causal::{KeyState, Update};
 use tokio::time::Instant;
 
 use crate::coordinator::Writer;
+use crate::coordinator::log_reads::LogRead;
 use crate::coordinator::read::{ReadOperation, ReadRequest};
 use crate::coordinator::rungs::{FeasibleRung, recount};
 use crate::dependencies::RangePlacement;
@@ -138,15 +141,22 @@ impl Writer {
                 .map_or(now + timeout, |rung| rung.deadline),
         };
         let needs_log = !request.strong.is_empty() || placement.overlaps_log(copies);
+        let mut log_timeout = needs_log.then_some(timeout);
+        match self.reader.read_through_log(&read, placement, timeout).await? {
+            LogRead::Done(read) => {
+                let primaries = Some(read.tally.primaries.len());
+                return Ok(CollectedState { state: read.state, primaries, is_behind_log: false });
+            }
+            LogRead::Failed => log_timeout = Some(Duration::ZERO),
+            LogRead::Insufficient => {}
+        }
         let mut reading = ReadOperation::begin(&self.reader, &read)?;
-        reading.write = request.identity(placement);
         let targets = self.host.targets(&placement.holders);
         let is_sloppy = largest.is_some_and(|rung| !rung.strict && !rung.copies.is_local());
         let optional = if is_sloppy { targets.flapping.min(targets.stand_ins.len()) } else { 0 };
         let reachable = reading.reachable();
         let steady = required.min(reachable.saturating_sub(optional));
-        let is_behind_log =
-            reading.query(steady, needs_log.then_some(timeout), read.deadline).await?;
+        let is_behind_log = reading.query(steady, log_timeout, read.deadline).await?;
         if optional > 0 {
             let deadline = read.deadline.min(Instant::now() + FLAPPING_TIMEOUT);
             reading.query(required.min(reachable), None, deadline).await?;

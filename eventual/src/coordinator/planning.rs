@@ -13,7 +13,8 @@ use quorate_types::causal::{
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::request::{Removal, WriteRequest};
-use crate::retries::later_values;
+use crate::retries::{later_values, unordered_values};
+use quorate_types::{ConflictPolicy, Timestamp, causal};
 
 /// Largest key whose whole state is the basis of an update.
 const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
@@ -29,8 +30,8 @@ pub(super) struct PlanInput<'a> {
     pub(super) view: &'a KeyState,
     /// The key's committed state, if [`later_values`] needs it. Otherwise empty.
     pub(super) committed: &'a KeyState,
-    /// For a retry: dots that are no later than its first attempt, whatever their timestamps.
-    pub(super) preceding: Option<&'a Dots>,
+    /// Without a context, the write keeps the values that were written after this time.
+    pub(super) cutoff: Option<Timestamp>,
     /// The actor that issues the dots.
     pub(super) actor: Actor,
     /// The last counter that it has issued.
@@ -59,10 +60,8 @@ pub(super) fn plan_write(
     read_committed: impl FnOnce() -> Result<KeyState, EventualError>,
 ) -> Result<WritePlan, EventualError> {
     let PlanInput { request, placement, view, .. } = *input;
-    let mut later = later_values(request, view, input.committed);
-    if let Some(preceding) = input.preceding {
-        later = later.without(preceding);
-    }
+    let later = later_values(request, input.cutoff, view, input.committed);
+    check_effect(input, &later)?;
     let mut deltas = plan_deltas(input, &later)?;
     let is_self_contained = make_self_contained(input, &mut deltas, read_committed)?;
     let clock = ExpiryClock { now: request.timestamp, lead: input.lead };
@@ -78,10 +77,41 @@ pub(super) fn plan_write(
     })
 }
 
+/// The plan of a write that has already taken effect: one delta that only carries a state of the key which reflects it.
+pub(super) fn repeat_state(state: &KeyState) -> WritePlan {
+    let basis = Some(Box::new(state.clone()));
+    let delta =
+        PlannedDelta { context: Dots::new(), value: None, folds: false, inherited: None, basis };
+    WritePlan {
+        deltas: vec![delta],
+        keeps_later_values: false,
+        removal: None,
+        needs_prerequisites: false,
+    }
+}
+
+/// Fails if a retry would have no effect because it keeps a value that may precede it. A sibling is an effect.
+fn check_effect(input: &PlanInput<'_>, later: &Dots) -> Result<(), EventualError> {
+    let unordered = unordered_values(input.request, input.view, later);
+    if unordered.is_empty() {
+        return Ok(());
+    }
+    let has_one_winner =
+        matches!(input.placement.policy, ConflictPolicy::LastWriteWins | ConflictPolicy::Map);
+    let is_defeated = |delta: &PlannedDelta| {
+        (delta.value.is_none() || has_one_winner)
+            && !delta.context.intersection(&unordered).is_empty()
+    };
+    if plan_deltas(input, &Dots::new())?.iter().any(is_defeated) {
+        return Err(EventualError::RetryUnknown);
+    }
+    Ok(())
+}
+
 /// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
 fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>, EventualError> {
     let PlanInput { request, placement, view, actor, last, .. } = *input;
-    let mut session;
+    let (mut session, with_copies);
     let replaced = &request.session.replaced;
     let seen = match &request.seen {
         None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
@@ -93,7 +123,8 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
         }
         Some(seen) => {
             Context::refuse_unwritten(seen, actor, last)?;
-            WriteContext::Client(seen)
+            with_copies = causal::with_copies(seen, view.live());
+            WriteContext::Client(&with_copies)
         }
     };
     let source = WriteSource {

@@ -8,6 +8,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{
-    Fetch, Fetched, Join, KeyState as WireState, WriteIdentity, eventual_request::Request,
+    Fetch, Fetched, Join, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
@@ -24,7 +25,9 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::estimates::Estimates;
+use crate::coordinator::fetches::{FETCH_TIMEOUT, FetchQueues};
 use crate::coordinator::latency::Latencies;
+use crate::coordinator::log_reads::LogRead;
 use crate::coordinator::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
@@ -41,8 +44,6 @@ use crate::retries::Retries;
 use crate::transport::Transport;
 use crate::wire::{dots_from_wire, dots_to_wire};
 
-/// A node that has not responded to a read within this time is treated as unreachable.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a read repair request.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most keys under read repair at the same time. Further keys are left to Merkle repair.
@@ -100,6 +101,7 @@ pub(crate) struct Reader {
     pub(super) replication_stats: Arc<ReplicationStats>,
     pub(super) latencies: Latencies,
     pub(super) estimates: Estimates,
+    fetch_queues: Arc<FetchQueues>,
     /// The keys under read repair.
     read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
 }
@@ -115,6 +117,7 @@ impl Reader {
         replication_stats: Arc<ReplicationStats>,
     ) -> Reader {
         Reader {
+            fetch_queues: FetchQueues::new(transport.clone()),
             host,
             transport,
             held_hints,
@@ -163,6 +166,17 @@ impl Reader {
         if let Some(result) = self.read_own_copy(request)? {
             return Ok(result);
         }
+        let placement = self.host.placement(request.range)?;
+        let mut log_timeout = placement
+            .overlaps_log(request.copies)
+            .then(|| self.host.step_timeout(&placement, request.deadline));
+        if let Some(timeout) = log_timeout {
+            match self.read_through_log(request, &placement, timeout).await? {
+                LogRead::Done(read) => return Ok(*read),
+                LogRead::Failed => log_timeout = Some(Duration::ZERO),
+                LogRead::Insufficient => {}
+            }
+        }
         let mut reading = ReadOperation::begin(self, request)?;
         let placement = reading.placement.clone();
         let copies = placement.holders.required_copies(request.copies)?;
@@ -174,9 +188,6 @@ impl Reader {
                 missing: reading.unreachable,
             });
         }
-        let log_timeout = placement
-            .overlaps_log(request.copies)
-            .then(|| self.host.step_timeout(&placement, request.deadline));
         // Boxed, to keep the future of a local read small.
         let needs_peers = log_timeout.is_some() || reading.primaries() < copies;
         let is_behind_log =
@@ -189,7 +200,7 @@ impl Reader {
             });
         }
         let missing = reading.catch_up(request).await?;
-        let done = reading.join()?;
+        let done = reading.join(log_timeout.is_some() && !is_behind_log)?;
         debug_assert!(
             !done.tally.primaries.is_empty() || done.state.live().len() > 0,
             "only a primary can report that a key is absent"
@@ -248,6 +259,17 @@ impl Reader {
         fetch: Fetch,
     ) -> Result<Fetched, PeerFailure> {
         let started = Instant::now();
+        // A read that may wait, or that crosses regions, would delay the others.
+        let may_share = fetch.catch_up_ms == 0
+            && !fetch.with_log_tail
+            && self.host.peers.distance(to).is_zero()
+            && self.host.placements.place(range).is_some_and(|it| it.supports_log_first);
+        if may_share
+            && let Some(fetched) = self.fetch_queues.fetch(to, range, fetch.clone()).await?
+        {
+            self.latencies.record(to, started.elapsed());
+            return Ok(fetched);
+        }
         let timeout = FETCH_TIMEOUT + Duration::from_millis(fetch.catch_up_ms.into());
         let Response::Fetched(fetched) =
             self.transport.request(to, range, Request::Fetch(fetch), timeout).await?
@@ -255,9 +277,6 @@ impl Reader {
             return Err(PeerFailure::NoResponse(to));
         };
         self.latencies.record(to, started.elapsed());
-        if let Some(earlier) = fetched.earlier_attempt.as_deref() {
-            self.retries.remember(range, [earlier]);
-        }
         Ok(fetched)
     }
 
@@ -272,6 +291,10 @@ impl Reader {
         let primary = placement.holders.is_primary(self.host.node);
         let timeout = Duration::from_millis(fetch.catch_up_ms.into());
         let is_caught_up = primary && self.logs.catch_up_with_log(range, Some(key), timeout).await;
+        if primary && fetch.with_log_tail && !is_caught_up {
+            replica.copy_log_tail().await?;
+        }
+        let mut attempts = self.retries.report(range, placement, &fetch);
         let wanted = dots_from_wire(&fetch.wanted)?;
         let (state, missing) = if primary {
             let read = replica.fetch_with_missing(key, &wanted)?;
@@ -281,7 +304,7 @@ impl Reader {
             let missing = missing_from_hints(state.as_ref(), &wanted);
             (state, missing)
         };
-        let attempts = self.retries.report_attempts(range, placement, &fetch)?;
+        Retries::retain_reflected(&mut attempts, &fetch, state.as_ref());
         Ok(Fetched {
             primary,
             state: state.map(|state| state.encode()).unwrap_or_default(),
@@ -309,8 +332,8 @@ type PendingFetch = BoxFuture<'static, (NodeId, Result<ReplicaResponse, PeerFail
 pub(super) struct ReadOperation {
     reader: Arc<Reader>,
     placement: Arc<RangePlacement>,
-    /// The write that the read is made for. Peers return its earlier attempt.
-    pub(super) write: Option<WriteIdentity>,
+    /// See `Fetch::with_log_tail`.
+    with_log_tail: bool,
     strict: bool,
     /// How many nodes have rejected the read.
     pub(super) refusals: usize,
@@ -355,7 +378,7 @@ impl ReadOperation {
         };
         let mut reading = ReadOperation {
             reader: reader.clone(),
-            write: None,
+            with_log_tail: false,
             strict: request.strict,
             catch_up_ms: 0,
             refusals: 0,
@@ -404,7 +427,16 @@ impl ReadOperation {
         log_timeout: Option<Duration>,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
+        let has_tails = log_timeout.is_some() && self.replica.is_log_slow.load(Ordering::Relaxed);
+        if has_tails {
+            self.include_log_tails().await?;
+        }
         let is_behind_log = match log_timeout {
+            Some(timeout)
+                if timeout.is_zero() || !self.reader.logs.is_log_reachable(self.range) =>
+            {
+                true
+            }
             Some(timeout) if self.primaries() > 0 => {
                 let (reader, key) = (self.reader.clone(), self.key.clone());
                 let catch_up = reader.logs.catch_up_with_log(self.range, Some(&key), timeout);
@@ -423,10 +455,38 @@ impl ReadOperation {
                 timeout.is_some() && !self.responses.iter().any(|it| it.is_caught_up)
             }
         };
+        if log_timeout.is_some() {
+            self.replica.is_log_slow.store(is_behind_log, Ordering::Relaxed);
+        }
+        if is_behind_log {
+            // The write that this read must see may be committed, but applied only by a leader that has failed.
+            if !has_tails {
+                self.include_log_tails().await?;
+            }
+            let late = Instant::now() + log_timeout.unwrap_or_default() / 4;
+            self.gather(copies, deadline.max(late)).await;
+        }
         if is_behind_log || self.primaries() < copies {
             self.reader.host.placement(self.range)?;
         }
         Ok(is_behind_log)
+    }
+
+    /// Starts again with states that include the majority writes in unapplied log entries.
+    async fn include_log_tails(&mut self) -> Result<(), EventualError> {
+        (self.with_log_tail, self.catch_up_ms) = (true, 0);
+        let me = self.reader.host.node;
+        let asked = self.responses.extract_if(.., |it| it.node != me).map(|it| it.node);
+        self.candidates.extend(self.in_flight.drain(..).chain(asked));
+        self.pending.clear();
+        self.read_local_with_tail().await
+    }
+
+    async fn read_local_with_tail(&mut self) -> Result<(), EventualError> {
+        if self.is_primary && self.with_log_tail && self.replica.is_filled() {
+            self.replica.copy_log_tail().await?;
+        }
+        self.read_local(false)
     }
 
     /// Reads the local state. `alone`: no other primary is reachable.
@@ -490,8 +550,8 @@ impl ReadOperation {
             key: self.key.clone(),
             wanted: dots_to_wire(&wanted),
             catch_up_ms: self.catch_up_ms,
-            write: self.write,
-            first_tried: 0,
+            with_log_tail: self.with_log_tail,
+            ..Fetch::default()
         };
         self.pending.push(Box::pin(async move {
             let response = reader.fetch(to, range, fetch).await;
@@ -589,7 +649,9 @@ impl ReadOperation {
                 }
                 () = tokio::time::sleep_until(until) => {}
                 () = tokio::time::sleep_until(retry_at) => {
-                    self.read_local(false)?;
+                    // By now, a healthy log would have applied the session's writes.
+                    self.with_log_tail |= pause == SESSION_BACKOFF_MAX;
+                    Box::pin(self.read_local_with_tail()).await?;
                     let reachable = |node: &NodeId| self.reader.host.peers.reachable(*node);
                     let idle = self.reachable_nodes.iter().filter(|node| !self.in_flight.contains(node));
                     self.candidates = idle.copied().filter(reachable).collect();
@@ -608,8 +670,9 @@ impl ReadOperation {
         Some(joined)
     }
 
-    /// Joins the responses, and starts read repair of stale primaries in the background.
-    fn join(self) -> Result<ReadResult, EventualError> {
+    /// Joins the responses, and starts read repair of stale primaries in the background. If this node
+    /// `is_caught_up` with the log and has nothing more, the log brings them up to date instead.
+    fn join(self, is_caught_up: bool) -> Result<ReadResult, EventualError> {
         let mut tally = Acks::default();
         for replica_response in &self.responses {
             tally.add(replica_response.node, replica_response.is_primary);
@@ -627,7 +690,7 @@ impl ReadOperation {
         let lagging = self.responses.iter().filter(is_stale);
         let lagging: Vec<NodeId> = lagging.map(|replica_response| replica_response.node).collect();
         let matches_log = self.is_local_committed && !lagging.contains(&self.reader.host.node);
-        if !lagging.is_empty() {
+        if !(lagging.is_empty() || is_caught_up && matches_log) {
             self.repair(lagging, &state);
         }
         Ok(ReadResult {

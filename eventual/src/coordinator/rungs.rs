@@ -24,8 +24,8 @@ const STAND_IN_DELAY: Duration = Duration::from_millis(50);
 pub(super) struct StrongOutcome {
     /// The rung that was met, and the revision.
     pub(super) met_rung: Option<(usize, Revision)>,
-    /// The node that committed that rung, if it is known.
-    pub(super) leader: Option<NodeId>,
+    /// The nodes that committed that rung, as far as they are known.
+    pub(super) replicas: Vec<NodeId>,
     /// Why each earlier rung failed.
     pub(super) failed: Vec<&'static str>,
     /// The log knows the request ID for a different write, so this one was discarded.
@@ -37,6 +37,17 @@ impl StrongOutcome {
     pub(super) fn fail_rest(&mut self, request: &WriteRequest, reason: &'static str) {
         self.failed.resize(request.strong.len(), reason);
     }
+}
+
+/// What a write knows about the log before it waits for an eventual rung.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LogResult {
+    /// The log has the write.
+    Committed,
+    /// The log has just failed to respond in the time of a whole step.
+    Unavailable,
+    /// It is worth asking.
+    Unknown,
 }
 
 /// A rung that can be met now.
@@ -51,6 +62,7 @@ pub(super) struct FeasibleRung {
 }
 
 /// How a write was served.
+#[derive(Clone, Copy)]
 pub(super) struct MetRung {
     /// The rung's index, counting the strong rungs first.
     pub(super) index: usize,
@@ -122,7 +134,7 @@ impl LocalWriter<'_> {
         &self,
         waiter: &Waiter,
         rungs: &[FeasibleRung],
-        applied: &AppliedWrite,
+        (applied, log): (&AppliedWrite, LogResult),
         collected: &CollectedState,
         farthest: Duration,
     ) -> Result<MetRung, EventualError> {
@@ -132,9 +144,10 @@ impl LocalWriter<'_> {
         };
         let commit = async {
             // Do not wait twice for a log that has just failed to respond, unless a ladder gave it little time.
-            let is_worth_trying = !collected.is_behind_log || !request.strong.is_empty();
+            let is_worth_trying = log == LogResult::Unknown
+                && (!collected.is_behind_log || !request.strong.is_empty());
             let Some(rung) = rungs.iter().find(|rung| is_worth_trying && needs_log(rung)) else {
-                return false;
+                return log == LogResult::Committed;
             };
             // This is the last step, so it leaves time only for the response.
             let now = Instant::now();

@@ -180,8 +180,15 @@ impl Reader {
         }
         let best_effort_at = request.wanted.best_effort_after.unwrap_or(request.deadline);
         let mut pause = SESSION_BACKOFF;
+        let overlaps_log = placement.overlaps_log(request.copies);
+        let mut with_log_tail = overlaps_log && !self.logs.is_log_reachable(request.range);
         loop {
-            let parts = parts(self, (request, only), candidates, required).await?;
+            let query = PageQuery { request, only, with_log_tail };
+            let parts = parts(self, query, candidates.clone(), required).await?;
+            let is_behind_log = overlaps_log && !parts.iter().any(|part| part.is_caught_up);
+            if is_behind_log && !std::mem::replace(&mut with_log_tail, true) {
+                continue;
+            }
             let missing_dots =
                 parts.iter().fold(request.wanted.dots.clone(), |missing_dots, part| {
                     missing_dots.intersection(&part.missing)
@@ -190,8 +197,6 @@ impl Reader {
             if missing_dots.is_empty()
                 || request.wanted.best_effort_after.is_some() && retry_at >= best_effort_at
             {
-                let is_behind_log = placement.overlaps_log(request.copies)
-                    && !parts.iter().any(|part| part.is_caught_up);
                 if is_behind_log {
                     // Fails if the range has ended.
                     self.host.placement(request.range)?;
@@ -211,6 +216,8 @@ impl Reader {
                 });
             }
             tokio::time::sleep_until(retry_at).await;
+            // By now, a healthy log would have applied the session's writes.
+            with_log_tail |= pause == SESSION_BACKOFF_MAX;
             pause = SESSION_BACKOFF_MAX.min(pause * 2);
             let is_reachable = |node: &NodeId| *node == me || self.host.peers.reachable(*node);
             candidates = all_primaries.iter().copied().filter(is_reachable).collect();
@@ -225,11 +232,18 @@ impl Reader {
     ) -> Result<PageOf, EventualError> {
         let timeout = Duration::from_millis(page.catch_up_ms.into());
         let is_caught_up = self.logs.catch_up_with_log(replica.range, None, timeout).await;
+        if page.with_log_tail && replica.is_filled() {
+            replica.copy_log_tail().await?;
+        }
         let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
         let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
         // Check before reading the rows, so that they are at least as new.
         let missing = replica.missing_dots(&dots_from_wire(&page.wanted)?)?;
         let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
+        if !matches!(page.only, Some(Only::Keys(_))) {
+            let keys = KeyInterval::new(page.start.clone(), page.end.clone());
+            replica.show_in_transit(|key| keys.contains(key))?;
+        }
         let interval = (&page.start, &page.end, page.reverse);
         let mut entries = Vec::new();
         let page = match &page.only {
@@ -270,6 +284,15 @@ impl Reader {
     }
 }
 
+/// What each primary is asked for.
+#[derive(Clone, Copy)]
+struct PageQuery<'a> {
+    request: &'a ScanRequest,
+    only: Option<&'a Only>,
+    /// The log is not waited for. See `Fetch::with_log_tail`.
+    with_log_tail: bool,
+}
+
 /// Metadata of the gathered pages.
 struct GatherMetadata {
     fallback: Option<Fallback>,
@@ -296,10 +319,11 @@ fn decode_position(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
 /// Fetches pages from at least `copies` primaries, and from more until they cover the session's writes.
 async fn parts(
     reader: &Reader,
-    (request, only): (&ScanRequest, Option<&Only>),
+    query: PageQuery<'_>,
     mut candidates: Vec<NodeId>,
     copies: usize,
 ) -> Result<Vec<ReplicaPage>, EventualError> {
+    let request = query.request;
     let mut pending = FuturesUnordered::new();
     let mut parts: Vec<ReplicaPage> = Vec::new();
     let mut missing = request.wanted.dots.clone();
@@ -312,11 +336,11 @@ async fn parts(
         while parts.len() + pending.len() < needed
             && let Some(node) = candidates.pop()
         {
-            pending.push(part(reader, node, request, only));
+            pending.push(part(reader, node, query));
         }
         tokio::select! {
             () = tokio::time::sleep(PAGE_HEDGE_DELAY), if !candidates.is_empty() => {
-                pending.extend(candidates.pop().map(|node| part(reader, node, request, only)));
+                pending.extend(candidates.pop().map(|node| part(reader, node, query)));
             }
             part = pending.next() => match part {
                 Some(Ok(part)) => {
@@ -342,8 +366,7 @@ async fn parts(
 async fn part(
     reader: &Reader,
     node: NodeId,
-    request: &ScanRequest,
-    only: Option<&Only>,
+    PageQuery { request, only, with_log_tail }: PageQuery<'_>,
 ) -> Result<ReplicaPage, EventualError> {
     let placement = reader.host.placement(request.range)?;
     // One primary that has caught up with the log is enough, and the local one is always asked.
@@ -351,8 +374,9 @@ async fn part(
         placement.holders.is_primary(reader.host.node)
             && reader.replicas.get(request.range).is_ok_and(|it| it.is_filled())
     };
-    let must_catch_up =
-        placement.overlaps_log(request.copies) && (node == reader.host.node || !serves_locally());
+    let must_catch_up = !with_log_tail
+        && placement.overlaps_log(request.copies)
+        && (node == reader.host.node || !serves_locally());
     let log_timeout = must_catch_up.then(|| reader.host.step_timeout(&placement, request.deadline));
     let page = Page {
         catch_up_ms: log_timeout.map_or(0, |timeout| timeout.as_millis() as u32),
@@ -363,6 +387,7 @@ async fn part(
         bytes_max: u32::try_from(request.bytes_max).unwrap_or(u32::MAX),
         wanted: dots_to_wire(&request.wanted.dots),
         only: only.cloned(),
+        with_log_tail,
     };
     let response = if node == reader.host.node {
         reader.serve_page(&*reader.replicas.get(request.range)?, &page).await?
@@ -453,6 +478,7 @@ mod tests {
             timestamp: Timestamp(1),
             expiry: None,
             author: Author::NONE,
+            attempt: None,
         };
         KeyState::new([(dot(counter), value)], Dots::new())
     }

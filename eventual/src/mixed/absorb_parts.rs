@@ -133,6 +133,7 @@ mod tests {
                 timestamp: Timestamp(1),
                 expiry: None,
                 author: Author::NONE,
+                attempt: None,
             };
             (Dot::new(ACTOR, u64::from(counter)), value)
         });

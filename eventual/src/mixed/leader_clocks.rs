@@ -17,8 +17,14 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::mixed::RaftLogs;
+use crate::mixed::propose::ProposeError;
+use quorate_proto::changes;
+use quorate_proto::internal::command::Operation;
+use quorate_types::causal::{Update, WriteTag};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A peer's clock may run slower than this node's by one part in this many.
 const DRIFT_DIVISOR: u32 = 1_000;
@@ -45,23 +51,75 @@ impl LeaderClocks {
     }
 }
 
+/// A write that a coordinator asks the leader to propose.
+pub(crate) struct LogAttempt {
+    /// An `Update`.
+    pub(crate) command: Command,
+    /// See `LadderAttempt::is_blind`.
+    pub(crate) is_blind: bool,
+    /// The tag of a first attempt.
+    pub(crate) tag: Option<WriteTag>,
+}
+
 impl RaftLogs {
-    /// Asks a node, which must be the leader, to propose a ladder's command before `deadline`.
-    pub(crate) async fn attempt_at(
+    /// Has the leader propose an attempt before `deadline`. The outcome lists at least the leader as a replica.
+    pub(crate) async fn attempt(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        attempt: &LogAttempt,
+        deadline: Instant,
+    ) -> Result<LadderOutcome, ProposeError> {
+        // Only the first leader may decline: an entry that another has proposed can still be committed.
+        let is_blind = &AtomicBool::new(attempt.is_blind);
+        let ask = |to| async move {
+            let is_blind = is_blind.swap(false, Ordering::Relaxed);
+            let mut outcome = self.attempt_at(to, range, attempt, is_blind, deadline).await?;
+            if outcome.replicas.is_empty() {
+                outcome.replicas.push(to.0);
+            }
+            Ok(outcome)
+        };
+        self.ask_leader(range, placement, deadline, ask).await
+    }
+
+    /// Proposes an attempt on this node. If its retry has overtaken it, it replaces only what its deltas replace.
+    async fn decide_attempt(
+        &self,
+        range: RangeId,
+        LogAttempt { mut command, is_blind, tag }: LogAttempt,
+        deadline: Instant,
+    ) -> Result<LadderOutcome, EventualError> {
+        if tag.is_some_and(|tag| self.attempts.has_stored_retry(tag))
+            && let Some(Operation::Update(update)) = &mut command.operation
+        {
+            update.is_retry = true;
+            update.conflict = self.host.placement(range)?.policy.to_string();
+            update.change.get_or_insert_with(|| changes::to_wire(Update::Delete));
+        }
+        self.host.committed_state.decide_ladder(range, command, is_blind, deadline).await
+    }
+
+    /// Asks a node, which must be the leader, to propose an attempt before `deadline`.
+    async fn attempt_at(
         &self,
         to: NodeId,
         range: RangeId,
-        command: &Command,
+        attempt: &LogAttempt,
+        is_blind: bool,
         deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
+        let LogAttempt { command, tag, .. } = attempt;
         if to == self.host.node {
-            return self.host.committed_state.decide_ladder(range, command.clone(), deadline).await;
+            let attempt = LogAttempt { command: command.clone(), is_blind, tag: *tag };
+            return self.decide_attempt(range, attempt, deadline).await;
         }
+        let tag = tag.map_or(0, WriteTag::get);
         // The first request may only return a reading.
         for _ in 0..2 {
             let expires = self.leader_clocks.reached_at(to, deadline);
             let command = expires.map(|_| Box::new(command.clone()));
-            let request = Request::Ladder(LadderAttempt { command, expires });
+            let request = Request::Ladder(LadderAttempt { command, expires, is_blind, tag });
             let timeout = deadline.saturating_duration_since(Instant::now());
             let Response::Ladder(response) =
                 self.transport.request(to, range, request, timeout).await?
@@ -90,8 +148,9 @@ impl RaftLogs {
         if let (Some(command), Some(deadline)) = (attempt.command, deadline)
             && (Instant::now() < deadline || is_planted(Bug::TentativeAsPut))
         {
-            outcome =
-                Some(self.host.committed_state.decide_ladder(range, *command, deadline).await?);
+            let tag = (attempt.tag != 0).then(|| WriteTag::new(attempt.tag));
+            let attempt = LogAttempt { command: *command, is_blind: attempt.is_blind, tag };
+            outcome = Some(self.decide_attempt(range, attempt, deadline).await?);
         }
         let micros = started.elapsed().as_micros() as u64;
         let now = Some(Uptime { incarnation, micros });

@@ -11,6 +11,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::dependencies::Proposal;
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::mixed::RaftLogs;
 use crate::mixed::propose::{ProposeError, differs};
@@ -29,28 +30,39 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl RaftLogs {
     /// Whether the range's log can be expected to respond. An election is waited for only if no primary has
     /// failed, as after a split or a leadership transfer.
-    fn is_log_reachable(&self, range: RangeId) -> bool {
-        let Some(placement) = self.host.placements.place(range) else {
-            return false;
-        };
+    pub(crate) fn is_reachable(&self, range: RangeId, placement: &RangePlacement) -> bool {
         let is_reachable = |node: &NodeId| self.host.can_reach(*node);
-        self.host.has_majority(&placement)
+        self.host.has_majority(placement)
             && match self.host.committed_state.leader(range) {
                 Some(leader) => is_reachable(&leader),
                 None => placement.holders.primaries.iter().all(is_reachable),
             }
     }
 
-    /// Runs a step that needs the range's log, for as long as the log is reachable. Returns whether it succeeded.
-    async fn while_log_reachable(&self, range: RangeId, step: impl Future<Output = bool>) -> bool {
+    /// Whether a range is served, and its log can be expected to respond.
+    pub(crate) fn is_log_reachable(&self, range: RangeId) -> bool {
+        self.host.placements.place(range).is_some_and(|it| self.is_reachable(range, &it))
+    }
+
+    /// Runs a step that needs a log which was reachable a moment ago, for as long as it stays so.
+    pub(crate) async fn while_reachable<T>(
+        &self,
+        range: RangeId,
+        step: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut step = std::pin::pin!(step);
-        while self.is_log_reachable(range) {
-            if let Ok(has_succeeded) = tokio::time::timeout(REACHABILITY_INTERVAL, &mut step).await
-            {
-                return has_succeeded;
+        loop {
+            match tokio::time::timeout(REACHABILITY_INTERVAL, &mut step).await {
+                Ok(result) => return Some(result),
+                Err(_) if self.is_log_reachable(range) => {}
+                Err(_) => return None,
             }
         }
-        false
+    }
+
+    /// Runs a step that needs the range's log, if and while the log is reachable. Returns whether it succeeded.
+    async fn while_log_reachable(&self, range: RangeId, step: impl Future<Output = bool>) -> bool {
+        self.is_log_reachable(range) && self.while_reachable(range, step).await == Some(true)
     }
 
     /// Tries to apply everything that is committed, for `key` or for the whole range. Returns whether it did.

@@ -10,19 +10,27 @@ pub(crate) mod propose;
 
 use std::sync::Arc;
 
+use crate::attempts::Attempts;
 use crate::host::Host;
 use crate::mixed::leader_clocks::LeaderClocks;
 use crate::transport::Transport;
+
+pub(crate) use self::leader_clocks::LogAttempt;
 
 /// Proposes to the logs of `mixed` ranges through their leaders, and waits for those logs.
 pub(crate) struct RaftLogs {
     host: Arc<Host>,
     transport: Arc<Transport>,
+    attempts: Arc<Attempts>,
     leader_clocks: LeaderClocks,
 }
 
 impl RaftLogs {
-    pub(crate) fn new(host: Arc<Host>, transport: Arc<Transport>) -> RaftLogs {
-        RaftLogs { host, transport, leader_clocks: LeaderClocks::new() }
+    pub(crate) fn new(
+        host: Arc<Host>,
+        transport: Arc<Transport>,
+        attempts: Arc<Attempts>,
+    ) -> RaftLogs {
+        RaftLogs { host, transport, attempts, leader_clocks: LeaderClocks::new() }
     }
 }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::mixed::RaftLogs;
+use bytes::Bytes;
 
 /// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -50,27 +51,27 @@ impl RaftLogs {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Revision, ProposeError> {
-        self.ask_leader(range, deadline, |to| self.propose_at(to, range, proposal, deadline)).await
+        let placement = self.host.placement(range).map_err(|_| ProposeError::NoMajority)?;
+        let ask = |to| self.propose_at(to, range, proposal, deadline);
+        self.ask_leader(range, &placement, deadline, ask).await
     }
 
     /// Calls `ask` with the presumed leader until it succeeds, or until `deadline`.
     pub(crate) async fn ask_leader<T, Asked: Future<Output = Result<T, EventualError>>>(
         &self,
         range: RangeId,
+        placement: &RangePlacement,
         deadline: Instant,
         ask: impl Fn(NodeId) -> Asked,
     ) -> Result<T, ProposeError> {
-        let Ok(placement) = self.host.placement(range) else {
-            return Err(ProposeError::NoMajority);
-        };
-        if !self.host.has_majority(&placement) {
+        if !self.host.has_majority(placement) {
             return Err(ProposeError::NoMajority);
         }
         let attempts = async {
             let mut attempt = 0;
             // The log of a range that has ended commits nothing more.
             while self.host.placements.place(range).is_some() && Instant::now() < deadline {
-                let to = self.next_proposal_target(range, &placement, attempt);
+                let to = self.next_proposal_target(range, placement, attempt);
                 attempt += 1;
                 match ask(to).await {
                     Ok(result) => return Some(result),
@@ -145,23 +146,25 @@ pub(crate) fn differs(view: &KeyState, committed: &KeyState) -> bool {
 }
 
 fn to_wire(proposal: &Proposal, timeout_ms: u32) -> Decide {
-    match proposal.clone() {
+    let (items, dots) = match proposal.clone() {
         Proposal::Tentative { key, deltas } => {
-            Decide { key, deltas, timeout_ms, states: Vec::new() }
+            return Decide { key, deltas, timeout_ms, ..Decide::default() };
         }
         // The base is not sent: only the leader proposes one, from its own clock.
-        Proposal::Absorb { items, .. } => Decide {
-            states: items.into_iter().map(|(key, state)| wire::KeyState { key, state }).collect(),
-            timeout_ms,
-            ..Decide::default()
-        },
-    }
+        Proposal::Absorb { items, .. } => (items, Bytes::new()),
+        Proposal::Writes { items, dots } => (items, dots),
+    };
+    let states = items.into_iter().map(|(key, state)| wire::KeyState { key, state });
+    Decide { states: states.collect(), dots, timeout_ms, ..Decide::default() }
 }
 
 fn from_wire(decide: Decide) -> Proposal {
-    if decide.states.is_empty() {
-        return Proposal::Tentative { key: decide.key, deltas: decide.deltas };
+    let items: Vec<_> = decide.states.into_iter().map(|it| (it.key, it.state)).collect();
+    if !decide.dots.is_empty() {
+        Proposal::Writes { items, dots: decide.dots }
+    } else if items.is_empty() {
+        Proposal::Tentative { key: decide.key, deltas: decide.deltas }
+    } else {
+        Proposal::Absorb { items, base: None }
     }
-    let items = decide.states.into_iter();
-    Proposal::Absorb { items: items.map(|known| (known.key, known.state)).collect(), base: None }
 }

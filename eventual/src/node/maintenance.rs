@@ -1,6 +1,5 @@
 //! The background task that flushes a node's replicas, builds their Merkle trees and removes expired data.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_types::Task;
@@ -12,20 +11,26 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::node::{Components, EventualNode};
 use crate::replica::Replica;
+use bytes::Bytes;
+use quorate_types::causal::KeyState;
 
 /// Pause between maintenance rounds.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// Most expiry batches per replica in one round. Later rounds remove the rest.
 const EXPIRE_STEPS_MAX: usize = 16;
 
+/// Most keys with retried writes that one round reads.
+const SUSPECTS_PER_ROUND: usize = 256;
+
 /// Starts the task.
 pub(super) fn start(node: &EventualNode) -> AbortHandle {
     let weak = node.downgrade();
     let task = tokio::spawn(async move {
+        let mut next_suspect = Bytes::new();
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let Some(node) = weak.upgrade() else { return };
-            node.run_maintenance().await;
+            node.run_maintenance(&mut next_suspect).await;
         }
     });
     task.abort_handle()
@@ -33,15 +38,12 @@ pub(super) fn start(node: &EventualNode) -> AbortHandle {
 
 impl EventualNode {
     /// Runs one round of periodic maintenance.
-    async fn run_maintenance(&self) {
-        let Components { host, transport, retries, replicas, writer, handoff, repairer, .. } =
-            &*self.parts;
+    async fn run_maintenance(&self, next_suspect: &mut Bytes) {
+        let Components { host, transport, replicas, writer, handoff, repairer, .. } = &*self.parts;
         replicas.complete_inheritances();
         transport.drop_idle();
         writer.forget_decided_amounts();
-        let place = |replica: &Arc<Replica>| host.placements.place(replica.range);
-        let any_placement = replicas.including_ended().iter().find_map(place);
-        retries.expire_attempts(any_placement.as_deref());
+        self.maintain_attempts(next_suspect);
         for replica in replicas.including_ended() {
             // Every memtable counts against all writes, and a partition can keep that of an ended range indefinitely.
             replica.flush_if_due();
@@ -49,6 +51,7 @@ impl EventualNode {
                 continue;
             }
             replicas.unshare_counter(&replica);
+            writer.resume_in_transit(&replica);
             replica.purge_wal();
             let maintained = replica.settle_all().await;
             host.record_task(Task::EventualMaintenance, replica.range, &maintained);
@@ -66,11 +69,44 @@ impl EventualNode {
             }
             if let Ok(placement) = host.placement(replica.range) {
                 handoff.sweep_hints(&replica, &placement);
+                if placement.is_log_first()
+                    && replica.has_inherited()
+                    && let Err(error) = replica.lower_mark()
+                {
+                    tracing::debug!(range = %replica.range, %error, "failed to check the overlay");
+                }
             }
         }
         let hint_bytes = replicas.refresh_hint_bytes();
         metrics::gauge!("quorate_hint_bytes").set(hint_bytes as f64);
         metrics::gauge!("quorate_repair_lag_seconds").set(repairer.repair_lag().as_secs_f64());
+    }
+
+    /// Saves and expires the attempts of writes, and removes outdated copies from the keys after `next_suspect`.
+    fn maintain_attempts(&self, next_suspect: &mut Bytes) {
+        let Components { host, retries, replicas, .. } = &*self.parts;
+        let attempts = retries.attempts();
+        // Each range has all nodes as its primaries or stand-ins. An unreachable one may have another attempt.
+        let holders = host.placements.any();
+        let mut nodes = holders.iter().flat_map(|it| it.holders.members());
+        let has_space = host.peers.has_disk_space(false);
+        let may_save = has_space && holders.as_ref().is_some_and(|it| it.supports_log_first);
+        attempts.maintain(may_save, nodes.all(|node| host.can_reach(*node)));
+        if !has_space {
+            attempts.purge_journal();
+        }
+        let suspects = attempts.suspects(next_suspect, SUSPECTS_PER_ROUND);
+        *next_suspect = suspects.get(SUSPECTS_PER_ROUND - 1).cloned().unwrap_or_default();
+        for key in suspects {
+            let range = host.placements.range_of(&key);
+            let placement = range.and_then(|range| host.placements.place(range));
+            match range.filter(|_| placement.is_some_and(|it| it.holders.is_primary(host.node))) {
+                Some(range) => {
+                    replicas.get(range).into_iter().for_each(|it| it.check_suspect(&key))
+                }
+                None => attempts.clear_suspect(&key, &KeyState::default()),
+            }
+        }
     }
 }
 

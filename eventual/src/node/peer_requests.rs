@@ -14,11 +14,16 @@ use tokio::sync::oneshot;
 use crate::anti_entropy::repair_requests::{
     handle_join, respond_after_sync, serve_keys, serve_leaves,
 };
+use crate::coordinator::fetches::FETCHES_MAX;
 use crate::error::EventualError;
 use crate::mixed::fence::COLLECT_INLINE_KEYS_MAX;
 use crate::node::EventualNode;
 use crate::replica::hints_step;
 use crate::replica::log_entry::Step;
+use quorate_proto::internal::{Fetch, FetchResults, fetch_results};
+
+/// The size at which a response to shared reads is full. The remaining keys are read on their own.
+const SHARED_FETCH_BYTES: usize = 512 << 10;
 
 /// Sends a response to a peer. Must not block.
 pub type ResponseCallback = Box<dyn FnOnce(EventualResponse) + Send>;
@@ -91,6 +96,25 @@ impl EventualNode {
             Request::Fetch(fetch) => Ok(Response::Fetched(
                 self.parts.reader.handle_fetch(&replica, &placement, fetch).await?,
             )),
+            Request::Fetches(shared) => {
+                let (mut results, mut bytes) = (Vec::new(), 0);
+                for fetch in shared.fetches.into_iter().take(FETCHES_MAX) {
+                    let fetch = Fetch { catch_up_ms: 0, with_log_tail: false, ..fetch };
+                    let mut result = fetch_results::Result::default();
+                    match self.parts.reader.handle_fetch(&replica, &placement, fetch).await {
+                        Ok(fetched) => {
+                            bytes += fetched.state.len();
+                            result.fetched = Some(fetched);
+                        }
+                        Err(error) => result.problem = error.to_string(),
+                    }
+                    results.push(result);
+                    if bytes >= SHARED_FETCH_BYTES {
+                        break;
+                    }
+                }
+                Ok(Response::FetchResults(FetchResults { results }))
+            }
             Request::HandOver(hand_over) => {
                 self.parts.handoff.take_hand_over(&replica, primary, hand_over).await
             }
@@ -153,7 +177,8 @@ impl EventualNode {
             Ok(storing) => storing,
             Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };
-        self.parts.retries.remember(range, &stores.stores);
+        stores.stores.iter().for_each(|store| self.parts.retries.remember(store));
+        let raises_mark = stores.stores.iter().any(|it| it.holders_wanted > 1 && !it.needs_no_mark);
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
             if primary {
@@ -165,7 +190,7 @@ impl EventualNode {
             let wanted = u8::try_from(store.holders_wanted).unwrap_or(u8::MAX);
             hints_step(&key, &deltas, wanted)
         });
-        replica.apply_batch(steps, |refused| {
+        replica.apply_batch(steps, raises_mark, |refused| {
             let refused = refused.into_iter().map(|(placement, error)| Refused {
                 place: u32::try_from(placement).unwrap_or(u32::MAX),
                 problem: error.to_string(),

@@ -123,6 +123,12 @@ impl EventualNode {
         Ok(self.parts.replicas.get(range)?.fetch_with_missing(key, wanted)?.missing)
     }
 
+    /// A log index that covers every majority write which this node has stored outside the log of a `mixed` range, or
+    /// `u64::MAX` if there is none yet. Does not block.
+    pub fn overlay_mark(&self, range: RangeId) -> u64 {
+        self.parts.replicas.mark(range)
+    }
+
     /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.
     pub fn changes(&self, range: RangeId) -> Option<u64> {
         Some(self.parts.replicas.get(range).ok()?.index())

@@ -22,18 +22,19 @@ use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::RwLock;
 
+use crate::attempts::Attempts;
 use crate::error::EventualError;
 use crate::host::Host;
 use crate::registry::copying::Copying;
 use crate::registry::departures::Departures;
+use crate::replica::MARK_UNABSORBED;
 use crate::replica::rows::range_of_store;
 use crate::replica::{OpenParams, Replica};
-use crate::retries::Retries;
 
 /// This node's replicas.
 pub(crate) struct Replicas {
     host: Arc<Host>,
-    retries: Arc<Retries>,
+    attempts: Arc<Attempts>,
     open: RwLock<BTreeMap<RangeId, Arc<Replica>>>,
     /// Held while a replica is opened, inherits, or changes its counter.
     opening: DiskMutex<()>,
@@ -46,10 +47,10 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    pub(crate) fn new(host: Arc<Host>, retries: Arc<Retries>) -> Replicas {
+    pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>) -> Replicas {
         Replicas {
             host,
-            retries,
+            attempts,
             open: RwLock::default(),
             opening: DiskMutex::default(),
             departures: Departures::default(),
@@ -102,6 +103,17 @@ impl Replicas {
         self.open.read().get(&range).cloned()
     }
 
+    /// The overlay mark of a range; see [`Replica::mark`]. Opens no replica.
+    pub(crate) fn mark(&self, range: RangeId) -> u64 {
+        if let Some(replica) = self.open.read().get(&range) {
+            return replica.mark();
+        }
+        let is_empty = self.host.placements.place(range).is_some_and(|placement| {
+            placement.ancestors.is_empty() && placement.initial_primaries.contains(&self.host.node)
+        });
+        if is_empty && self.host.peers.former_disks() == Some(0) { 0 } else { MARK_UNABSORBED }
+    }
+
     /// Whether this node has an open replica of a range.
     pub(crate) fn is_open(&self, range: RangeId) -> bool {
         self.open.read().contains_key(&range)
@@ -133,16 +145,20 @@ impl Replicas {
             is_initial_member,
             counter,
             committed_state: has_log.then(|| self.host.committed_state.clone()),
+            attempts: self.attempts.clone(),
         };
-        let remember = |write| self.retries.remember(range, [&write]);
-        let replica =
-            Arc::new(Replica::open(opening, &self.host.log, &self.host.engine, &remember)?);
+        let replica = Arc::new(Replica::open(opening, &self.host.log, &self.host.engine)?);
         // An earlier incarnation may have promised to share the counter, so assume that it did.
         if let Some(merge) = placement.as_ref().and_then(|placement| placement.merge.as_ref()) {
             self.share_counter(&replica, merge.neighbour);
         }
         if has_inherited {
             replica.set_inherited();
+            if replica.is_blank_primary() {
+                // It has reported no mark while it was not open, and requests rely on that.
+                replica.build_tree_step()?;
+                replica.lower_mark()?;
+            }
         }
         debug_assert!(
             replica.counter() >= counter,

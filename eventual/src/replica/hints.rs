@@ -146,6 +146,13 @@ impl Hints {
         missing.map(|(dot, _)| *dot).take(max).collect()
     }
 
+    /// Up to `max` hints of writes at `one` that this disk has coordinated, and that no primary has.
+    pub fn undelivered_of(&self, disk: u64, max: usize) -> Vec<Dot> {
+        let own = self.entries.iter().filter(|(dot, _)| dot.actor.disk == disk);
+        let undelivered = own.filter(|(_, it)| it.required_copies == 1 && it.holders.is_empty());
+        undelivered.map(|(dot, _)| *dot).take(max).collect()
+    }
+
     /// Primaries that lack some hint.
     pub fn targets(&self, primaries: &[NodeId]) -> BTreeSet<NodeId> {
         let lacks =

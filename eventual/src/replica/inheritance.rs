@@ -71,6 +71,7 @@ impl Replica {
     /// The error of the first step that fails. The steps before it are applied.
     pub(super) fn receive(&self, steps: &[Step]) -> Result<(), EventualError> {
         let (mut state, mut entries) = (self.state.lock(), Vec::new());
+        self.raise_mark_locked(&mut state);
         let staged = steps.iter().try_for_each(|step| {
             entries.extend(self.stage_step(&mut state, step)?);
             Ok(())

@@ -1,7 +1,7 @@
 //! Writes that this node coordinates: plans their deltas, assigns dots, and applies them as one step.
 
 use bytes::Bytes;
-use quorate_proto::internal::WriteIdentity;
+use quorate_types::causal::Attempt;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Timestamp};
@@ -9,7 +9,9 @@ use quorate_types::{Author, Timestamp};
 use super::overlay::Row;
 use super::{PendingFlush, Replica, State, SyncHandle, hints_of};
 use crate::error::EventualError;
+use crate::replica::Stage;
 use crate::replica::log_entry::Step;
+use quorate_types::causal::WriteError;
 
 /// What all deltas of one write have in common.
 #[derive(Clone, Copy, Debug)]
@@ -17,8 +19,8 @@ pub(crate) struct WriteMetadata {
     pub(crate) timestamp: Timestamp,
     pub(crate) expiry: Option<Timestamp>,
     pub(crate) author: Author,
-    /// Recorded in the WAL of a primary.
-    pub(crate) identity: Option<WriteIdentity>,
+    /// The attempt of the first delta.
+    pub(crate) attempt: Option<Attempt>,
 }
 
 /// A write that its coordinator has assigned dots to and applied.
@@ -51,7 +53,8 @@ impl Replica {
         let state = &mut *guard;
         self.check_not_ended(state)?;
         let (before, committed) = self.load_row(state, key)?;
-        let view = self.view_of(state, &before, committed.clone());
+        let mut view = self.view_of(state, &before, committed.clone());
+        state.in_transit.join_into(key, &mut view);
         let (deltas, folds) =
             self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
         let mut entries = Vec::new();
@@ -61,10 +64,10 @@ impl Replica {
             self.write_seed(state, key.clone(), &before.record, &changes, &mut entries);
         }
         let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
-        let step =
-            Step::Accept { key: key.clone(), deltas: encoded.clone(), identity: stamp.identity };
+        let step = Step::accept(key.clone(), encoded.clone());
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
+        entries.extend(self.stage_duplicate_removal(state, key));
         Ok(LocalWrite {
             flush: self.appends.append_deferred(entries, done),
             dot: self.first_dot(&deltas, state),
@@ -111,6 +114,50 @@ impl Replica {
         })
     }
 
+    /// Like `write`, for a put or delete that goes to the log instead of the overlay. At [`Stage::Queued`] it is stored
+    /// as a hint. Unless it `needs_values`, it is planned from the dots of the view alone, usually without a lookup.
+    ///
+    /// Also returns its delta, and whether the caller must start the task that moves writes in transit on.
+    pub(crate) fn write_in_transit(
+        &self,
+        key: &Bytes,
+        needs_values: bool,
+        stage: Stage,
+        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<(LocalWrite, Delta, bool), EventualError> {
+        let state = &mut *self.state.lock();
+        self.check_not_ended(state)?;
+        let mut view = match &self.committed_state {
+            Some(log) if !needs_values && !self.row_if_any(state, key)?.is_stored => {
+                let mut view = KeyState::new([], log.context(self.range, key)?);
+                state.in_transit.join_into(key, &mut view);
+                view
+            }
+            Some(_) | None => self.read_key(state, key, &Dots::new())?.state,
+        };
+        let (mut deltas, _) =
+            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
+        view.join_deltas(&deltas);
+        let delta = deltas.pop().ok_or(WriteError::Empty("a put or delete"))?;
+        debug_assert!(deltas.is_empty(), "a put or delete has one delta");
+        let (dot, encoded) = (delta.dot, delta.encode());
+        let (done, synced) = SyncHandle::pair();
+        let mut flush = PendingFlush::default();
+        if stage == Stage::Queued {
+            let hints = hints_of(key, &[(dot, encoded.clone())], 1);
+            let entries = self.stage_step(state, &Step::StoreHints { hints })?;
+            flush = self.appends.append_deferred(entries, done);
+        }
+        let is_first = state.in_transit.add(key, delta.clone(), stage);
+        let (dots, deltas) = (Dots::from_iter([dot]), vec![encoded]);
+        Ok((
+            LocalWrite { dot, dots, deltas, folds: false, state: view, flush, synced },
+            delta,
+            is_first,
+        ))
+    }
+
     /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
     /// folds.
     fn assign_dots(
@@ -122,10 +169,16 @@ impl Replica {
         state.count.issue(|last| {
             let planned = plan(*last)?;
             let folds = planned.iter().any(|planned| planned.folds);
-            let deltas = planned.into_iter().map(|planned| {
+            let deltas = planned.into_iter().enumerate().map(|(index, planned)| {
                 *last += 1;
                 let dot = Dot::new(self.actor, *last);
-                Delta { author: stamp.author, ..planned.delta(dot, stamp.timestamp, stamp.expiry) }
+                let attempt = stamp.attempt.filter(|_| planned.value.is_some());
+                let attempt = attempt.map(|it| Attempt { tag: it.tag.of_delta(index), ..it });
+                Delta {
+                    author: stamp.author,
+                    attempt,
+                    ..planned.delta(dot, stamp.timestamp, stamp.expiry)
+                }
             });
             Ok((deltas.collect(), folds))
         })

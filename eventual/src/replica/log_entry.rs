@@ -3,7 +3,6 @@
 //! Each entry starts with its kind (one byte). Lengths are `u32`, big-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_proto::internal::WriteIdentity;
 use quorate_types::causal::{Actor, Dot, ExpiryRule};
 use quorate_types::{NodeId, Timestamp};
 
@@ -26,11 +25,11 @@ const FIRST_FRAGMENT: u8 = 15;
 const FRAGMENT: u8 = 16;
 /// Written from cluster version 9 on.
 const BEGIN_COPY: u8 = 17;
-/// Written from cluster version 10 on.
+/// Written by 0.4 only. The identity of the write comes first, and is not needed.
 const ACCEPT_WITH_IDENTITY: u8 = 18;
-/// Size of a write's identity.
 /// The kinds that expire values, by `ExpiryRule::with_winner` and then by `whole_counters`.
 const EXPIRE: [[u8; 2]; 2] = [[8, 14], [19, 20]];
+/// Size of a write's identity.
 const IDENTITY_BYTES: usize = 20;
 /// Size of the kind and the length in a first fragment.
 const FRAGMENT_HEADER_BYTES: usize = 9;
@@ -58,8 +57,6 @@ pub enum Step {
         key: Bytes,
         /// Its deltas, encoded: one, or all parts of a typed update.
         deltas: Vec<Bytes>,
-        /// At its coordinator, which must recognize a retry after a crash: the request.
-        identity: Option<WriteIdentity>,
     },
     /// Joins a peer's state of a key.
     Join {
@@ -164,14 +161,6 @@ fn take_dot(from: &mut Bytes) -> Option<Dot> {
     Some(Dot::new(Actor { disk, start }, counter))
 }
 
-fn take_identity(from: &mut Bytes) -> Option<WriteIdentity> {
-    Some(WriteIdentity {
-        client: from.try_get_u64().ok()?,
-        sequence: from.try_get_u64().ok()?,
-        digest: from.try_get_u32().ok()?,
-    })
-}
-
 /// Reads a counted list. Does not preallocate, so a corrupt count cannot exhaust memory.
 fn take_list<T>(from: &mut Bytes, take: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
     let count = from.try_get_u32().ok()?;
@@ -261,9 +250,9 @@ impl Reassembly {
 }
 
 impl Step {
-    /// A step that applies a write without its identity.
+    /// A step that applies a write.
     pub const fn accept(key: Bytes, deltas: Vec<Bytes>) -> Step {
-        Step::Accept { key, deltas, identity: None }
+        Step::Accept { key, deltas }
     }
 
     /// Steps that accept these pairs of a key and a delta. Consecutive deltas of one key share a
@@ -283,17 +272,10 @@ impl Step {
     pub fn encode(&self) -> Bytes {
         let mut to = BytesMut::new();
         match self {
-            Step::Accept { key, deltas, identity } => {
+            Step::Accept { key, deltas } => {
                 let bytes: usize = deltas.iter().map(|delta| 4 + delta.len()).sum();
-                to.reserve(9 + IDENTITY_BYTES + key.len() + bytes);
-                if let Some(identity) = identity {
-                    to.put_u8(ACCEPT_WITH_IDENTITY);
-                    to.put_u64(identity.client);
-                    to.put_u64(identity.sequence);
-                    to.put_u32(identity.digest);
-                } else {
-                    to.put_u8(ACCEPT);
-                }
+                to.reserve(9 + key.len() + bytes);
+                to.put_u8(ACCEPT);
                 put_bytes(&mut to, key);
                 put_count(&mut to, deltas.len());
                 for delta in deltas {
@@ -369,11 +351,10 @@ impl Step {
     pub fn decode(mut from: Bytes) -> Option<Step> {
         let step = match from.try_get_u8().ok()? {
             ACCEPT => Step::accept(take_bytes(&mut from)?, take_list(&mut from, take_bytes)?),
-            ACCEPT_WITH_IDENTITY => Step::Accept {
-                identity: Some(take_identity(&mut from)?),
-                key: take_bytes(&mut from)?,
-                deltas: take_list(&mut from, take_bytes)?,
-            },
+            ACCEPT_WITH_IDENTITY if from.len() >= IDENTITY_BYTES => {
+                from.advance(IDENTITY_BYTES);
+                Step::accept(take_bytes(&mut from)?, take_list(&mut from, take_bytes)?)
+            }
             JOIN => Step::Join { key: take_bytes(&mut from)?, state: take_bytes(&mut from)? },
             MERGE => Step::Merge { clock: take_bytes(&mut from)? },
             INHERIT => Step::Inherit { clock: take_bytes(&mut from)? },
@@ -416,6 +397,14 @@ mod tests {
     use crate::replica::log_entry::*;
 
     #[test]
+    fn a_write_that_0_4_has_logged_with_its_identity_is_replayed() {
+        let step = Step::accept("key".into(), vec!["delta".into()]);
+        let logged =
+            [&[ACCEPT_WITH_IDENTITY][..], &[7; IDENTITY_BYTES], &step.encode()[1..]].concat();
+        assert_eq!(Step::decode(logged.into()), Some(step));
+    }
+
+    #[test]
     fn a_step_is_reassembled_from_its_fragments_and_an_incomplete_one_is_skipped() {
         let (large, small) = (Bytes::from(vec![JOIN; 100]), Step::Filled.encode());
         let whole: Vec<Bytes> = fragments(&large, 40).collect();
@@ -444,11 +433,6 @@ mod tests {
         let steps = [
             Step::BeginCopy,
             Step::accept(key.clone(), vec![other.clone(), other.clone()]),
-            Step::Accept {
-                key: key.clone(),
-                deltas: vec![other.clone()],
-                identity: Some(WriteIdentity { client: 1, sequence: 2, digest: 3 }),
-            },
             Step::Join { key: key.clone(), state: other.clone() },
             Step::Seed { key: key.clone(), record: other.clone() },
             Step::Trim { keys: vec![key, other.clone()] },

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
-use quorate_proto::internal::Store;
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
@@ -39,18 +38,18 @@ pub(crate) struct OpenParams {
     pub(crate) counter: u64,
     /// The committed state, if the range has a Raft log.
     pub(crate) committed_state: Option<Arc<dyn CommittedState>>,
+    pub(crate) attempts: Arc<crate::attempts::Attempts>,
 }
 
 impl Replica {
-    /// Opens this node's replica of a range, and replays the WAL entries that the table lacks. Passes the
-    /// replayed writes that have an identity to `on_write`.
+    /// Opens this node's replica of a range, and replays the WAL entries that the table lacks.
     pub(crate) fn open(
         params: OpenParams,
         log: &NodeLog,
         engine: &Engine,
-        on_write: &dyn Fn(Store),
     ) -> Result<Replica, EventualError> {
-        let OpenParams { range, actor, is_initial_member, counter, committed_state } = params;
+        let OpenParams { range, actor, is_initial_member, counter, committed_state, attempts } =
+            params;
         let rows = RowKeys::new(range);
         let id = store_id(range);
         let table = engine.open_range(id, rows.interval())?;
@@ -71,7 +70,10 @@ impl Replica {
             log,
             rows,
             committed_state,
+            is_log_slow: false.into(),
             has_inherited: AtomicBool::new(false),
+            attempts,
+            mark: super::MARK_UNABSORBED.into(),
             state: DiskMutex::new(State {
                 expiry_sweep: ExpirySweep::default(),
                 clock,
@@ -88,11 +90,15 @@ impl Replica {
                 overlay: Overlay::default(),
                 visible: VisibleWindow::default(),
                 purged: 0,
+                in_transit: Default::default(),
+                mark: Default::default(),
+                copied_tail: None,
             }),
             table,
         };
         replica.load_hints()?;
-        replica.replay(on_write)?;
+        replica.replay()?;
+        replica.recover_in_transit()?;
         Ok(replica)
     }
 
@@ -110,7 +116,7 @@ impl Replica {
 
     /// Replays the entries after the table's position. If the table is ahead of the WAL (it was flushed
     /// before the WAL was synced, and the power failed), the WAL continues after the table's position.
-    fn replay(&self, on_write: &dyn Fn(Store)) -> Result<(), EventualError> {
+    fn replay(&self) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let durable = state.index;
         if durable == 0 && self.log.purged().is_some() {
@@ -137,15 +143,6 @@ impl Replica {
                 self.apply_step(&mut state, &step, None, entry.index, &mut changes)?;
                 let position = Position { term: entry.term, index: entry.index };
                 self.table.apply(position, changes);
-                if let Step::Accept { key, deltas, identity: identity @ Some(_) } = step {
-                    on_write(Store {
-                        key,
-                        deltas,
-                        identity,
-                        holders_wanted: 1,
-                        ..Store::default()
-                    });
-                }
             }
             state.index = next - 1;
         }

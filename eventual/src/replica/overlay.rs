@@ -378,15 +378,16 @@ impl Replica {
         Ok(false)
     }
 
-    /// Whether a key has a row, so that the committed state on this disk may not cover it.
+    /// Whether a key has a row or a write in transit, so that the committed state on this disk may not cover it.
     pub(crate) fn has_row(&self, key: &[u8]) -> Result<bool, EventualError> {
-        Ok(self.may_have_rows() && self.row(key)?.is_stored)
+        let state = self.state.lock();
+        Ok(state.in_transit.has_key(key) || self.row_if_any(&state, key)?.is_stored)
     }
 
-    /// Whether there may be any rows. The count is incomplete while the tree is being built.
+    /// Whether there may be any rows, or writes at `one` in transit. The count is incomplete while the tree is being built.
     pub(crate) fn may_have_rows(&self) -> bool {
         let state = self.state.lock();
-        state.tree_build_cursor.is_some() || state.overlay.rows > 0
+        state.tree_build_cursor.is_some() || state.overlay.rows > 0 || state.in_transit.hinted > 0
     }
 
     /// The number of rows, which the committed state on this disk may not cover yet.

@@ -11,6 +11,7 @@ use super::{RecordsPage, Replica, State, record_hash};
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Hint;
+use crate::replica::overlay::Row;
 use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
 
@@ -26,7 +27,7 @@ pub(crate) struct KeyRead {
     pub(crate) state: KeyState,
     /// The wanted dots that the replica does not know.
     pub(crate) missing: Dots,
-    /// Whether the key has a row in the eventual store. If not, `state` is its committed state.
+    /// Whether the key has a row or a write in transit. If not, `state` is its committed state.
     pub(crate) has_row: bool,
     /// The last log entry that `state` reflects; 0 without a log.
     pub(crate) applied_index: u64,
@@ -51,23 +52,42 @@ impl Replica {
         key: &[u8],
         wanted: &Dots,
     ) -> Result<KeyRead, EventualError> {
+        // The log may know dots above a gap that the overlay never saw. Read first, so that the state is as new.
+        let log = self.committed_state.as_ref().filter(|_| !wanted.is_empty());
+        let logged = log.and_then(|log| log.taken_in(self.range));
+        let wanted = logged.map_or_else(|| wanted.clone(), |(logged, _)| wanted.without(&logged));
         let state = self.state.lock();
         if !state.filled {
             return Err(EventualError::Filling(self.range));
         }
-        self.read_key(&state, key, wanted)
+        self.read_key(&state, key, &wanted)
     }
 
-    /// Joins a key's row with its committed state.
-    fn read_key(&self, state: &State, key: &[u8], wanted: &Dots) -> Result<KeyRead, EventualError> {
+    /// A key's row, without a lookup if the overlay is empty.
+    pub(super) fn row_if_any(&self, state: &State, key: &[u8]) -> Result<Row, EventualError> {
+        let is_empty =
+            self.has_log() && state.overlay.rows == 0 && state.tree_build_cursor.is_none();
+        if is_empty { Ok(Row::default()) } else { self.row(key) }
+    }
+
+    /// Joins a key's row with its committed state and its writes in transit.
+    pub(super) fn read_key(
+        &self,
+        state: &State,
+        key: &[u8],
+        wanted: &Dots,
+    ) -> Result<KeyRead, EventualError> {
         // Read the row first: if it is trimmed meanwhile, the committed state covers it.
-        let row = self.row(key)?;
+        let row = self.row_if_any(state, key)?;
         let (committed, applied_index) = self.committed(key)?;
-        let view = self.view_of(state, &row, committed);
+        let mut view = self.view_of(state, &row, committed);
+        let has_writes_in_transit = state.in_transit.join_into(key, &mut view);
         Ok(KeyRead {
-            missing: wanted.without(view.context()).without(state.clock.dots()),
+            missing: state
+                .in_transit
+                .missing(wanted.without(view.context()).without(state.clock.dots())),
             state: view,
-            has_row: row.is_stored,
+            has_row: row.is_stored || has_writes_in_transit,
             applied_index,
         })
     }
@@ -89,7 +109,7 @@ impl Replica {
         if !state.filled {
             return Err(EventualError::Filling(self.range));
         }
-        let missing = wanted.without(state.clock.dots());
+        let missing = state.in_transit.missing(wanted.without(state.clock.dots()));
         drop(state);
         // In a `mixed` range, the dots of trimmed rows may be known only to the log.
         let committed = self.committed_state.as_ref();

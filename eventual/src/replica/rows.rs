@@ -31,10 +31,6 @@ const EXPIRY_BYTES: usize = 8;
 const STORE_BIT: u64 = 1 << 62;
 /// The log group whose vote is the node's incarnation number.
 pub const INCARNATION_GROUP: u64 = 1 << 63;
-/// The log group with one entry for each of the latest attempts of writes; see `retries::attempt_log`.
-pub const RECENT_ATTEMPTS_GROUP: u64 = INCARNATION_GROUP | 2;
-/// The log group with blocks of older attempts.
-pub const PACKED_ATTEMPTS_GROUP: u64 = INCARNATION_GROUP | 3;
 
 /// The id of a range's eventual table, and of the group of its entries in the node log.
 pub const fn store_id(range: RangeId) -> u64 {

@@ -9,6 +9,7 @@ use quorate_types::causal::KeyState;
 use quorate_types::{Actor, RangeId};
 
 use super::{OpenParams, Replica};
+use crate::attempts::Attempts;
 use crate::dependencies::{CommittedState, NoLogs};
 use crate::error::EventualError;
 use crate::replica::rows::{RowKeys, store_id};
@@ -37,8 +38,9 @@ impl SalvagedRange {
             is_initial_member: true,
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
+            attempts: Arc::new(Attempts::empty(log, Arc::new(NoLogs))),
         };
-        let replica = Replica::open(params, log, engine, &drop)?;
+        let replica = Replica::open(params, log, engine)?;
         // The ancestor that an unfinished copy comes from is still on the disk.
         Ok((!replica.is_copy()).then_some(SalvagedRange(replica)))
     }

@@ -160,7 +160,9 @@ impl Replica {
     /// Stops accepting changes.
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
-        if !std::mem::replace(&mut state.has_ended, true) {
+        if !state.has_ended {
+            self.hint_in_transit(&mut state);
+            state.has_ended = true;
             self.flush_appends();
             state.visible.wake_subscribers();
         }

@@ -101,6 +101,11 @@ impl VisibleWindow {
         self.wake_subscribers();
     }
 
+    /// Whether a subscriber reads the window, or may soon return to it.
+    pub(super) fn is_read(&self) -> bool {
+        self.is_enabled && (self.subscribers > 0 || self.last_unsubscribed_at.elapsed() < LINGER)
+    }
+
     pub(super) fn wake_subscribers(&self) {
         self.changed.send_replace(self.end);
     }

@@ -1,7 +1,7 @@
 //! A write that its coordinator has planned and stored.
 
 use bytes::Bytes;
-use quorate_proto::internal::{Store, WriteAttempt, WriteIdentity};
+use quorate_proto::internal::Store;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, WriteError};
 
 use crate::error::EventualError;
@@ -26,20 +26,22 @@ pub(crate) struct AppliedRecord {
     pub(crate) fallback: Option<Fallback>,
     /// The most copies that a rung required when it was planned. It has read no more primaries than that.
     pub(crate) required_copies: u8,
+    /// Whether the deltas only carry a state of the key. `dot` is then that of another coordinator's attempt.
+    pub(crate) is_repetition: bool,
 }
 
 impl AppliedRecord {
-    /// The record of a write that was planned elsewhere.
-    pub(crate) fn from_store(store: Store) -> Result<AppliedRecord, EventualError> {
-        let first = store.deltas.first().ok_or(WriteError::Empty("a replicated write"))?;
+    /// The record of deltas whose dots a link has assigned.
+    pub(crate) fn assigned(deltas: &[Delta]) -> Result<AppliedRecord, EventualError> {
         Ok(AppliedRecord {
-            dot: Delta::decode(first)?.dot,
-            deltas: store.deltas,
+            dot: deltas.first().ok_or(WriteError::Empty("a replicated write"))?.dot,
+            deltas: deltas.iter().map(Delta::encode).collect(),
             prerequisites: Vec::new(),
-            removal: store.has_deleted_key.then_some(Removal::All),
-            is_ladder: store.is_ladder,
-            fallback: Fallback::from_name(&store.fallback),
-            required_copies: u8::try_from(store.holders_wanted).unwrap_or(u8::MAX),
+            removal: None,
+            is_ladder: false,
+            fallback: None,
+            required_copies: 0,
+            is_repetition: false,
         })
     }
 
@@ -49,15 +51,15 @@ impl AppliedRecord {
     }
 
     /// The message that replicates the write.
-    pub(crate) fn to_store(&self, key: Bytes, identity: Option<WriteIdentity>) -> Store {
+    pub(crate) fn to_store(&self, key: Bytes) -> Store {
         Store {
             key,
             deltas: self.deltas.clone(),
             holders_wanted: u32::from(self.required_copies),
-            identity,
             has_deleted_key: self.removal == Some(Removal::All),
             is_ladder: self.is_ladder,
             fallback: self.fallback.map_or("", Fallback::as_str).to_owned(),
+            ..Store::default()
         }
     }
 
@@ -85,6 +87,4 @@ pub(crate) struct AppliedWrite {
     pub(crate) replayed: bool,
     /// Whether its deltas were emptied, and only fill the gap of their dots.
     pub(crate) is_discarded: bool,
-    /// Its entry in the attempt log, if it is a ladder that this attempt has planned.
-    pub(crate) attempt: Option<Box<WriteAttempt>>,
 }

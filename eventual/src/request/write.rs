@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::WriteIdentity;
 use quorate_types::causal::{Dot, Dots, KeyState, Update};
 use quorate_types::{Ack, Author, Copies, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
-use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::quorum::Acks;
 use crate::request::fallback::Fallback;
@@ -57,10 +55,8 @@ pub struct WriteRequest {
     pub session: SessionDots,
     /// Without a context, values written after this time are not replaced; see `retries::late_writes`.
     pub sent_at: Option<Timestamp>,
-    /// Whether an earlier attempt may have taken effect at another coordinator.
-    pub is_retry: bool,
-    /// Whether it is a first attempt that its retry may have overtaken.
-    pub may_be_late: bool,
+    /// Whether another attempt may have taken effect.
+    pub attempt: super::AttemptKind,
     /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
     /// When it was written, by the coordinator's hybrid clock.
@@ -95,12 +91,6 @@ impl WriteRequest {
         let eventual = self.rungs.iter().map(|rung| rung.deadline);
         let all = self.strong.iter().copied().chain(eventual);
         all.min().unwrap_or_else(Instant::now)
-    }
-
-    /// What identifies the write's attempts at other nodes.
-    pub(crate) fn identity(&self, placement: &RangePlacement) -> Option<WriteIdentity> {
-        let (id, _) = self.request_id.filter(|_| placement.supports_one_copy)?;
-        Some(WriteIdentity { client: id.client.0, sequence: id.sequence, digest: self.digest })
     }
 
     /// The deadline of the last rung.

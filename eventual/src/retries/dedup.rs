@@ -36,6 +36,8 @@ struct DedupEntry {
     digest: u32,
     /// `None`: its first attempt is in flight.
     written: Option<AppliedRecord>,
+    /// Whether a later attempt has taken `written`.
+    is_shared: bool,
 }
 
 /// The writes that this incarnation has coordinated, for retries. The oldest are evicted first.
@@ -64,12 +66,13 @@ impl DedupTable {
             |known: &DedupEntry| known.digest != digest && known.digest != 0 && digest != 0;
         match self.known.entry((range, id)) {
             Entry::Occupied(known) if differs(known.get()) => DedupLookup::Reused,
-            Entry::Occupied(known) => match &known.get().written {
-                Some(record) => DedupLookup::Applied(record.clone()),
-                None => DedupLookup::InFlight,
-            },
+            Entry::Occupied(known) => {
+                let known = known.into_mut();
+                known.is_shared = known.written.is_some();
+                known.written.clone().map_or(DedupLookup::InFlight, DedupLookup::Applied)
+            }
             Entry::Vacant(vacant) => {
-                vacant.insert(DedupEntry { digest, written: None });
+                vacant.insert(DedupEntry { digest, written: None, is_shared: false });
                 DedupLookup::New
             }
         }
@@ -78,12 +81,6 @@ impl DedupTable {
     /// Whether an attempt with this request ID is in flight or stored.
     pub(crate) fn contains(&self, range: RangeId, id: RequestId) -> bool {
         self.known.contains_key(&(range, id))
-    }
-
-    /// The write of a request, if an attempt has stored it.
-    pub(crate) fn get(&self, range: RangeId, id: RequestId, digest: u32) -> Option<&AppliedRecord> {
-        let known = self.known.get(&(range, id))?;
-        known.written.as_ref().filter(|_| known.digest == digest)
     }
 
     /// Records that no forgotten write was first tried after `latest`, whatever its timestamp.
@@ -96,8 +93,16 @@ impl DedupTable {
         self.floor.is_none_or(|floor| first_tried > floor)
     }
 
-    /// Forgets a write whose deltas were discarded.
-    pub(crate) fn remove(&mut self, range: RangeId, id: RequestId) {
+    /// Forgets a write, unless a later attempt has taken it. Returns whether it did.
+    pub(crate) fn remove_unshared(&mut self, range: RangeId, id: RequestId) -> bool {
+        let is_shared = self.known.get(&(range, id)).is_some_and(|known| known.is_shared);
+        if !is_shared {
+            self.remove(range, id);
+        }
+        !is_shared
+    }
+
+    fn remove(&mut self, range: RangeId, id: RequestId) {
         let removed = self.known.remove(&(range, id)).and_then(|it| it.written);
         self.bytes -= removed.map_or(0, |it| it.bytes());
     }
@@ -121,9 +126,11 @@ impl DedupTable {
         }
         if let Some(known) = self.known.get_mut(&key) {
             self.bytes += written.as_ref().map_or(0, AppliedRecord::bytes);
-            known.written = written;
+            match std::mem::replace(&mut known.written, written) {
+                Some(earlier) => self.bytes -= earlier.bytes(),
+                None => self.order.push_back((key, first_tried)),
+            }
         }
-        self.order.push_back((key, first_tried));
     }
 }
 
@@ -150,6 +157,7 @@ mod tests {
             is_ladder: false,
             fallback: None,
             required_copies: 1,
+            is_repetition: false,
         };
         for sequence in 0..=capacity {
             assert!(table.is_in_window(Timestamp(sequence)));

@@ -1,24 +1,40 @@
 //! Protects newer values from a write that may have taken effect before: a retry whose first attempt is unknown
 //! here, or a forwarded write that arrives after its gateway has retried elsewhere.
 
-use bytes::Bytes;
 use quorate_types::Timestamp;
 use quorate_types::causal::{Actor, Dot, Dots, KeyState, Update};
 
+use crate::request::AttemptKind;
 use crate::request::WriteRequest;
+use quorate_types::causal::Value;
 
-/// The values in `view` that the write must keep, because they may follow an earlier attempt of it.
-pub(crate) fn later_values(request: &WriteRequest, view: &KeyState, committed: &KeyState) -> Dots {
+/// The values in `view` that the write must keep, because they were written after `cutoff`.
+pub(crate) fn later_values(
+    request: &WriteRequest,
+    cutoff: Option<Timestamp>,
+    view: &KeyState,
+    committed: &KeyState,
+) -> Dots {
     let replaces_view = request.seen.is_none() && !matches!(request.update, Update::Increment(_));
-    let Some(sent_at) = request.sent_at.filter(|_| replaces_view) else {
+    let Some(cutoff) = cutoff.filter(|_| replaces_view) else {
         return Dots::new();
     };
-    // An equal value is most likely that attempt itself.
-    let is_equal =
-        |payload: &Bytes| matches!(&request.update, Update::Put(value) if value == payload);
-    let equal = view.live().filter(|(_, value)| is_equal(&value.payload));
-    written_since(sent_at, &request.session.dots, view, committed)
+    // An equal value without a tag is most likely the first attempt itself.
+    let is_equal = |value: &Value| {
+        value.attempt.is_none()
+            && matches!(&request.update, Update::Put(put) if *put == value.payload)
+    };
+    let equal = view.live().filter(|(dot, value)| dot.actor != Actor::LOG && is_equal(value));
+    written_since(cutoff, &request.session.dots, view, committed)
         .without(&equal.map(|(dot, _)| *dot).collect())
+}
+
+/// Those of a retry's `later` values that may also precede its first attempt, as far as clocks can tell.
+pub(crate) fn unordered_values(request: &WriteRequest, view: &KeyState, later: &Dots) -> Dots {
+    let AttemptKind::Retry(times) = request.attempt else { return Dots::new() };
+    let unordered =
+        view.live().filter(|(dot, it)| later.contains(*dot) && it.stored_at() <= times.latest);
+    unordered.map(|(dot, _)| *dot).collect()
 }
 
 /// The dots of the values in `view` that were written after `sent_at`. A value that the `session` has seen is
@@ -38,14 +54,13 @@ fn written_since(
     let is_seen = |dot: Dot| session.contains(dot) || covered.contains(dot);
     let later = view
         .live()
-        .filter(|(dot, value)| value.timestamp > sent_at.max(revision) && !is_seen(*dot));
+        .filter(|(dot, value)| value.stored_at() > sent_at.max(revision) && !is_seen(*dot));
     later.map(|(dot, _)| *dot).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use quorate_types::Author;
-    use quorate_types::causal::Value;
 
     use super::*;
 
@@ -58,6 +73,7 @@ mod tests {
                 timestamp: Timestamp(timestamp),
                 expiry: None,
                 author: Author::NONE,
+                attempt: None,
             };
             let values = [dot(1), dot(2)].into_iter().zip(timestamps.map(value));
             KeyState::new(values, Dots::new())

@@ -1,145 +1,115 @@
-//! Searches for the earlier attempts of a retry. A delete leaves no tombstone, so a second write with a new dot
-//! would restore a value that another client has deleted since the first.
+//! Asks other nodes for the attempts of a write.
 //!
-//! The coordinator asks the reachable primaries before it stores the retry:
-//!
-//! - One has an attempt: the retry is that write, with its dots.
-//! - None has, and one may have forgotten it: the outcome is unknown.
-//! - Otherwise the retry is a new write. `duplicates` then asks the remaining nodes.
-//!
-//! A new write keeps the values that its timestamps show as later than its first attempt. Clocks can be wrong, so
-//! it first asks all nodes again. If they deny the attempt, those values preceded it.
-//!
-//! A first attempt that may have been overtaken by its retry searches too, and yields to any other attempt.
+//! A node that was asked refuses earlier attempts from then on. So if all nodes deny the write, no other attempt will
+//! ever take effect, and no clock is needed to order it.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use quorate_proto::internal::{Fetch, Fetched, Store, WriteAttempt, WriteIdentity};
-use quorate_types::causal::{Dots, KeyState, Update};
+use quorate_proto::internal::{self as wire, Fetch, Fetched};
+use quorate_types::causal::{Actor, Delta, Dot, KeyState, WriteTag, log_dot};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp, stable_hash};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp};
 use tokio::time::Instant;
 
+use super::Retries;
+use crate::attempts::{COPIES_MAX, KnownAttempt, RETENTION};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::host::Host;
-use crate::request::{Fallback, WriteRequest};
-use crate::retries::attempts::Attempts;
-use crate::retries::{KeyAccess, Retries, attempts, later_values};
+use crate::request::{AttemptKind, Fallback, WriteRequest, legacy_tag};
 
-/// Longest wait of a retry for the primaries, in addition to the round trip to the farthest one.
+/// Longest wait for the other nodes, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A search that has found no earlier attempt so far.
-pub(crate) struct AttemptSearch {
-    /// The request that asks a node for the attempt.
-    pub(super) fetch: Fetch,
-    /// The other nodes that have not responded to it.
-    pub(super) remaining: Vec<NodeId>,
-    /// The nodes that have coordinated an attempt, but cannot provide its deltas.
-    pub(super) coordinators: Vec<NodeId>,
-    /// The key's dots from before any attempt took effect. Empty unless all nodes have denied the attempt.
-    pub(crate) preceding: Dots,
+/// Reads keys for a search. The coordinator provides it.
+pub(crate) trait KeyAccess {
+    /// Reads a key on a node, which may be this one. `None` if that fails.
+    fn fetch_at(
+        &self,
+        node: NodeId,
+        range: RangeId,
+        fetch: &Fetch,
+    ) -> impl Future<Output = Option<Fetched>> + Send;
 }
 
-/// What the nodes that were asked know of a write's attempts.
-#[derive(Default)]
-struct Reports {
-    /// The nodes that responded.
-    nodes: Vec<NodeId>,
-    /// How many of them have had no attempt, for certain.
-    denials: usize,
-    /// See [`AttemptSearch::coordinators`].
-    coordinators: Vec<NodeId>,
-    is_forgotten: bool,
-    attempts: Attempts,
-    /// The join of their states of the key.
-    state: KeyState,
+/// What is known about the other attempts of a write.
+pub(crate) enum SearchResult {
+    /// It counts as the first.
+    First,
+    /// No other has taken effect, or will.
+    Denied,
+    /// Another may have taken effect.
+    Unconfirmed,
+    /// Another has taken effect.
+    Found(Box<FoundAttempt>),
 }
 
-impl AttemptSearch {
-    /// What the retry's receipt must report. Reachable stand-ins do not count: `duplicates` is about to ask them.
-    pub(crate) fn fallback(&self, host: &Host, placement: &RangePlacement) -> Option<Fallback> {
-        let is_missed =
-            |node: &NodeId| placement.holders.is_primary(*node) || !host.peers.reachable(*node);
-        self.remaining.iter().any(is_missed).then_some(Fallback::Retry)
-    }
+/// An attempt that has taken effect.
+pub(crate) struct FoundAttempt {
+    pub(crate) attempt: KnownAttempt,
+    /// Whether the log has applied its request ID.
+    pub(crate) is_in_log: bool,
+    /// A state of the key that reflects it.
+    pub(crate) state: KeyState,
 }
 
 impl Retries {
-    /// Asks the primaries for another attempt of a retry or a late write, and records it in `peer_writes`. Returns `None` if the
-    /// attempt was found or does not matter.
+    /// Looks for the other attempts of a write, if there may be any.
     ///
     /// # Errors
-    /// [`EventualError::RetryUnknown`] if the attempt may have been deleted, and no node has its deltas.
-    pub(crate) async fn search_attempts(
+    /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one.
+    pub(crate) async fn search(
         &self,
         keys: &impl KeyAccess,
         request: &WriteRequest,
         placement: &RangePlacement,
-    ) -> Result<Option<AttemptSearch>, EventualError> {
-        let (range, key, holders) = (request.range, &request.key, &placement.holders);
-        let identity = request
-            .identity(placement)
-            .filter(|_| request.is_from_client() && request.update.is_repeatable());
-        let Some((identity, (_, first_tried))) = identity.zip(request.request_id) else {
-            return Ok(None);
+    ) -> Result<SearchResult, EventualError> {
+        let is_retry = matches!(request.attempt, AttemptKind::Retry(_));
+        let unknown = if is_retry { SearchResult::Unconfirmed } else { SearchResult::First };
+        let (Some(tag), Some((id, first_tried))) = (request.tag(placement), request.request_id)
+        else {
+            return Ok(unknown);
         };
-        if self.known_attempt(range, placement, key, identity).is_some() {
-            return Ok(None);
+        if self.has_coordinated(request.range, placement, id) || is_planted(Bug::NewDotOnRetry) {
+            return Ok(unknown);
         }
         let fetch = Fetch {
-            key: key.clone(),
-            write: Some(identity),
-            first_tried: first_tried.0,
+            key: request.key.clone(),
+            write: request.identity(),
+            tag: tag.get(),
+            first_tried: first_tried.0.max(1),
+            attempt_age_us: request.attempt.age().as_micros() as u64,
             ..Fetch::default()
         };
-        let Some(reports) = self.ask(keys, request, placement, &holders.primaries, &fetch).await?
-        else {
-            return Ok(None);
-        };
-        let Reports { nodes, denials, coordinators, is_forgotten, attempts, state } = reports;
-        if !request.is_retry {
-            return if coordinators.is_empty() {
-                Ok(None)
-            } else {
-                Err(EventualError::RetryUnknown)
-            };
+        let holders = &placement.holders;
+        let members = holders.members().filter(|node| is_retry || holders.is_primary(**node));
+        let members: Vec<NodeId> = members.copied().collect();
+        let responses = self.ask(keys, request, placement, &members, &fetch).await;
+        if let Some(found) = found_attempt(&responses)? {
+            return Ok(SearchResult::Found(Box::new(found)));
         }
-        let members: Vec<NodeId> = holders.members().copied().collect();
-        let mut remaining = members.clone();
-        remaining.retain(|node| *node != self.host.node && !nodes.contains(node));
-        let has_all_primaries = !remaining.iter().any(|node| holders.is_primary(*node));
-        let is_removed = attempts.removed_values(&state).next().is_some();
-        // A put of a value that is still live restores nothing. Ladders need this check too: the log knows their
-        // request ID only if the first attempt reached it.
-        if request.may_restore_value()
-            && (is_removed || is_forgotten && has_all_primaries)
-            && !has_value_in(request, &state)
-        {
+        if is_retry && responses.iter().filter(|it| it.denies_attempt).count() == members.len() {
+            return Ok(SearchResult::Denied);
+        }
+        // Without tags, nothing would remove the copy of a deleted value.
+        let may_restore = !placement.supports_log_first
+            && request.may_restore_value()
+            && responses.iter().filter(|it| it.primary).count() == holders.primaries.len()
+            && responses.iter().any(|it| it.may_have_forgotten);
+        if is_retry && (request.attempt.age() > RETENTION || may_restore) {
             return Err(EventualError::RetryUnknown);
         }
-        let mut preceding = Dots::new();
-        if denials == holders.primaries.len()
-            && members.iter().all(|node| self.host.can_reach(*node))
-            && !later_values(request, &state, &KeyState::default()).is_empty()
-        {
-            // A node can store the attempt after its first denial, and before another reads its state.
-            match self.ask(keys, request, placement, &members, &fetch).await? {
-                None => return Ok(None),
-                Some(again) if again.denials == members.len() => {
-                    preceding = state.context().clone()
-                }
-                Some(_) => {}
-            }
-        }
-        Ok(Some(AttemptSearch { fetch, remaining, coordinators, preceding }))
+        Ok(unknown)
     }
 
-    /// Sends `fetch` to those of `nodes` that the request may use. Returns `None` if one has the deltas of an attempt.
+    /// Whether a write that is not marked as a retry is one, as far as this node knows.
+    pub(crate) fn is_known(&self, request: &WriteRequest, placement: &RangePlacement) -> bool {
+        request.tag(placement).is_some_and(|tag| !self.attempts.find(tag).is_empty())
+    }
+
+    /// Sends `fetch` to those of `nodes` that are reachable, and returns the responses that arrive in time.
     async fn ask(
         &self,
         keys: &impl KeyAccess,
@@ -147,152 +117,88 @@ impl Retries {
         placement: &RangePlacement,
         nodes: &[NodeId],
         fetch: &Fetch,
-    ) -> Result<Option<Reports>, EventualError> {
+    ) -> Vec<Fetched> {
         // A local level stays in its region.
-        let may_ask = |node: &NodeId| {
+        let may_ask = |node: &&NodeId| {
             let mut rungs = request.rungs.iter();
-            !request.strong.is_empty()
-                || rungs.any(|rung| placement.holders.counts(rung.copies, self.host.node, *node))
+            self.host.can_reach(**node)
+                && (!request.strong.is_empty()
+                    || rungs.any(|it| placement.holders.counts(it.copies, self.host.node, **node)))
         };
-        let asked: Vec<NodeId> = nodes.iter().copied().filter(may_ask).collect();
+        let asked: Vec<NodeId> = nodes.iter().filter(may_ask).copied().collect();
         let farthest = asked.iter().map(|node| self.host.peers.distance(*node)).max();
         let now = Instant::now();
-        let deadline = now
-            + (SEARCH_TIMEOUT + farthest.unwrap_or_default())
-                .min((request.first_deadline() - now) / 4);
-        let mut reports = Reports::default();
-        let mut responses = fetch_from(&self.host, keys, asked, request.range, fetch);
-        while let Ok(Some(response)) = tokio::time::timeout_at(deadline, responses.next()).await {
-            let Some((node, fetched)) = response else {
-                continue;
-            };
-            if fetched.earlier_attempt.is_some() {
-                return Ok(None);
-            }
-            reports.nodes.push(node);
-            reports.denials += usize::from(fetched.denies_attempt);
-            reports.is_forgotten |= fetched.may_have_forgotten;
-            if fetched.has_pending_attempt || !fetched.attempts.is_empty() {
-                reports.coordinators.push(node);
-            }
-            for attempt in &fetched.attempts {
-                reports.attempts.add(attempt)?;
-            }
-            if !fetched.state.is_empty() {
-                reports.state.join(&KeyState::decode(&fetched.state)?);
-            }
+        let timeout = (SEARCH_TIMEOUT + farthest.unwrap_or_default())
+            .min((request.first_deadline() - now) / 4);
+        let mut pending: FuturesUnordered<_> =
+            asked.into_iter().map(|node| keys.fetch_at(node, request.range, fetch)).collect();
+        let mut responses = Vec::new();
+        while let Ok(Some(fetched)) = tokio::time::timeout_at(now + timeout, pending.next()).await {
+            responses.extend(fetched);
         }
-        Ok(Some(reports))
+        responses
     }
 
-    /// The fields of the response to `fetch` that report the attempts of its write.
-    ///
-    /// # Errors
-    /// [`EventualError`] if the WAL cannot be read.
-    pub(crate) fn report_attempts(
+    /// The fields of the response to a search. Call it before reading the key, and then [`Retries::retain_reflected`].
+    pub(crate) fn report(
         &self,
         range: RangeId,
         placement: &RangePlacement,
         fetch: &Fetch,
-    ) -> Result<Fetched, EventualError> {
-        let is_retry = fetch.first_tried != 0;
-        let earlier = fetch.write.and_then(|write| {
-            if is_retry {
-                self.known_attempt(range, placement, &fetch.key, write)
-            } else {
-                self.peer_writes.find(range, placement, &fetch.key, write)
-            }
-        });
-        let attempts = match fetch.write.filter(|_| is_retry) {
-            Some(write) => self.logged_attempts(range, placement, &fetch.key, write)?,
-            None => Some(Vec::new()),
+    ) -> Fetched {
+        let Some(write) = fetch.write.filter(|_| fetch.first_tried != 0) else {
+            return Fetched::default();
         };
-        let is_denied = |write| self.denies(range, placement, write, Timestamp(fetch.first_tried));
-        Ok(Fetched {
-            denies_attempt: is_retry
-                && earlier.is_none()
-                && attempts.as_ref().is_some_and(Vec::is_empty)
-                && fetch.write.is_some_and(is_denied),
-            has_pending_attempt: attempts.is_none(),
-            attempts: attempts.unwrap_or_default(),
-            earlier_attempt: earlier.map(Box::new),
-            may_have_forgotten: is_retry
-                && !self.remembers_writes_since(Timestamp(fetch.first_tried)),
-            ..Fetched::default()
-        })
-    }
-
-    /// Whether this node has not begun to coordinate the write, and its replica of the log has not applied it.
-    fn denies(
-        &self,
-        range: RangeId,
-        placement: &RangePlacement,
-        write: WriteIdentity,
-        first_tried: Timestamp,
-    ) -> bool {
+        let tag = match fetch.tag {
+            0 => legacy_tag(&fetch.key, write),
+            tag => WriteTag::new(tag),
+        };
+        if fetch.attempt_age_us > 0 {
+            self.attempts.record_retry(tag, Duration::from_micros(fetch.attempt_age_us));
+        }
         let id = RequestId { client: ClientId(write.client), sequence: write.sequence };
         // The time is by another node's clock.
-        let earliest = first_tried.saturating_sub(CLOCK_OFFSET_MAX);
-        let is_known = {
-            let dedup = self.dedup.lock();
-            dedup.contains(dedup.range_of(range, &placement.ancestors, id), id)
-        };
-        !is_known
-            && self.remembers_writes_since(earliest)
-            && !self.host.committed_state.may_know_request(range, id, earliest)
-    }
-
-    /// The attempts of a write in this node's attempt log whose dots are valid in `range`. `None` while one of them
-    /// is a ladder that waits for the log.
-    ///
-    /// # Errors
-    /// [`EventualError`] if the WAL cannot be read.
-    fn logged_attempts(
-        &self,
-        range: RangeId,
-        placement: &RangePlacement,
-        key: &[u8],
-        identity: WriteIdentity,
-    ) -> Result<Option<Vec<WriteAttempt>>, EventualError> {
-        let find = || self.attempt_log.find(identity, stable_hash(key));
-        let mut found = find()?;
-        let mut values = found.iter().filter_map(|it| it.values.first());
-        let is_held = values.any(|it| !self.held_hints.is_released(key, attempts::dot_of(it)));
-        // A ladder may have recorded its outcome, and released its deltas, since the first lookup.
-        if is_held || !found.is_empty() && find()? != found {
-            return Ok(None);
+        let earliest = Timestamp(fetch.first_tried).saturating_sub(CLOCK_OFFSET_MAX);
+        let (logs, remembers) = (&self.host.committed_state, self.remembers_writes_since(earliest));
+        let is_new = !self.has_coordinated(range, placement, id)
+            && !logs.may_know_request(range, id, earliest);
+        let logged = logs.applied_request(range, id, write.digest);
+        let mut attempts = self.attempts.find(tag);
+        attempts.extend(logged.map(|(revision, has_deleted_key)| KnownAttempt {
+            copies: COPIES_MAX,
+            has_deleted_key,
+            ..KnownAttempt::of_value(log_dot(revision), false)
+        }));
+        Fetched {
+            denies_attempt: is_new && remembers && attempts.is_empty(),
+            may_have_forgotten: !remembers || !attempts.is_empty(),
+            attempts: attempts.iter().map(to_wire).collect(),
+            ..Fetched::default()
         }
-        found.retain(|it| it.range == range.0 || placement.ancestors.contains(&RangeId(it.range)));
-        Ok(Some(found))
     }
 
-    /// An attempt of a write that this node has coordinated or received.
-    fn known_attempt(
+    /// Keeps the attempts of a report that `state` reflects, and adds those that only `state` has.
+    pub(crate) fn retain_reflected(report: &mut Fetched, fetch: &Fetch, state: Option<&KeyState>) {
+        report
+            .attempts
+            .retain(|it| state.is_some_and(|state| state.context().contains(dot_of(it))));
+        let live = state.filter(|_| fetch.tag != 0).into_iter().flat_map(KeyState::live);
+        for (dot, _) in
+            live.filter(|(_, it)| it.attempt.is_some_and(|it| it.tag.get() == fetch.tag))
+        {
+            report.attempts.push(to_wire(&KnownAttempt::of_value(*dot, false)));
+        }
+    }
+
+    /// Whether this node still has the record of an attempt that it coordinated.
+    pub(crate) fn has_coordinated(
         &self,
         range: RangeId,
         placement: &RangePlacement,
-        key: &Bytes,
-        identity: WriteIdentity,
-    ) -> Option<Store> {
-        self.own_attempt(range, placement, key, identity)
-            .or_else(|| self.peer_writes.find(range, placement, key, identity))
-    }
-
-    /// The attempt of a write that this incarnation has coordinated, unless it is a ladder that waits for the log.
-    fn own_attempt(
-        &self,
-        range: RangeId,
-        placement: &RangePlacement,
-        key: &Bytes,
-        identity: WriteIdentity,
-    ) -> Option<Store> {
-        let id = RequestId { client: ClientId(identity.client), sequence: identity.sequence };
-        // Locked first, because a ladder discards its deltas before it releases them.
+        id: RequestId,
+    ) -> bool {
         let dedup = self.dedup.lock();
-        let record =
-            dedup.get(dedup.range_of(range, &placement.ancestors, id), id, identity.digest)?;
-        let is_released = self.held_hints.is_released(key, record.dot);
-        is_released.then(|| record.to_store(key.clone(), Some(identity)))
+        dedup.contains(dedup.range_of(range, &placement.ancestors, id), id)
     }
 
     /// Whether this node would remember a write that was first tried at that time, had it coordinated it.
@@ -305,25 +211,48 @@ impl Retries {
     }
 }
 
-/// Sends `fetch` to those of `nodes` that are reachable, which may include this one. Yields `None` for each
-/// that fails.
-pub(super) fn fetch_from<'a>(
-    host: &Host,
-    keys: &'a impl KeyAccess,
-    nodes: Vec<NodeId>,
-    range: RangeId,
-    fetch: &'a Fetch,
-) -> FuturesUnordered<impl Future<Output = Option<(NodeId, Fetched)>>> {
-    let fetch_at =
-        move |node| async move { Some((node, keys.fetch_at(node, range, fetch).await?)) };
-    let is_reachable = |node: &NodeId| host.can_reach(*node);
-    nodes.into_iter().filter(is_reachable).map(fetch_at).collect()
+/// The best known attempt in the responses, with the join of their states.
+fn found_attempt(responses: &[Fetched]) -> Result<Option<FoundAttempt>, EventualError> {
+    let (mut state, mut attempts) = (KeyState::default(), Vec::new());
+    for fetched in responses {
+        // A stand-in without hints of the key has no state.
+        if !fetched.state.is_empty() {
+            state.join(&KeyState::decode(&fetched.state)?);
+        }
+        attempts.extend(fetched.attempts.iter().map(from_wire));
+        // A node of 0.4 returns the deltas instead.
+        for delta in fetched.earlier_attempt.iter().flat_map(|store| &store.deltas) {
+            let delta = Delta::decode(delta)?;
+            state.join(&delta.state());
+            attempts.push(KnownAttempt::of_value(delta.dot, false));
+        }
+    }
+    let is_logged = |attempt: &KnownAttempt| attempt.dot.actor == Actor::LOG;
+    let is_in_log = attempts.iter().any(is_logged);
+    let best = attempts.into_iter().max_by_key(|it| (!is_logged(it), it.copies));
+    Ok(best.map(|attempt| FoundAttempt { attempt, is_in_log, state }))
 }
 
-/// Whether the request is a put whose value is live in `state`.
-fn has_value_in(request: &WriteRequest, state: &KeyState) -> bool {
-    let Update::Put(value) = &request.update else {
-        return false;
-    };
-    state.live().any(|(_, live)| live.payload == value)
+fn dot_of(attempt: &wire::KnownAttempt) -> Dot {
+    Dot::new(Actor { disk: attempt.disk, start: attempt.incarnation }, attempt.counter)
+}
+
+fn from_wire(attempt: &wire::KnownAttempt) -> KnownAttempt {
+    KnownAttempt {
+        copies: u8::try_from(attempt.copies).unwrap_or(u8::MAX),
+        fallback: Fallback::to_code(Fallback::from_name(&attempt.fallback)),
+        has_deleted_key: attempt.has_deleted_key,
+        ..KnownAttempt::of_value(dot_of(attempt), false)
+    }
+}
+
+fn to_wire(attempt: &KnownAttempt) -> wire::KnownAttempt {
+    wire::KnownAttempt {
+        disk: attempt.dot.actor.disk,
+        incarnation: attempt.dot.actor.start,
+        counter: attempt.dot.counter,
+        copies: attempt.copies.into(),
+        has_deleted_key: attempt.has_deleted_key,
+        fallback: Fallback::from_code(attempt.fallback).map_or("", Fallback::as_str).to_owned(),
+    }
 }

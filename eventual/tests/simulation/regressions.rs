@@ -46,6 +46,7 @@ fn delta(counter: u64, value: Option<&'static str>) -> Bytes {
         expiry: None,
         author: Author::NONE,
         basis: None,
+        attempt: None,
     };
     delta.encode()
 }

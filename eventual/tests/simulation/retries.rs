@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_eventual::{EventualError, Fallback, WriteRequest, WriteResult};
+use quorate_eventual::{
+    AttemptKind, EventualError, Fallback, RetryTimes, WriteRequest, WriteResult,
+};
 use quorate_types::causal::Update;
 use quorate_types::{ClientId, Copies, RequestId, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -26,11 +28,15 @@ fn with_world(test: impl AsyncFnOnce(&SharedWorld)) {
     assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
-fn put_request(first_tried: Timestamp, is_retry: bool) -> WriteRequest {
+fn put_request(world: &World, first_tried: Timestamp, is_retry: bool) -> WriteRequest {
     let id = RequestId { client: ClientId(7), sequence: 1 };
+    let timestamp = world.network.now();
+    let (age, latest) = (timestamp.saturating_duration_since(first_tried), first_tried);
+    let times = RetryTimes { age, earliest: first_tried, latest, timestamp: first_tried };
     WriteRequest {
+        timestamp,
         request_id: Some((id, first_tried)),
-        is_retry,
+        attempt: if is_retry { AttemptKind::Retry(times) } else { AttemptKind::First },
         ..write_request(
             SIBLINGS,
             RETRIED_KEY.into(),
@@ -47,13 +53,14 @@ async fn put(
     first_tried: Timestamp,
     is_retry: bool,
 ) -> Result<WriteResult, EventualError> {
-    let request = put_request(first_tried, is_retry);
+    let request = put_request(world, first_tried, is_retry);
     world.node(at).unwrap().write(&request).await
 }
 
 async fn delete(world: &World, at: usize) {
     let request =
         write_request(SIBLINGS, RETRIED_KEY.into(), Update::Delete, rung(Copies::Quorum, TIMEOUT));
+    let request = WriteRequest { timestamp: world.network.now(), ..request };
     world.node(at).unwrap().write(&request).await.unwrap();
 }
 
@@ -147,7 +154,7 @@ fn duplicates_are_deleted_together_after_a_long_partition_and_restarts() {
 
 #[test]
 fn a_retry_after_a_delete_and_a_restart_restores_nothing_during_a_partition() {
-    for (isolated, is_stored) in [(0, true), (1, true), (2, false)] {
+    for isolated in 0..PRIMARIES {
         with_world(async |world| {
             let first_tried = world.network.now();
             put(world, 0, first_tried, false).await.unwrap();
@@ -157,14 +164,14 @@ fn a_retry_after_a_delete_and_a_restart_restores_nothing_during_a_partition() {
             isolate(world, isolated);
             flush_and_restart(world, TIMEOUT).await;
             let retry = put(world, 1, first_tried, true).await;
-            assert_eq!(retry.is_ok(), is_stored, "{retry:?}");
+            assert!(retry.unwrap().replayed);
             assert_eq!(settled_values(world).await, 0, "node {isolated} is isolated");
         });
     }
 }
 
-/// Makes the first attempt, and lets all nodes forget its request ID. Returns its time.
-async fn forgotten_put(world: &SharedWorld) -> Timestamp {
+/// Makes the first attempt, and restarts all nodes. Returns its time.
+async fn put_before_a_restart(world: &SharedWorld) -> Timestamp {
     let first_tried = world.network.now();
     put(world, 0, first_tried, false).await.unwrap();
     // Long enough for the write to leave the WAL.
@@ -174,45 +181,49 @@ async fn forgotten_put(world: &SharedWorld) -> Timestamp {
     first_tried
 }
 
-async fn assert_outcome_unknown(world: &SharedWorld, nodes: Range<usize>, retry: WriteRequest) {
+async fn assert_replayed(world: &SharedWorld, nodes: Range<usize>, retry: WriteRequest) {
     for at in nodes {
-        let result = world.node(at).unwrap().write(&retry).await;
-        assert!(matches!(result, Err(EventualError::RetryUnknown)), "{result:?}");
+        assert!(world.node(at).unwrap().write(&retry).await.unwrap().replayed);
     }
     assert_eq!(settled_values(world).await, 0);
 }
 
 #[test]
-fn a_retry_that_all_nodes_have_forgotten_has_an_unknown_outcome() {
-    with_world(async |world| {
-        let first_tried = forgotten_put(world).await;
-        delete(world, 2).await;
-        assert_outcome_unknown(world, 0..PRIMARIES, put_request(first_tried, true)).await;
-    });
+fn a_retry_after_a_restart_of_all_nodes_is_recognised() {
+    for strong in [None, Some(TIMEOUT / 2)] {
+        with_world(async |world| {
+            let first_tried = put_before_a_restart(world).await;
+            delete(world, 2).await;
+            let strong = strong.map(|budget| Instant::now() + budget).into_iter().collect();
+            let retry = WriteRequest { strong, ..put_request(world, first_tried, true) };
+            assert_replayed(world, 0..PRIMARIES, retry).await;
+        });
+    }
 }
 
 #[test]
-fn a_forgotten_ladder_has_an_unknown_outcome() {
+fn a_primary_that_missed_the_delete_lets_no_retry_through() {
     with_world(async |world| {
-        let first_tried = forgotten_put(world).await;
-        delete(world, 2).await;
-        let ladder = WriteRequest {
-            strong: vec![Instant::now() + TIMEOUT / 2],
-            ..put_request(first_tried, true)
-        };
-        assert_outcome_unknown(world, 0..PRIMARIES, ladder).await;
-    });
-}
-
-#[test]
-fn a_primary_that_missed_the_delete_lets_no_forgotten_retry_through() {
-    with_world(async |world| {
-        let first_tried = forgotten_put(world).await;
+        let first_tried = put_before_a_restart(world).await;
         world.network.block(world.id(2), world.id(0));
         delete(world, 2).await;
         let lagging = world.node(0).unwrap();
         let found = read(&lagging, SIBLINGS, RETRIED_KEY.into(), Copies::One).await;
         assert_eq!(found.unwrap().state.live().len(), 1);
-        assert_outcome_unknown(world, 1..2, put_request(first_tried, true)).await;
+        assert_replayed(world, 1..2, put_request(world, first_tried, true)).await;
+    });
+}
+
+#[test]
+fn a_retry_that_all_nodes_have_forgotten_has_an_unknown_outcome() {
+    with_world(async |world| {
+        let first_tried = put_before_a_restart(world).await;
+        delete(world, 2).await;
+        sleep(Duration::from_secs(13 * 60)).await;
+        for at in 0..PRIMARIES {
+            let result = put(world, at, first_tried, true).await;
+            assert!(matches!(result, Err(EventualError::RetryUnknown)), "{result:?}");
+        }
+        assert_eq!(settled_values(world).await, 0);
     });
 }

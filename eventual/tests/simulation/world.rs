@@ -82,6 +82,10 @@ impl Settings {
 struct Catalog(Mutex<Vec<NodeId>>);
 
 impl Placements for Catalog {
+    fn any(&self) -> Option<Arc<RangePlacement>> {
+        self.place(SIBLINGS)
+    }
+
     fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>> {
         let nodes = self.0.lock().clone();
         let policy = match range {
@@ -102,6 +106,7 @@ impl Placements for Catalog {
             leaving: Vec::new(),
             policy,
             expiry_rule: quorate_types::causal::ExpiryRule::of(policy),
+            supports_log_first: true,
             supports_one_copy: true,
             has_log: false,
             absorbs_above_gaps: false,

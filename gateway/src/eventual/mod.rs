@@ -1,6 +1,7 @@
 //! Requests to the eventual store: chooses the coordinator, builds the client's response, and encodes and
 //! decodes causal contexts. Storage, replication and merging are in `quorate_eventual`.
 
+mod attempts;
 pub(crate) mod converge;
 pub(crate) mod ladder;
 mod pages;
@@ -20,7 +21,6 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Mode, NodeId, ReadLevel, Revision, Timestamp};
 use tokio::time::Instant;
 
@@ -32,6 +32,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, range_of};
 use crate::request::receipt::as_micros;
+use crate::request::request_ids::Stamp;
 use crate::request::request_ids::{WriteId, forwarded_request_id};
 use crate::request::response::OperationResponse;
 use crate::request::session_token::SeenWrites as SessionSeen;
@@ -156,6 +157,10 @@ impl EventualPath {
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
+        if matches!(write.request_id.stamp, Stamp::Skewed(_)) {
+            let cluster_time = self.node.expiry_clock().wall();
+            return Err(EventualError::ClockSkew { cluster_time }.into());
+        }
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
         let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {
@@ -202,14 +207,9 @@ impl EventualPath {
             ack: rung.ack,
             deadline: until(rung.budget),
         });
-        let (is_retry, first_tried) =
-            (write_id().retry_age.is_some(), write.request_id.first_tried);
-        let sent_at = if is_retry {
-            Some(self.on_slowest_clock(first_tried).0)
-        } else {
-            let forwarded = context.forwarded.filter(|_| write.session.has_token());
-            forwarded.and_then(|forwarded| forwarded.sent_at)
-        };
+        let attempt = self.attempt_kind(&write_id(), now);
+        let forwarded = context.forwarded.filter(|_| write.session.has_token());
+        let sent_at = forwarded.and_then(|forwarded| forwarded.sent_at);
         let mut request = WriteRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),
@@ -217,17 +217,11 @@ impl EventualPath {
             seen,
             session: write.session.before_eventual_write(key_ref, context.deadline),
             sent_at,
-            is_retry,
-            may_be_late: write.request_id.stale_time.is_some(),
+            attempt,
             expiry,
-            // A retry must look neither newer than the writes after its first attempt, nor older than those before.
-            timestamp: if is_retry && write.update.is_repeatable() {
-                self.on_slowest_clock(first_tried).1
-            } else {
-                now
-            },
+            timestamp: now,
             author: context.author,
-            request_id: Some((write.request_id.id, first_tried)),
+            request_id: Some((write.request_id.id, write.request_id.first_tried)),
             digest: context.digest,
             strong,
             rungs: rungs.collect(),
@@ -242,19 +236,6 @@ impl EventualPath {
             return Ok(done);
         }
         respond(self.write_result(write, done?, shown, context)?)
-    }
-
-    /// The earliest and the latest time that the slowest clock can have shown when this node's showed `time`.
-    fn on_slowest_clock(&self, time: Timestamp) -> (Timestamp, Timestamp) {
-        let catalog = self.node.catalog();
-        let offsets =
-            catalog.nodes().iter().filter_map(|node| self.node.peer_clock_offset(node.id));
-        let (lower, upper) =
-            offsets.fold((0, 0), |(lower, upper), it| (it.lower.min(lower), it.upper.min(upper)));
-        let behind = |lag: i64| {
-            time.saturating_sub(Duration::from_micros(lag.unsigned_abs()).min(CLOCK_OFFSET_MAX))
-        };
-        (behind(lower), behind(upper))
     }
 
     /// Applies backpressure while disks are full or behind. A write of a `mixed` keyspace with a

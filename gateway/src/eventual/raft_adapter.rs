@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_cluster::catalog::version::LOG_FIRST_VERSION;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::clock_offsets::exceeds_max_offset;
 use quorate_cluster::merges::{next_aligning_move, with_old_dots};
@@ -24,7 +25,7 @@ use quorate_proto::internal::{
     eventual_response,
 };
 use quorate_proto::v1::EventualStatus;
-use quorate_raft::machine::{Applied, ApplyOutcome, ApplyRefusal};
+use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
 use quorate_types::causal::{Delta, Dots, KeyState};
@@ -36,6 +37,11 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
 
 use crate::request::request_ids::command_without_id;
+use quorate_eventual::{CatchUp, LoggedAttempt, TailPage};
+use quorate_raft::machine::AppliedAttempt;
+use quorate_raft::{CommittedProposal, MARK_UNABSORBED};
+use quorate_storage::engine::Position;
+use quorate_types::planted::{Bug, is_planted};
 
 /// Starts a node's eventual store, which shares the log, engine and connections of its Raft groups.
 ///
@@ -58,6 +64,9 @@ pub async fn start_eventual(
         eventual.downgrade(),
         raft.watch_catalog(),
     )));
+    let weak = eventual.downgrade();
+    let mark = move |range| weak.upgrade().map_or(MARK_UNABSORBED, |it| it.overlay_mark(range));
+    raft.overlay_link().set_marks(mark);
     let (weak, mut catalog) = (eventual.downgrade(), raft.watch_catalog());
     tokio::spawn(async move {
         while catalog.changed().await.is_ok() {
@@ -186,7 +195,7 @@ impl RaftCommittedState {
         range: RangeId,
         command: Command,
         deadline: Instant,
-    ) -> Result<(Arc<Group>, Applied), EventualError> {
+    ) -> Result<(Arc<Group>, CommittedProposal), EventualError> {
         let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
         // Its Raft core may be waiting for a vote to be synced, and would not even reject the proposal.
         if self.0.is_disk_slow(self.0.node_id()) && !group.is_leader() {
@@ -194,7 +203,7 @@ impl RaftCommittedState {
             return Err(EventualError::NotCommitted { range, reason });
         }
         match group.propose(command, deadline).await {
-            Ok(proposed) => Ok((group, proposed.applied)),
+            Ok(proposed) => Ok((group, proposed)),
             Err(error) => Err(EventualError::NotCommitted { range, reason: error.to_string() }),
         }
     }
@@ -264,6 +273,63 @@ impl CommittedState for RaftCommittedState {
 
     fn may_know_request(&self, range: RangeId, id: RequestId, first_tried: Timestamp) -> bool {
         self.0.group(range).is_some_and(|group| !group.is_new_request(id, first_tried))
+    }
+
+    fn applied_request(
+        &self,
+        range: RangeId,
+        id: RequestId,
+        digest: u32,
+    ) -> Option<(Revision, bool)> {
+        self.0.group(range)?.applied_request(id, digest)
+    }
+
+    fn take_attempts(&self) -> Vec<LoggedAttempt> {
+        let convert = |AppliedAttempt { key, dot, attempt, is_linearizable }| LoggedAttempt {
+            key,
+            dot,
+            attempt,
+            is_linearizable,
+        };
+        self.0.overlay_link().take_attempts().into_iter().map(convert).collect()
+    }
+
+    fn context(&self, range: RangeId, key: &[u8]) -> Result<Dots, EventualError> {
+        let group = self.0.group(range).filter(|group| !self.may_trail_earlier_replica(group));
+        Ok(group.ok_or(EventualError::Filling(range))?.committed_context(key))
+    }
+
+    fn last_index(&self, range: RangeId) -> u64 {
+        self.0.log().group(range.0).last().map_or(0, |last| last.index)
+    }
+
+    fn unapplied_writes(
+        &self,
+        range: RangeId,
+        after: Option<Position>,
+    ) -> Result<TailPage, EventualError> {
+        let Some(group) = self.0.group(range) else { return Ok(TailPage::default()) };
+        let page = group.unapplied_majority_writes(after);
+        let page = page.map_err(|error| EventualError::Log(Arc::new(error)))?;
+        Ok(TailPage { writes: page.writes, last: page.last })
+    }
+
+    async fn catch_up_with_overlays(
+        &self,
+        range: RangeId,
+        key: &[u8],
+        deadline: Instant,
+    ) -> CatchUp {
+        let Some(group) = self.0.group(range) else { return CatchUp::Failed };
+        loop {
+            match group.read_barrier_with_overlays(key, deadline).await {
+                // Later writes are in the logs of the successors.
+                Ok(_) if group.has_ended() => return CatchUp::Failed,
+                Ok(witnesses) => return witnesses.map_or(CatchUp::Unabsorbed, CatchUp::Complete),
+                Err(_) if Instant::now() + CATCH_UP_PAUSE >= deadline => return CatchUp::Failed,
+                Err(_) => tokio::time::sleep(CATCH_UP_PAUSE).await,
+            }
+        }
     }
 
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64) {
@@ -341,7 +407,8 @@ impl CommittedState for RaftCommittedState {
     async fn decide_ladder(
         &self,
         range: RangeId,
-        command: Command,
+        mut command: Command,
+        is_blind: bool,
         deadline: Instant,
     ) -> Result<LadderOutcome, EventualError> {
         let Some(command::Operation::Update(update)) = &command.operation else {
@@ -349,7 +416,25 @@ impl CommittedState for RaftCommittedState {
         };
         let (key, first_delta) = (update.key.clone(), update.deltas.first().cloned());
         let is_typed = update.conflict.parse().is_ok_and(ConflictPolicy::is_typed);
-        let (group, applied) = self.propose(range, command, deadline).await?;
+        let mut point = None;
+        if update.is_majority_write {
+            let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
+            let is_absorbed =
+                !is_blind || group.are_overlays_absorbed() || is_planted(Bug::OverlayMarksIgnored);
+            point = group.add_committed_context(&mut command);
+            if is_blind && (point.is_none() || !is_absorbed) {
+                return Ok(LadderOutcome { is_declined: true, ..LadderOutcome::default() });
+            }
+            if point.is_none() {
+                let reason = "this replica is not the leader, or has just become it".to_owned();
+                return Err(EventualError::NotCommitted { range, reason });
+            }
+        }
+        let may_be_shown = matches!(&command.operation, Some(command::Operation::Update(it)) if it.is_majority_write);
+        let (group, entry) = self.propose(range, command, deadline).await?;
+        let may_miss_write = point.is_some_and(|point| group.may_have_missed_write(point, &entry));
+        let replicas = [self.0.node_id()].into_iter().chain(entry.followers).map(|node| node.0);
+        let applied = entry.applied;
         let (is_linearizable, has_deleted_key) = match &applied.outcome {
             ApplyOutcome::Updated { is_linearizable, has_deleted_key, .. } => {
                 (*is_linearizable, *has_deleted_key)
@@ -369,11 +454,13 @@ impl CommittedState for RaftCommittedState {
             is_replayed: applied.replayed,
             is_linearizable,
             has_deleted_key,
+            may_be_shown,
+            may_miss_write,
+            replicas: replicas.collect(),
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated { replaced, newest_replaced, .. } = &applied.outcome {
+        if let ApplyOutcome::Updated { replaced, .. } = &applied.outcome {
             outcome.replaced = replaced.to_bytes();
-            outcome.newest_replaced = newest_replaced.0;
         }
         if let Some(delta) = first_delta.filter(|_| applied.replayed) {
             let dot = [Delta::decode(&delta)?.dot].into_iter().collect();
@@ -391,16 +478,19 @@ impl CommittedState for RaftCommittedState {
         proposal: Proposal,
         deadline: Instant,
     ) -> Result<Revision, EventualError> {
+        let absorb = |items: Vec<(Bytes, Bytes)>, base| {
+            let items = items.into_iter().map(|(key, state)| absorb::Item { key, state });
+            command::Operation::Absorb(Absorb { items: items.collect(), base })
+        };
         let operation = match proposal {
-            Proposal::Absorb { items, base } => command::Operation::Absorb(Absorb {
-                items: items.into_iter().map(|(key, state)| absorb::Item { key, state }).collect(),
-                base: base.unwrap_or_default(),
-            }),
+            Proposal::Absorb { items, base } => absorb(items, base.unwrap_or_default()),
+            Proposal::Writes { items, dots } => absorb(items, dots),
             Proposal::Tentative { key, deltas } => {
                 command::Operation::Tentative(Tentative { key, deltas })
             }
         };
-        let (_, applied) = self.propose(range, command_without_id(operation), deadline).await?;
+        let (_, CommittedProposal { applied, .. }) =
+            self.propose(range, command_without_id(operation), deadline).await?;
         match applied.outcome {
             ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
                 range,
@@ -455,6 +545,10 @@ impl CatalogPlacements {
 impl Placements for CatalogPlacements {
     fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>> {
         self.with_cache(|cache| cache.serving.get(&range).cloned())
+    }
+
+    fn any(&self) -> Option<Arc<RangePlacement>> {
+        self.with_cache(|cache| cache.serving.values().next().cloned())
     }
 
     fn was_dropped(&self, range: RangeId) -> bool {
@@ -542,6 +636,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 policy: keyspace.options.conflict,
                 expiry_rule: catalog.expiry_rule(keyspace.options.conflict),
                 supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
+                supports_log_first: catalog.cluster_version() >= LOG_FIRST_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),

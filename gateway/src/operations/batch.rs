@@ -77,6 +77,8 @@ impl Operations {
                     .sequence
                     .wrapping_mul(BATCH_SEQUENCE_STRIDE)
                     .wrapping_add(index as u64),
+                // A batch is never refused for its time, because some of its writes may have been applied.
+                clock: v1::ClientClock::Unspecified.into(),
                 ..id
             });
             served.push(async move {

@@ -26,11 +26,23 @@ pub struct WriteId {
     pub first_tried: Timestamp,
     /// Whether the gateway assigned it, in which case only the gateway can retry it.
     pub is_generated: bool,
-    /// The time since `first_tried`, if an earlier attempt may have been applied.
+    /// The time from the first attempt until this one was sent, if an earlier one may have been applied.
     pub retry_age: Option<Duration>,
-    /// The time that a first attempt claimed, if that is long past. The client's clock is slow, or the attempt was
-    /// delayed and may have been retried since.
-    pub stale_time: Option<Timestamp>,
+    /// What the client claims about the time of its first attempt.
+    pub(crate) stamp: Stamp,
+}
+
+/// The time of a write's first attempt, as its client has sent it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stamp {
+    /// The client does not mark its retries.
+    Unmarked,
+    /// By any clock. If it is long past, that clock is slow, or the attempt was delayed.
+    Untrusted(Timestamp),
+    /// It contradicts this node's clock, and the client corrects it if an eventual write is refused.
+    Skewed(Timestamp),
+    /// In the cluster's time.
+    Trusted(Timestamp),
 }
 
 impl WriteId {
@@ -57,14 +69,40 @@ impl WriteId {
             Some(_) if is_ahead => earliest,
             Some(_) => claimed.clamp(earliest, latest),
         };
-        let is_retry = id.retry_age_us.is_some_and(|age| age > 0);
+        let is_behind = claimed < latest.saturating_sub(CLOCK_OFFSET_MAX);
+        let stamp = match id.clock() {
+            _ if id.retry_age_us.is_none() => Stamp::Unmarked,
+            v1::ClientClock::Unspecified => Stamp::Untrusted(claimed),
+            v1::ClientClock::Estimated if is_ahead || is_behind => Stamp::Skewed(claimed),
+            v1::ClientClock::Corrected if is_ahead => Stamp::Untrusted(claimed),
+            v1::ClientClock::Estimated | v1::ClientClock::Corrected => {
+                Stamp::Trusted(claimed.min(latest))
+            }
+        };
         WriteId {
             id: RequestId { client: ClientId(id.client), sequence: id.sequence },
             first_tried,
             is_generated: false,
-            stale_time: is_stale.then_some(Timestamp(id.first_tried)),
-            retry_age: is_retry.then(|| now.saturating_duration_since(first_tried)),
+            retry_age: id.retry_age_us.filter(|age| *age > 0).map(Duration::from_micros),
+            stamp,
         }
+    }
+
+    /// When the write was first tried, at the earliest, if an eventual write at `now` must allow for another attempt.
+    pub(crate) fn retried_since(&self, now: Timestamp) -> Option<Timestamp> {
+        match self.stamp {
+            Stamp::Trusted(time) if self.retry_age.is_some() || self.is_stale(now) => Some(time),
+            _ => self.retry_age.map(|_| self.first_tried),
+        }
+    }
+
+    /// Whether the time of a first attempt is long past at `now`.
+    pub(crate) fn is_stale(&self, now: Timestamp) -> bool {
+        let (Stamp::Untrusted(time) | Stamp::Skewed(time) | Stamp::Trusted(time)) = self.stamp
+        else {
+            return false;
+        };
+        time < now.saturating_sub(CLOCK_OFFSET_MAX)
     }
 }
 
@@ -88,7 +126,7 @@ impl RequestIds {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = ClientId(self.base | (count % CLIENT_IDS));
         let id = RequestId { client, sequence: count / CLIENT_IDS + 1 };
-        WriteId { id, first_tried, is_generated: true, retry_age: None, stale_time: None }
+        WriteId { id, first_tried, is_generated: true, retry_age: None, stamp: Stamp::Unmarked }
     }
 }
 
@@ -104,16 +142,22 @@ pub(crate) fn request_id_to_wire(write_id: &WriteId) -> Option<v1::RequestId> {
         sequence: write_id.id.sequence,
         first_tried: write_id.first_tried.0,
         retry_age_us: write_id.retry_age.map(|age| (age.as_micros() as u64).max(1)),
+        clock: v1::ClientClock::Unspecified.into(),
     })
 }
 
-/// Like [`request_id_to_wire`], but the receiver also learns that a first attempt may be late.
+/// Like [`request_id_to_wire`], but the receiver can also tell whether the attempt is late.
 pub(crate) fn forwarded_request_id(write_id: &WriteId) -> Option<v1::RequestId> {
     let id = request_id_to_wire(write_id)?;
-    Some(match write_id.stale_time.filter(|_| write_id.retry_age.is_none()) {
-        Some(claimed) => v1::RequestId { first_tried: claimed.0, retry_age_us: Some(0), ..id },
-        None => id,
-    })
+    let (time, clock) = match write_id.stamp {
+        Stamp::Trusted(time) => (time, v1::ClientClock::Corrected),
+        Stamp::Untrusted(time) | Stamp::Skewed(time) if write_id.retry_age.is_none() => {
+            (time, v1::ClientClock::Unspecified)
+        }
+        Stamp::Untrusted(_) | Stamp::Skewed(_) | Stamp::Unmarked => return Some(id),
+    };
+    let retry_age_us = id.retry_age_us.or(Some(0));
+    Some(v1::RequestId { first_tried: time.0, retry_age_us, clock: clock.into(), ..id })
 }
 
 /// A command with a request ID.
@@ -154,6 +198,7 @@ mod tests {
                 sequence: 1,
                 first_tried: claimed_ms * 1_000,
                 retry_age_us: age_ms.map(|ms| ms * 1_000),
+                clock: v1::ClientClock::Unspecified.into(),
             };
             assert_eq!(
                 WriteId::from_wire(&id, now.into()).first_tried,

@@ -335,7 +335,13 @@ mod tests {
     #[test]
     fn request_ids() {
         let id = |client, sequence, first_tried| {
-            request_id(&v1::RequestId { client, sequence, first_tried, retry_age_us: None })
+            request_id(&v1::RequestId {
+                client,
+                sequence,
+                first_tried,
+                retry_age_us: None,
+                clock: v1::ClientClock::Unspecified.into(),
+            })
         };
         id(1, 1, 1).unwrap();
         for (result, field) in [

@@ -21,9 +21,7 @@ use crate::request::errors::GatewayError;
 use crate::request::response::OperationResponse;
 use crate::routing::Router;
 use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
-
-/// Initial time to wait for the response to a write before it is sent again.
-const RESEND_TIMEOUT: Duration = Duration::from_millis(1_500);
+use crate::routing::resend::PROBE_INTERVAL;
 
 /// Why one replica did not serve a request of the native API.
 pub type AttemptError = attempt::AttemptError<GatewayError>;
@@ -130,6 +128,7 @@ pub(crate) fn is_range_decision(reason: Reason) -> bool {
         reason,
         Reason::BelowWindow
             | Reason::RequestIdReused
+            | Reason::ClockSkew
             | Reason::CompareFailed
             | Reason::QuotaExceeded
             | Reason::LeaseNotFound
@@ -167,13 +166,13 @@ impl Router {
         let mut failures = Failures::default();
         // A response may be lost in a partition that has since healed. A write has an ID, so it is safe to
         // resend.
-        let mut timeout = route.handle.map(|_| RESEND_TIMEOUT);
+        let mut probe_after = route.handle.map(|_| PROBE_INTERVAL);
         while let Some(node) = search.next().await {
             let result = if node == self.node.node_id() {
                 self.try_local(route, &serve_local).await
             } else {
                 // Boxed, so that this rarer path does not enlarge every request's future.
-                Box::pin(self.try_remote(node, route, request(), timeout)).await
+                Box::pin(self.try_remote(node, route, request(), probe_after)).await
             };
             match result {
                 Ok(reply) => return Ok(reply),
@@ -189,8 +188,8 @@ impl Router {
                 Err(AttemptError::Redirect { hint }) => search.hint(hint),
                 Err(AttemptError::Retryable(error)) => failures.record_retryable(error),
                 Err(AttemptError::Unknown) => {
-                    // Back off, so that a write that is merely slow is not sent many times.
-                    timeout = timeout.map(|timeout| timeout.saturating_mul(2));
+                    // Back off, because not every probe can recognize a write that is merely slow.
+                    probe_after = probe_after.map(|delay| delay.saturating_mul(2));
                     failures.may_be_applied = true;
                     failures.record_retryable(GatewayError::TimedOut);
                 }
@@ -259,13 +258,16 @@ impl Router {
         node: NodeId,
         route: &RouteParams<'_>,
         request: Request,
-        timeout: Option<Duration>,
+        probe_after: Option<Duration>,
     ) -> Result<T, AttemptError> {
-        let (range, deadline) = (route.range.id, route.context.deadline);
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let wait = timeout.map_or(remaining, |timeout| remaining.min(timeout));
-        let call = self.forward_with_wait(node, range, request, route.context, [remaining, wait]);
-        match call.await {
+        let RouteParams { range, context, .. } = *route;
+        let result = if let Some(probe_after) = probe_after {
+            self.forward_write(node, range, request, context, probe_after).await
+        } else {
+            let remaining = context.deadline.saturating_duration_since(Instant::now());
+            self.forward(node, range.id, request, context, remaining).await
+        };
+        match result {
             Ok(response) => self.classify_response(route, node, response),
             Err(CallError::NotSent(_)) => Err(AttemptError::Redirect { hint: None }),
             Err(CallError::ConnectionLost | CallError::TimedOut | CallError::Refused(_)) => {

@@ -8,6 +8,7 @@ pub(crate) mod newer_ranges;
 pub(crate) mod newest_catalog;
 pub(crate) mod peer;
 pub(crate) mod replica_order;
+pub(crate) mod resend;
 pub(crate) mod successors;
 
 use std::collections::HashMap;
@@ -18,6 +19,8 @@ use quorate_types::{NodeId, RangeId};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::RwLock;
+
+use self::resend::ForwardedWrites;
 
 /// Maximum number of ranges that one scan asks at a time.
 pub(crate) const RANGE_CONCURRENCY_MAX: usize = 64;
@@ -34,6 +37,7 @@ pub struct Router {
     catalog_requested_at: Mutex<Option<Instant>>,
     /// The node that last served each range without a local replica.
     served_by: RwLock<HashMap<RangeId, NodeId>>,
+    forwarded_writes: ForwardedWrites,
 }
 
 impl Router {
@@ -43,12 +47,18 @@ impl Router {
             eventual_store,
             catalog_requested_at: Mutex::default(),
             served_by: RwLock::default(),
+            forwarded_writes: ForwardedWrites::default(),
         }
     }
 
     /// This node's Raft groups and catalog.
     pub(crate) fn node(&self) -> &RaftNode {
         &self.node
+    }
+
+    /// The writes that this node forwards, or executes for its peers.
+    pub(crate) fn forwarded_writes(&self) -> &ForwardedWrites {
+        &self.forwarded_writes
     }
 
     /// Records which node served a range that has no local replica.

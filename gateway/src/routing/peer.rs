@@ -24,30 +24,30 @@ impl Router {
         context: &Context,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
-        self.forward_with_wait(node, range, request, context, [timeout; 2]).await
+        let request = PipelineRequest { id: 0, request: Some(request), timeout_ms: 0 };
+        self.forward_numbered(node, range, request, context, timeout).await
     }
 
-    /// Like `forward`, for callers that may resend early: the peer has `timeout` to execute the request, but
-    /// this call waits only `wait` for the response.
-    pub(crate) async fn forward_with_wait(
+    /// Like `forward`, for a request whose `id` a probe may refer to (see `resend`).
+    pub(super) async fn forward_numbered(
         &self,
         node: NodeId,
         range: RangeId,
-        request: Request,
+        request: PipelineRequest,
         context: &Context,
-        [timeout, wait]: [Duration; 2],
+        timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
         let forward = Forward {
             range: range.0,
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
-            request: Some(PipelineRequest { id: 0, request: Some(request), timeout_ms: 0 }),
+            request: Some(request),
             sent_at: if context.is_session_generated { 0 } else { self.node.clock().0 },
             author: context.author.0,
             digest: context.digest,
             is_rewrite: context.is_rewrite,
             incarnation: self.node.peer_incarnation(node).unwrap_or(0),
         };
-        let response = self.node.call_peer(node, range, forward, wait).await?;
+        let response = self.node.call_peer(node, range, forward, timeout).await?;
         if response.has_restarted {
             // The request may have been a second copy of one that the earlier process executed.
             return Err(CallError::ConnectionLost);

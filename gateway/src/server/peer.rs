@@ -66,9 +66,13 @@ impl ForwardHandler for Handler {
         {
             return ForwardResponse { has_restarted: true, ..ForwardResponse::default() };
         }
-        let Some(v1::PipelineRequest { id, request: Some(request), .. }) = forward.request else {
+        let Some(v1::PipelineRequest { id, request, .. }) = forward.request else {
             return error_response(GatewayError::internal("the forwarded request is empty"));
         };
+        let Some(request) = request else {
+            return gateway.router().serve_probe(from, RangeId(forward.range), id);
+        };
+        let _executing = gateway.router().forwarded_writes().begin(from, id);
         let arrived = Instant::now();
         let context = Context {
             arrived,

@@ -277,7 +277,10 @@ impl StrongPath {
             if policy == ConflictPolicy::Siblings && version.causal.is_some() {
                 let live = live_values(&key, Some(version.clone())).map_err(from_engine_error)?;
                 return Ok(v1::KeyValue {
-                    siblings: u32::try_from(live.len().saturating_sub(1)).unwrap_or(u32::MAX),
+                    siblings: u32::try_from(
+                        quorate_types::causal::count_writes(&live).saturating_sub(1),
+                    )
+                    .unwrap_or(u32::MAX),
                     ..key_value(user_key, version)
                 });
             }

@@ -9,6 +9,7 @@ pub(crate) mod log_conflict;
 pub(crate) mod log_store;
 mod mpsc;
 pub(crate) mod network;
+pub(crate) mod overlay_link;
 pub(crate) mod pace;
 mod pre_vote_tiebreak;
 mod probes;

@@ -36,6 +36,8 @@ use crate::consensus::types::{
     vote_from_wire, vote_to_wire,
 };
 
+use super::overlay_link::MARK_UNABSORBED;
+
 /// Maximum AppendEntries requests in flight per group and follower. This bounds the leader's memory use for
 /// an unresponsive follower. At the rate set by `append_batching`, the window fills at a round-trip time of
 /// 250 ms.
@@ -66,6 +68,8 @@ pub(crate) struct ReplicationState {
     pub(super) election: Mutex<Election>,
     pub(crate) tiebreak: PreVoteTiebreak,
     reports: Mutex<BTreeMap<NodeId, ReplicaBacklog>>,
+    /// Each follower's overlay mark, and when the request was sent that it responded to.
+    overlay_marks: Mutex<BTreeMap<NodeId, (u64, tokio::time::Instant)>>,
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
     sent_commit_index: AtomicU64,
@@ -112,6 +116,28 @@ impl ReplicationState {
             return;
         }
         self.update_majority_memory(&reports);
+    }
+
+    fn record_overlay_mark(&self, node: NodeId, mark: u64, sent_at: tokio::time::Instant) {
+        let mut marks = self.overlay_marks.lock();
+        let known = marks.entry(node).or_insert((mark, sent_at));
+        // Responses to heartbeats and to appends can overtake each other.
+        if known.1 <= sent_at {
+            *known = (mark, sent_at);
+        }
+    }
+
+    /// The overlay mark in a follower's latest response.
+    pub(crate) fn overlay_mark_of(&self, node: NodeId) -> u64 {
+        self.overlay_marks.lock().get(&node).map_or(MARK_UNABSORBED, |(mark, _)| *mark)
+    }
+
+    /// Whether the followers that have responded most recently have no unabsorbed majority write.
+    pub(crate) fn are_marks_finite(&self) -> bool {
+        let marks = self.overlay_marks.lock();
+        let Some(latest) = marks.values().map(|(_, sent_at)| *sent_at).max() else { return false };
+        let mut recent = marks.values().filter(|(_, sent_at)| latest - *sent_at < APPEND_TIMEOUT);
+        recent.all(|(mark, _)| *mark != MARK_UNABSORBED)
     }
 
     /// Forgets former followers, whose last report would otherwise throttle writes forever.
@@ -281,6 +307,7 @@ impl Network {
                 let has_subscribers = response.is_followed;
                 self.has_subscribers.store(has_subscribers, Ordering::Relaxed);
                 self.replication.record_report(self.target, &response);
+                self.replication.record_overlay_mark(self.target, response.overlay_mark, sent_at);
                 append_result_from_wire(&response, previous, last)
             }
             other => Err(unexpected(other)),

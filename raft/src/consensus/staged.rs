@@ -1,6 +1,6 @@
 //! The [`Store`] that the state machine applies to: a range's table with the changes of the current batch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use quorate_types::{Author, Revision};
 
 use crate::consensus::key_counts::KeyCounts;
 use crate::consensus::recent_events::{self, Event};
-use crate::machine::Store;
+use crate::machine::{AppliedAttempt, Store};
 
 /// Rows per page of the scan that counts a range's bytes.
 const COUNT_PAGE_ROWS: usize = 1_000;
@@ -39,6 +39,7 @@ pub(super) struct StagedStore<'a> {
     pub(super) events: Option<Vec<Event>>,
     /// The cache to keep current, if the replica has one.
     pub(super) key_counts: Option<&'a mut KeyCounts>,
+    pub(super) attempts: Vec<AppliedAttempt>,
 }
 
 impl<'a> StagedStore<'a> {
@@ -55,6 +56,7 @@ impl<'a> StagedStore<'a> {
             changed: false,
             events: has_subscribers.then(Vec::new),
             key_counts: None,
+            attempts: Vec::new(),
         }
     }
 
@@ -62,9 +64,36 @@ impl<'a> StagedStore<'a> {
         self.changed |= !self.entry_changes.is_empty();
         self.record_events()?;
         self.update_key_counts()?;
+        if self.entry_changes.len() > self.entry_changes_by_key.len() {
+            self.drop_replaced_changes()?;
+        }
         self.completed.append(&mut self.entry_changes);
         self.entry_changes_by_key.clear();
         self.position = Some(position);
+        Ok(())
+    }
+
+    /// Keeps the last change of each key and revision. A history with two could not be sent in a snapshot.
+    fn drop_replaced_changes(&mut self) -> Result<(), EngineError> {
+        self.publish();
+        let changes = std::mem::take(&mut self.entry_changes);
+        let mut counts = BTreeMap::<_, usize>::new();
+        changes.iter().for_each(|change| *counts.entry(key_and_revision(change)).or_default() += 1);
+        let mut kept_keys = BTreeSet::new();
+        for change in changes {
+            let name = key_and_revision(&change);
+            let left = counts.entry(name.clone()).or_insert(1);
+            *left -= 1;
+            if *left > 0 {
+                continue;
+            }
+            // A key that the entry has created and deleted leaves no trace.
+            let is_first = kept_keys.insert(name.0.clone());
+            let is_put = matches!(change, Change::Put { .. });
+            if is_put || !is_first || self.table.get(&name.0)?.is_some() {
+                self.entry_changes.push(change);
+            }
+        }
         Ok(())
     }
 
@@ -113,6 +142,12 @@ impl<'a> StagedStore<'a> {
             self.table.apply(position, std::mem::take(&mut self.completed));
         }
     }
+}
+
+fn key_and_revision(change: &Change) -> (Bytes, u64) {
+    let (Change::Put { key, version: Version { revision, .. }, .. }
+    | Change::Delete { key, revision, .. }) = change;
+    (key.clone(), *revision)
 }
 
 fn change_to_event(change: &Change) -> Event {
@@ -234,6 +269,10 @@ impl Store for StagedStore<'_> {
         self.author = author;
     }
 
+    fn report_attempt(&mut self, attempt: AppliedAttempt) {
+        self.attempts.push(attempt);
+    }
+
     fn put(&mut self, key: Bytes, version: Version) {
         self.io_bytes += key.len() + version.bytes();
         self.entry_changes_by_key.insert(key.clone(), self.entry_changes.len());
@@ -270,6 +309,24 @@ mod tests {
 
     fn key(number: u32) -> Bytes {
         Bytes::copy_from_slice(&number.to_be_bytes())
+    }
+
+    #[test]
+    fn an_entry_leaves_one_change_per_key() {
+        let options = EngineOptions::default();
+        let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
+        let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
+        let version = |value| Version { revision: 1, expiry: None, value, causal: None };
+        let mut store = StagedStore::new(&table, false);
+        store.put(key(1), version(key(10)));
+        store.put(key(2), version(key(20)));
+        store.put(key(1), version(key(11)));
+        store.delete(key(2), Revision(1));
+        store.finish_entry(Position { term: 1, index: 1 }).unwrap();
+        let [Change::Put { key: kept, version, .. }] = &store.completed[..] else {
+            panic!("{:?}", store.completed);
+        };
+        assert_eq!((kept, &version.value), (&key(1), &key(11)));
     }
 
     /// The engine ends a page after a fixed number of deleted keys. If a step of a prefix deletion treated

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::consensus::key_counts::SharedKeyCounts;
 use crate::consensus::lease_wait::LeaseWait;
+use crate::consensus::overlay_link::OverlayLink;
 use crate::consensus::recent_events::{self, EventFeed};
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::staged::StagedStore;
@@ -100,6 +101,7 @@ pub struct SharedState {
     pub(crate) applied: watch::Sender<AppliedState>,
     pub(crate) feed: EventFeed,
     pub(crate) hook: Option<ChangeHook>,
+    pub(crate) overlay: Arc<OverlayLink>,
 }
 
 /// The state machine that openraft drives.
@@ -132,6 +134,7 @@ impl RangeMachine {
                 applied: watch::Sender::default(),
                 feed: EventFeed::default(),
                 hook,
+                overlay: Arc::default(),
             },
             membership: StoredMembership::default(),
             applied: None,
@@ -157,6 +160,11 @@ impl RangeMachine {
     /// Makes the range's recent events count against the node-wide memory budget.
     pub(crate) fn share_event_budget(&mut self, budget: &recent_events::EventBudget) {
         self.shared.feed.set_budget(budget);
+    }
+
+    /// Connects the range to the node's eventual store.
+    pub(crate) fn set_overlay_link(&mut self, link: &Arc<OverlayLink>) {
+        self.shared.overlay = link.clone();
     }
 
     /// Sets the hook to call when the range has ended.
@@ -391,6 +399,7 @@ impl RangeMachine {
             machine.complete_revision() >= complete_before,
             "a closed timestamp stays closed"
         );
+        self.shared.overlay.add_attempts(std::mem::take(&mut store.attempts));
         store.publish();
         let changed = store.changed;
         if let Some(events) = store.events {

@@ -127,6 +127,19 @@ impl Group {
         self.shared.machine.lock().is_new_request(id, first_tried)
     }
 
+    /// The revision of the write with this request ID and digest, and whether it deleted a key. `None` unless this
+    /// replica has applied it and remembers that.
+    pub fn applied_request(&self, id: RequestId, digest: u32) -> Option<(Revision, bool)> {
+        let record = self.shared.machine.lock().applied_request(id, digest)?;
+        Some((record.revision, record.count > 0))
+    }
+
+    /// All dots that are committed for a key. Reads no stored data.
+    pub fn committed_context(&self, key: &[u8]) -> Dots {
+        let machine = self.shared.machine.lock();
+        machine.causal().seen(machine.last_revision(), key)
+    }
+
     /// The revision of the last command in this replica's committed state.
     pub fn last_committed(&self) -> Revision {
         self.shared.machine.lock().last_revision()

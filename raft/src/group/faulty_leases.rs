@@ -52,11 +52,9 @@ impl FaultyLeases {
         if is_leader && self.trusts_lease() {
             let applied = raft.metrics().borrow_watched().last_applied;
             let index = applied.map_or(0, |id| id.index);
-            return Ok(Barrier {
-                term: 0,
-                // The metrics lag. Only a wrong clock may make reads by the wall-clock lease stale.
-                read_index: if is_planted(Bug::LeaseByWallClock) { commit_index } else { index },
-            });
+            // The metrics lag. Only a wrong clock may make reads by the wall-clock lease stale.
+            let read_index = if is_planted(Bug::LeaseByWallClock) { commit_index } else { index };
+            return Ok(Barrier::new(0, read_index));
         }
         // The lease starts before the round, so it expires long before any follower votes.
         let round_start = self.clock.local_now();

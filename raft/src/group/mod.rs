@@ -15,6 +15,7 @@ pub(crate) mod leadership;
 pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
+pub(crate) mod majority_writes;
 pub(crate) mod membership;
 pub(crate) mod new_quotas;
 pub(crate) mod proposals;

@@ -61,11 +61,39 @@ pub(crate) struct Barrier {
     pub(crate) term: u64,
     /// The read index: the leader's commit index, or the index of the first entry of its term.
     pub(crate) read_index: u64,
+    pub(crate) witnesses: Witnesses,
+}
+
+/// Other nodes that have confirmed the leader for a read, and the highest of their overlay marks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Witnesses {
+    /// Unused elements are 0. A node that does not fit is left out, but its mark counts.
+    nodes: [u32; 6],
+    pub(crate) mark: u64,
+}
+
+impl Witnesses {
+    pub(crate) fn add(&mut self, node: NodeId, mark: u64) {
+        self.mark = self.mark.max(mark);
+        if let Ok(node) = u32::try_from(node.0)
+            && let Some(element) = self.nodes.iter_mut().find(|it| [0, node].contains(it))
+        {
+            *element = node;
+        }
+    }
+
+    pub(crate) fn nodes(self) -> impl Iterator<Item = NodeId> {
+        self.nodes.into_iter().take_while(|node| *node != 0).map(|node| NodeId(node.into()))
+    }
 }
 
 impl Barrier {
+    pub(crate) fn new(term: u64, read_index: u64) -> Barrier {
+        Barrier { term, read_index, witnesses: Witnesses::default() }
+    }
+
     fn at(read_log_id: &LogId) -> Barrier {
-        Barrier { term: log_id_term(read_log_id), read_index: read_log_id.index }
+        Barrier::new(log_id_term(read_log_id), read_log_id.index)
     }
 
     /// Whether a read may be served at `at`. An applied entry from a later term also suffices, because it
@@ -126,7 +154,7 @@ impl Member {
             (applied.term, applied.index) == (last.term, last.index)
         };
         let is_current = last.term == term && self.voted_term.load(Ordering::Acquire) == term;
-        (is_applied && is_current).then_some(Barrier { term, read_index: last.index })
+        (is_applied && is_current).then(|| Barrier::new(term, last.index))
     }
 }
 
@@ -212,6 +240,11 @@ impl ReadRounds {
                 faulty_leases: FaultyLeases::new(clock),
             }),
         }
+    }
+
+    /// The replica's Raft log.
+    pub(crate) fn log(&self) -> &GroupLog {
+        &self.inner.member.log
     }
 
     /// Stops confirming reads in this term. Call it before a leadership transfer.
@@ -335,7 +368,7 @@ impl Inner {
 
     /// The leader's round: a majority confirms that no newer leader has been elected.
     ///
-    /// Only responses to [`Inner::is_confirmed`] count. openraft's lease and heartbeats may predate the read.
+    /// Only responses to [`Inner::collect_witnesses`] count. openraft's lease and heartbeats may predate the read.
     async fn confirm_as_leader(&self, timeout: Duration) -> Result<Barrier, ReadError> {
         let round = async {
             let round = tokio::time::timeout(timeout, self.round());
@@ -381,8 +414,8 @@ impl Inner {
     async fn idle_round(&self) -> Option<Barrier> {
         let leader_state = self.leader_state()?;
         let barrier = self.member.idle_read_index(leader_state.term())?;
-        let is_confirmed = self.is_confirmed(&leader_state).await;
-        (is_confirmed && self.leader_state()? == leader_state).then_some(barrier)
+        let witnesses = self.collect_witnesses(&leader_state).await?;
+        (self.leader_state()? == leader_state).then_some(Barrier { witnesses, ..barrier })
     }
 
     /// Retries until a majority has responded, as long as this node is the leader.
@@ -399,16 +432,18 @@ impl Inner {
     async fn round_with_openraft(&self) -> Result<Barrier, ReadError> {
         loop {
             let leader_state = self.leader_state();
-            let (barrier, is_confirmed) = futures::join!(self.read_index(), async {
+            let (barrier, witnesses) = futures::join!(self.read_index(), async {
                 match &leader_state {
-                    Some(leader_state) => self.is_confirmed(leader_state).await,
-                    None => false,
+                    Some(leader_state) => self.collect_witnesses(leader_state).await,
+                    None => None,
                 }
             });
             let barrier = barrier?;
             // The membership, and with it the quorum, may have changed during the round.
-            if is_confirmed && self.leader_state() == leader_state {
-                return Ok(barrier);
+            if let Some(witnesses) = witnesses
+                && self.leader_state() == leader_state
+            {
+                return Ok(Barrier { witnesses, ..barrier });
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -451,13 +486,14 @@ impl Inner {
     /// Sends voters an empty AppendEntries. A voter that accepts it has seen no higher term, so a
     /// majority proves that no newer leader existed when this was called (Ongaro's dissertation, 6.4).
     /// Voters outside the fastest majority of a recent round are asked only if that majority is late.
-    async fn is_confirmed(&self, leader_state: &LeaderState) -> bool {
+    async fn collect_witnesses(&self, leader_state: &LeaderState) -> Option<Witnesses> {
+        let mut witnesses = Witnesses::default();
         if is_planted(Bug::LeaseReads) {
-            return true;
+            return Some(witnesses);
         }
         // These appends would keep followers from electing another leader.
         if self.replication.is_muted.load(Ordering::Relaxed) {
-            return false;
+            return None;
         }
         let append = wire::AppendRequest {
             vote: Some(vote_to_wire(&leader_state.vote)),
@@ -492,15 +528,16 @@ impl Inner {
                     if response.kind() == Kind::Success =>
                 {
                     confirmed.insert(voter);
+                    witnesses.add(node_of(voter), response.overlay_mark);
                 }
                 Some(_) => {}
-                None => return false,
+                None => return None,
             }
         }
         if fastest.as_ref() != Some(&confirmed) {
             *self.fastest_majority.lock() = Some((Instant::now(), confirmed));
         }
-        true
+        Some(witnesses)
     }
 
     /// A follower's round: asks the leader for the read index.
@@ -519,7 +556,11 @@ impl Inner {
         });
         let response = leader_calls::call_leader(group, leader, request, timeout).await?;
         let wire::LogId { term, index: read_index } = response.log_id.unwrap_or_default();
-        Ok(Barrier { term, read_index })
+        let mut barrier = Barrier::new(term, read_index);
+        for node in response.witnesses {
+            barrier.witnesses.add(NodeId(node), response.overlay_mark);
+        }
+        Ok(barrier)
     }
 }
 

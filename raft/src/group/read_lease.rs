@@ -82,7 +82,7 @@ impl Group {
         self.wake();
         // A follower may apply a committed entry before the leader does.
         let index = self.replication.sent_commit_index();
-        Some(match self.await_applied(Barrier { term: 0, read_index: index }, deadline).await {
+        Some(match self.await_applied(Barrier::new(0, index), deadline).await {
             Ok(at) => self.await_transactions(key, at, deadline).await,
             Err(error) => Err(error),
         })

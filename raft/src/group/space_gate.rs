@@ -186,7 +186,8 @@ pub fn adds_data(operation: &Operation) -> bool {
         Operation::Batch(batch) => batch.operations.iter().any(is_put),
         Operation::Load(load) => !load.rows.is_empty(),
         Operation::Update(update) => {
-            changes::from_wire(update.change.as_ref()).is_ok_and(|it| update_adds_data(&it))
+            let change = changes::from_wire(update.change.as_ref());
+            update.change.is_none() || change.is_ok_and(|it| update_adds_data(&it))
         }
         Operation::Etcd(command) => match &command.request {
             Some(etcd_command::Request::Put(_)) => true,

@@ -88,6 +88,28 @@ fn author_of_new_values(before: &[Dot], live: &[(Dot, Value)]) -> Author {
     latest.map_or(Author::NONE, |(_, value)| value.author)
 }
 
+/// Reports the attempts of the values in `live` whose dots are not in the sorted list `before`.
+pub(super) fn report_attempts<'a>(
+    key: &[u8],
+    before: &[Dot],
+    live: impl IntoIterator<Item = &'a (Dot, Value)>,
+    is_linearizable: bool,
+    store: &mut dyn Store,
+) {
+    for (dot, value) in live.into_iter().filter(|(dot, _)| before.binary_search(dot).is_err()) {
+        if let Some(attempt) = value.attempt {
+            // A slice would keep the whole entry in memory.
+            let key = Bytes::copy_from_slice(key);
+            store.report_attempt(super::AppliedAttempt {
+                key,
+                dot: *dot,
+                attempt,
+                is_linearizable,
+            });
+        }
+    }
+}
+
 impl Machine {
     /// The causal metadata that accompanies the values in the table.
     pub fn causal(&self) -> &CommittedState {
@@ -141,6 +163,8 @@ impl Machine {
             let Some(view) = view else { continue };
             let live = live_values(&item.key, store.get(&item.key)?)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
+            // Also those that were replaced before they arrived.
+            report_attempts(&item.key, &before, view.live(), false, store);
             let joined =
                 self.causal.join_before_merge(revision, &item.key, live, &view, &next_base);
             if let Some(live) = joined {
@@ -169,7 +193,9 @@ impl Machine {
         if is_planted(Bug::TentativeAsPut) {
             live.clear();
         }
+        let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
         if let Some((live, author)) = self.causal.accept_all(revision, &key, live, &deltas) {
+            report_attempts(&key, &before, &live, false, store);
             store.set_author(author);
             self.write_live_values(revision, key, &live, store)?;
         }
@@ -206,8 +232,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Removes the strong write that attached a key to a lease, and keeps the eventual values that it did not hide. Returns
-    /// whether the key was deleted, which is `false` if it did not exist.
+    /// Removes the strong write that attached a key to a lease, and keeps the eventual values that it did not hide.
+    /// Returns whether the key was deleted, which is `false` if it did not exist.
     pub(super) fn remove_leased_value(
         &mut self,
         revision: Revision,

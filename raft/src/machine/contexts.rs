@@ -25,6 +25,7 @@ fn unseen(write: &Write, store: &mut dyn Store) -> Result<Unseen, EngineError> {
     let Some(Ok(seen)) = seen else { return Ok(Unseen::default()) };
     let mut values = live_values(&write.key, store.get(&write.key)?)?;
     let before = values.len();
+    let seen = quorate_types::causal::with_copies(&seen, values.iter());
     values.retain(|(dot, _)| !seen.contains(*dot));
     Ok(Unseen { before, values })
 }
@@ -52,7 +53,13 @@ impl Machine {
         self.record_replaced(revision, &write.key, &write.seen);
         self.leases.record_write(&write);
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
-        let value = Value { payload: write.value, timestamp: now, expiry, author: Author::NONE };
+        let value = Value {
+            payload: write.value,
+            timestamp: now,
+            expiry,
+            author: Author::NONE,
+            attempt: None,
+        };
         live.push((log_dot(revision), value));
         live.sort_by_key(|(dot, _)| *dot);
         self.write_live_values(revision, write.key, &live, store)?;

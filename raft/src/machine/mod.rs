@@ -44,7 +44,7 @@ use self::expiry::ExpiryIndex;
 use self::leases::Leases;
 pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
-pub use self::store::Store;
+pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
 use self::transactions::{Transactions, min_revision};
 
@@ -214,6 +214,16 @@ impl Machine {
         let (client, sequence) = (id.client, id.sequence);
         let write = DedupLookup { client, sequence, first_attempt: first_tried.0, digest: 0 };
         self.windows.verdict(write, || None) == DedupVerdict::New
+    }
+
+    /// The result of the write with this request ID and digest, if it was applied and is still remembered.
+    pub fn applied_request(&self, id: RequestId, digest: u32) -> Option<DedupRecord> {
+        let (client, sequence) = (id.client, id.sequence);
+        let write = DedupLookup { client, sequence, first_attempt: u64::MAX, digest };
+        match self.windows.verdict(write, || None) {
+            DedupVerdict::Committed(record) => Some(record).filter(|it| !it.closed),
+            DedupVerdict::New | DedupVerdict::BelowWindow | DedupVerdict::Reused => None,
+        }
     }
 
     /// The revision of the last entry.

@@ -221,6 +221,7 @@ impl Machine {
                 timestamp: Timestamp(revision.0),
                 expiry: expiry.map(Timestamp),
                 author: Author::NONE,
+                attempt: None,
             };
             StoredValue::pack(&[(log_dot(entry), value)], revision)
         });
@@ -440,5 +441,6 @@ pub(super) fn holds(expect: Option<&Expect>, current: Option<&Version>) -> bool 
 /// Whether a version has a single value, without siblings.
 fn has_single_value(version: &Version) -> bool {
     version.causal.is_none()
-        || live_values(&[], Some(version.clone())).is_ok_and(|live| live.len() == 1)
+        || live_values(&[], Some(version.clone()))
+            .is_ok_and(|live| quorate_types::causal::count_writes(&live) == 1)
 }

@@ -4,7 +4,21 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
+use quorate_types::causal::{Attempt, Dot};
 use quorate_types::{Author, Revision};
+
+/// A value with a tag that a log has added to a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedAttempt {
+    /// The encoded key.
+    pub key: Bytes,
+    /// The value's dot.
+    pub dot: Dot,
+    /// The value's attempt.
+    pub attempt: Attempt,
+    /// Whether the write has replaced what a linearizable one replaces.
+    pub is_linearizable: bool,
+}
 
 /// The keys of one range, including all changes made so far.
 pub trait Store {
@@ -30,6 +44,9 @@ pub trait Store {
     fn set_author(&mut self, author: Author);
     /// Writes a key.
     fn put(&mut self, key: Bytes, version: Version);
+    /// Reports a new value with a tag. It is no part of the range's state.
+    fn report_attempt(&mut self, _attempt: AppliedAttempt) {}
+
     /// Removes a key.
     fn delete(&mut self, key: Bytes, revision: Revision);
     /// Allows garbage collection of versions superseded at or below `floor`.

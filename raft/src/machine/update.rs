@@ -12,6 +12,8 @@ use quorate_types::{ExpiryClock, Revision, Timestamp};
 
 use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store, live_values};
 
+use super::causal::report_attempts;
+
 impl Machine {
     /// Applies an update. Its log dots start at `first`, so it can raise the entry's revision.
     pub(super) fn update(
@@ -21,6 +23,9 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
+        if update.change.is_none() {
+            return self.overwrite(first, update, results, store);
+        }
         // The gateway has validated the entry. An invalid one is ignored on all replicas alike.
         let Some(write) = decode(&update, first) else {
             return Ok(ApplyOutcome::Nothing);
@@ -43,6 +48,8 @@ impl Machine {
             if !before.first().is_some_and(|leased| after.live.contains(leased)) {
                 self.leases.detach(&key);
             }
+            let dots: Vec<_> = before.iter().map(|(dot, _)| *dot).collect();
+            report_attempts(&key, &dots, &after.live, after.is_linearizable, store);
             self.write_live_values(after.revision, key, &after.live, store)?;
         }
         let existed = before.iter().any(|(_, value)| value.is_visible(now));
@@ -50,7 +57,6 @@ impl Machine {
             let found = after.live.binary_search_by_key(dot, |(dot, _)| *dot);
             found.is_err()
         });
-        let newest_replaced = gone.clone().map(|(_, value)| value.timestamp).max();
         let replaced = whole_key.unwrap_or_else(|| {
             gone.filter(|(_, value)| !Part::is_amount(&value.payload))
                 .map(|(dot, _)| *dot)
@@ -59,9 +65,37 @@ impl Machine {
         Ok(ApplyOutcome::Updated {
             is_linearizable: after.is_linearizable,
             replaced: Box::new(replaced),
-            newest_replaced: newest_replaced.unwrap_or(Timestamp(0)),
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
+        })
+    }
+
+    /// Applies the attempt of a put that replaces all values. Like a linearizable put, it reads nothing.
+    fn overwrite(
+        &mut self,
+        revision: Revision,
+        update: Update,
+        results: Results,
+        store: &mut dyn Store,
+    ) -> Result<ApplyOutcome, EngineError> {
+        let Some(Ok(put)) = update.deltas.first().map(Delta::decode) else {
+            return Ok(ApplyOutcome::Nothing);
+        };
+        let key = update.key;
+        let replaced = match results {
+            Results::Wanted => self.causal.seen(Revision(revision.0 - 1), &key),
+            Results::Unwanted => Dots::new(),
+        };
+        let live = self.causal.overwrite(revision, &key, &put);
+        if let Some(live) = &live {
+            report_attempts(&key, &[], live, true, store);
+            self.write_live_values(revision, key, live, store)?;
+        }
+        Ok(ApplyOutcome::Updated {
+            is_linearizable: live.is_some(),
+            replaced: Box::new(replaced),
+            has_deleted_key: false,
+            live: live.unwrap_or_default(),
         })
     }
 }

@@ -219,7 +219,10 @@ impl Inner {
             return self.refuse(from, range, id, "the leader's vote is not committed");
         }
         if request.is_confirmation && group.follows(&vote_from_wire(&vote)) {
-            let success = Body::AppendResponse(append_result_to_wire(&Ok(None)));
+            let success = Body::AppendResponse(wire::AppendResponse {
+                overlay_mark: group.overlay_mark(),
+                ..append_result_to_wire(&Ok(None))
+            });
             return self.calls.respond(from, Class::Consensus, range.0, id, success);
         }
         let append = QueuedAppend::new(group, id, request);

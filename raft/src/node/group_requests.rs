@@ -58,6 +58,7 @@ pub(super) async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
                 unflushed_bytes: append.group.table().memory_bytes() as u64,
                 flushing_bytes: append.group.table().file_flushing_bytes() as u64,
                 unapplied_entries: committed.saturating_sub(append.group.applied().index),
+                overlay_mark: append.group.overlay_mark(),
                 ..append_result_to_wire(&response)
             }),
             Err(error) => failure(&error.to_string()),
@@ -94,8 +95,7 @@ pub(super) async fn serve(group: &Arc<Group>, body: Body) -> Body {
             let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
             let raised = group.raise_ceiling(Revision(request.revision), deadline).await;
             let at = raised.map(|()| group.applied());
-            let barrier =
-                at.map(|AppliedState { term, index, .. }| Barrier { term, read_index: index });
+            let barrier = at.map(|AppliedState { term, index, .. }| Barrier::new(term, index));
             read_index_response(group, barrier)
         }
         Body::SendSnapshot(request) => Body::SnapshotResponse(group.handle_send_snapshot(request)),
@@ -143,12 +143,17 @@ async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
 fn read_index_response(group: &Group, result: Result<Barrier, ReadError>) -> Body {
     let hint = || group.leader().map_or(0, |l| l.0);
     let response = match result {
-        Ok(Barrier { term, read_index: index }) => wire::ReadIndexResponse {
-            ok: true,
-            log_id: Some(wire::LogId { term, index }),
-            revision: group.applied_revision().0,
-            leader_hint: 0,
-        },
+        Ok(Barrier { term, read_index: index, mut witnesses }) => {
+            witnesses.add(group.node, group.overlay_mark());
+            wire::ReadIndexResponse {
+                ok: true,
+                log_id: Some(wire::LogId { term, index }),
+                revision: group.applied_revision().0,
+                leader_hint: 0,
+                witnesses: witnesses.nodes().map(|node| node.0).collect(),
+                overlay_mark: witnesses.mark,
+            }
+        }
         Err(_) => wire::ReadIndexResponse { leader_hint: hint(), ..Default::default() },
     };
     Body::ReadIndexResponse(response)

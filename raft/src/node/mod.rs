@@ -294,6 +294,7 @@ pub(crate) struct Inner {
     pub(crate) disks: Disks,
     /// The memory budget for the recent events of all ranges.
     pub(crate) event_budget: crate::consensus::recent_events::EventBudget,
+    overlay: Arc<crate::OverlayLink>,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
     pub(crate) eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
     /// The address of this node's etcd API.
@@ -461,6 +462,11 @@ impl RaftNode {
         // A second handler is ignored.
         let _ = self.inner.eventual.set(handler);
     }
+
+    /// What this node's Raft groups exchange with its eventual store.
+    pub fn overlay_link(&self) -> &crate::OverlayLink {
+        &self.inner.overlay
+    }
 }
 
 impl Inner {
@@ -526,6 +532,7 @@ impl Inner {
                 missed_splits: MissedSplits::default(),
                 inbound: Inbound::default(),
                 disks: Disks::new(),
+                overlay: Arc::default(),
                 event_budget: crate::consensus::recent_events::EventBudget::new(
                     options.recent_events_max,
                 ),
@@ -606,6 +613,7 @@ impl Inner {
         let hook = (range == RangeId::META).then(|| self.catalog.change_hook());
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
         machine.share_event_budget(&self.event_budget);
+        machine.set_overlay_link(&self.overlay);
         machine.set_clock(&self.clock);
         machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted_term.clone()));
         machine.set_end_hook(self.end_hook(range));

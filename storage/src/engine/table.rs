@@ -374,6 +374,7 @@ impl RangeTable {
     }
 
     fn look_up(&self, key: &[u8], at: Option<u64>) -> Result<Option<Version>, EngineError> {
+        self.engine.common.lookups.fetch_add(1, Ordering::Relaxed);
         let state = self.state()?;
         check_floor(&state, at)?;
         if let Some(cached) = self.in_memory(&state, key, at) {

@@ -17,6 +17,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
         &[
             "quorum",
             "dependencies",
+            "attempts",
             "replica",
             "wire",
             "options",

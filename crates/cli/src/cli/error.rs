@@ -287,6 +287,7 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         | Reason::BelowWindow
         | Reason::RequestIdReused
         | Reason::ClockOffset
+        | Reason::ClockSkew
         | Reason::RangeMoved
         | Reason::CounterOverflow
         | Reason::LeaseNotFound

@@ -94,6 +94,7 @@ impl Exit {
             | Reason::TimedOut
             | Reason::Overloaded
             | Reason::ClockOffset
+            | Reason::ClockSkew
             | Reason::NodeStopping
             | Reason::HoldersMissing
             | Reason::IndexBuilding
@@ -275,6 +276,7 @@ mod tests {
                     Reason::TimedOut,
                     Reason::Overloaded,
                     Reason::ClockOffset,
+                    Reason::ClockSkew,
                     Reason::NodeStopping,
                     Reason::HoldersMissing,
                     Reason::IndexBuilding,

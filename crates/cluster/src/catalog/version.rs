@@ -125,6 +125,10 @@ pub const LOG_CONTEXTS_VERSION: ClusterVersion = ClusterVersion(11);
 /// From this version, the losers of a last-write-wins register are removed when its winner expires.
 pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version, eventual values carry the tag of their write, and the log of a healthy `mixed` range carries
+/// eventual puts and deletes alone.
+pub const LOG_FIRST_VERSION: ClusterVersion = ClusterVersion(11);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {

@@ -94,6 +94,7 @@ fn eventual_class(request: &EventualRequest) -> Class {
         Some(
             Eventual::Stores(_)
             | Eventual::Fetch(_)
+            | Eventual::Fetches(_)
             | Eventual::Decide(_)
             | Eventual::Ladder(_)
             | Eventual::Collect(_),

@@ -388,8 +388,7 @@ async fn apply_change(
             seen: Some(seen),
             session: SessionDots::default(),
             sent_at: None,
-            is_retry: false,
-            may_be_late: false,
+            attempt: quorate_eventual::AttemptKind::First,
             expiry: value.filter(|item| item.expiry > 0).map(|item| Timestamp(item.expiry)),
             timestamp: value
                 .map_or_else(|| gateway.node().clock(), |item| Timestamp(item.timestamp)),
@@ -441,6 +440,7 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
             expiry: (value.expiry > 0).then_some(Timestamp(value.expiry)),
             author: Author::NONE,
             basis: None,
+            attempt: None,
         })
     });
     let cancels = change.cancels.iter().copied().map(dot_from_wire).map(|dot| Delta {
@@ -451,6 +451,7 @@ fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> 
         expiry: None,
         author: Author::NONE,
         basis: None,
+        attempt: None,
     });
     let mut deltas = Vec::from_iter(adds.chain(cancels));
     if let Some(first) = deltas.first_mut() {

@@ -152,6 +152,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
         let copies = match name {
             "eventual:one" => v1::Copies::One,
             "eventual:quorum" => v1::Copies::Quorum,
+            "eventual:local" => v1::Copies::Local,
             "eventual:all" => v1::Copies::All,
             _ => v1::Copies::Unspecified,
         };
@@ -181,7 +182,13 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
 }
 
 pub fn request_id(client: u64, sequence: u64, first_tried: Timestamp) -> v1::RequestId {
-    v1::RequestId { client, sequence, first_tried: first_tried.0, retry_age_us: None }
+    v1::RequestId {
+        client,
+        sequence,
+        first_tried: first_tried.0,
+        retry_age_us: None,
+        clock: v1::ClientClock::Unspecified.into(),
+    }
 }
 
 fn bytes(text: &str) -> Bytes {

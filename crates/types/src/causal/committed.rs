@@ -82,6 +82,7 @@ impl StoredValue {
                 timestamp: Timestamp(revision.0),
                 expiry: self.expiry.map(Timestamp),
                 author: Author::NONE,
+                attempt: None,
             };
             return Ok(vec![(log_dot(revision), value)]);
         };
@@ -230,6 +231,20 @@ impl CommittedState {
             outcome
         });
         changed
+    }
+
+    /// Applies a put that replaces all values of its key, which the caller therefore need not read. Returns the live
+    /// values, or `None` without a change if the log knows the put's dot.
+    pub fn overwrite(
+        &mut self,
+        at: LogPosition,
+        key: &Bytes,
+        put: &Delta,
+    ) -> Option<Vec<(Dot, Value)>> {
+        if self.clock.covers(put.dot) || self.beyond(key).is_some_and(|it| it.contains(put.dot)) {
+            return None;
+        }
+        Some(self.accept(at, key, Vec::new(), put).unwrap_or_default())
     }
 
     /// Absorbs a key's state from a primary's view. Returns the live values if they changed.
@@ -420,6 +435,7 @@ mod tests {
             timestamp: Timestamp(1),
             expiry: None,
             author: Author::NONE,
+            attempt: None,
         };
         let at = Revision(100);
         for last in 0..9 {

@@ -29,6 +29,8 @@ pub struct Delta {
     pub expiry: Option<Timestamp>,
     /// The user who wrote it.
     pub author: Author,
+    /// The attempt of its value. `None` for a delete.
+    pub attempt: Option<super::Attempt>,
     /// The state from which an update of a set or map was planned. A replica joins it before it applies the delta.
     pub basis: Option<Box<KeyState>>,
 }
@@ -43,6 +45,7 @@ impl Delta {
             timestamp: Timestamp(0),
             expiry: None,
             author: Author::NONE,
+            attempt: None,
             basis: None,
         }
     }
@@ -59,6 +62,7 @@ impl Delta {
             timestamp: self.timestamp,
             expiry: self.expiry,
             author: self.author,
+            attempt: self.attempt,
         })
     }
 
@@ -121,6 +125,7 @@ impl Delta {
                 timestamp: Timestamp(reader.number("timestamp")?),
                 expiry: None,
                 author: reader.author(kind == 2)?,
+                attempt: None,
                 basis,
             },
             1 => {
@@ -132,6 +137,7 @@ impl Delta {
                     timestamp: value.timestamp,
                     expiry: value.expiry,
                     author: value.author,
+                    attempt: value.attempt,
                     basis,
                 }
             }

@@ -204,17 +204,23 @@ fn counter_lifetimes(values: &[&Value]) -> Vec<Lifetime> {
 }
 
 impl KeyState {
-    /// The live values that have not expired at `now`, sorted by dot.
+    /// The live values that have not expired at `now`, sorted by dot. Copies of one write count once.
     pub fn visible(
         &self,
         policy: ConflictPolicy,
         now: impl Into<ExpiryClock>,
     ) -> Vec<&(Dot, Value)> {
         let (now, rule): (ExpiryClock, _) = (now.into(), ExpiryRule::of(policy));
-        if rule != ExpiryRule::default() && self.live().len() > 1 {
-            return rule.unexpired(&self.live, now).collect();
+        if self.live().len() <= 1 {
+            return self.live().filter(|(_, value)| value.is_visible(now)).collect();
         }
-        let live = self.live();
-        live.filter(|(_, value)| value.is_visible(now)).collect()
+        let mut visible: Vec<_> = if rule == ExpiryRule::default() {
+            self.live().filter(|(_, value)| value.is_visible(now)).collect()
+        } else {
+            rule.unexpired(&self.live, now).collect()
+        };
+        let hidden = super::hidden_copies(visible.iter().copied());
+        visible.retain(|(dot, _)| !hidden.contains(*dot));
+        visible
     }
 }

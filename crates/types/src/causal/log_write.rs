@@ -81,6 +81,7 @@ impl CommittedState {
             return Ok(LogWriteResult { live, revision: at, is_linearizable: false });
         }
         let now = Timestamp(at.0);
+        let seen = seen.map(|seen| super::with_copies(&seen, live.iter()).into_owned());
         let source = WriteSource {
             seen: seen.as_ref().map_or(WriteContext::Coordinator, WriteContext::Client),
             actor: Actor::LOG,

@@ -2,10 +2,10 @@
 //!
 //! Not here: the rules that change a record (see `join`), and the meaning of its values (see `evaluate`).
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::encoding::{DecodeError, Reader, Writer};
-use super::{Clock, Dot, Dots};
+use super::{Attempt, Clock, Dot, Dots, WriteTag};
 use crate::causal::Lifetime;
 use crate::expiry_clock::ExpiryClock;
 use crate::ids::Author;
@@ -17,6 +17,9 @@ const STATE_VERSION: u8 = 1;
 /// Flags of an encoded value.
 const HAS_EXPIRY: u8 = 1;
 const HAS_AUTHOR: u8 = 2;
+/// Written from cluster version 11 on.
+const HAS_TAG: u8 = 4;
+const IS_RETRY: u8 = 8;
 
 /// Minimum encoded size of a live value with its dot. Bounds the count that the decoder accepts.
 const LIVE_MIN_BYTES: usize = 6;
@@ -34,6 +37,8 @@ pub struct Value {
     pub expiry: Option<Timestamp>,
     /// The user who wrote it. For strong writes, the table records the author instead.
     pub author: Author,
+    /// `None` for a strong write, and for one without a request ID.
+    pub attempt: Option<Attempt>,
 }
 
 impl Value {
@@ -47,31 +52,51 @@ impl Value {
         Lifetime { timestamp: self.timestamp, expiry: self.expiry }
     }
 
-    /// Writes the timestamp, a flags byte, expiry and author if flagged, and the length-prefixed payload.
+    /// Writes the timestamp, a flags byte, expiry, author, tag and delay if flagged, and the length-prefixed payload.
     pub(super) fn encode(&self, writer: &mut Writer) {
         writer.number(self.timestamp.0);
         let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
         let has_author = if self.author.is_known() { HAS_AUTHOR } else { 0 };
-        writer.byte(has_expiry | has_author);
+        let attempt = self.attempt.map(|it| HAS_TAG | if it.is_retry() { IS_RETRY } else { 0 });
+        writer.byte(has_expiry | has_author | attempt.unwrap_or(0));
         if let Some(expiry) = self.expiry {
             writer.number(expiry.0);
         }
         writer.author(self.author);
+        if let Some(attempt) = self.attempt {
+            writer.raw(&attempt.tag.get().to_be_bytes());
+            if attempt.is_retry() {
+                writer.number(attempt.delay_ms.into());
+            }
+        }
         writer.bytes(&self.payload);
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let timestamp = Timestamp(reader.number("timestamp")?);
         let flags = reader.byte("expiry")?;
-        if flags & !(HAS_EXPIRY | HAS_AUTHOR) != 0 {
+        if flags & !(HAS_EXPIRY | HAS_AUTHOR | HAS_TAG | IS_RETRY) != 0
+            || flags & (HAS_TAG | IS_RETRY) == IS_RETRY
+        {
             return Err(DecodeError::Number("expiry"));
         }
         let expiry = (flags & HAS_EXPIRY != 0).then(|| reader.number("expiry"));
         let expiry = expiry.transpose()?.map(Timestamp);
         let author = reader.author(flags & HAS_AUTHOR != 0)?;
+        let attempt = (flags & HAS_TAG != 0).then(|| decode_attempt(reader, flags & IS_RETRY != 0));
+        let attempt = attempt.transpose()?;
         let payload = reader.bytes("payload")?;
-        Ok(Self { payload, timestamp, expiry, author })
+        Ok(Self { payload, timestamp, expiry, author, attempt })
     }
+}
+
+fn decode_attempt(reader: &mut Reader, is_retry: bool) -> Result<Attempt, DecodeError> {
+    let number = reader.raw("tag", size_of::<u64>())?.get_u64();
+    let delay_ms = if is_retry { reader.number_u32("delay")? } else { 0 };
+    if number == 0 || is_retry && delay_ms == 0 {
+        return Err(DecodeError::Number("attempt"));
+    }
+    Ok(Attempt { tag: WriteTag::new(number), delay_ms })
 }
 
 /// Live values with their dots, sorted by dot.
@@ -79,7 +104,7 @@ impl Value {
 pub(super) struct LiveValues(Vec<(Dot, Value)>);
 
 impl LiveValues {
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> + Clone {
         self.0.iter()
     }
 
@@ -144,7 +169,7 @@ pub struct Record {
 
 impl Record {
     /// The live values with their dots, sorted by dot.
-    pub fn live(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> {
+    pub fn live(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> + Clone {
         self.live.iter()
     }
 
@@ -237,7 +262,7 @@ impl KeyState {
     }
 
     /// The live values with their dots, sorted by dot.
-    pub fn live(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> {
+    pub fn live(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> + Clone {
         self.live.iter()
     }
 

@@ -178,6 +178,7 @@ impl PlannedDelta {
             value: self.value,
             timestamp,
             author: Author::NONE,
+            attempt: None,
             basis: self.basis,
         }
     }
@@ -347,6 +348,7 @@ pub fn missing_concurrent_deltas(
         timestamp: value.timestamp,
         expiry: value.expiry,
         author: value.author,
+        attempt: value.attempt,
         basis: None,
     });
     deltas.collect()

@@ -36,6 +36,7 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
             expiry: None,
             author: Author::NONE,
             basis: None,
+            attempt: None,
         },
     }
 }

@@ -55,6 +55,7 @@ impl Range {
             expiry: None,
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         let message = Message {
             key,

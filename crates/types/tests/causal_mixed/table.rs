@@ -245,6 +245,7 @@ impl Table {
             timestamp: Timestamp(self.at.0),
             expiry: config.kind.expiry_of(value),
             author: Author::NONE,
+            attempt: None,
         });
         let live: Live = value.into_iter().map(|value| (log_dot(self.at), value)).collect();
         self.store(put.key, &live);

@@ -279,6 +279,7 @@ impl Simulation {
                 expiry: None,
                 author: Author::NONE,
                 basis: None,
+                attempt: None,
             },
         }
     }

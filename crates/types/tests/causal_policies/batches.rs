@@ -38,6 +38,7 @@ fn random_deltas(random: &mut Random) -> Vec<Delta> {
             expiry: None,
             author: Author(u32::try_from(dot.counter).expect("a small number")),
             basis: basis.filter(|it| !it.context().contains(dot)),
+            attempt: None,
         });
     }
     deltas

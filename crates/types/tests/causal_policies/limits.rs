@@ -46,6 +46,7 @@ fn store_of(payloads: impl IntoIterator<Item = Bytes>) -> RangeStore {
             expiry: None,
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         let _ = store.accept(&KEY, &delta);
     }

@@ -272,6 +272,7 @@ fn the_loser_stays_hidden_before_and_after_the_winner_is_removed() {
         expiry,
         author: Author::NONE,
         basis: None,
+        attempt: None,
     };
     let _ = store.accept(&KEY, &put(1, 10, None, b"loses"));
     let _ = store.accept(&KEY, &put(2, 20, Some(Timestamp(100)), b"expires"));

@@ -108,6 +108,7 @@ fn amounts_of_an_earlier_release_expire_together() {
             expiry: Some(Timestamp(now + TTL_MICROSECONDS)),
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         deliver(&mut a, &[delta]);
     }
@@ -159,7 +160,13 @@ fn the_losers_of_a_register_expire_with_its_winner() {
     ] {
         let live = Vec::from_iter((1..).zip(&values).map(|(at, (payload, expiry, _))| {
             let (timestamp, expiry) = (Timestamp(at), expiry.map(Timestamp));
-            let value = Value { payload: payload.clone(), timestamp, expiry, author: Author::NONE };
+            let value = Value {
+                payload: payload.clone(),
+                timestamp,
+                expiry,
+                author: Author::NONE,
+                attempt: None,
+            };
             (Dot::new(Actor { disk: 9 - at, start: 1 }, 1), value)
         }));
         let expiries =

@@ -38,6 +38,7 @@ pub fn deltas(random: &mut Random) -> Vec<(Bytes, Delta)> {
             timestamp: Timestamp(random.below(5) as u64),
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         all.push((Bytes::from_static(KEYS[random.below(KEYS.len())]), delta));
     }

@@ -31,8 +31,9 @@ fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
             is_initial_member: range == 1,
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
+            attempts: Arc::new(crate::attempts::Attempts::empty(&log, Arc::new(NoLogs))),
         };
-        let replica = Replica::open(params, &log, &engine, &drop).unwrap();
+        let replica = Replica::open(params, &log, &engine).unwrap();
         assert!(!replica.build_tree_step().unwrap());
         Arc::new(replica)
     };
@@ -46,6 +47,7 @@ fn write(replica: &Replica, key: &'static str, counter: u64, value: Option<&'sta
         timestamp: Timestamp(counter),
         expiry: None,
         author: Author::NONE,
+        attempt: None,
     });
     let live = value.map(|value| (Dot::new(WRITER, counter), value));
     let seen = Dots::up_to(WRITER, counter);
@@ -135,8 +137,13 @@ async fn a_join_keeps_newer_writes_and_applies_collected_deletes() {
     write(&parent, "b", 3, None);
     write(&parent, "d", 4, Some("1"));
     assert_eq!(contents(&parent), "c=1 d=1");
-    let value =
-        Value { payload: "2".into(), timestamp: Timestamp(9), expiry: None, author: Author::NONE };
+    let value = Value {
+        payload: "2".into(),
+        timestamp: Timestamp(9),
+        expiry: None,
+        author: Author::NONE,
+        attempt: None,
+    };
     let dot = Dot::new(Actor { disk: 3, start: 1 }, 1);
     let state = KeyState::new([(dot, value)], Dots::up_to(WRITER, 2)).encode();
     let key = "c".into();

@@ -25,6 +25,7 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
         }
         EventualError::RetryUnknown => (Code::FailedPrecondition, Reason::BelowWindow),
         EventualError::RequestIdReused => (Code::FailedPrecondition, Reason::RequestIdReused),
+        EventualError::ClockSkew { .. } => (Code::FailedPrecondition, Reason::ClockSkew),
         EventualError::Context(_) => (Code::InvalidArgument, Reason::ContextInvalid),
         EventualError::Write(error) => write_code_and_reason(error),
         EventualError::Evaluate(_) => (Code::OutOfRange, Reason::CounterOverflow),
@@ -84,6 +85,9 @@ pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str,
         EventualError::TooManyCopies(too_many) => {
             put("field", "consistency.rungs".to_owned());
             put("problem", too_many.to_string());
+        }
+        EventualError::ClockSkew { cluster_time } => {
+            put("cluster_time", cluster_time.0.to_string())
         }
         EventualError::Context(_) => put("field", "context".to_owned()),
         _ => {}

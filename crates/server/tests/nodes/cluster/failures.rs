@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_gateway::Limits;
 use quorate_proto::v1;
 use quorate_proto::v1::outcome_response::State;
+use quorate_raft::testing::pause_apply;
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
@@ -54,6 +55,26 @@ fn a_write_with_a_lost_response_is_retried_promptly() {
         assert!(took < Duration::from_secs(3), "it took {took:?}");
         assert!(response.receipt.unwrap().replayed, "the first attempt was applied");
         assert!(response.revision > first);
+    });
+}
+
+#[test]
+fn a_write_is_not_resent_to_a_slow_leader() {
+    const PAUSE: Duration = Duration::from_secs(6);
+    with_cluster(36, |world| async move {
+        world.put(0, "default", "k", "first").await;
+        let (leader, [follower, _]) = world.followers("default", "k").await;
+        let group = world.nodes[leader].group(world.range_of("default", "k")).unwrap();
+        for gateway in [follower, world.stand_in("default", "k")] {
+            world.put(gateway, "default", "k", "prompt").await;
+            let paused = group.clone();
+            tokio::spawn(async move { pause_apply(&paused, PAUSE).await });
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            let started = Instant::now();
+            let response = world.put(gateway, "default", "k", "slow").await;
+            assert!(started.elapsed() > PAUSE / 2, "the leader was not slow");
+            assert!(!response.receipt.unwrap().replayed, "node {gateway} sent the write again");
+        }
     });
 }
 

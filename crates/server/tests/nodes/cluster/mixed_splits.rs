@@ -151,7 +151,8 @@ fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
             async move {
                 while !stop.is_set() {
                     let key = written.fetch_add(1, Ordering::Relaxed).to_string();
-                    put_eventual(&world, leader, (&key, "v"), &Bytes::new()).await;
+                    // A local level takes the Dynamo path.
+                    world.call(leader, put(KEYSPACE, &key, "v").at("eventual:local")).await;
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }

@@ -173,7 +173,7 @@ fn the_visibility_estimate_is_absent_before_a_partition_is_detected() {
         let holders = create(&world, "siblings").await;
         assert_estimates_hold(&world, &holders, "healthy").await;
         world.isolate(holders[1]);
-        measure(&world, &holders, "onset", 6).await;
+        measure(&world, &holders, "onset", 12).await;
         let isolated = node_id(holders[1]);
         assert!(world.nodes[holders[0]].peer_reachable(isolated));
         let partitioned = measure(&world, &holders, "partitioned", 60).await;

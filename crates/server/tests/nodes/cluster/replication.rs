@@ -195,7 +195,8 @@ fn dead_node_is_rebuilt_and_its_own_writes_return_with_it() {
             let dead = cluster.any().raft.catalog().keyspace(mode).unwrap().ranges[0].replicas[0];
             let (at, level) = (node_index(dead), "eventual:all");
             cluster.nodes.isolate(at);
-            write(cluster.node(at), mode, "only-here", "eventual:one").await;
+            // A local level stores a row at once.
+            write(cluster.node(at), mode, "only-here", "eventual:local").await;
             cluster.stop(at);
             cluster.nodes.network.heal();
             sleep(REBUILD_AFTER - DETECTION_TIME).await;

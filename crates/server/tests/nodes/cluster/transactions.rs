@@ -136,6 +136,7 @@ fn a_retried_transaction_applies_once_with_the_same_results() {
                 sequence: 5,
                 first_tried: world.nodes[0].clock().0,
                 retry_age_us: None,
+                clock: v1::ClientClock::Unspecified.into(),
             }),
             ..Default::default()
         };

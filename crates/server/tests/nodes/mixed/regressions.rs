@@ -30,9 +30,9 @@ fn a_new_unchanged_overlay_row_is_counted() {
             world.read(primary, KEY, ONE).await.unwrap();
         }
         world.eventually("trees are built", || world.overlay_rows().is_some()).await;
-        // The delete has an empty context, so it removes nothing.
+        // The delete has an empty context, so it removes nothing. A local level takes the Dynamo path.
         let write_context = WriteContext::empty();
-        let delete = world.delete(at, KEY, (ONE, REQUEST_TIMEOUT), 0, &write_context);
+        let delete = world.delete(at, KEY, ("eventual:local", REQUEST_TIMEOUT), 0, &write_context);
         delete.await.unwrap();
         let rows = world.overlay_rows().unwrap();
         if rows.iter().all(|(_, rows)| *rows == 0) {
@@ -131,9 +131,11 @@ const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 fn clock_wait_settings() -> Settings {
     // Avoid snapshots, which would take longer than the clock merge waits.
-    let mut settings = Settings { purge_entries: 100_000, ..Settings::default() };
-    // Timely hinted handoff would hide the bug.
+    let mut settings =
+        Settings { purge_entries: 100_000, memory_bytes: 64 << 10, ..Settings::default() };
+    // Timely hinted handoff would hide the bug, and so would writes that need no row.
     settings.eventual.hinted_handoff = false;
+    settings.eventual.log_first = false;
     settings
 }
 

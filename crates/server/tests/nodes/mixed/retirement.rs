@@ -25,6 +25,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 fn eager_retirement(planted: Bugs) -> Settings {
     let mut settings = Settings::default();
     settings.eventual.close_interval = Duration::ZERO;
+    // The planted bugs lose only writes that are in an overlay.
+    settings.eventual.log_first = planted == Bugs::default();
     settings.planted = planted;
     settings
 }

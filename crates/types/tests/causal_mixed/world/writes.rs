@@ -197,6 +197,7 @@ impl Simulation {
             expiry: value.and_then(|value| kind.expiry_of(value)),
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         Message { key, exact: ExactDelta { dot, context: exact, value }, real: delta }
     }

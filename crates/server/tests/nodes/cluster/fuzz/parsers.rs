@@ -96,6 +96,7 @@ fn encodings_are_canonical() {
         expiry: Some(Timestamp(1 << 51)),
         author: Author(300),
         basis: None,
+        attempt: None,
     };
     let delete = Delta { value: None, expiry: None, ..put.clone() };
     each_seed_capped(|seed| {

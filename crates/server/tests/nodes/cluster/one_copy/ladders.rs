@@ -38,7 +38,8 @@ fn concurrent_ladder_puts_leave_the_last_value() {
 fn a_replica_that_lags_behind_the_log_shows_no_siblings_of_ladder_puts() {
     with_cluster(17, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
-        let [writer, lagging] = keyspace.followers;
+        // The ladders of a stand-in are replicated even if the log commits them.
+        let (writer, lagging) = (keyspace.stand_in, keyspace.followers[1]);
         world.network.set_base_latency(Duration::from_millis(5));
         keyspace.delay(keyspace.leader, lagging, 400);
         let puts = ["a", "b"].map(|value| keyspace.write(writer, "k", put(value), LADDER));

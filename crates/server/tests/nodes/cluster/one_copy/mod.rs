@@ -1,6 +1,8 @@
 //! Overlapping levels behave like one copy, `linearizable` receipts are true, and retries undo nothing.
 
+mod costs;
 mod ladders;
+mod log_first;
 mod moves;
 mod pairs;
 mod parts;
@@ -87,6 +89,7 @@ impl<'a> Keyspace<'a> {
             sequence: 1,
             first_tried: node.now().0,
             retry_age_us: Some(0),
+            clock: v1::ClientClock::Unspecified.into(),
         }
     }
 

@@ -76,16 +76,19 @@ fn counters_and_sets_behave_like_one_copy() {
 
 #[test]
 fn concurrent_quorum_puts_do_not_erase_each_other() {
-    with_cluster(3, |world| async move {
-        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
-        world.network.set_base_latency(Duration::from_millis(10));
-        let [left, right] = keyspace.followers;
-        futures::join!(
-            keyspace.write(left, "k", put("a"), "eventual:quorum"),
-            keyspace.write(right, "k", put("b"), "eventual:quorum")
-        );
-        assert_eq!(keyspace.settled("k").await.len(), 2);
-    });
+    // The log orders the puts. Without a log, neither has seen the other.
+    for (mode, values) in [("mixed", 1), ("eventual", 2)] {
+        with_cluster(3, |world| async move {
+            let keyspace = Keyspace::create(&world, mode, "siblings").await;
+            world.network.set_base_latency(Duration::from_millis(10));
+            let [left, right] = keyspace.followers;
+            futures::join!(
+                keyspace.write(left, "k", put("a"), "eventual:quorum"),
+                keyspace.write(right, "k", put("b"), "eventual:quorum")
+            );
+            assert_eq!(keyspace.settled("k").await.len(), values);
+        });
+    }
 }
 
 #[test]

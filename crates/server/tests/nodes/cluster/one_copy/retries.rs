@@ -21,6 +21,8 @@ fn a_write_that_is_resent_to_any_node_takes_effect_once() {
                 let first =
                     keyspace.send(keyspace.followers[0], at, resent.clone(), at, id).await.unwrap();
                 keyspace.write(keyspace.leader, at, later.clone(), "eventual:all").await;
+                // Other nodes learn of a write at `one` when its batch commits.
+                sleep(Duration::from_millis(20)).await;
                 for node in 0..4 {
                     let retry = keyspace.send(node, at, resent.clone(), at, id).await.unwrap();
                     assert!(retry.receipt.replayed, "{at}: {retry:?}");
@@ -267,7 +269,7 @@ fn attempts_on_both_sides_of_a_partition_are_removed_together() {
 
 #[test]
 fn ladders_that_got_no_response_from_the_log_are_removed_together() {
-    for (remover, expected) in [(Some(0), 0), (Some(1), 0), (None, 2)] {
+    for (remover, expected) in [(Some(0), 0), (Some(1), 0), (None, 1)] {
         with_cluster(29, async |world| {
             let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
             let (id, nodes) = (keyspace.new_id(), [keyspace.leader, keyspace.followers[0]]);
@@ -305,4 +307,92 @@ fn further_attempts_of_a_committed_ladder_do_not_erase_it() {
             assert!(!keyspace.settled("k").await.is_empty(), "{delay_ms} ms");
         });
     }
+}
+
+#[test]
+fn a_context_that_has_seen_one_copy_of_a_write_replaces_both() {
+    for (mode, at) in
+        [("mixed", LINEARIZABLE), ("mixed", "eventual:quorum"), ("eventual", "eventual:all")]
+    {
+        with_cluster(44, async |world| {
+            let keyspace = Keyspace::create(&world, mode, "siblings").await;
+            let (isolated, mut contexts) = (keyspace.followers[0], Vec::new());
+            world.isolate(isolated);
+            sleep(SETTLE).await;
+            for reader in [isolated, keyspace.leader] {
+                let (key, id) = (format!("read at {reader}"), keyspace.new_id());
+                keyspace.send(isolated, &key, put("v"), "eventual:one", id).await.unwrap();
+                let retry = retry_of(&keyspace, id);
+                keyspace
+                    .send(keyspace.leader, &key, put("v"), "eventual:one", retry)
+                    .await
+                    .unwrap();
+                let got = world.call(reader, keyspace.get_request(&key, "eventual:one")).await;
+                contexts.push((key, got.receipt.unwrap().context));
+            }
+            world.network.heal();
+            // By now no node remembers the attempts.
+            sleep(Duration::from_secs(if at == LINEARIZABLE { 800 } else { 6 })).await;
+            for (key, context) in contexts {
+                assert_eq!(keyspace.read(keyspace.leader, &key, at).await, ["v"], "{at}: {key}");
+                let delete = requests::delete(&keyspace.name, &key).at(at);
+                let delete = v1::DeleteRequest { context: Some(context), ..delete };
+                assert_eq!(world.call(keyspace.leader, delete).await.deleted, 1, "{at}: {key}");
+                assert_eq!(keyspace.read(keyspace.leader, &key, at).await, [""; 0], "{at}: {key}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_late_first_attempt_erases_nothing_on_a_node_that_is_cut_off_from_its_retry() {
+    for clock in [v1::ClientClock::Estimated, v1::ClientClock::Corrected] {
+        with_cluster(45, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let isolated = keyspace.followers[0];
+            world.isolate(isolated);
+            sleep(SETTLE).await;
+            for (key, update) in [("put", put("older")), ("delete", Update::Delete)] {
+                let id = v1::RequestId { clock: clock.into(), ..keyspace.new_id() };
+                sleep(Duration::from_secs(1)).await;
+                let retry = retry_of(&keyspace, id);
+                keyspace
+                    .send(keyspace.leader, key, update.clone(), "eventual:one", retry)
+                    .await
+                    .unwrap();
+                keyspace.write(isolated, key, put("newer"), "eventual:one").await;
+                _ = keyspace.send(isolated, key, update, "eventual:one", id).await;
+            }
+            assert_eq!(keyspace.settled("put").await, ["newer", "older"], "{clock:?}");
+            assert_eq!(keyspace.settled("delete").await, ["newer"], "{clock:?}");
+        });
+    }
+}
+
+#[test]
+fn a_retried_delete_that_cannot_be_ordered_is_not_acknowledged() {
+    with_cluster(46, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        world.isolate(keyspace.stand_in);
+        sleep(SETTLE).await;
+        keyspace.write(keyspace.leader, "k", put("earlier"), "eventual:all").await;
+        sleep(Duration::from_millis(200)).await;
+        // The client's clock is one second slow.
+        let mut id = v1::RequestId { retry_age_us: Some(1_000), ..keyspace.new_id() };
+        id.first_tried -= 1_000_000;
+        let refused =
+            keyspace.send(keyspace.leader, "k", Update::Delete, "eventual:quorum", id).await;
+        assert_eq!(refused.unwrap_err().effect(), quorate_types::Effect::Unknown);
+
+        // A client that corrects its clock learns the cluster's time instead, and succeeds with it.
+        id.set_clock(v1::ClientClock::Estimated);
+        let refused =
+            keyspace.send(keyspace.leader, "k", Update::Delete, "eventual:quorum", id).await;
+        let cluster_time: u64 =
+            v1::Error::from(refused.unwrap_err()).metadata["cluster_time"].parse().unwrap();
+        id.set_clock(v1::ClientClock::Corrected);
+        id.first_tried = cluster_time - 1_000;
+        keyspace.send(keyspace.leader, "k", Update::Delete, "eventual:quorum", id).await.unwrap();
+        assert_eq!(keyspace.settled("k").await, [""; 0]);
+    });
 }

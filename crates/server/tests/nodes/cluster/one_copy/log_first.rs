@@ -1,0 +1,181 @@
+//! Eventual requests that the log serves alone still overlap those that fall back to the overlays, in both directions.
+//! Each scenario also runs with the planted bug that it must find.
+
+use quorate_types::planted::{Bug, Bugs, plant_in_thread};
+
+use super::*;
+use crate::cluster::world::with_cluster;
+
+const QUORUM: &str = "eventual:quorum";
+const STRICT: &str = "eventual:quorum,strict";
+
+/// Checks that a scenario returns `expected`, and something else with `bug`.
+fn check(bug: Bug, expected: &[&str], scenario: impl AsyncFn(&Keyspace<'_>) -> Vec<String>) {
+    for bugs in [Bugs::default(), bug.into()] {
+        plant_in_thread(bugs);
+        with_cluster(51, async |world| {
+            let found = scenario(&Keyspace::create(&world, "mixed", "siblings").await).await;
+            assert_eq!(found == expected, !bugs.has(bug), "{found:?}");
+        });
+    }
+    plant_in_thread(Bugs::default());
+}
+
+/// The leader acknowledges a write and fails, and the followers cannot elect another yet.
+async fn read_after_leader_failure(keyspace: &Keyspace<'_>) -> Vec<String> {
+    let [near, far] = keyspace.followers;
+    keyspace.write(keyspace.leader, "k", put("old"), QUORUM).await;
+    sleep(SETTLE).await;
+    keyspace.delay(keyspace.leader, near, 5);
+    keyspace.world.network.block(node_id(keyspace.leader), node_id(far));
+    let written = keyspace.write(keyspace.leader, "k", put("new"), STRICT).await;
+    assert_eq!(written.receipt.fallback, "");
+    keyspace.world.isolate(keyspace.leader);
+    let got = keyspace.get_request("k", STRICT);
+    let got =
+        keyspace.world.request_with_timeout(far, Duration::from_millis(300), got).await.unwrap();
+    assert_eq!(got.receipt.unwrap().fallback, "leader");
+    got.entry.iter().chain(&got.siblings).map(|it| text(&it.value)).collect()
+}
+
+#[test]
+fn a_quorum_read_without_a_leader_finds_a_write_that_only_the_leader_has_applied() {
+    check(Bug::LogTailIgnored, &["new"], read_after_leader_failure);
+}
+
+#[test]
+fn an_unapplied_write_replaces_what_the_leader_had_applied() {
+    check(Bug::NoLeaderContext, &["new"], async |keyspace| {
+        let [near, far] = keyspace.followers;
+        // The coordinator has not applied the first write when it plans the second.
+        keyspace.world.network.lose_matching(node_id(far), is_append, SETTLE);
+        keyspace.write(keyspace.leader, "k", put("old"), QUORUM).await;
+        keyspace.delay(keyspace.leader, near, 5);
+        let written = keyspace.write(far, "k", put("new"), QUORUM).await;
+        assert_eq!(written.receipt.fallback, "");
+        keyspace.world.isolate(keyspace.leader);
+        keyspace.world.isolate(far);
+        let got = keyspace.get_request("k", QUORUM);
+        let got = keyspace
+            .world
+            .request_with_timeout(near, Duration::from_millis(300), got)
+            .await
+            .unwrap();
+        got.entry.iter().chain(&got.siblings).map(|it| text(&it.value)).collect()
+    });
+}
+
+fn is_append(body: &quorate_proto::internal::envelope::Body) -> bool {
+    matches!(body, quorate_proto::internal::envelope::Body::Append(_))
+}
+
+fn is_eventual(body: &quorate_proto::internal::envelope::Body) -> bool {
+    matches!(body, quorate_proto::internal::envelope::Body::Eventual(_))
+}
+
+/// Stores "fallback" on the two followers only. The leader keeps its majority, and learns nothing from them.
+async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
+    keyspace.write(keyspace.leader, "k", put("first"), QUORUM).await;
+    sleep(SETTLE).await;
+    keyspace.world.network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE);
+    let written = keyspace.write(keyspace.followers[0], "k", put("fallback"), STRICT).await;
+    assert_eq!(written.receipt.fallback, "leader");
+}
+
+#[test]
+fn a_quorum_read_at_the_leader_finds_a_write_that_only_the_followers_have() {
+    check(Bug::OverlayMarksIgnored, &["fallback"], async |keyspace| {
+        write_around_the_leader(keyspace).await;
+        keyspace.read(keyspace.leader, "k", QUORUM).await
+    });
+}
+
+#[test]
+fn a_quorum_write_at_the_leader_replaces_a_write_that_only_the_followers_have() {
+    check(Bug::OverlayMarksIgnored, &["last"], async |keyspace| {
+        write_around_the_leader(keyspace).await;
+        // The responses to this entry carry the marks.
+        keyspace.write(keyspace.leader, "other", put("v"), LINEARIZABLE).await;
+        let written = keyspace.write(keyspace.leader, "k", put("last"), QUORUM).await;
+        assert_eq!(written.receipt.fallback, "");
+        keyspace.settled("k").await
+    });
+}
+
+#[test]
+fn a_quorum_write_that_learns_of_a_mark_too_late_reports_it() {
+    check(Bug::OverlayMarksIgnored, &["primaries"], async |keyspace| {
+        write_around_the_leader(keyspace).await;
+        vec![keyspace.write(keyspace.leader, "k", put("last"), QUORUM).await.receipt.fallback]
+    });
+}
+
+#[test]
+fn a_strict_write_that_falls_back_has_read_a_majority() {
+    check(Bug::BlindStrictWrite, &["last"], async |keyspace| {
+        let (lagging, network) = (keyspace.followers[0], &keyspace.world.network);
+        network.lose_matching(node_id(lagging), is_append, SETTLE);
+        keyspace.write(keyspace.leader, "k", put("first"), QUORUM).await;
+        network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE);
+        keyspace.write(lagging, "k", put("last"), STRICT).await;
+        sleep(SETTLE).await;
+        keyspace.settled("k").await
+    });
+}
+
+#[test]
+fn the_log_serves_quorums_again_once_it_has_the_fallback_writes() {
+    with_cluster(52, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        write_around_the_leader(&keyspace).await;
+        let range = world.range_of(&keyspace.name, "k");
+        let marks = || keyspace.followers.map(|at| world.eventual_stores[at].overlay_mark(range));
+        assert_eq!(marks(), [u64::MAX; 2]);
+        sleep(SETTLE).await;
+        eventually("the marks are lowered", || !marks().contains(&u64::MAX)).await;
+        assert_eq!(keyspace.read(keyspace.leader, "k", LINEARIZABLE).await, ["fallback"]);
+    });
+}
+
+#[test]
+fn a_coordinator_shows_its_write_before_it_has_applied_it() {
+    with_cluster(53, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let node = keyspace.followers[0];
+        world.network.lose_matching(node_id(node), is_append, Duration::from_millis(300));
+        for at in [QUORUM, LADDER, "eventual:one"] {
+            keyspace.write(node, "k", put(at), at).await;
+            assert_eq!(keyspace.read(node, "k", "eventual:one").await, [at]);
+        }
+        assert_eq!(keyspace.settled("k").await, ["eventual:one"]);
+    });
+}
+
+#[test]
+fn a_write_at_one_reaches_a_second_node_soon_if_the_leader_stalls() {
+    with_cluster(54, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let [first, second] = keyspace.followers;
+        world.network.pause(node_id(keyspace.leader), SETTLE);
+        keyspace.write(first, "k", put("v"), "eventual:one").await;
+        sleep(Duration::from_millis(130)).await;
+        assert_eq!(keyspace.read(second, "k", "eventual:one").await, ["v"]);
+    });
+}
+
+#[test]
+fn a_copy_of_a_retried_write_goes_although_the_node_of_the_retry_is_down() {
+    check(Bug::DuplicatesKept, &[], async |keyspace| {
+        let (id, [isolated, other]) = (keyspace.new_id(), keyspace.followers);
+        keyspace.world.isolate(isolated);
+        sleep(SETTLE).await;
+        keyspace.send(isolated, "k", put("v"), "eventual:one", id).await.unwrap();
+        let retry = v1::RequestId { retry_age_us: Some(1_000), ..id };
+        keyspace.send(other, "k", put("v"), "eventual:one", retry).await.unwrap();
+        keyspace.write(other, "k", Update::Delete, STRICT).await;
+        keyspace.world.network.heal();
+        keyspace.world.isolate(other);
+        sleep(SETTLE * 2).await;
+        keyspace.read(isolated, "k", LINEARIZABLE).await
+    });
+}

@@ -1,0 +1,325 @@
+//! The writes that this node has coordinated and that are on their way through the log, without an overlay row.
+//!
+//! The view includes them until the local replica of the log has applied them. Each dot must reach the log or the
+//! overlay, or the log's clock would keep a gap; `coordinator::batches` sees to that. A write at `one` is also stored as
+//! a hint, so that it survives a crash or a split like any other. Hinted handoff leaves it alone meanwhile.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_types::causal::{Delta, Dot, Dots, KeyState};
+use tokio::time::Instant;
+
+use super::log_entry::Step;
+use super::{Replica, State, hints_step};
+use crate::error::EventualError;
+
+/// With more writes or bytes in transit, further writes at `one` take the Dynamo path.
+const WRITES_MAX: usize = 8_192;
+const BYTES_MAX: usize = 16 << 20;
+/// Most writes in one log entry, and the size at which it is full.
+const BATCH_WRITES_MAX: usize = 1_024;
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// How long writes at `one` take the Dynamo path after a batch has failed.
+const STALL_PAUSE: Duration = Duration::from_secs(1);
+/// A committed write that the local replica has not applied after this time moves to the overlay.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How far a write has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Its request waits for the log to order it. No reader sees it.
+    Proposed,
+    /// It waits for the next batch.
+    Queued,
+    /// It is in the current batch.
+    Sent,
+    /// The leader has applied it.
+    Committed,
+    /// It must take the Dynamo path.
+    Failed,
+}
+
+struct Write {
+    key: Bytes,
+    delta: Delta,
+    stage: Stage,
+    has_hint: bool,
+    since: Instant,
+}
+
+impl Write {
+    fn bytes(&self) -> usize {
+        self.key.len() + self.delta.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The writes in transit of one replica.
+#[derive(Default)]
+pub(super) struct InTransit {
+    writes: BTreeMap<Dot, Write>,
+    by_key: HashMap<Bytes, Vec<Dot>>,
+    bytes: usize,
+    /// How many have a hint.
+    pub(super) hinted: usize,
+    /// Whether a task is moving them on.
+    is_driven: bool,
+    failed_at: Option<Instant>,
+}
+
+impl InTransit {
+    /// Adds a write. Returns whether the caller must start the task that moves it on.
+    pub(super) fn add(&mut self, key: &Bytes, delta: Delta, stage: Stage) -> bool {
+        self.insert(key, delta, stage, stage == Stage::Queued);
+        !std::mem::replace(&mut self.is_driven, true)
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.writes.len() < WRITES_MAX && self.bytes < BYTES_MAX
+    }
+
+    fn insert(&mut self, key: &Bytes, delta: Delta, stage: Stage, has_hint: bool) {
+        self.by_key.entry(key.clone()).or_default().push(delta.dot);
+        let write = Write { key: key.clone(), delta, stage, has_hint, since: Instant::now() };
+        self.bytes += write.bytes();
+        self.hinted += usize::from(has_hint);
+        self.writes.insert(write.delta.dot, write);
+    }
+
+    fn remove(&mut self, dot: Dot) -> Option<Write> {
+        let write = self.writes.remove(&dot)?;
+        self.bytes -= write.bytes();
+        self.hinted -= usize::from(write.has_hint);
+        if let Some(dots) = self.by_key.get_mut(&write.key) {
+            dots.retain(|other| *other != dot);
+            if dots.is_empty() {
+                self.by_key.remove(&write.key);
+            }
+        }
+        Some(write)
+    }
+
+    fn visible(&self) -> impl Iterator<Item = &Write> {
+        self.writes.values().filter(|write| write.stage != Stage::Proposed)
+    }
+
+    /// Joins the visible writes of a key into its view. Returns whether the view lacked any.
+    pub(super) fn join_into(&self, key: &[u8], view: &mut KeyState) -> bool {
+        let Some(dots) = self.by_key.get(key) else { return false };
+        let writes = dots.iter().filter_map(|dot| self.writes.get(dot));
+        let visible = writes.filter(|write| write.stage != Stage::Proposed);
+        let deltas: Vec<Delta> = visible.map(|write| write.delta.clone()).collect();
+        let is_new = deltas.iter().any(|delta| !view.context().contains(delta.dot));
+        view.join_deltas(&deltas);
+        is_new
+    }
+
+    /// The dots in `wanted` that are not those of visible writes.
+    pub(super) fn missing(&self, wanted: Dots) -> Dots {
+        if wanted.is_empty() {
+            return wanted;
+        }
+        let visible = self.visible().map(|write| write.delta.dot);
+        wanted.without(&visible.filter(|dot| wanted.contains(*dot)).collect())
+    }
+
+    pub(super) fn has_key(&self, key: &[u8]) -> bool {
+        self.by_key.contains_key(key)
+    }
+}
+
+/// A write that leaves for the log or the Dynamo path.
+pub(crate) struct Departure {
+    pub(crate) key: Bytes,
+    pub(crate) delta: Delta,
+    /// When it got its dot.
+    pub(crate) since: Instant,
+}
+
+impl Replica {
+    /// Whether another write at `one` may wait for the log. A tentative watch reports only writes in the overlay.
+    pub(crate) fn can_queue_write(&self) -> bool {
+        let state = self.state.lock();
+        state.in_transit.has_capacity()
+            && state.in_transit.failed_at.is_none_or(|at| at.elapsed() >= STALL_PAUSE)
+            && !state.visible.is_read()
+    }
+
+    /// Makes the writes that were in transit at a crash visible again. Call it once, after the replay.
+    pub(super) fn recover_in_transit(&self) -> Result<(), EventualError> {
+        let state = &mut *self.state.lock();
+        if !self.has_log() || !state.filled {
+            return Ok(());
+        }
+        for dot in state.hints.undelivered_of(self.actor.disk, WRITES_MAX) {
+            if state.in_transit.has_capacity()
+                && let Some(hint) = self.hint(dot)?
+            {
+                state.in_transit.insert(
+                    &hint.key,
+                    Delta::decode(&hint.delta)?,
+                    Stage::Failed,
+                    true,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether there are writes in transit without a task. The caller must then start it.
+    pub(crate) fn claim_in_transit(&self) -> bool {
+        let in_transit = &mut self.state.lock().in_transit;
+        !in_transit.writes.is_empty() && !std::mem::replace(&mut in_transit.is_driven, true)
+    }
+
+    /// Ends the stage `Proposed` of a write, with a delta that replaces its own.
+    pub(crate) fn advance_write(&self, dot: Dot, stage: Stage, delta: Option<Delta>) {
+        let in_transit = &mut self.state.lock().in_transit;
+        if let Some(write) = in_transit.writes.get_mut(&dot) {
+            in_transit.bytes -= write.bytes();
+            write.stage = stage;
+            if let Some(delta) = delta {
+                write.delta = delta;
+            }
+            in_transit.bytes += write.bytes();
+        }
+    }
+
+    /// Forgets a write that is now in the overlay.
+    pub(crate) fn end_transit(&self, dot: Dot) {
+        self.state.lock().in_transit.remove(dot);
+    }
+
+    /// This incarnation's lowest dot in transit. Those of earlier ones are hints.
+    pub(crate) fn lowest_in_transit(&self) -> Option<Dot> {
+        self.state.lock().in_transit.writes.keys().copied().find(|dot| dot.actor == self.actor)
+    }
+
+    /// Removes the dots that are in transit.
+    pub(crate) fn retain_deliverable(&self, dots: &mut Vec<Dot>) {
+        let in_transit = &self.state.lock().in_transit;
+        dots.retain(|dot| !in_transit.writes.contains_key(dot));
+    }
+
+    /// Whether a write at `one` is in transit.
+    pub(crate) fn has_hints_in_transit(&self) -> bool {
+        self.state.lock().in_transit.hinted > 0
+    }
+
+    /// Takes the writes for the next log entry. The caller must then call [`Replica::end_batch`].
+    pub(crate) fn next_batch(&self) -> Vec<Departure> {
+        let in_transit = &mut self.state.lock().in_transit;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for write in in_transit.writes.values_mut().filter(|it| it.stage == Stage::Queued) {
+            write.stage = Stage::Sent;
+            bytes += write.bytes();
+            let (key, delta) = (write.key.clone(), write.delta.clone());
+            batch.push(Departure { key, delta, since: write.since });
+            if batch.len() >= BATCH_WRITES_MAX || bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// Records the result of a batch. If it has failed, so do the writes that wait for the next.
+    pub(crate) fn end_batch(&self, is_committed: bool) {
+        let in_transit = &mut self.state.lock().in_transit;
+        for write in in_transit.writes.values_mut() {
+            write.stage = match write.stage {
+                Stage::Sent if is_committed => Stage::Committed,
+                Stage::Sent | Stage::Queued if !is_committed => Stage::Failed,
+                stage => stage,
+            };
+        }
+        if !is_committed {
+            in_transit.failed_at = Some(Instant::now());
+        }
+    }
+
+    /// Forgets the writes that the local replica of the log has applied, and stores the failed ones in the overlay, or
+    /// as hints unless `is_primary`. Returns those, which the caller must replicate. `None`: no write is left, and the
+    /// caller's task must end.
+    pub(crate) fn settle_in_transit(&self, is_primary: bool) -> Option<Vec<Departure>> {
+        let logged = self.committed_state.as_ref().and_then(|log| log.taken_in(self.range));
+        let (logged, _) = logged.unwrap_or_default();
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        if state.in_transit.writes.is_empty() {
+            state.in_transit.is_driven = false;
+            return None;
+        }
+        let is_due = |write: &&Write| match write.stage {
+            Stage::Proposed | Stage::Queued | Stage::Sent => false,
+            Stage::Committed => {
+                logged.contains(write.delta.dot) || now - write.since > APPLY_TIMEOUT
+            }
+            Stage::Failed => true,
+        };
+        let due = state.in_transit.writes.values().filter(is_due);
+        let due: Vec<(Dot, Stage)> = due.map(|write| (write.delta.dot, write.stage)).collect();
+        let (mut failed, mut hints) = (Vec::new(), Vec::new());
+        for (dot, stage) in due {
+            let is_applied = stage == Stage::Committed && logged.contains(dot);
+            if !is_applied && let Err(error) = self.store_in_transit(state, dot, is_primary) {
+                tracing::debug!(range = %self.range, %error, "failed to store a write in transit");
+                continue;
+            }
+            let Some(Write { key, delta, has_hint, since, .. }) = state.in_transit.remove(dot)
+            else {
+                continue;
+            };
+            hints.extend((has_hint && (is_applied || is_primary)).then_some(dot));
+            failed.extend((stage == Stage::Failed).then_some(Departure { key, delta, since }));
+        }
+        // A hint that stays is delivered, which is harmless.
+        if !hints.is_empty() {
+            let _ = self.commit(state, &Step::DeleteHints { dots: hints });
+        }
+        Some(failed)
+    }
+
+    fn store_in_transit(
+        &self,
+        state: &mut State,
+        dot: Dot,
+        in_overlay: bool,
+    ) -> Result<(), EventualError> {
+        let Some(write) = state.in_transit.writes.get(&dot) else { return Ok(()) };
+        let (key, deltas) = (write.key.clone(), vec![write.delta.encode()]);
+        let step =
+            if in_overlay { Step::accept(key, deltas) } else { hints_step(&key, &deltas, 1)? };
+        self.commit(state, &step).map(drop)
+    }
+
+    /// Copies the visible writes of some keys into the overlay, where scans and indexes find them.
+    ///
+    /// # Errors
+    /// [`EventualError`] if a row cannot be read.
+    pub(crate) fn show_in_transit(
+        &self,
+        keys: impl Fn(&Bytes) -> bool,
+    ) -> Result<(), EventualError> {
+        let Some(log) = &self.committed_state else { return Ok(()) };
+        if self.state.lock().in_transit.writes.is_empty() {
+            return Ok(());
+        }
+        let (logged, _) = log.taken_in(self.range).unwrap_or_default();
+        let state = &mut *self.state.lock();
+        let visible = state.in_transit.visible().filter(|write| keys(&write.key));
+        let dots = visible.map(|write| write.delta.dot).filter(|dot| !logged.contains(*dot));
+        let dots: Vec<Dot> = dots.filter(|dot| !state.clock.contains(*dot)).collect();
+        dots.into_iter().try_for_each(|dot| self.store_in_transit(state, dot, true))
+    }
+
+    /// Turns the writes in transit into hints, which the successors of an ending range inherit.
+    pub(super) fn hint_in_transit(&self, state: &mut State) {
+        let dots: Vec<Dot> = state.in_transit.writes.keys().copied().collect();
+        for dot in dots {
+            if let Err(error) = self.store_in_transit(state, dot, false) {
+                tracing::error!(range = %self.range, %error, "failed to store a write in transit");
+            }
+            state.in_transit.remove(dot);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Which attempt of its write a request is, and the tag that all attempts share.
+
+use std::time::Duration;
+
+use quorate_proto::internal::WriteIdentity;
+use quorate_types::causal::{Dots, WriteTag};
+use quorate_types::{Timestamp, stable_hash};
+
+use super::WriteRequest;
+use crate::dependencies::RangePlacement;
+
+/// What the gateway knows about the other attempts of a write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AttemptKind {
+    /// It is not marked as a retry. A proxy or a plain gRPC stub may have resent it all the same.
+    #[default]
+    First,
+    /// A first attempt with an old time: it was delayed, or the client's clock is slow.
+    Stale,
+    /// Another attempt may have taken effect.
+    Retry(RetryTimes),
+}
+
+/// When a retried write was first tried. Nodes' clocks differ, so that is an interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetryTimes {
+    /// The time from the first attempt to this one, by the client's clock. Zero for a delayed first attempt.
+    pub age: Duration,
+    /// A value with this timestamp or an earlier one was written before the first attempt.
+    pub earliest: Timestamp,
+    /// A value with a later timestamp was written after the first attempt was sent.
+    pub latest: Timestamp,
+    /// The timestamp of the retry's value.
+    pub timestamp: Timestamp,
+}
+
+impl AttemptKind {
+    /// See [`RetryTimes::age`].
+    pub(crate) const fn age(self) -> Duration {
+        match self {
+            Self::Retry(times) => times.age,
+            Self::First | Self::Stale => Duration::ZERO,
+        }
+    }
+}
+
+/// The tag of a write in cluster version 10, in which only messages carry it.
+pub(crate) fn legacy_tag(key: &[u8], identity: WriteIdentity) -> WriteTag {
+    hash_write(key, identity, 0)
+}
+
+fn hash_write(key: &[u8], identity: WriteIdentity, context: u64) -> WriteTag {
+    let WriteIdentity { client, sequence, digest } = identity;
+    let numbers = [stable_hash(key), client, sequence, digest.into(), context];
+    WriteTag::new(stable_hash(numbers.map(u64::to_be_bytes).as_flattened()))
+}
+
+impl WriteRequest {
+    /// Its request ID and digest.
+    pub(crate) fn identity(&self) -> Option<WriteIdentity> {
+        let (id, _) = self.request_id?;
+        Some(WriteIdentity { client: id.client.0, sequence: id.sequence, digest: self.digest })
+    }
+
+    /// What identifies the write's attempts. A retry with another context may have seen the first attempt, and would
+    /// replace it, so it is a different write.
+    pub(crate) fn tag(&self, placement: &RangePlacement) -> Option<WriteTag> {
+        let identity = self.identity().filter(|_| placement.supports_one_copy)?;
+        if !placement.supports_log_first {
+            return Some(legacy_tag(&self.key, identity));
+        }
+        let context = self.seen.as_ref().map(Dots::to_bytes);
+        Some(hash_write(&self.key, identity, context.map_or(1, |it| stable_hash(&it))))
+    }
+}

@@ -1,0 +1,56 @@
+//! What a node's Raft groups and its eventual store exchange without a request: the overlay marks that Raft responses
+//! carry, and the attempts of writes that the logs have applied.
+
+use std::sync::OnceLock;
+
+use quorate_types::RangeId;
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::machine::AppliedAttempt;
+
+/// The mark of an overlay that may hold a majority write which the log lacks.
+pub const MARK_UNABSORBED: u64 = u64::MAX;
+
+/// Most attempts that wait for the eventual store. Further ones are dropped, as during a long replay at startup.
+const ATTEMPTS_MAX: usize = 1 << 18;
+
+type Marks = Box<dyn Fn(RangeId) -> u64 + Send + Sync>;
+
+/// The link of one node.
+#[derive(Default)]
+pub struct OverlayLink {
+    marks: OnceLock<Marks>,
+    attempts: Mutex<Vec<AppliedAttempt>>,
+}
+
+impl std::fmt::Debug for OverlayLink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OverlayLink").finish_non_exhaustive()
+    }
+}
+
+impl OverlayLink {
+    /// Sets the source of the marks. Only the first call has an effect. `marks` must not block.
+    pub fn set_marks(&self, marks: impl Fn(RangeId) -> u64 + Send + Sync + 'static) {
+        let _ = self.marks.set(Box::new(marks));
+    }
+
+    /// A log index that covers every majority write which this node has stored outside the range's log, or
+    /// [`MARK_UNABSORBED`].
+    pub(crate) fn mark(&self, range: RangeId) -> u64 {
+        self.marks.get().map_or(MARK_UNABSORBED, |marks| marks(range))
+    }
+
+    pub(crate) fn add_attempts(&self, mut applied: Vec<AppliedAttempt>) {
+        if !applied.is_empty() {
+            let mut attempts = self.attempts.lock();
+            applied.truncate(ATTEMPTS_MAX - attempts.len());
+            attempts.append(&mut applied);
+        }
+    }
+
+    /// Returns the attempts that were applied since the last call.
+    pub fn take_attempts(&self) -> Vec<AppliedAttempt> {
+        std::mem::take(&mut self.attempts.lock())
+    }
+}
