@@ -59,6 +59,10 @@ type retryState struct {
 	requestID    RequestID
 	// Whether the request ID was allocated here, as opposed to taken from an earlier error.
 	ownsID bool
+	// The moment that the request ID's FirstTried stands for.
+	firstTriedAt time.Time
+	// The number of attempts before the write's time was corrected, or 0.
+	correctedAfter int
 }
 
 // newRetryState takes the request ID of an earlier error, or the zero value to allocate one.
@@ -68,8 +72,9 @@ func newRetryState(
 	if size := proto.Size(request); size > messageBytesMax {
 		return nil, invalid("request", "%d bytes; allowed: %d", size, messageBytesMax)
 	}
+	now := time.Now()
 	r := &retryState{
-		shared: shared, request: request, isWrite: setRequestID(request, RequestID{}), started: time.Now(),
+		shared: shared, request: request, isWrite: setRequestID(request, nil), started: now, firstTriedAt: now,
 		deadline: deadline, visited: map[int]bool{}, requestID: requestID,
 	}
 	if r.isWrite {
@@ -81,7 +86,8 @@ func newRetryState(
 // begin returns the endpoint and timeout for the next attempt, or the final error if the deadline has passed.
 func (r *retryState) begin() (int, time.Duration, error) {
 	left := time.Until(r.deadline)
-	if r.attempts > 0 && left < retryTimeMin {
+	// Neither the first attempt nor the corrected one needs a minimum of time.
+	if r.attempts > r.correctedAfter && left < retryTimeMin {
 		return 0, 0, r.finalError(nil, context.DeadlineExceeded)
 	}
 	r.to = r.shared.router.pick(r.shared.endpoints, r.request, r.isEventualByDefault(), r.visited)
@@ -102,10 +108,10 @@ func (r *retryState) setRetryAge() {
 	}
 	var age int64
 	if r.maybeApplied || !r.ownsID {
-		age = max(1, time.Since(r.started).Microseconds())
+		age = max(1, time.Since(r.firstTriedAt).Microseconds())
 	}
 	if !r.ownsID {
-		age = max(age, time.Now().UnixMicro()-int64(r.requestID.FirstTried))
+		age = max(age, r.shared.identity.clusterTimeMicros()-int64(r.requestID.FirstTried))
 	}
 	request.GetRequestId().RetryAgeUs = proto.Uint64(uint64(age))
 }
@@ -113,6 +119,9 @@ func (r *retryState) setRetryAge() {
 // failed records a failed attempt. It returns the delay before the next one, or the final error if the request must not
 // be retried.
 func (r *retryState) failed(last *failure) (time.Duration, error) {
+	if r.correctTime(last) {
+		return 0, nil
+	}
 	endpoints := r.shared.endpoints
 	hasUntried := len(r.visited) < len(endpoints.addresses)
 	delay, shouldRetry := r.retryDelay(last, hasUntried)
@@ -215,6 +224,27 @@ func (r *retryState) finalError(last *failure, cause error) error {
 	return err
 }
 
+// correctTime adopts the cluster's time after CLOCK_SKEW, and reports whether to resend the write at once.
+func (r *retryState) correctTime(last *failure) bool {
+	clusterTimeMicros, isSkewed := last.clusterTimeMicros()
+	if !isSkewed || !r.ownsID || r.correctedAfter > 0 {
+		return false
+	}
+	r.shared.identity.setClusterTime(clusterTimeMicros)
+	now := time.Now()
+	if !now.Before(r.deadline) {
+		return false
+	}
+	if !r.maybeApplied {
+		r.firstTriedAt = now
+	}
+	r.requestID.FirstTried = uint64(max(0, clusterTimeMicros-now.Sub(r.firstTriedAt).Microseconds()))
+	r.correctedAfter = r.attempts
+	r.assignID()
+	delete(r.visited, r.to.index) // The endpoint is not at fault.
+	return true
+}
+
 // retryDelay returns false if retrying cannot help.
 func (r *retryState) retryDelay(last *failure, hasUntried bool) (time.Duration, bool) {
 	delay := backoff(r.attempts - 1)
@@ -256,7 +286,13 @@ func (r *retryState) assignID() {
 	if r.requestID == (RequestID{}) {
 		r.requestID, r.ownsID = r.shared.identity.allocate(), true
 	}
-	setRequestID(r.request, r.requestID)
+	id := &pb.RequestId{Client: r.requestID.Client, Sequence: r.requestID.Sequence, FirstTried: r.requestID.FirstTried}
+	if r.correctedAfter > 0 {
+		id.Clock = pb.ClientClock_CLIENT_CLOCK_CORRECTED
+	} else if r.ownsID {
+		id.Clock = pb.ClientClock_CLIENT_CLOCK_ESTIMATED
+	}
+	setRequestID(r.request, id)
 }
 
 // isEventualByDefault reports whether the default level of the request's keyspace is known to be eventual.
@@ -274,8 +310,7 @@ type leveledRequest interface {
 }
 
 // setRequestID returns false for read-only requests.
-func setRequestID(request proto.Message, requestID RequestID) bool {
-	id := &pb.RequestId{Client: requestID.Client, Sequence: requestID.Sequence, FirstTried: requestID.FirstTried}
+func setRequestID(request proto.Message, id *pb.RequestId) bool {
 	switch request := request.(type) {
 	case *pb.PutRequest:
 		request.RequestId = id

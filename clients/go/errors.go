@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -74,7 +75,7 @@ func invalid(field, format string, arguments ...any) *Error {
 // Transient errors: the same request may succeed later.
 var transientReasons = []string{
 	"NO_LEADER", "NO_MAJORITY", "NOT_CAUGHT_UP", "NOT_CONVERGED", "STALENESS_EXCEEDED", "TIMED_OUT", "OVERLOADED",
-	"CLOCK_OFFSET", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED", "INDEX_BUILDING",
+	"CLOCK_OFFSET", "CLOCK_SKEW", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED", "INDEX_BUILDING",
 }
 
 var permanentReasons = []string{
@@ -170,6 +171,15 @@ func (f *failure) effect() Effect {
 func (f *failure) isNodeSpecific() bool {
 	return f.rejection != nil && f.rejection.Effect == EffectNone && (f.rejection.Reason == "KEYSPACE_NOT_FOUND" ||
 		f.rejection.Reason == "NOT_IMPLEMENTED" || f.rejection.Code == codes.Unimplemented)
+}
+
+// clusterTimeMicros returns the node's time, if it rejected the attempt because the time in the request ID is off.
+func (f *failure) clusterTimeMicros() (int64, bool) {
+	if f.rejection == nil || f.rejection.Reason != "CLOCK_SKEW" || f.rejection.Effect != EffectNone {
+		return 0, false
+	}
+	micros, err := strconv.ParseUint(f.rejection.Metadata["cluster_time"], 10, 63)
+	return int64(micros), err == nil
 }
 
 // priority ranks failures for reporting. An error from a server is more informative than no response.

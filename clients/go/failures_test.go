@@ -78,6 +78,18 @@ func reject(reason string, effect Effect) error {
 	return st.Err()
 }
 
+// clockSkew returns the error of a node whose time differs from that of the write.
+func clockSkew(clusterTimeMicros int64) error {
+	st, err := status.New(codes.FailedPrecondition, "skew").WithDetails(&errdetails.ErrorInfo{
+		Reason: "CLOCK_SKEW", Domain: "quorate",
+		Metadata: map[string]string{"effect": "none", "cluster_time": fmt.Sprint(clusterTimeMicros)},
+	})
+	if err != nil {
+		panic(err)
+	}
+	return st.Err()
+}
+
 // attemptAndRetry checks that two request IDs differ only in that one is marked as a retry.
 func attemptAndRetry(t *testing.T, a, b *pb.RequestId) {
 	t.Helper()
@@ -183,6 +195,35 @@ func TestAWriteWithAReusedRequestIDIsNotResentIfItMayHaveBeenApplied(t *testing.
 	client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
 	_, err := client.Put(t.Context(), "k", []byte("v"))
 	equal(t, words(failed(t, err).Reason, failed(t, err).Effect, len(second.received())), "REQUEST_ID_REUSED unknown 1")
+}
+
+func TestClockSkewCorrectsTheWriteAndLaterOnes(t *testing.T) {
+	for _, skew := range []time.Duration{-time.Hour, time.Hour} {
+		clusterTime := uint64(time.Now().Add(skew).UnixMicro())
+		var isRejected atomic.Bool
+		only := startNode(t, func(context.Context) error {
+			if isRejected.CompareAndSwap(false, true) {
+				return clockSkew(int64(clusterTime))
+			}
+			return nil
+		})
+		client := connectTo(t, Options{Endpoints: []string{only.endpoint}})
+		for range 2 {
+			_, err := client.Put(t.Context(), "k", []byte("v"))
+			must(t, err)
+		}
+		_, err := client.Put(t.Context(), "k", []byte("v"), As(RequestID{7, 1, clusterTime}))
+		must(t, err)
+		puts := only.received()
+		equal(t, len(puts), 4)
+		refused, resent, later, given := puts[0].RequestId, puts[1].RequestId, puts[2].RequestId, puts[3].RequestId
+		equal(t, words(refused.Clock, later.Clock), "CLIENT_CLOCK_ESTIMATED CLIENT_CLOCK_ESTIMATED")
+		equal(t, words(resent.Clock, given.Clock), "CLIENT_CLOCK_CORRECTED CLIENT_CLOCK_UNSPECIFIED")
+		equal(t, words(resent.Client, resent.Sequence), words(refused.Client, refused.Sequence))
+		equal(t, words(resent.FirstTried, resent.GetRetryAgeUs()), words(clusterTime, 0))
+		equal(t, later.FirstTried-clusterTime < 60e6, true)
+		equal(t, given.GetRetryAgeUs() < 60e6, true)
+	}
 }
 
 func TestASlowRequestAtARunningEndpointIsNotAbandoned(t *testing.T) {

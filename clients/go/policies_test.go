@@ -30,6 +30,8 @@ var policySections = map[string]func(*policyRow) error{
 	"[refreshes]":   (*policyRow).refreshes,
 }
 
+const policyClusterTimeMicros int64 = 4e15
+
 var noResponse = map[string]*failure{
 	"lost":     {problem: "reset", isSent: true},
 	"not_sent": {problem: "refused"},
@@ -183,16 +185,24 @@ func (p *policyRow) retries() error {
 		if err != nil {
 			return err
 		}
+		id := put.request.(*pb.PutRequest).RequestId
 		records := map[string]any{
+			"clocks": strings.TrimPrefix(id.Clock.String(), "CLIENT_CLOCK_"), "ages": id.GetRetryAgeUs() / 1000,
 			"endpoints": index, "timeouts": timeout.Milliseconds(),
 			"clients": p.ordinal(put.requestID.Client), "sequences": put.requestID.Sequence,
+		}
+		records["times"] = "local"
+		if millis := (int64(id.FirstTried) - policyClusterTimeMicros) / 1000; millis > -5000 {
+			records["times"] = millis
 		}
 		p.record(cmp.Or(records[p.columns[2]], ""))
 		if step[0] == "end" {
 			break
 		}
 		last := noResponse[step[0]]
-		if last == nil {
+		if step[0] == "CLOCK_SKEW" {
+			last = readFailure(clockSkew(policyClusterTimeMicros), true)
+		} else if last == nil {
 			last = readFailure(reject(step[0], Effect(step[1])), true)
 		}
 		if len(step) > 2 {

@@ -3,6 +3,7 @@ package quorate
 import (
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -21,6 +22,18 @@ type identity struct {
 	// The highest revision in any response. It is a lower bound for timestamps, so that a slow local clock does not
 	// make a request ID look too old.
 	newestSeen uint64
+	// The cluster's time minus the wall clock, as of the last CLOCK_SKEW.
+	clockOffsetMicros atomic.Int64
+}
+
+// clusterTimeMicros estimates the cluster's time.
+func (ids *identity) clusterTimeMicros() int64 {
+	return max(0, time.Now().UnixMicro()+ids.clockOffsetMicros.Load())
+}
+
+// setClusterTime records the time that a node has just reported.
+func (ids *identity) setClusterTime(micros int64) {
+	ids.clockOffsetMicros.Store(micros - time.Now().UnixMicro())
 }
 
 // allocate returns the ID of a new write. Release it with finish.
@@ -31,7 +44,7 @@ func (ids *identity) allocate() RequestID {
 		ids.client = newClientID()
 		ids.next, ids.oldest, ids.inFlight = 1, 1, map[uint64]bool{}
 	}
-	requestID := RequestID{ids.client, ids.next, max(uint64(time.Now().UnixMicro()), ids.newestSeen)}
+	requestID := RequestID{ids.client, ids.next, max(uint64(ids.clusterTimeMicros()), ids.newestSeen)}
 	ids.inFlight[ids.next] = true
 	ids.next++
 	return requestID

@@ -19,6 +19,7 @@ from quorate._request_ids import Identity
 from quorate._routing import Router
 
 TABLE = Path(__file__).resolve().parents[2] / "conformance" / "policies.txt"
+CLUSTER_TIME_US = 4 * 10**15
 NO_RESPONSE = {
     "lost": Failure("reset"),
     "not_sent": Failure("refused", is_sent=False),
@@ -97,6 +98,7 @@ def failure(reason, effect="none", suggested_ms=None):
         code="UNAVAILABLE",
         reason=reason,
         retry_after=suggested_ms and int(suggested_ms) / 1000,
+        metadata={"cluster_time": str(CLUSTER_TIME_US)},
         fate=Fate(Effect(effect)),
         is_retryable=reason in TRANSIENT,
     )
@@ -112,11 +114,15 @@ def retries(count, script, recorded):
             now += int(step[1]) / 1000
             continue
         index, timeout = put.begin()
+        time_ms = round((put.request.request_id.first_tried - CLUSTER_TIME_US) / 1000)
         yield {
             "endpoints": index,
             "timeouts": round(timeout * 1000),
             "clients": ordinal(clients, put.request.request_id.client),
             "sequences": put.request.request_id.sequence,
+            "clocks": kv.ClientClock.Name(put.request.request_id.clock).removeprefix("CLIENT_CLOCK_"),
+            "times": time_ms if time_ms > -5000 else "local",
+            "ages": round(put.request.request_id.retry_age_us / 1000),
         }.get(recorded, "")
         if step[0] != "end":
             delay = put.failed(failure(*step))

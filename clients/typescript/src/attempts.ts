@@ -8,10 +8,11 @@ import { create, type DescMethodUnary, isMessage, type Message, toBinary } from 
 import { hasIncrements } from "./changes.js";
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, abortError, invalid, QuorateError, type RequestId } from "./errors.js";
-import { effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
+import { clusterTimeOf, effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
 import type { Target } from "./liveness.js";
 import {
   type Change,
+  ClientClock,
   type Consistency,
   Level,
   type Receipt,
@@ -83,6 +84,10 @@ export class RetryState {
   #attempts = 0;
   #timeouts = 0;
   #idChanges = 0;
+  /** The moment that the request ID's `firstTried` stands for. */
+  #firstTriedAt: number;
+  /** The number of attempts before the write's time was corrected, or 0. */
+  #correctedAfter = 0;
   /** Whether an attempt may have been applied and no later response has ruled that out. */
   #maybeApplied = false;
   #bestFailure: Failure | undefined;
@@ -100,14 +105,15 @@ export class RetryState {
     this.#request = request;
     this.#isWrite = "requestId" in method.input.field && !isReadOnlyTransaction(request);
     this.isIdempotent = !hasIncrements(this.#request.change);
-    this.#started = clock();
+    this.#started = this.#firstTriedAt = clock();
     this.#serialize();
   }
 
   /** Returns the endpoint and timeout in milliseconds for the next attempt. Throws if the deadline has passed. */
   begin(): { index: number; timeout: number } {
     const left = this.#left();
-    if (this.#attempts > 0 && left < RETRY_MS_MIN) throw this.#error();
+    // Neither the first attempt nor the corrected one needs a minimum of time.
+    if (this.#attempts > this.#correctedAfter && left < RETRY_MS_MIN) throw this.#error();
     const isEventual = this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
     this.#to = this.shared.router.pick(this.#request, isEventual, this.#visited);
     const { index } = this.#to;
@@ -129,6 +135,7 @@ export class RetryState {
    * request must not be retried.
    */
   failed(failure: Failure): number {
+    if (this.#correctTime(failure)) return 0;
     const { endpoints } = this.shared;
     const { rejection } = failure;
     const hasUntried = this.#visited.size < endpoints.count;
@@ -197,11 +204,27 @@ export class RetryState {
     return this.timeout - (this.clock() - this.#started);
   }
 
+  /** Adopts the cluster's time after CLOCK_SKEW. Returns whether to resend the write at once. */
+  #correctTime(failure: Failure): boolean {
+    const clusterTimeUs = clusterTimeOf(failure);
+    if (clusterTimeUs === undefined || this.#ownId === undefined || this.#correctedAfter > 0) return false;
+    this.shared.identity.setClusterTime(clusterTimeUs);
+    if (this.#left() <= 0) return false;
+    const now = this.clock();
+    if (!this.#maybeApplied) this.#firstTriedAt = now;
+    const ageUs = Math.ceil((now - this.#firstTriedAt) * 1000);
+    this.#ownId = { ...this.#ownId, firstTried: BigInt(Math.max(0, clusterTimeUs - ageUs)) };
+    this.#correctedAfter = this.#attempts;
+    this.#serialize();
+    this.#visited.delete(this.#to.index); // The endpoint is not at fault.
+    return true;
+  }
+
   /** The age of a write that may have been applied, in microseconds, and zero for any other write. */
   #retryAge(firstTried: bigint): bigint {
     if (this.#ownId !== undefined && !this.#maybeApplied) return 0n;
-    const sinceFirstCall = this.#ownId === undefined ? Date.now() * 1000 - Number(firstTried) : 0;
-    return BigInt(Math.ceil(Math.max(1, (this.clock() - this.#started) * 1000, sinceFirstCall)));
+    const sinceFirstCall = this.#ownId === undefined ? this.shared.identity.clusterTimeUs() - Number(firstTried) : 0;
+    return BigInt(Math.ceil(Math.max(1, (this.clock() - this.#firstTriedAt) * 1000, sinceFirstCall)));
   }
 
   /** Allocates a request ID for a write that has none, and serializes the request. */
@@ -213,7 +236,9 @@ export class RetryState {
     if (id !== undefined) {
       const { client, sequence, firstTried } = id;
       const retryAgeUs = this.#retryAge(firstTried);
-      this.#request.requestId = create(RequestIdSchema, { client, sequence, firstTried, retryAgeUs });
+      const ownClock = this.#correctedAfter > 0 ? ClientClock.CORRECTED : ClientClock.ESTIMATED;
+      const clock = this.#ownId === undefined ? ClientClock.UNSPECIFIED : ownClock;
+      this.#request.requestId = create(RequestIdSchema, { client, sequence, firstTried, retryAgeUs, clock });
     }
     this.bytes = toBinary(this.method.input, this.#request);
     if (this.bytes.length > MESSAGE_MAX_BYTES) {

@@ -14,6 +14,7 @@ const TRANSIENT = new Set([
   "TIMED_OUT",
   "OVERLOADED",
   "CLOCK_OFFSET",
+  "CLOCK_SKEW",
   "NODE_STOPPING",
   "HOLDERS_MISSING",
   "RANGE_MOVED",
@@ -110,6 +111,13 @@ export function effectOf(failure: Failure): Effect {
 export function isNodeSpecific({ rejection }: Failure): boolean {
   const reasons = ["KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED", "UNIMPLEMENTED"];
   return rejection?.effect === "none" && reasons.includes(rejection.reason);
+}
+
+/** The node's time in microseconds, if it rejected the attempt because the time in the request ID is off. */
+export function clusterTimeOf({ rejection }: Failure): number | undefined {
+  if (rejection?.reason !== "CLOCK_SKEW" || rejection.effect !== "none") return undefined;
+  const text = rejection.metadata?.cluster_time ?? "";
+  return /^\d{1,18}$/.test(text) ? Number(text) : undefined;
 }
 
 /** Returns the more informative failure. An error from a server is more informative than no response. */

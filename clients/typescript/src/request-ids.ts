@@ -15,6 +15,8 @@ export class Identity {
   readonly #inFlight = new Set<bigint>();
   /** The highest revision in any response. It keeps a slow local clock from making a request ID look too old. */
   #newestSeen = 0n;
+  /** The cluster's time minus the wall clock, as of the last CLOCK_SKEW. */
+  #clockOffsetUs = 0;
 
   constructor() {
     this.#begin();
@@ -25,7 +27,7 @@ export class Identity {
     if (this.#next - this.#oldest >= SEQUENCE_SPREAD_MAX) this.#begin();
     const sequence = this.#next++;
     this.#inFlight.add(sequence);
-    const now = BigInt(Date.now()) * 1000n;
+    const now = BigInt(this.clusterTimeUs());
     const firstTried = now > this.#newestSeen ? now : this.#newestSeen;
     return { client: this.#client, sequence, firstTried };
   }
@@ -45,6 +47,16 @@ export class Identity {
   /** Records a revision from a response. */
   observe(revision: bigint): void {
     if (revision > this.#newestSeen) this.#newestSeen = revision;
+  }
+
+  /** Estimates the cluster's time. */
+  clusterTimeUs(): number {
+    return Date.now() * 1000 + this.#clockOffsetUs;
+  }
+
+  /** Records the time that a node has just reported. */
+  setClusterTime(clusterTimeUs: number): void {
+    this.#clockOffsetUs = clusterTimeUs - Date.now() * 1000;
   }
 
   #begin(): void {

@@ -9,12 +9,13 @@ import { type Effect, QuorateError, type RequestId } from "../src/errors.js";
 import type { Failure } from "../src/failures.js";
 import { levelText, parseDuration, parseLadder } from "../src/levels.js";
 import { type ConnectOptions, readOptions } from "../src/options.js";
-import { GetRequestSchema, Kv, ReceiptSchema, Role, RungSchema } from "../src/proto/quorate/v1/kv_pb.js";
+import { ClientClock, GetRequestSchema, Kv, ReceiptSchema, Role, RungSchema } from "../src/proto/quorate/v1/kv_pb.js";
 import { RangesResponseSchema, StatusResponseSchema } from "../src/proto/topology_pb.js";
 import { Identity } from "../src/request-ids.js";
 import { type Destination, Router } from "../src/routing.js";
 
 const TABLE = new URL("../../../conformance/policies.txt", import.meta.url);
+const CLUSTER_TIME_US = 4e15;
 const NO_RESPONSE: Record<string, Failure> = {
   lost: { problem: "reset", isSent: true, isTimeout: false },
   not_sent: { problem: "refused", isSent: false, isTimeout: false },
@@ -28,8 +29,9 @@ const ordinal = (seen: Set<bigint>, client: bigint) => [...seen.add(client)].ind
 
 function failure([reason, effect, suggested]: string[]): Failure {
   const retryAfter = suggested === undefined ? undefined : Number(suggested);
-  const isRetryable = ["OVERLOADED", "NO_LEADER", "NO_MAJORITY"].includes(reason);
-  const rejection = { message: reason, reason, effect: effect as Effect, isRetryable, retryAfter };
+  const isRetryable = ["OVERLOADED", "NO_LEADER", "NO_MAJORITY", "CLOCK_SKEW"].includes(reason);
+  const metadata = { cluster_time: String(CLUSTER_TIME_US) };
+  const rejection = { message: reason, reason, effect: effect as Effect, isRetryable, retryAfter, metadata };
   return NO_RESPONSE[reason] ?? { ...NO_RESPONSE.lost, rejection };
 }
 
@@ -110,8 +112,17 @@ const SECTIONS: Record<string, (...columns: string[]) => Iterable<unknown>> = {
         continue;
       }
       const { index, timeout } = put.begin();
-      const { client, sequence } = fromBinary(Kv.method.put.input, put.bytes).requestId!;
-      yield { endpoints: index, timeouts: timeout, clients: ordinal(clients, client), sequences: sequence }[recorded];
+      const id = fromBinary(Kv.method.put.input, put.bytes).requestId!;
+      const timeMs = (Number(id.firstTried) - CLUSTER_TIME_US) / 1000;
+      yield {
+        endpoints: index,
+        timeouts: timeout,
+        clients: ordinal(clients, id.client),
+        sequences: id.sequence,
+        clocks: ClientClock[id.clock],
+        times: timeMs > -5000 ? timeMs : "local",
+        ages: id.retryAgeUs! / 1000n,
+      }[recorded];
       if (step[0] === "end") break;
       const delay = put.failed(failure(step));
       if (recorded === "delays") yield delay;

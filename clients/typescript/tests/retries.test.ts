@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { afterEach, test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { type Client, connect, QuorateError } from "../src/index.js";
-import type { RequestId } from "../src/proto/quorate/v1/kv_pb.js";
+import { ClientClock, type RequestId } from "../src/proto/quorate/v1/kv_pb.js";
 import { lost, MockNode, rejection } from "./mock-node.js";
 
 const started: { nodes: MockNode[]; clients: Client[] } = { nodes: [], clients: [] };
@@ -26,7 +26,7 @@ function client(nodes: MockNode[], options = {}): Client {
 }
 
 function assertAttemptAndRetry(one?: RequestId, other?: RequestId): void {
-  assert.deepEqual({ ...one, retryAgeUs: 0n }, { ...other, retryAgeUs: 0n });
+  assert.deepEqual({ ...one, retryAgeUs: 0n, clock: 0 }, { ...other, retryAgeUs: 0n, clock: 0 });
   assert.notEqual(one?.retryAgeUs === 0n, other?.retryAgeUs === 0n);
 }
 
@@ -155,6 +155,40 @@ test("a write with a reused request ID is not resent if it may have been applied
   const nodes = [await start("put", lost), await start("put", reused)];
   const failure = await failureOf(client(nodes).put("k", "v"));
   assert.deepEqual([failure.reason, failure.effect, failure.attempts], ["REQUEST_ID_REUSED", "unknown", 2]);
+});
+
+test("clock skew corrects the write and later ones", async () => {
+  for (const skewMs of [-3_600_000, 3_600_000]) {
+    const clusterTime = BigInt(Date.now() + skewMs) * 1000n;
+    const info = { effect: "none", cluster_time: String(clusterTime) };
+    const errors = [rejection(status.FAILED_PRECONDITION, "CLOCK_SKEW", info)];
+    const home = await start("update", () => errors.shift() ?? {});
+    const skewed = client([home, await start("update", lost)]);
+    const level = "eventual:one";
+    await skewed.update("k", { increment: 1 }, { level });
+    await skewed.update("k", { increment: 1 }, { level });
+    const ids = home.requests.map((item) => item.requestId!);
+    assert.deepEqual(
+      ids.map((id) => ClientClock[id.clock]),
+      ["ESTIMATED", "CORRECTED", "ESTIMATED"],
+    );
+    const [refused, resent, later] = ids;
+    assert.deepEqual(resent, { ...refused, firstTried: clusterTime, clock: ClientClock.CORRECTED });
+    assert.ok(later.firstTried >= clusterTime && later.firstTried < clusterTime + 60_000_000n);
+  }
+});
+
+test("a request ID of the caller has no clock, and ages by the cluster's time", async () => {
+  const firstTried = BigInt(Date.now() - 3_600_000) * 1000n;
+  const info = { effect: "none", cluster_time: String(firstTried) };
+  const errors = [rejection(status.FAILED_PRECONDITION, "CLOCK_SKEW", info)];
+  const only = await start("put", () => errors.shift() ?? {});
+  const skewed = client([only]);
+  await skewed.put("k", "v");
+  await skewed.put("k", "v", { requestId: { client: 7n, sequence: 1n, firstTried } });
+  const given = only.requests[2].requestId!;
+  assert.equal(given.clock, ClientClock.UNSPECIFIED);
+  assert.ok(given.retryAgeUs! < 60_000_000n);
 });
 
 test("a slow request at a running endpoint is not abandoned", async () => {

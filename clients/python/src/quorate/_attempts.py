@@ -17,7 +17,7 @@ from ._endpoints import Endpoints
 from ._errors import Effect, Fate, InvalidError, LostError, RequestId, ServerError
 from ._failures import Failure
 from ._proto import kv_pb2 as kv
-from ._request_ids import Identity
+from ._request_ids import ClusterClock, Identity
 from ._routing import Attempt, Router
 
 TIMEOUT_MAX_SECONDS = 3600.0
@@ -58,10 +58,10 @@ def backoff(failures: int) -> float:
 class SharedState:
     """State shared by all clients that use the same connections."""
 
-    def __init__(self, endpoints: Endpoints) -> None:
+    def __init__(self, endpoints: Endpoints, cluster_clock: ClusterClock | None = None) -> None:
         self.endpoints = endpoints
         self.router = Router(endpoints)
-        self.identity = Identity()
+        self.identity = Identity(cluster_clock)
         # Keyspaces whose default level is an eventual one.
         self.eventual_keyspaces: set[str] = set()
 
@@ -85,11 +85,15 @@ class RetryState:
         self._clock = clock
         self._timeout = check_timeout(timeout)
         self._started = clock()
+        # The moment that the request ID's `first_tried` stands for.
+        self._first_tried_at = self._started
         self._visited: set[int] = set()
         self._attempt: Attempt | None = None
         self._attempts = 0
         self._timeouts = 0
         self._id_changes = 0
+        # The number of attempts before the write's time was corrected, or 0.
+        self._corrected_after = 0
         # Whether an attempt may have been applied and no later response has ruled that out.
         self._maybe_applied = False
         self._best_failure: Failure | None = None
@@ -104,7 +108,8 @@ class RetryState:
         Raises the final error if the deadline has passed.
         """
         left = self.left()
-        if self._attempts and left < RETRY_SECONDS_MIN:
+        # Neither the first attempt nor the corrected one needs a minimum of time.
+        if self._attempts > self._corrected_after and left < RETRY_SECONDS_MIN:
             self._raise_final_error()
         is_eventual = getattr(self.request, "keyspace", None) in self._shared.eventual_keyspaces
         self._attempt = self._shared.router.pick(self.request, is_eventual, self._visited)
@@ -127,6 +132,8 @@ class RetryState:
 
         Raises the final error if the request must not be retried.
         """
+        if self._correct_time(failure):
+            return 0.0
         endpoints = self._shared.endpoints
         has_untried = len(self._visited) < len(endpoints)
         delay = self._retry_delay(failure, has_untried)
@@ -190,6 +197,25 @@ class RetryState:
         """Releases the request ID. No further attempts follow."""
         self._release_id()
 
+    def _correct_time(self, failure: Failure) -> bool:
+        """Adopts the cluster's time after CLOCK_SKEW. Returns whether to resend the write at once."""
+        cluster_time_us = failure.cluster_time_us
+        if cluster_time_us is None or self._own_id is None or self._corrected_after:
+            return False
+        self._shared.identity.clock.set(cluster_time_us)
+        if self.left() <= 0:
+            return False
+        now = self._clock()
+        if not self._maybe_applied:
+            self._first_tried_at = now
+        first_tried = max(0, cluster_time_us - int((now - self._first_tried_at) * 1e6))
+        self._request_id = self._own_id = replace(self._own_id, first_tried=first_tried)
+        self._corrected_after = self._attempts
+        self._assign_id()
+        assert self._attempt is not None
+        self._visited.discard(self._attempt.index)  # The endpoint is not at fault.
+        return True
+
     def _retry_delay(self, failure: Failure, has_untried: bool) -> float | None:
         """Returns the retry delay in seconds, or None if retrying cannot help."""
         rejection = failure.rejection
@@ -226,12 +252,12 @@ class RetryState:
     def _assign_id(self) -> None:
         if self._request_id is None:
             self._request_id = self._own_id = self._shared.identity.allocate()
-        request_id = self._request_id
-        self.request.request_id.CopyFrom(
-            kv.RequestId(
-                client=request_id.client, sequence=request_id.sequence, first_tried=request_id.first_tried
-            )
-        )
+        request_id, wire = self._request_id, self.request.request_id
+        wire.client = request_id.client
+        wire.sequence = request_id.sequence
+        wire.first_tried = request_id.first_tried
+        if self._own_id is not None:
+            wire.clock = kv.CLIENT_CLOCK_CORRECTED if self._corrected_after else kv.CLIENT_CLOCK_ESTIMATED
 
     def _set_retry_age(self) -> None:
         """Sends the age of a write that may have been applied, and zero for any other write."""
@@ -239,9 +265,9 @@ class RetryState:
             return
         age_us = 0
         if self._maybe_applied or self._own_id is None:
-            age_us = max(1, int((self._clock() - self._started) * 1e6))
+            age_us = max(1, int((self._clock() - self._first_tried_at) * 1e6))
         if self._own_id is None:
-            age_us = max(age_us, time.time_ns() // 1000 - self._request_id.first_tried)
+            age_us = max(age_us, self._shared.identity.clock.now_us() - self._request_id.first_tried)
         self.request.request_id.retry_age_us = age_us
 
     def _release_id(self) -> None:

@@ -23,6 +23,7 @@ TRANSIENT = frozenset(
         "TIMED_OUT",
         "OVERLOADED",
         "CLOCK_OFFSET",
+        "CLOCK_SKEW",
         "NODE_STOPPING",
         "HOLDERS_MISSING",
         "RANGE_MOVED",
@@ -70,6 +71,7 @@ _NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
 # A server that rejects a connection before reading a request explains why in an HTTP/2 GOAWAY frame with the
 # code INADEQUATE_SECURITY.
 _GOAWAY_REASON = re.compile(r"Error code: 12; Debug Text: ([^)]+)")
+_MICROSECONDS = re.compile(r"[0-9]{1,18}")
 _TRANSIENT_CODES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED"})
 # Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
 _LOST_CODES = _TRANSIENT_CODES - {"RESOURCE_EXHAUSTED"} | {"CANCELLED", "UNKNOWN", "INTERNAL"}
@@ -117,6 +119,15 @@ class Failure:
         return (
             rejection.reason in ("KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED") or rejection.code == "UNIMPLEMENTED"
         )
+
+    @property
+    def cluster_time_us(self) -> int | None:
+        """The node's time, if it rejected the attempt because the time in the request ID is off."""
+        rejection = self.rejection
+        if rejection is None or rejection.reason != "CLOCK_SKEW" or self.effect != Effect.NONE:
+            return None
+        text = rejection.metadata.get("cluster_time", "")
+        return int(text) if _MICROSECONDS.fullmatch(text) else None
 
     @property
     def priority(self) -> int:

@@ -16,10 +16,26 @@ from ._errors import RequestId
 SEQUENCE_SPREAD_MAX = 1024
 
 
+class ClusterClock:
+    """Estimates the cluster's time: the wall clock, plus the offset that the last CLOCK_SKEW revealed."""
+
+    def __init__(self) -> None:
+        self._offset_us = 0
+
+    def now_us(self) -> int:
+        """Returns the microseconds since the Unix epoch."""
+        return time.time_ns() // 1000 + self._offset_us
+
+    def set(self, cluster_time_us: int) -> None:
+        """Records the time that a node has just reported."""
+        self._offset_us = cluster_time_us - time.time_ns() // 1000
+
+
 class Identity:
     """Allocates request IDs. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: ClusterClock | None = None) -> None:
+        self.clock = clock or ClusterClock()
         self._lock = threading.Lock()
         self._next = 1
         self._new_client_id()
@@ -42,7 +58,7 @@ class Identity:
             sequence = self._next
             self._next += 1
             self._in_flight.add(sequence)
-            timestamp = max(time.time_ns() // 1000, self._newest_seen)
+            timestamp = max(self.clock.now_us(), self._newest_seen)
             return RequestId(self._client, sequence, timestamp)
 
     def finish(self, request_id: RequestId) -> None:

@@ -147,6 +147,31 @@ def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_appl
     assert len(first.requests) == len(second.requests) == 1
 
 
+@pytest.mark.parametrize("skew_seconds", [-3600, 3600])
+def test_clock_skew_corrects_the_write_and_later_ones(node, fail_with, skew_seconds):
+    cluster_time = int(time.time() + skew_seconds) * 10**6
+
+    def reject_first(request, context):
+        if len(home.requests) == 1:
+            code = grpc.StatusCode.FAILED_PRECONDITION
+            fail_with(context, code, "CLOCK_SKEW", effect="none", cluster_time=str(cluster_time))
+        return kv.PutResponse() if isinstance(request, kv.PutRequest) else kv.UpdateResponse()
+
+    home, other = node(reject_first), node(drop_connection)
+    with quorate.connect([home.endpoint, other.endpoint]) as client:
+        client.increment("k", level="eventual:one")
+        client.increment("k", level="eventual:one")
+        client.put("k", "v", level="eventual:one", request_id=quorate.RequestId(7, 1, cluster_time))
+    assert not other.requests
+    refused, resent, later, given = (item.request_id for item in home.requests)
+    assert refused.clock == later.clock == kv.CLIENT_CLOCK_ESTIMATED
+    assert (resent.clock, given.clock) == (kv.CLIENT_CLOCK_CORRECTED, kv.CLIENT_CLOCK_UNSPECIFIED)
+    assert (resent.client, resent.sequence) == (refused.client, refused.sequence)
+    assert (resent.first_tried, resent.retry_age_us) == (cluster_time, 0)
+    assert 0 <= later.first_tried - cluster_time < 60 * 10**6
+    assert 0 < given.retry_age_us < 60 * 10**6
+
+
 def test_a_slow_request_at_a_running_endpoint_is_not_abandoned(node):
     def slowly(request, context):
         time.sleep(0.7)

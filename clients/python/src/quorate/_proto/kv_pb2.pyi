@@ -30,6 +30,12 @@ class Ack(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACK_DISK: _ClassVar[Ack]
     ACK_MEMORY: _ClassVar[Ack]
 
+class ClientClock(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CLIENT_CLOCK_UNSPECIFIED: _ClassVar[ClientClock]
+    CLIENT_CLOCK_ESTIMATED: _ClassVar[ClientClock]
+    CLIENT_CLOCK_CORRECTED: _ClassVar[ClientClock]
+
 class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ROLE_UNSPECIFIED: _ClassVar[Role]
@@ -52,6 +58,9 @@ COPIES_COUNT: Copies
 COPIES_LOCAL: Copies
 ACK_DISK: Ack
 ACK_MEMORY: Ack
+CLIENT_CLOCK_UNSPECIFIED: ClientClock
+CLIENT_CLOCK_ESTIMATED: ClientClock
+CLIENT_CLOCK_CORRECTED: ClientClock
 ROLE_UNSPECIFIED: Role
 ROLE_LEADER: Role
 ROLE_FOLLOWER: Role
@@ -91,16 +100,18 @@ class Consistency(_message.Message):
     def __init__(self, rungs: _Optional[_Iterable[_Union[Rung, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., fence: bool = ..., best_available: bool = ..., no_session: bool = ...) -> None: ...
 
 class RequestId(_message.Message):
-    __slots__ = ("client", "sequence", "first_tried", "retry_age_us")
+    __slots__ = ("client", "sequence", "first_tried", "retry_age_us", "clock")
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     FIRST_TRIED_FIELD_NUMBER: _ClassVar[int]
     RETRY_AGE_US_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
     client: int
     sequence: int
     first_tried: int
     retry_age_us: int
-    def __init__(self, client: _Optional[int] = ..., sequence: _Optional[int] = ..., first_tried: _Optional[int] = ..., retry_age_us: _Optional[int] = ...) -> None: ...
+    clock: ClientClock
+    def __init__(self, client: _Optional[int] = ..., sequence: _Optional[int] = ..., first_tried: _Optional[int] = ..., retry_age_us: _Optional[int] = ..., clock: _Optional[_Union[ClientClock, str]] = ...) -> None: ...
 
 class Micros(_message.Message):
     __slots__ = ("queue", "consensus", "disk", "total")

@@ -15,6 +15,7 @@ from .._failures import Failure, frozen, read_failure
 from .._fork import Process, leak, this_process
 from .._options import Options
 from .._proto import topology_pb2 as topology
+from .._request_ids import ClusterClock
 from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
 from . import _io
 from ._liveness import Liveness
@@ -34,6 +35,7 @@ class Link:
     def __init__(self, options: Options) -> None:
         self.options = options
         self.is_closed = False
+        self._cluster_clock = ClusterClock()  # A forked child inherits its offset.
         self._by_process: dict[Process, tuple[_io.Transport, SharedState]] = {}
 
     def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
@@ -57,8 +59,8 @@ class Link:
             if self.is_closed:
                 raise ClientError("the client is closed")
             # No lock: a fork could copy it while it is held. `setdefault` is atomic.
-            state = _io.Transport(self.options), SharedState(Endpoints(self.options.endpoints))
-            state = self._by_process.setdefault(process, state)
+            shared = SharedState(Endpoints(self.options.endpoints), self._cluster_clock)
+            state = self._by_process.setdefault(process, (_io.Transport(self.options), shared))
         return state
 
     async def close(self) -> None:
