@@ -8,10 +8,11 @@
 mod keys;
 mod ranges;
 mod request;
+mod retries;
 mod steps;
 mod worker;
 mod workload;
 
 pub use keys::Keyspace;
-pub use worker::{Harness, Worker};
+pub use worker::{ClientFaults, Harness, PendingCall, Worker};
 pub use workload::{HISTORY, Workload};

@@ -59,6 +59,8 @@ pub(crate) struct Request {
     pub(crate) pinned_to: Option<u64>,
     /// Drops the first successful response of a write. The client notices after this time.
     pub(crate) loss: Option<Duration>,
+    /// The network delivers the first attempt of a write after this time, and drops its response.
+    pub(crate) hold: Option<Duration>,
 }
 
 impl Request {
@@ -74,6 +76,7 @@ impl Request {
             in_session: false,
             pinned_to: None,
             loss: None,
+            hold: None,
         }
     }
 
@@ -118,6 +121,7 @@ impl Request {
             ladder: self.ladder.to_owned(),
             fence: self.fence,
             pinned_to: self.pinned_to,
+            held: self.hold.is_some() && change.is_some(),
             writes: writes.collect(),
             ..Call::default()
         }

@@ -8,7 +8,7 @@ use crate::worker::Worker;
 use crate::workload::HISTORY;
 
 const LINEARIZABLE: &str = "linearizable";
-const ONE: &str = "eventual:one";
+pub(crate) const ONE: &str = "eventual:one";
 const ALL: &str = "eventual:all";
 const LOG_THEN_ONE: &str = "linearizable@300ms > eventual:one";
 /// Ladders are listed repeatedly to make them more likely.
@@ -45,7 +45,7 @@ const LEASE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// More separate writes than a session token can list exactly.
 const LONG_SESSION_WRITES: usize = 18;
 /// Long enough for two calls of another client.
-const RETRY_DELAY: Duration = Duration::from_millis(400);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 impl Worker {
     /// Makes one random call, or a few that belong together.
@@ -84,7 +84,7 @@ impl Worker {
     }
 
     /// A request with a random level and route.
-    fn request(&mut self, keyspace: Keyspace, key: &str, action: Action) -> Request {
+    pub(crate) fn request(&mut self, keyspace: Keyspace, key: &str, action: Action) -> Request {
         let ladder = match action {
             Action::CompareAndSet { .. } | Action::Txn(_) => LINEARIZABLE,
             _ if keyspace == Keyspace::Eventual || self.rng.percent(50) => {
@@ -99,12 +99,17 @@ impl Worker {
             action,
             Action::Get | Action::Put(_) | Action::Delete | Action::CompareAndSet { .. }
         );
-        let nodes = self.harness.nodes();
+        let (nodes, faults) = (self.harness.nodes(), self.harness.client_faults());
         Request {
             fence: can_fence && ladder == LINEARIZABLE && self.rng.percent(25),
             in_session: ladder == "session" || self.rng.percent(25),
             pinned_to: self.rng.percent(40).then(|| self.pick(&nodes)),
-            loss: self.rng.percent(12).then(|| Duration::from_millis(self.rng.below(300))),
+            loss: self
+                .rng
+                .percent(faults.loss_percent)
+                .then(|| Duration::from_millis(self.rng.below(300))),
+            hold: (faults.hold_percent > 0 && self.rng.percent(faults.hold_percent))
+                .then(|| self.hold_time()),
             ..Request::new(keyspace, key, action, ladder)
         }
     }

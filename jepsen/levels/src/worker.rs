@@ -1,13 +1,14 @@
 //! One sequential user of the cluster: its clients and sessions, and the recording of its calls.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::observer::{Exchange, Observer};
-use quorate_client::{Client, ClientError, Code, SESSION_BEGIN};
+use quorate_client::{Client, ClientError, Code, Receipt, SESSION_BEGIN};
 use quorate_jepsen::levels::{Call, Failure, Level, Period};
 use quorate_types::rng::SeededRng;
 use quorate_types::{Effect, Reason};
@@ -20,6 +21,27 @@ use crate::workload::{HISTORY, Workload};
 /// The number of recent revisions from which a watch may start.
 const REVISIONS_MAX: usize = 12;
 
+/// A call of the client library that has not begun.
+pub type PendingCall<'a> =
+    Pin<Box<dyn Future<Output = Result<Option<Receipt>, ClientError>> + Send + 'a>>;
+
+/// How often the writes of a worker are disturbed.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientFaults {
+    /// The percentage of writes whose first successful response is dropped.
+    pub loss_percent: u64,
+    /// The percentage of writes whose first attempt [`Harness::send`] is asked to hold.
+    pub hold_percent: u64,
+    /// The minimum and maximum time for which it is held.
+    pub hold_times: (Duration, Duration),
+}
+
+impl Default for ClientFaults {
+    fn default() -> Self {
+        Self { loss_percent: 12, hold_percent: 0, hold_times: Default::default() }
+    }
+}
+
 /// The environment of the workload: the simulator or the lab.
 pub trait Harness: Send + Sync {
     /// The IDs of the nodes.
@@ -28,6 +50,18 @@ pub trait Harness: Send + Sync {
     fn connect(&self, nodes: &[u64]) -> Client;
     /// The current period of the cluster's health.
     fn period(&self) -> Period;
+    /// Whether all nodes use the current cluster version.
+    fn is_upgraded(&self) -> bool {
+        true
+    }
+    /// The faults that the next writes should get.
+    fn client_faults(&self) -> ClientFaults {
+        ClientFaults::default()
+    }
+    /// Runs a call with the worker's clock, and holds the first attempt of a write for the given time.
+    fn send<'a>(&self, call: PendingCall<'a>, _hold: Option<Duration>) -> PendingCall<'a> {
+        call
+    }
     /// Records that a call begins.
     fn begin(&self, call: &Call);
     /// Records a completed call.
@@ -98,8 +132,10 @@ impl Worker {
         let (session, token) = session.unzip();
         let (started, period) = (Instant::now(), self.harness.period());
         let mut call = Call { session, start_ns: workload.now_ns(), ..request.invocation() };
+        call.before_upgrade = !self.harness.is_upgraded();
         self.harness.begin(&call);
-        let result = Box::pin(request.send(&client, token.unwrap_or_default(), &mut call)).await;
+        let pending = Box::pin(request.send(&client, token.unwrap_or_default(), &mut call));
+        let result = self.harness.send(pending, request.hold).await;
         call.end_ns = workload.now_ns();
         if self.harness.period() == period {
             call.period = period;

@@ -30,6 +30,8 @@ pub(crate) struct State {
     pub(crate) increments: i64,
     /// The keys that still need a final read.
     pub(crate) written: BTreeSet<(Keyspace, String)>,
+    /// The keys of [`crate::Worker::separate_attempts`] that have not been revisited.
+    pub(crate) separated: Vec<(Keyspace, String)>,
     /// The latest committed revisions of [`Keyspace::Values`], with the start of their calls.
     pub(crate) revisions: VecDeque<(Instant, u64)>,
     /// The writes of [`Workload::prepare`], until a worker records them.

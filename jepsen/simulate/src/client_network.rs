@@ -21,6 +21,8 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 
+use crate::client_faults::{BREAK_DELAY_MAX, client_time, take_hold};
+
 /// An address with this prefix reaches the node from the other cluster.
 pub const WAN_PREFIX: &str = "wan.";
 /// Maximum one-way latency between the clusters.
@@ -158,7 +160,7 @@ impl Simulation for ClientNetwork {
     }
 
     fn now(&self) -> Timestamp {
-        self.0.clock.now()
+        client_time(self.0.clock.now())
     }
 
     fn random(&self) -> u64 {
@@ -176,7 +178,21 @@ impl std::fmt::Debug for Connection {
 
 impl InProcess for Connection {
     fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let hold = take_hold(request.uri().path());
         let call = self.0.clone().call(self.1.clone(), request);
+        if let Some(hold) = hold {
+            tokio::spawn(async move {
+                sleep(hold).await;
+                call.await;
+            });
+            // Either the connection breaks, or the client's attempt times out.
+            let breaks = !self.0.random().is_multiple_of(3);
+            let break_delay_ms = self.0.random() % BREAK_DELAY_MAX.as_millis() as u64;
+            return Box::pin(async move {
+                sleep(if breaks { Duration::from_millis(break_delay_ms) } else { hold }).await;
+                connection_reset().into_http()
+            });
+        }
         Box::pin(async { call.await.unwrap_or_else(|| connection_reset().into_http()) })
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_cluster::transport::FaultRates;
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 
+use crate::flapping::Flap;
 use crate::plan::Family;
 use crate::world::{Links, SharedWorld};
 
@@ -136,6 +137,8 @@ pub enum Fault {
     DelayInbound(Node, u64),
     /// A disk completes no sync.
     StallDisk(Node),
+    /// The leader of a range, selected by an arbitrary number, is interrupted.
+    FlapLeader(u64, Flap),
 }
 
 /// The files of a node that a disk fault targets.
@@ -432,6 +435,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             tokio::time::sleep(planned.duration).await;
             world.set_stalled(at(node), false);
         }
+        Fault::FlapLeader(range, flap) => world.flap_leader(range, flap, planned.duration).await,
         Fault::IsolateRegion(node) => world.isolate_region(at(node), planned.duration).await,
         Fault::ExpireLeaderLease(range) => world.expire_leader_lease(range, planned.duration).await,
         Fault::Drain(node) => {
@@ -538,6 +542,7 @@ impl Fault {
                 format!("messages to node {} take {millis} ms longer", name(node))
             }
             Fault::StallDisk(node) => format!("node {}'s disk stalls", name(node)),
+            Fault::FlapLeader(_, flap) => format!("a leader is interrupted: {flap:?}"),
             Fault::Join => "the last node joins".to_owned(),
             Fault::SetReplication(_, replicas) => format!("replication {replicas} requested"),
             Fault::Outage(node) => format!("node {} has a long outage", name(node)),

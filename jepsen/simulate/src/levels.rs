@@ -4,6 +4,7 @@
 //! Several guarantees hold only at a certain health, so faults come in episodes that do not overlap.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{join, join_all};
@@ -13,16 +14,20 @@ use quorate_cluster::transport::FaultRates;
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_jepsen::Budget;
 use quorate_jepsen::levels::{Call, Health, Period, violations};
-use quorate_levels::{HISTORY, Harness, Keyspace, Worker, Workload};
+use quorate_levels::{ClientFaults, HISTORY, Harness, Keyspace, PendingCall, Worker, Workload};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::chain;
 use tokio::time::{Instant, sleep};
 
+use crate::client_faults::{ClockError, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::ClientNetwork;
+use crate::faults::inject;
+use crate::flapping;
 use crate::history::Violation;
 use crate::node::node_id;
 use crate::plan::one_of;
 use crate::situations::Situation;
+use crate::upgrade::finish_upgrade;
 use crate::world::SharedWorld;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -43,11 +48,25 @@ const BURST_TIME_MAX: Duration = Duration::from_secs(2);
 const RESIZE_PERIOD: u64 = 8;
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The simulated cluster, as the workload sees it.
+/// The operator begins to finish an upgrade within this time after the first fault.
+const UPGRADE_DELAY_MAX: Duration = Duration::from_secs(2);
+const FLAPPING_TIME: Duration = Duration::from_secs(6);
+/// The number of concurrent writes whose attempts are separated on purpose.
+const SEPARATED_WRITES: usize = 12;
+
+/// The state that all workers share.
 struct Cluster {
     world: SharedWorld,
+    /// False once a held attempt could arrive during the final reads.
+    may_hold: AtomicBool,
     period: Mutex<Period>,
     calls: Mutex<Vec<Call>>,
+}
+
+/// The simulated cluster, as one worker sees it.
+struct WorkerHarness {
+    cluster: Arc<Cluster>,
+    clock: ClockError,
 }
 
 fn address(node: u64) -> String {
@@ -60,9 +79,15 @@ fn connect(nodes: &[u64], timeout: Duration) -> Client {
         .expect("the options are valid")
 }
 
-impl Harness for Cluster {
+impl Cluster {
     fn nodes(&self) -> Vec<u64> {
         self.world.all().map(|at| node_id(at).0).collect()
+    }
+}
+
+impl Harness for WorkerHarness {
+    fn nodes(&self) -> Vec<u64> {
+        self.cluster.nodes()
     }
 
     fn connect(&self, nodes: &[u64]) -> Client {
@@ -70,18 +95,42 @@ impl Harness for Cluster {
     }
 
     fn period(&self) -> Period {
-        *self.period.lock()
+        *self.cluster.period.lock()
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.cluster.world.was_upgraded(Instant::now())
+    }
+
+    fn client_faults(&self) -> ClientFaults {
+        let holds = self.cluster.may_hold.load(Ordering::Relaxed) && self.clock.allows_holds();
+        let loses = self.cluster.world.plan.settings.loses_responses;
+        ClientFaults {
+            loss_percent: if loses { LOSS_PERCENT } else { ClientFaults::default().loss_percent },
+            hold_percent: HOLD_PERCENT * u64::from(holds),
+            hold_times: HOLD_TIMES,
+        }
+    }
+
+    fn send<'a>(&self, call: PendingCall<'a>, hold: Option<Duration>) -> PendingCall<'a> {
+        Box::pin(self.clock.scope(hold, call))
     }
 
     fn begin(&self, _: &Call) {}
 
     fn end(&self, call: Call) {
-        self.world.trace.line(|| format!("call {call}"));
-        self.world.reach_if(
+        let (world, ahead_ms) = (&self.cluster.world, self.clock.ahead_ms);
+        world.trace.line(|| match ahead_ms {
+            0 => format!("call {call}"),
+            _ => format!("call {call} (client clock {ahead_ms:+} ms)"),
+        });
+        world.reach_if(call.held, Situation::AttemptHeld);
+        world.reach_if(call.lost_ns.is_some(), Situation::ResponseLost);
+        world.reach_if(
             call.failure.is_none() && !call.writes.is_empty(),
             Situation::WriteAcknowledged,
         );
-        self.calls.lock().push(call);
+        self.cluster.calls.lock().push(call);
     }
 }
 
@@ -92,6 +141,8 @@ struct Run {
     workload: Arc<Workload>,
     workers: Vec<Worker>,
     rng: SeededRng,
+    /// Chooses the workers' clocks, so that they do not affect other choices.
+    clocks: SeededRng,
 }
 
 /// Runs the scenario. Returns the number of successful calls, and the violations.
@@ -101,12 +152,14 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     simulate_in_thread(Some(Arc::new(network.clone())));
     let cluster = Arc::new(Cluster {
         world: world.clone(),
+        may_hold: AtomicBool::new(world.plan.settings.holds_attempts),
         period: Mutex::default(),
         calls: Mutex::default(),
     });
     let workload = Arc::new(Workload::new(&[one_of(&mut rng, &Keyspace::OPTIONAL)]));
+    let clocks = SeededRng::new(world.plan.execution_seed ^ 0xc11e);
     let mut run =
-        Run { world: world.clone(), cluster, network, workload, workers: Vec::new(), rng };
+        Run { world: world.clone(), cluster, network, workload, workers: Vec::new(), rng, clocks };
     if let Err(problem) = run.episodes().await {
         world.report_violation(problem);
     }
@@ -128,6 +181,7 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
 impl Run {
     async fn episodes(&mut self) -> Result<(), String> {
         self.heal().await?;
+        let settings = self.world.plan.settings.clone();
         let client = connect(&self.cluster.nodes(), PREPARE_TIMEOUT);
         let is_upgraded = |at| {
             self.world
@@ -136,7 +190,7 @@ impl Run {
         };
         self.world
             .eventually("all nodes use the newest cluster version", PREPARE_TIMEOUT, || {
-                self.world.all().all(is_upgraded)
+                settings.upgrades || self.world.all().all(is_upgraded)
             })
             .await?;
         let prepared = self.workload.prepare(&client).await;
@@ -146,8 +200,15 @@ impl Run {
         self.enter(Health::Healthy);
         self.burst().await;
         self.burst().await;
+        let separates = settings.holds_attempts || settings.loses_responses;
+        if separates {
+            self.separate_attempts(0).await;
+        }
         let node = self.rng.below(self.world.len() as u64) as usize;
         self.world.count_fault();
+        if settings.upgrades {
+            tokio::spawn(finish_upgrade(self.world.clone(), UPGRADE_DELAY_MAX));
+        }
         match self.rng.below(8) {
             _ if self.world.plan.seed % RESIZE_PERIOD == 1 => self.resize().await?,
             0 => self.idle_then_minority(node).await,
@@ -157,8 +218,23 @@ impl Run {
             _ => self.disrupt().await?,
         }
         self.heal().await?;
+        if settings.flaps {
+            self.flap().await;
+            self.heal().await?;
+        }
+        if separates {
+            self.retry_across_partition().await;
+            self.heal().await?;
+        }
         let healed = Instant::now();
-        self.burst().await;
+        self.cluster.may_hold.store(false, Ordering::Relaxed);
+        if separates {
+            join(self.worker().revisit_separated(), self.burst()).await;
+        } else {
+            self.burst().await;
+        }
+        let is_upgraded = || self.world.was_upgraded(Instant::now());
+        self.world.eventually("the upgrade has finished", PREPARE_TIMEOUT, is_upgraded).await?;
         tokio::time::sleep_until(healed + CONVERGENCE_TIME).await;
         self.enter(Health::Healthy);
         self.burst().await;
@@ -169,7 +245,10 @@ impl Run {
     }
 
     fn worker(&mut self) -> Worker {
-        Worker::new(self.workload.clone(), self.cluster.clone(), self.rng.next_u64())
+        let clock = ClockError::random(&self.world.plan.settings, &mut self.clocks);
+        self.world.reach_if(clock.ahead_ms != 0, Situation::WrongClientClock);
+        let harness = Arc::new(WorkerHarness { cluster: self.cluster.clone(), clock });
+        Worker::new(self.workload.clone(), harness, self.rng.next_u64())
     }
 
     fn enter(&self, health: Health) {
@@ -263,6 +342,46 @@ impl Run {
             self.enter(Health::Faulty);
             self.crash(at);
         }
+    }
+
+    /// Makes writes of which either the first attempt or the retry goes to the node at index `at`.
+    async fn separate_attempts(&mut self, at: usize) {
+        let nodes = self.world.len();
+        let writes = (0..SEPARATED_WRITES).map(|number| {
+            let first = (at + nodes - number % 2) % nodes;
+            let (first, second) = (node_id(first).0, node_id((first + 1) % nodes).0);
+            self.worker().separate_attempts(self.worker(), first, second)
+        });
+        join_all(writes).await;
+    }
+
+    /// Partitions one or two nodes from the others, and sends the attempts of writes to different sides.
+    async fn retry_across_partition(&mut self) {
+        let nodes = self.world.len();
+        let at = self.rng.below(nodes as u64) as usize;
+        let companion = one_of(&mut self.rng, &[at, (at + 2) % nodes]);
+        self.partition(|it| it == at || it == companion && nodes > 3);
+        for _ in 0..2 {
+            self.separate_attempts(at).await;
+        }
+        sleep(Duration::from_millis(one_of(&mut self.rng, &[0, 3_000]))).await;
+        if self.rng.percent(25) {
+            self.crash(at);
+        }
+    }
+
+    /// Runs the workers while leaders are interrupted.
+    async fn flap(&mut self) {
+        let (world, deadline) = (self.world.clone(), Instant::now() + FLAPPING_TIME);
+        let faults = flapping::plan(self.rng.next_u64(), FLAPPING_TIME, 0);
+        let faults = join_all(faults.into_iter().map(|fault| inject(world.clone(), fault)));
+        let load = self.workers.iter_mut().map(async |worker| {
+            while Instant::now() < deadline {
+                worker.step().await;
+                sleep(Duration::from_millis(80)).await;
+            }
+        });
+        join(faults, join_all(load)).await;
     }
 
     async fn stop(&mut self, at: usize) {

@@ -12,12 +12,14 @@
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
+mod client_faults;
 mod client_network;
 mod cluster;
 mod concurrent_faults;
 mod disk_faults;
 mod faults;
 mod final_checks;
+mod flapping;
 mod ground_truth;
 mod history;
 mod idle_faults;
@@ -46,6 +48,7 @@ mod story_commands;
 mod summary;
 mod topology;
 mod trace;
+mod upgrade;
 mod workload;
 mod world;
 mod wrong_clocks;
@@ -53,6 +56,7 @@ mod wrong_clocks;
 pub use client_network::{ClientNetwork, WAN_PREFIX};
 pub use cluster::{Cluster, wait_until};
 pub use faults::{Fault, Interruption, Part, ScheduledFault};
+pub use flapping::Flap;
 pub use history::Violation;
 pub use node::{EPOCH, NodeOptions, NodeSettings, Process, node_id, node_index};
 pub use plan::{Family, FaultSelection, Options, Plan};

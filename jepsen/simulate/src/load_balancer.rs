@@ -18,14 +18,17 @@ use quorate_gateway::request::deadline;
 use quorate_gateway::{WatchService, status_of};
 use quorate_proto::v1::watch_server::WatchServer;
 use quorate_workloads::Random;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::metadata::MetadataMap;
 
+use crate::client_faults::{BREAK_DELAY_MAX, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::{connection_reset, until_broken};
 use crate::node::Process;
+use crate::request::Failure;
+use crate::situations::Situation;
 use crate::world::SharedWorld;
 
 /// The length of the flag and the size that precede a gRPC message.
@@ -40,6 +43,10 @@ pub(crate) struct LoadBalancer {
     /// The range of timeouts. The client's own applies too.
     pub(crate) timeouts: (Duration, Duration),
     pub(crate) random: Arc<Mutex<Random>>,
+    /// Whether it holds some first attempts of writes.
+    pub(crate) holds_attempts: bool,
+    /// Whether it drops some responses to writes.
+    pub(crate) loses_responses: bool,
 }
 
 impl std::fmt::Debug for LoadBalancer {
@@ -91,6 +98,39 @@ async fn watch(mut process: Process, call: http::Request<Body>) -> Option<http::
 }
 
 impl LoadBalancer {
+    /// Serves one attempt. `None` if the client gets no response.
+    async fn serve(
+        &self,
+        at: usize,
+        timeout: Duration,
+        mut request: Request,
+    ) -> Option<Result<Response, Failure>> {
+        let (world, sent) = (self.world.clone(), Instant::now());
+        let id = request.request_id_mut().and_then(|it| *it);
+        let is_first_attempt = id.is_some_and(|it| it.retry_age_us.unwrap_or(0) == 0);
+        let occurs = |percent| is_first_attempt && self.random.lock().percent(percent as usize);
+        // Clients share the clock of a node, which a fault may have set ahead.
+        let may_hold = self.holds_attempts && world.truth.lock().are_clocks_in_bounds();
+        if may_hold && occurs(HOLD_PERCENT) {
+            let hold = self.random.lock().between(HOLD_TIMES.0, HOLD_TIMES.1);
+            let held_until = world.held_until.lock().max(Some(sent + hold + timeout));
+            *world.held_until.lock() = held_until;
+            tokio::spawn(async move {
+                sleep(hold).await;
+                world.reach(Situation::AttemptHeld);
+                world.serve_unanswered(at, timeout, request, sent).await;
+            });
+        } else if self.loses_responses && occurs(LOSS_PERCENT) {
+            world.reach(Situation::ResponseLost);
+            world.serve_unanswered(at, timeout, request, sent).await;
+        } else {
+            return Some(world.serve(at, timeout, request).await);
+        }
+        let delay = self.random.lock().between(Duration::ZERO, BREAK_DELAY_MAX);
+        sleep(delay).await;
+        None
+    }
+
     async fn forward(self, call: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let (at, timeout) = {
             let (mut random, (min, max)) = (self.random.lock(), self.timeouts);
@@ -103,10 +143,14 @@ impl LoadBalancer {
         let ((head, body), now) = (call.into_parts(), Instant::now());
         let deadline = deadline::for_call(&MetadataMap::from_headers(head.headers), now)?;
         let (deadline, frame) = (deadline.min(now + timeout), body.collect().await?.to_bytes());
-        let (world, method) = (&self.world, head.uri.path());
+        let method = head.uri.path();
         macro_rules! serve {
             ($variant:ident) => {
-                match world.serve(at, deadline - now, Request::$variant(decode(&frame))).await {
+                match self
+                    .serve(at, deadline - now, Request::$variant(decode(&frame)))
+                    .await
+                    .ok_or_else(connection_reset)?
+                {
                     Ok(Response::$variant(response)) => Ok(encode(&response)),
                     Ok(other) => panic!("{method} returned {other:?}"),
                     Err(failure) => Err(status_of(*failure.wire)),

@@ -347,6 +347,11 @@ impl Names {
                     .collect();
                 with("hand over", concat(hints))
             }
+            Asks::Fetches(shared) => {
+                let keys: Vec<String> = shared.fetches.iter().map(|it| self.key(&it.key)).collect();
+                let labels: Vec<&str> = keys.iter().map(|key| user_key(key)).collect();
+                Description { text: format!("fetch {}", labels.join(", ")), keys }
+            }
             Asks::Fetch(fetch) => {
                 let key = self.key(&fetch.key);
                 Description { text: format!("fetch {}", user_key(&key)), keys: vec![key] }
@@ -395,6 +400,11 @@ impl Names {
                 Description::new(format!("stored {}", holder(taken.primary)))
             }
             Answers::Fetched(fetched) => Description::new(self.state(&fetched.state)),
+            Answers::FetchResults(shared) => {
+                let fetched = shared.results.iter().filter_map(|it| it.fetched.as_ref());
+                let states: Vec<String> = fetched.map(|it| self.state(&it.state)).collect();
+                Description::new(states.join("; "))
+            }
             Answers::Joined(response) => with_states("joined", self.key_states(&response.states)),
             Answers::Collected(collected) => {
                 with_states("overlay rows", self.key_states(&collected.states))
@@ -497,6 +507,7 @@ mod tests {
             expiry: None,
             author: Author::NONE,
             basis: None,
+            attempt: None,
         };
         let store = wire::Store {
             key: encoded("key-2"),

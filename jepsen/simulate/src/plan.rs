@@ -246,7 +246,7 @@ impl Plan {
             has_regions,
             lease_bound_ms: bound_ms,
             clock_error_ms: bound_ms,
-            ..with_features(seed, options.family, settings)
+            ..with_features(seed, options.family, with_write_faults(seed, options.family, settings))
         };
         // No cache holds such a row, so other workloads would read it with every lookup of an adjacent key.
         if settings.value_max_bytes == HUGE_VALUE_BYTES
@@ -279,8 +279,11 @@ impl Plan {
         }
         generated.extend(wrong_clocks::plan(seed, options.family, &workloads, generated.len()));
         generated.extend(disk_faults::plan(seed, options.family, generated.len()));
-        // Last, because it keeps three replicas if any other fault destroys a copy.
+        // After all destructive faults, because it keeps three replicas if one destroys a copy.
         generated.extend(crate::replication::plan(seed, options.family, &generated));
+        if settings.flaps {
+            generated.extend(crate::flapping::plan(seed, TIME_DEFAULT, generated.len()));
+        }
         let faults = match &options.only {
             Some(only) => chosen(&generated, only),
             None => {
@@ -389,6 +392,26 @@ fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
         interrupts_idle_cluster: rng.percent(25) && family == Family::All,
         refuses_connections: rng.percent(70) && family != Family::Calm,
         redelivers_after_restart: rng.percent(30) && family == Family::All,
+        ..settings
+    }
+}
+
+/// Chooses, with a separate RNG, the faults that aim at retries and at the paths of a write.
+fn with_write_faults(seed: u64, family: Family, settings: Settings) -> Settings {
+    let mut rng = SeededRng::new(seed ^ 0x1a7e);
+    // The scenario `levels` checks retries most thoroughly, and has few other faults.
+    let weight = match family {
+        Family::Levels => 2,
+        Family::All => 1,
+        _ => 0,
+    };
+    Settings {
+        holds_attempts: rng.percent(25 * weight),
+        loses_responses: rng.percent(25 * weight),
+        has_wrong_client_clocks: rng.percent(20 * weight),
+        upgrades: rng.percent(12 * weight),
+        flaps: rng.percent(15 * weight),
+        forces_fallback: rng.percent(10 * weight),
         ..settings
     }
 }

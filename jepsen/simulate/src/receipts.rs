@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::causal::Dot;
+use quorate_raft::Group;
+use quorate_types::causal::{Delta, Dot};
 use quorate_types::{Level, NodeId, RangeId};
 use quorate_workloads::claims;
 use tokio::time::Instant;
@@ -87,17 +88,21 @@ impl Exchange<'_> {
         }
     }
 
-    /// When the first attempt that may have applied this write started.
-    fn first_started(&self) -> Instant {
-        let id = match self.request {
+    fn request_id(&self) -> Option<v1::RequestId> {
+        match self.request {
             Request::Put(it) => it.request_id,
             Request::Delete(it) => it.request_id,
             Request::Batch(it) => it.request_id,
             Request::CompareAndSet(it) => it.request_id,
             Request::Txn(it) => it.request_id,
             _ => None,
-        };
-        self.started - Duration::from_micros(id.and_then(|it| it.retry_age_us).unwrap_or(0))
+        }
+    }
+
+    /// When the first attempt that may have applied this write started.
+    fn first_started(&self) -> Instant {
+        let age_us = self.request_id().and_then(|it| it.retry_age_us);
+        self.started - Duration::from_micros(age_us.unwrap_or(0))
     }
 
     /// The dot of an acknowledged write of the eventual store.
@@ -166,27 +171,26 @@ impl World {
         let counted: BTreeSet<u64> = receipt.replicas.iter().chain(stand_ins).copied().collect();
         for id in counted {
             let at = node_index(NodeId(id));
-            if self.truth.lock().horizon(at)[exchange.node] < exchange.started {
+            if self.truth.lock().horizon(at)[exchange.node] < exchange.first_started() {
                 return Err(format!(
                     "copies include node {id}, which the request cannot have reached"
                 ));
             }
             let Some(dot) = exchange.dot() else { continue };
             let stalled_since = self.truth.lock().nodes[at].stalled_since;
-            if stalled_since.is_some_and(|since| since < exchange.started) {
+            if stalled_since.is_some_and(|since| since < exchange.first_started()) {
                 return Err(format!("copies include node {id}, whose disk is stalled"));
             }
             // A replica that has moved or split since may rightly lack the dot.
             let is_fixed = receipt.replicas.contains(&id)
                 && !self.plan.changes_topology()
                 && !self.is_corrupt(at);
-            let missing = self.process(at).filter(|_| is_fixed).and_then(|process| {
-                process
-                    .eventual
-                    .missing_dots(RangeId(receipt.range), &[dot].into_iter().collect())
-                    .ok()
+            let (range, wanted) = (RangeId(receipt.range), [dot].into_iter().collect());
+            let is_missing = self.process(at).filter(|_| is_fixed).is_some_and(|process| {
+                process.eventual.missing_dots(range, &wanted).is_ok_and(|it| !it.is_empty())
+                    && !process.raft.group(range).is_some_and(|it| has_unapplied(&it, dot))
             });
-            if missing.is_some_and(|missing| !missing.is_empty()) {
+            if is_missing {
                 return Err(format!("copies include node {id}, which lacks write {dot}"));
             }
         }
@@ -253,4 +257,19 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Whether a replica has a quorum write in a log entry that it has not applied yet.
+fn has_unapplied(group: &Group, dot: Dot) -> bool {
+    let mut after = None;
+    while let Ok(page) = group.unapplied_majority_writes(after)
+        && page.last.is_some()
+    {
+        let mut deltas = page.writes.iter().flat_map(|(_, deltas)| deltas);
+        if deltas.any(|it| Delta::decode(it).is_ok_and(|it| it.dot == dot)) {
+            return true;
+        }
+        after = page.last;
+    }
+    false
 }

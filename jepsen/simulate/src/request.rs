@@ -212,6 +212,29 @@ impl World {
         result
     }
 
+    /// Executes a write that its client sent at `started`, and drops the response.
+    pub(crate) async fn serve_unanswered(
+        &self,
+        node: usize,
+        timeout: Duration,
+        request: Request,
+        started: Instant,
+    ) {
+        let result = self.serve_unchecked(node, timeout, request.clone()).await;
+        self.trace.line(|| {
+            let (operation, target) =
+                (describe_operation(&request), describe_request(node, &request));
+            let exchange = Exchange { node, started, request: &request, result: &result };
+            format!(
+                "response dropped: {operation} {target}, after {:?}: {}",
+                started.elapsed(),
+                exchange.describe_result()
+            )
+        });
+        let result = result.and(Err(Failure { may_have_effect: true, ..Failure::default() }));
+        self.check_exchange(&Exchange { node, started, request: &request, result: &result });
+    }
+
     async fn serve_unchecked(
         &self,
         node: usize,

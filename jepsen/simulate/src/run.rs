@@ -19,6 +19,7 @@ use crate::plan::Plan;
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
+use crate::upgrade::finish_upgrade;
 use crate::workload::{Workers, Workload};
 use crate::world::{SharedWorld, World};
 
@@ -205,6 +206,10 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     let faults = plan.faults.iter();
     let faults = faults.map(|fault| tokio::spawn(inject(world.clone(), *fault)));
     let faults: Vec<_> = faults.collect();
+    let upgrade = plan
+        .settings
+        .upgrades
+        .then(|| tokio::spawn(finish_upgrade(world.clone(), plan.time * 3 / 4)));
     start_clients(plan, workers);
     tokio::time::sleep(plan.time).await;
     faults.iter().for_each(tokio::task::JoinHandle::abort);
@@ -222,10 +227,16 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
         world.report_inconclusive("only the initial data was written".to_owned());
     }
     world.heal_all().await;
+    let held_until = *world.held_until.lock();
+    if let Some(time) = held_until {
+        tokio::time::sleep_until(time).await;
+    }
     if let Err(problem) = world.finish_replication_changes().await {
         world.report_violation(problem);
     }
     await_recovery(world).await;
+    // It cannot finish without a node that stays down.
+    upgrade.iter().for_each(tokio::task::JoinHandle::abort);
     if plan.settings.interrupts_idle_cluster && world.can_take_more_faults() {
         interrupt_idle_cluster(world).await;
     }

@@ -58,6 +58,18 @@ pub struct Settings {
     pub refuses_connections: bool,
     /// Whether every new process receives duplicates of its predecessor's messages.
     pub redelivers_after_restart: bool,
+    /// Whether some first attempts of writes arrive after their retries.
+    pub holds_attempts: bool,
+    /// Whether many responses to writes are lost, also across partitions.
+    pub loses_responses: bool,
+    /// Whether some clients have wrong wall clocks.
+    pub has_wrong_client_clocks: bool,
+    /// Whether the cluster starts at the previous cluster version, and is upgraded during the run.
+    pub upgrades: bool,
+    /// Whether range leaders are interrupted often and briefly.
+    pub flaps: bool,
+    /// Whether eventual requests take the Dynamo path on healthy ranges too.
+    pub forces_fallback: bool,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -121,6 +133,12 @@ pub const SETTINGS: &[Setting] = &[
     setting!("idle-fault", flag interrupts_idle_cluster),
     setting!("refused-connections", flag refuses_connections),
     setting!("redelivery", flag redelivers_after_restart),
+    setting!("late-attempts", flag holds_attempts),
+    setting!("lost-responses", flag loses_responses),
+    setting!("client-clocks", flag has_wrong_client_clocks),
+    setting!("upgrade", flag upgrades),
+    setting!("flapping", flag flaps),
+    setting!("fallback", flag forces_fallback),
 ];
 
 impl Setting {
@@ -209,6 +227,12 @@ impl Settings {
             interrupts_idle_cluster: false,
             refuses_connections: false,
             redelivers_after_restart: false,
+            holds_attempts: false,
+            loses_responses: false,
+            has_wrong_client_clocks: false,
+            upgrades: false,
+            flaps: false,
+            forces_fallback: false,
         }
     }
 }

@@ -54,6 +54,11 @@ situations! {
     LeasedKeyOutlivedTtl => "leased key outlived the default TTL",
     LeaseRenewed => "lease renewed",
     LargestValueWritten => "value of the maximum size written",
+    AttemptHeld => "first attempt delivered late",
+    ResponseLost => "response of a write lost",
+    WrongClientClock => "client with a wrong clock",
+    LeaderFlapped => "leader interrupted briefly",
+    UpgradeFinished => "upgrade finished",
 }
 
 /// How often each situation occurred.

@@ -32,9 +32,11 @@ use quorate_workloads::{Caller, Keys, Random, register};
 use self::conflicts::ExpectedMaps;
 use self::harness::SimulatedHarness;
 pub use self::kinds::Workload;
+use crate::client_faults::ClockError;
 use crate::history::{Recorder, Violation};
 use crate::request::{Failure, Level};
 use crate::run::FINAL_CLIENTS;
+use crate::situations::Situation;
 use crate::world::SharedWorld;
 
 /// Timeout of a final read.
@@ -70,6 +72,7 @@ impl Shared {
         number: usize,
         nodes: Vec<usize>,
         retries: bool,
+        clock: Option<ClockError>,
         timeouts: (Duration, Duration),
     ) -> Caller {
         let mut random = Random::new(self.world.plan.execution_seed, number as u64);
@@ -78,6 +81,7 @@ impl Shared {
             recorder: self.recorder.clone(),
             nodes,
             retries,
+            clock,
             timeouts,
             random: Arc::new(Random::new(random.next(), 0).into()),
         };
@@ -89,7 +93,7 @@ impl Shared {
     /// A caller that uses only one node of a healthy cluster.
     fn final_caller(&self, at: usize) -> Caller {
         let timeouts = (FINAL_READ_TIMEOUT, FINAL_READ_TIMEOUT);
-        self.caller(FINAL_CLIENTS as usize + at, vec![at], true, timeouts)
+        self.caller(FINAL_CLIENTS as usize + at, vec![at], true, None, timeouts)
     }
 }
 
@@ -101,6 +105,8 @@ pub(crate) struct Workers {
 
 struct Client {
     caller: Caller,
+    /// The client library, once a workload of this directory has used it.
+    library: Option<quorate_client::Client>,
     world: SharedWorld,
     shared: Arc<Shared>,
     rng: SeededRng,
@@ -142,15 +148,30 @@ impl Workers {
             // Retries hide most failures, so only half the clients make them.
             let retries =
                 shared.workload.as_ref().is_some_and(|it| it.retries()) && rng.percent(50);
+            let settings = &world.plan.settings;
+            let mut faults =
+                SeededRng::new(world.plan.execution_seed ^ 0xc11e ^ (number as u64) << 32);
+            let retries = retries
+                || shared.recorder.workload().checks_eventual_retries(settings)
+                    && faults.percent(75);
+            let clock = ClockError::random(settings, &mut faults);
+            world.reach_if(clock.ahead_ms != 0, Situation::WrongClientClock);
             let client = Client {
-                caller: shared.caller(number, world.all().collect(), retries, TIMEOUTS),
+                caller: shared.caller(
+                    number,
+                    world.all().collect(),
+                    retries,
+                    Some(clock),
+                    TIMEOUTS,
+                ),
+                library: None,
                 world: world.clone(),
                 shared: shared.clone(),
                 rng,
                 sequence: 0,
                 token: SESSION_BEGIN,
             };
-            self.tasks.push(tokio::spawn(client.run()));
+            self.tasks.push(tokio::spawn(clock.scope(None, client.run())));
         }
     }
 
@@ -300,6 +321,7 @@ impl Client {
             sequence: self.sequence,
             first_tried: self.world.clock(at).now().0,
             retry_age_us: None,
+            clock: quorate_proto::v1::ClientClock::Unspecified.into(),
         }
     }
 

@@ -86,6 +86,10 @@ pub(crate) struct World {
     pub(crate) inconclusive: Mutex<Vec<String>>,
     /// The node that is permanently lost. It also counts as corrupt.
     pub(crate) lost: OnceLock<usize>,
+    /// When all nodes had finished the upgrade, in a run that has one.
+    pub(crate) upgraded_at: OnceLock<Instant>,
+    /// When the last attempt that a load balancer holds will have ended.
+    pub(crate) held_until: Mutex<Option<Instant>>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
     snapshots: Snapshots,
@@ -125,6 +129,7 @@ fn node_settings(plan: &Plan) -> NodeSettings {
         eventual: EventualOptions {
             absorb_keys_max: settings.absorb_keys_max,
             message_max_bytes: plan.message_max_bytes(),
+            log_first: !settings.forces_fallback,
             close_interval: if settings.closes_at_once {
                 Duration::ZERO
             } else {
@@ -207,6 +212,8 @@ impl World {
             situations,
             ledger: Mutex::default(),
             lost: OnceLock::new(),
+            upgraded_at: OnceLock::new(),
+            held_until: Mutex::default(),
             inconclusive: Mutex::default(),
             snapshots,
             partitions: Mutex::default(),
@@ -219,6 +226,9 @@ impl World {
         world.all().for_each(|at| world.delay_inbound(at, Duration::ZERO));
         for at in world.all() {
             world.restart(at).await;
+        }
+        if world.plan.settings.upgrades {
+            world.start_at_previous_version().await?;
         }
         world.create_keyspaces().await?;
         Ok(world)

@@ -22,6 +22,10 @@ pub trait Harness: Send + Sync {
     fn connect(&self, nodes: &[usize]) -> Client;
     /// Whether those clients retry failed attempts.
     fn retries(&self) -> bool;
+    /// Whether all nodes use the current cluster version.
+    fn is_upgraded(&self) -> bool {
+        true
+    }
     /// Whether any fault has been injected.
     fn has_faults(&self) -> bool;
     /// Records an invocation.

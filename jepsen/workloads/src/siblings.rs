@@ -47,6 +47,9 @@ pub(crate) async fn write(
     let client = caller.client(RANDOM_NODE_PERCENT);
     let seen = caller.last_reads.remove(&key).unwrap_or_default();
     let invoked = match value {
+        Some(value) if caller.harness.retries() => {
+            json!({"value": value, "context": seen.values, "may_retry": true})
+        }
         Some(value) => json!({"value": value, "context": seen.values}),
         None => json!({"context": seen.values}),
     };
@@ -63,7 +66,7 @@ pub(crate) async fn write(
 
 #[async_trait]
 impl Workload for Siblings {
-    /// No retries: a duplicate write could resurrect a replaced value.
+    /// No retries: before cluster version 11, a duplicate write could resurrect a replaced value.
     fn retries(&self) -> bool {
         false
     }

@@ -4,6 +4,9 @@
 //! that they replaced. Values are unique per key. Reads may be arbitrarily stale, but must not return a
 //! value together with one that replaced it. A `final-read` runs after the cluster has healed and
 //! converged, and must return exactly the values that were written and not replaced.
+//!
+//! A write with `"may_retry": true` can have a copy on each side of a partition. Only a `final-read` must lack
+//! both once one was replaced.
 
 use super::{context, key, parse_write, read_values};
 use crate::budget::Budget;
@@ -41,6 +44,7 @@ struct Write {
     value: Option<u32>,
     replaces: Vec<u32>,
     outcome: Outcome,
+    may_retry: bool,
     location: Location,
 }
 
@@ -113,6 +117,7 @@ impl Key {
             value: id,
             replaces,
             outcome: operation.outcome,
+            may_retry: matches!(operation.input.field("may_retry"), Some(Value::Bool(true))),
             location: Location::from_operation(operation),
         });
         Ok(())
@@ -126,9 +131,11 @@ impl Key {
     fn check(&mut self) -> Report {
         let mut report = Report::valid(0);
         self.writers.resize(self.values.len(), NONE);
-        for (read, location) in self.reads.iter().chain(&self.final_reads) {
-            self.check_unwritten(read, *location, &mut report);
-            self.check_resurrected(read, *location, &mut report);
+        for (reads, is_final) in [(&self.reads, false), (&self.final_reads, true)] {
+            for (read, location) in reads {
+                self.check_unwritten(read, *location, &mut report);
+                self.check_resurrected(read, is_final, *location, &mut report);
+            }
         }
         let mut final_reads = self.final_reads.iter();
         let Some((end, location)) = final_reads.next() else {
@@ -180,13 +187,22 @@ impl Key {
     }
 
     /// Checks that a read returns no value together with one that replaced it.
-    fn check_resurrected(&self, read: &[u32], location: Location, report: &mut Report) {
+    fn check_resurrected(
+        &self,
+        read: &[u32],
+        is_final: bool,
+        location: Location,
+        report: &mut Report,
+    ) {
         if read.len() < 2 {
             return;
         }
         for value in read {
             let replaced = self.replaced(*value);
             for other in read.iter().filter(|other| replaced.contains(other)) {
+                if !is_final && self.writer(*other).is_some_and(|it| it.may_retry) {
+                    continue;
+                }
                 let (value, other) = (self.values.value(*value), self.values.value(*other));
                 let summary = format!(
                     "a read ({location}) returned {other} together with {value}, whose writer had \

@@ -110,21 +110,22 @@ pub(super) fn continues(earlier: &Call, later: &Call) -> Option<Guarantee> {
     }
 }
 
-/// The table of level pairs. Under faults it applies unless a receipt reports a fallback.
+/// The table of level pairs. Under faults it applies unless a receipt reports the fallback `primaries` or `leader`.
 fn overlap(write: &Call, later: &Call) -> bool {
     use Level::{All, Linearizable, One, Quorum};
     let is_healthy = write.period == later.period && later.period.health == Health::Healthy;
-    let has_quorum = |call: &Call| call.strict || ["", "leader"].contains(&call.fallback.as_str());
+    let has_quorum = |call: &Call| call.strict || call.fallback != "primaries";
+    // A receipt has one fallback, and `retry` takes the place of `leader` if the write has kept newer values.
+    let is_complete = write.fallback.is_empty() && ["", "retry"].contains(&later.fallback.as_str());
+    // Such a put may leave earlier values as siblings. A delete has no such excuse.
+    if later.fallback == "retry" && later.writes.iter().any(|it| it.value.is_some()) {
+        return false;
+    }
     match write.level.zip(later.level) {
         Some((One, All) | (All, One)) => is_healthy,
         Some((Linearizable | Quorum | All, Linearizable | Quorum | All)) => {
             let needs_leader = write.is_linearizable() || later.is_linearizable() && !later.fence;
-            is_healthy
-                || write.fallback.is_empty() && later.fallback.is_empty()
-                || !needs_leader
-                    && has_quorum(write)
-                    && has_quorum(later)
-                    && later.fallback != "retry"
+            is_healthy || is_complete || !needs_leader && has_quorum(write) && has_quorum(later)
         }
         _ => false,
     }

@@ -13,7 +13,12 @@ pub(super) fn check<'a>(call: &'a Call, calls: &[Call]) -> Option<Violation<'a>>
     let failure = call.failure.as_ref()?;
     // A replica that was partitioned for longer than the history has a snapshot that no other can continue.
     let may_lag = matches!(call.period.health, Health::Faulty | Health::Isolated(_));
+    // An eventual write whose first attempt went unanswered may be unable to find out what became of it.
+    let has_failed_over = call.retried && call.period.health != Health::Healthy;
+    let is_unresolved =
+        (call.held || call.lost_ns.is_some() || has_failed_over) && !call.applies_once();
     if failure.is_snapshot_expired && may_lag
+        || failure.may_apply && is_unresolved
         || failure.is_transient && !must_be_served(call, calls)
     {
         return None;
@@ -37,7 +42,9 @@ fn must_be_served(call: &Call, calls: &[Call]) -> bool {
     let fails_over = is_repeatable && call.pinned_to.is_none();
     match call.period.health {
         Health::Faulty => false,
-        Health::Healthy | Health::Converged => is_repeatable || call.lost_ns.is_none(),
+        Health::Healthy | Health::Converged => {
+            is_repeatable || call.lost_ns.is_none() && !call.held
+        }
         Health::NodeDown => fails_over && !call.ladder.contains("eventual:all"),
         Health::Isolated(_) => {
             fails_over

@@ -222,6 +222,43 @@ fn a_retry_restores_no_deleted_value() {
             check(Health::NodeDown, &[1]),
             check(Health::Faulty, &[1])
         ],
-        ["", "safe-retry", "safe-retry", ""]
+        ["", "safe-retry", "safe-retry", "safe-retry"]
     );
+}
+
+#[test]
+fn a_late_first_attempt_keeps_a_later_write() {
+    let check = |second, values: &[i64]| {
+        let late = Call { retried: true, held: true, end_ns: 3 * SECOND_NS, ..put(1, One, 1) };
+        let last = during(Health::Converged, get(9, All, values));
+        broken(&[during(Health::Faulty, late), put(second, One, 2), last])
+    };
+    assert_eq!([check(2, &[1]), check(4, &[2, 1]), check(4, &[1])], ["", "", "safe-retry"]);
+}
+
+#[test]
+fn only_a_retried_put_may_leave_an_earlier_value() {
+    let check = |value, fallback: &str, values: &[i64]| {
+        let fallback = fallback.to_owned();
+        let retry = Call { retried: true, fallback, ..write(2, Quorum, value, Replaces::All) };
+        let last = during(Health::Converged, get(3, All, values));
+        broken(&[put(1, Quorum, 1), during(Health::Faulty, retry), last])
+    };
+    assert_eq!([check(Some(2), "retry", &[2, 1]), check(None, "primaries", &[1])], ["", ""]);
+    assert_eq!([check(Some(2), "", &[2, 1]), check(None, "retry", &[1])], ["one-copy"; 2]);
+}
+
+#[test]
+fn duplicates_and_ignored_contexts_end_with_the_upgrade() {
+    let duplicate = |before_upgrade| {
+        let retry = Call { retried: true, before_upgrade, ..put(1, One, 1) };
+        broken(&[during(Health::Faulty, retry), get(2, All, &[1, 1])])
+    };
+    assert_eq!([duplicate(true), duplicate(false)], ["", "safe-retry"]);
+    let context = |before_upgrade| {
+        let second = write(2, Linearizable, Some(2), Replaces::Context(Vec::new()));
+        let second = Call { before_upgrade, ladder: "linearizable".to_owned(), ..second };
+        broken(&[put(1, All, 1), second, get(3, All, &[2])])
+    };
+    assert_eq!([context(true), context(false)], ["", "one-copy"]);
 }

@@ -44,9 +44,7 @@ impl Version<'_> {
     /// The guarantee by which this write replaces `old`, if there is one.
     pub(super) fn must_replace(&self, old: &Self) -> Option<Guarantee> {
         let guarantee = self.must_replace_a_copy(old)?;
-        // On a healthy cluster, every attempt has reached its replicas when the call returns.
-        let sees_all_copies =
-            guarantee == Guarantee::OneCopy && old.call.period.health == Health::Healthy;
+        let sees_all_copies = guarantee == Guarantee::OneCopy && old.call.is_undisturbed();
         (old.call.applies_once() || sees_all_copies).then_some(guarantee)
     }
 
@@ -59,22 +57,33 @@ impl Version<'_> {
         }
     }
 
-    /// Whether this write replaces all copies of `old` once the cluster has converged. Under arbitrary faults, a
-    /// history does not show whether a copy was kept because deleting it could have lost a write.
+    /// Whether this write replaces all copies of `old` once the cluster has converged.
     fn must_replace_retry(&self, old: &Self) -> bool {
-        old.call.period.health != Health::Faulty && self.must_replace_a_copy(old).is_some()
+        !old.call.may_stay_duplicated() && self.must_replace_a_copy(old).is_some()
+    }
+
+    /// Whether this write is certain to take effect before `other`, with all its attempts.
+    fn is_before(&self, other: &Self) -> bool {
+        if self.call.applies_once() || self.call.is_undisturbed() {
+            return self.applied_by_ns() <= other.call.start_ns;
+        }
+        // An attempt that cannot learn of the others is concurrent with the writes that have not seen them either.
+        self.call.precedes(other.call)
+            || self.visible_to(other.call).is_some()
+            || other.must_replace_a_copy(self).is_some()
     }
 
     pub(super) fn may_replace(&self, old: &Self) -> bool {
         let is_in_scope = match &self.write.replaces {
             Replaces::All => true,
             Replaces::Only(values) => old.is_in(values),
-            Replaces::Context(values) => return old.is_in(values),
+            Replaces::Context(values) if old.is_in(values) => return true,
+            Replaces::Context(_) => self.call.may_ignore_context(),
         };
         let revisions = old.call.log_revision().zip(self.call.log_revision());
         is_in_scope
             && !ptr::eq(self, old)
-            && old.call.start_ns < self.applied_by_ns()
+            && !self.is_before(old)
             && revisions.is_none_or(|(old, new)| old <= new)
             && !self.is_partitioned_from(old)
     }
@@ -155,7 +164,7 @@ impl<'a> Response<'a, '_> {
                 let summary = format!("{value} was never written, or its write was rejected");
                 return Some(Violation::new(Guarantee::Durability, summary, &[self.call]));
             };
-            (values[..at].contains(value) && version.call.applies_once()).then(|| {
+            (values[..at].contains(value) && !version.call.may_stay_duplicated()).then(|| {
                 let guarantee = if version.call.is_linearizable() {
                     Guarantee::Linearizable
                 } else {
@@ -172,7 +181,7 @@ impl<'a> Response<'a, '_> {
         pairs.find_map(|(old, new)| {
             let Some(replaced) = new.must_replace(old) else {
                 let is_restored = self.call.period.health == Health::Converged
-                    && new.call.precedes(self.call)
+                    && (new.call.precedes(self.call) || self.shows(new))
                     && new.must_replace_retry(old);
                 let (summary, calls) =
                     ("a retry restored a value", [old.call, new.call, self.call]);
@@ -212,13 +221,19 @@ impl<'a> Response<'a, '_> {
         if self.read.has_more {
             return None;
         }
-        let mut missing = self.unexplained().into_iter();
+        // Before cluster version 11, the removal of a duplicate can arrive without the write that caused it.
+        let is_removed_duplicate = |old: &Version<'_>| {
+            old.call.may_stay_duplicated() && self.versions.iter().any(|new| new.may_replace(old))
+        };
+        let mut missing = self.unexplained().into_iter().filter(|it| !is_removed_duplicate(it));
         let (lost, seen) = missing.find_map(|it| Some((it, it.visible_to(self.call)?)))?;
         let cause = self.versions.iter().find_map(|it| {
             let retry = it.applied_by_ns()..it.call.end_ns;
             if it.write.replaces != Replaces::All || it.call.end_ns > self.call.end_ns {
                 None
-            } else if it.call.retried && retry.contains(&lost.call.start_ns) {
+            } else if it.call.retried && retry.contains(&lost.call.start_ns)
+                || it.call.held && it.call.precedes(lost.call)
+            {
                 Some((Guarantee::SafeRetry, it.call))
             } else {
                 it.is_partitioned_from(lost).then_some((Guarantee::Causality, it.call))
@@ -238,7 +253,8 @@ impl<'a> Response<'a, '_> {
             return None;
         }
         let first = self.read.values.get(..1)?;
-        let first = self.versions.iter().find(|it| it.is_in(first) && it.call.applies_once())?;
+        let first =
+            self.versions.iter().find(|it| it.is_in(first) && !it.call.may_stay_duplicated())?;
         let mut siblings = if self.read.has_more { self.unexplained() } else { Vec::new() };
         siblings.retain(|it| it.visible_to(self.call).is_some());
         siblings.extend(self.versions.iter().copied().filter(|it| self.shows(it)));

@@ -33,7 +33,7 @@ pub(super) struct KeyspaceLedger {
 /// By range: its keys, or `None` for all keys, and the time of a session's last response from it.
 type Visits = BTreeMap<u64, (Option<KeyInterval>, Instant)>;
 
-/// A put or delete of one key.
+/// One attempt of a put or delete of one key.
 #[derive(Clone)]
 pub(super) struct RecordedWrite {
     /// `None` for a delete.
@@ -49,6 +49,8 @@ pub(super) struct RecordedWrite {
     pub(super) revision: Option<u64>,
     /// Whether a delete reported that the key existed.
     pub(super) has_deleted: bool,
+    /// The client ID and sequence number, which all attempts share.
+    id: Option<(u64, u64)>,
     sight: Sight,
 }
 
@@ -63,8 +65,23 @@ enum Sight {
 }
 
 impl RecordedWrite {
+    /// Whether both are attempts of the same write.
+    pub(super) fn is_same_write(&self, other: &RecordedWrite) -> bool {
+        std::ptr::eq(self, other)
+            || self.id.is_some() && self.id == other.id && self.value == other.value
+    }
+
+    /// Limits what an unanswered attempt can have seen to the writes that began before `other` was acknowledged.
+    fn limit_sight(&mut self, other: &RecordedWrite, nodes: usize) {
+        if let (Sight::Anything, Some(at), true) =
+            (&self.sight, other.acknowledged, self.is_same_write(other))
+        {
+            self.sight = Sight::Until(vec![at; nodes]);
+        }
+    }
+
     pub(super) fn may_have_seen(&self, other: &RecordedWrite) -> bool {
-        !std::ptr::eq(self, other)
+        !self.is_same_write(other)
             && match &self.sight {
                 Sight::Nothing => false,
                 Sight::Until(horizon) => other.started <= horizon[other.node],
@@ -137,18 +154,27 @@ impl World {
                 continue;
             }
             self.reach(receipt.map_or(Situation::OutcomeUnknown, |_| Situation::WriteAcknowledged));
-            let write = RecordedWrite {
+            let mut write = RecordedWrite {
                 value,
                 expires,
                 node: exchange.node,
                 started: exchange.first_started(),
                 acknowledged: receipt.map(|_| Instant::now()),
-                revision: receipt.filter(|_| exchange.dot().is_none()).map(|it| it.revision),
+                revision: receipt
+                    .filter(|_| exchange.dot().is_none())
+                    .map(|it| it.revision)
+                    .filter(|it| *it > 0),
+                id: exchange.request_id().map(|it| (it.client, it.sequence)),
                 has_deleted: matches!(exchange.result, Ok(Response::Delete(it)) if it.deleted > 0),
                 sight: self.sight(exchange, self.last_visit(&visits, keyspace, &key)),
             };
             ledger.written_keys.push(key.clone());
-            ledger.writes.entry(key).or_default().push(write);
+            let writes = ledger.writes.entry(key).or_default();
+            for earlier in &mut *writes {
+                earlier.limit_sight(&write, self.len());
+                write.limit_sight(earlier, self.len());
+            }
+            writes.push(write);
         }
         if let Some(receipt) = receipt.filter(|it| !it.session_token.is_empty()) {
             let keys = self.visited_keys(exchange, receipt);
@@ -204,7 +230,12 @@ impl World {
             }
             _ => return Sight::Until(vec![Instant::now(); self.len()]),
         };
+        let is_linearizable = receipt.level.is_some_and(|it| it.level() == v1::Level::Linearizable);
         match context {
+            // Before cluster version 11, the log ignores contexts.
+            Some(_) if is_linearizable && !self.was_upgraded(exchange.first_started()) => {
+                Sight::Until(vec![Instant::now(); self.len()])
+            }
             Some(context) if context.is_empty() => Sight::Nothing,
             Some(_) => Sight::Until(vec![exchange.started; self.len()]),
             // The gateway may have sent it to a second coordinator.

@@ -64,8 +64,8 @@ impl World {
         let winner = winner.ok_or_else(|| format!("vanished {key:?}: the key is absent"))?;
         let written = writes
             .iter()
-            .find(|it| it.value.as_ref() == Some(winner))
-            .and_then(|it| it.acknowledged);
+            .filter(|it| it.value.as_ref() == Some(winner))
+            .find_map(|it| it.acknowledged);
         let margin = self.truth.lock().clock_spread() + CLOCK_OFFSET_MAX;
         if written.is_some_and(|at| at + margin < latest) {
             return Err(format!(
@@ -114,7 +114,9 @@ impl World {
             return self.check_winner(key, writes, found.first());
         }
         for write in writes.iter().filter(|it| it.acknowledged.is_some() && !it.expires) {
-            let may_be_replaced = writes.iter().any(|other| other.may_have_seen(write));
+            let mut copies = writes.iter().filter(|it| it.is_same_write(write));
+            let may_be_replaced =
+                copies.any(|copy| writes.iter().any(|other| other.may_have_seen(copy)));
             match &write.value {
                 Some(value) if !may_be_replaced && !found.contains(value) => {
                     return Err(format!(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_client::WriteOptions;
 use quorate_proto::v1::change::{Change, Elements, Field, Fields};
 use quorate_proto::v1::{
     self, pipeline_request::Request, pipeline_response::Response, typed_value::Value,
@@ -95,6 +96,15 @@ impl Client {
     pub(super) async fn put_latest(&mut self) {
         let (key, value, level) = (self.key(), self.value(), self.any_write_level());
         let context = self.rng.percent(50).then(Bytes::new);
+        let harness = &self.caller.harness;
+        if harness.retries() {
+            let client = self.library.get_or_insert_with(|| harness.connect(&harness.nodes()));
+            let ladder =
+                Some(level.to_string().parse().expect("levels print in command-line syntax"));
+            let options = WriteOptions { ladder, context, ..WriteOptions::default() };
+            client.put_with(encode_key(key), encode_value(value), options).await.ok();
+            return;
+        }
         self.send(Request::Put(v1::PutRequest {
             context,
             ..put_request(self.keyspace(), key, value, level)

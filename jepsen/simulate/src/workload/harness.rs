@@ -6,7 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions};
 use quorate_workloads::{CallOutcome, Event, Harness, Random};
+use tokio::time::Instant;
 
+use crate::client_faults::ClockError;
 use crate::history::Recorder;
 use crate::load_balancer::LoadBalancer;
 use crate::world::SharedWorld;
@@ -18,6 +20,8 @@ pub(super) struct SimulatedHarness {
     /// The indexes of the caller's nodes.
     pub(super) nodes: Vec<usize>,
     pub(super) retries: bool,
+    /// The error of the caller's clock. `None` for a caller that gets no client faults at all.
+    pub(super) clock: Option<ClockError>,
     /// The range of the attempts' timeouts. The longest is also the timeout of a call.
     pub(super) timeouts: (Duration, Duration),
     pub(super) random: Arc<Mutex<Random>>,
@@ -36,7 +40,10 @@ impl Harness for SimulatedHarness {
             retries: self.retries,
             ..ClientOptions::default()
         };
+        let (settings, clock) = (&self.world.plan.settings, self.clock.filter(|_| self.retries));
         let balancer = LoadBalancer {
+            holds_attempts: settings.holds_attempts && clock.is_some_and(ClockError::allows_holds),
+            loses_responses: settings.loses_responses && clock.is_some(),
             world: self.world.clone(),
             nodes: nodes.iter().map(|id| id - 1).collect(),
             timeouts: self.timeouts,
@@ -47,6 +54,10 @@ impl Harness for SimulatedHarness {
 
     fn retries(&self) -> bool {
         self.retries
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.world.was_upgraded(Instant::now())
     }
 
     fn has_faults(&self) -> bool {

@@ -194,6 +194,15 @@ impl Workload {
         )
     }
 
+    /// Whether clients retry its eventual writes, which is safe only from cluster version 11 on.
+    pub(crate) fn checks_eventual_retries(self, settings: &Settings) -> bool {
+        matches!(self, Workload::Siblings | Workload::LastWriteWins)
+            && (settings.holds_attempts
+                || settings.loses_responses
+                || settings.has_wrong_client_clocks)
+            && !settings.upgrades
+    }
+
     /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
     pub(crate) fn may_split(self) -> bool {
         !matches!(self, Workload::Batches | Workload::Etcd)
