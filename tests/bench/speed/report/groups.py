@@ -39,6 +39,21 @@ LEVELS = {
     ]
     for workload in ("get", "put")
 }
+LADDER = "linearizable@500ms > eventual:one"
+# Keyspace, workload and level of each load, and its goal relative to `linearizable`.
+LOG_FIRST_GOALS = {
+    ("default", "put", LADDER): 0.8,
+    ("default", "put", "eventual:quorum"): 0.8,
+    ("default", "put", "eventual:one"): 0.85,
+    ("default", "get", "eventual:quorum"): 0.9,
+}
+WEAKER_GOALS = LOG_FIRST_GOALS | {
+    ("default", "put", "eventual:all"): 0.6,
+    ("default", "get", "eventual:all"): 0.5,
+    ("eventual", "put", "eventual:quorum"): 0.45,
+    ("eventual", "get", "eventual:quorum"): 0.55,
+}
+ONE_CLIENT = {level: Load(depth=1, level=level) for level in ("linearizable", "eventual:one")}
 SMALL_PUTS = {"puts, 64 clients": UNARY, "puts, 256 in flight": STREAMED}
 REQUESTS = SMALL_PUTS | {"gets, 64 clients": replace(UNARY, workload="get")}
 GETS = {
@@ -101,6 +116,21 @@ def _cassandra(is_durable: bool) -> Group:
     return Group(partial(other_stores.cassandra, is_durable), rows, (CURRENT, CASSANDRA), tool="side-by-side")
 
 
+def _weaker(
+    goals: Mapping[tuple[str, str, str], float], mixed: str = "default", is_large: bool = False
+) -> Group:
+    """Compares levels with `linearizable` on one cluster. The keyspace `mixed` stands in for `default`."""
+    loads = {workload: Load(workload=workload, keyspace=mixed) for workload in ("get", "put")}
+    rows = [Row(f"linearizable {workload}s/s in `{mixed}`", workload) for workload in loads]
+    for (keyspace, workload, level), goal in goals.items():
+        load = Load(workload=workload, keyspace=keyspace.replace("default", mixed), level=level)
+        name = f"{workload}s in `{load.keyspace}`, `{level}`"
+        loads[name] = load
+        rows.append(Row(f"{name}, relative to linearizable", name, per=workload, at_least=goal))
+        rows.append(Row("… CPU time per request", f"{name}, CPU", per=f"{workload}, CPU"))
+    return Group(partial(native_loads.over_many_keys if is_large else on_one_cluster, loads), rows, turns=3)
+
+
 def _put_rows(name: str) -> list[Row]:
     first = next(iter(PUTS))
     relative = [] if name == first else [Row("… relative to linearizable in one range", name, per=first)]
@@ -151,15 +181,17 @@ WORKLOADS = {
         ],
         turns=2,
     ),
-    "million-keys": Group(
-        native_loads.million_keys,
+    "weaker": _weaker(WEAKER_GOALS),
+    "weaker-16-ranges": _weaker(LOG_FIRST_GOALS, "hash-16"),
+    "million-keys": _weaker(LOG_FIRST_GOALS, is_large=True),
+    "weaker-latency": Group(
+        partial(on_one_cluster, ONE_CLIENT),
         [
-            Row("linearizable puts/s, {many_keys:,} existing keys", "linearizable"),
-            Row("… p99, ms", "linearizable, p99"),
-            Row("`eventual:one` puts/s, {many_keys:,} existing keys", "eventual:one"),
-            Row("… relative to linearizable", "eventual:one", per="linearizable", at_least=0.5),
-            Row("… p99, relative to linearizable", "eventual:one, p99", per="linearizable, p99", at_most=2),
-            Row("… CPU time of the servers, µs each", "eventual:one, CPU"),
+            Row(
+                "one client's `eventual:one` put, p50 relative to linearizable",
+                "eventual:one, p50",
+                "linearizable, p50",
+            )
         ],
         turns=3,
     ),

@@ -96,22 +96,22 @@ def on_new_clusters(loads: Mapping[str, Load], _: str, server: str, settings: Se
 
 
 @contextmanager
-def million_keys(_: str, server: str, settings: Settings) -> Iterator[Steps]:
-    """Replaces existing keys in `default`, at `linearizable` and at `eventual:one`."""
-    load = Load(keys=settings.many_keys)
+def over_many_keys(loads: Mapping[str, Load], _: str, server: str, settings: Settings) -> Iterator[Steps]:
+    """Runs the loads on one cluster, over `many_keys` existing keys in `default`."""
+    filled = Load(keys=settings.many_keys)
     seeds = iter(range(1 << 32, 1 << 63, 1 << 32))
 
-    def step(level: str) -> Figures:
-        # Eventual puts read their key, so its page must be as likely to be cached in every turn.
-        warm = replace(load, workload="get", seconds=settings.seconds / 2, warmup=False)
+    def step(name: str) -> Figures:
+        # Some loads read their key, so its page must be as likely to be cached in every turn.
+        warm = replace(filled, workload="get", seconds=settings.seconds / 2, warmup=False)
         warm.with_options("--load", "never", "--seed", str(next(seeds))).run(cluster)
-        # With the same seed, each turn would write only the keys of the previous one.
-        puts = replace(load, level=level).with_options("--seed", str(next(seeds)))
-        return measure(level, puts, cluster, settings)
+        # With the same seed, each turn would use only the keys of the previous one.
+        load = replace(loads[name], keys=filled.keys).with_options("--seed", str(next(seeds)))
+        return measure(name, load, cluster, settings)
 
     with settings.cluster(server) as cluster:
-        load.fill(cluster, *FILL_TIMEOUT)
-        yield {level: partial(step, level) for level in ("linearizable", "eventual:one")}
+        filled.fill(cluster, *FILL_TIMEOUT)
+        yield {name: partial(step, name) for name in loads}
 
 
 @contextmanager
