@@ -1,5 +1,6 @@
 //! Compares counts with a model on random histories, and checks how much they scan.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,6 +20,8 @@ struct Replica {
     _engine: Engine,
     table: RangeTable,
     cache: SharedKeyCounts,
+    /// Ahead of the table's after an entry that has only created and deleted keys.
+    last_revision: Cell<u64>,
 }
 
 impl Replica {
@@ -29,6 +32,7 @@ impl Replica {
             table: engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap(),
             _engine: engine,
             cache: SharedKeyCounts::default(),
+            last_revision: Cell::new(0),
         }
     }
 
@@ -42,7 +46,8 @@ impl Replica {
         let mut cache = self.cache.lock();
         let mut store = StagedStore::new(&self.table, false);
         store.key_counts = cache.as_deref_mut();
-        for (revision, writes) in (self.table.last_revision() + 1..).zip(entries) {
+        for (revision, writes) in (self.last_revision.get() + 1..).zip(entries) {
+            self.last_revision.set(revision);
             for &(number, is_put) in writes {
                 if is_put {
                     let version =
