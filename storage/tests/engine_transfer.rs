@@ -104,6 +104,24 @@ async fn an_export_imports_as_the_same_range() {
 }
 
 #[tokio::test]
+async fn a_history_with_two_versions_at_one_revision_is_imported() {
+    let (from, to) = (SimDisk::new(), SimDisk::new());
+    let (from, to) = (TestEngine::new(&from, options()), TestEngine::new(&to, options()));
+    let key = Model::default().key(1);
+    let put = |(revision, value)| Change::Put {
+        key: key.clone(),
+        version: Version { revision, expiry: None, value: bytes(value), causal: None },
+        author: Author::NONE,
+    };
+    let changes = [(1, "part"), (1, "whole"), (2, "later")].map(put);
+    from.table.apply(Position { term: 1, index: 1 }, changes.into());
+    from.table.flush_all(Vec::new()).await.unwrap();
+    to.table.import(feed(&chunks(from.table.export().unwrap()))).unwrap();
+    assert_eq!(to.table.get(&key).unwrap().unwrap().value, "later");
+    assert_eq!(to.table.get_at(&key, 1).unwrap().unwrap().value, "whole");
+}
+
+#[tokio::test]
 async fn a_crash_in_an_import_leaves_all_old_or_all_new() {
     let source = SimDisk::new();
     let source = TestEngine::new(&source, options());

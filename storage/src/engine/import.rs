@@ -123,7 +123,8 @@ impl Importer<'_> {
             self.check_key(&key)?;
             let (record, _) = history::decode(run, &key, &stored)?;
             let name = (key, !record.revision);
-            if last.as_ref().is_some_and(|last| *last >= name) {
+            // Until 0.4, one log entry could write a key twice at the same revision.
+            if last.as_ref().is_some_and(|last| *last > name) {
                 return Err(import_error("history block is not sorted"));
             }
             last = Some(name);
