@@ -16,7 +16,8 @@ use crate::limits::{LEARN_AFTER_REQUESTS, LEARN_PAUSE, LEARN_PAUSE_MAX};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     Leader,
-    /// An eventual level that waits for the log, if the range has one: the leader, or else a coordinator.
+    /// An eventual level that waits for the log, or a ladder from `linearizable` to an eventual level: the leader if
+    /// it is near, or else a coordinator.
     Majority,
     /// Any other eventual level: the replica that has this client's earlier writes.
     Coordinator,
@@ -41,8 +42,10 @@ impl Preference {
             v1::Copies::Unspecified => first.copies_count == 0,
             _ => false,
         };
+        let is_eventual = |rung: &v1::Rung| rung.level() == v1::Level::Eventual;
         let target = match first.level() {
             v1::Level::Unspecified if is_eventual_by_default => Target::Coordinator,
+            v1::Level::Linearizable if rungs.iter().any(is_eventual) => Target::Majority,
             v1::Level::Unspecified | v1::Level::Linearizable => Target::Leader,
             v1::Level::Eventual if is_majority && first.ack() == v1::Ack::Disk => Target::Majority,
             v1::Level::Eventual => Target::Coordinator,
@@ -231,6 +234,9 @@ mod tests {
         assert_eq!(Preference::new(&[], true).target, Target::Coordinator);
         assert_eq!(target(eventual(v1::Copies::One)), Target::Coordinator);
         assert_eq!(target(eventual(v1::Copies::Quorum)), Target::Majority);
+        let strong = rung(v1::Level::Linearizable, v1::Copies::Unspecified);
+        let falls_back = Preference::new(&[strong, eventual(v1::Copies::One)], false);
+        assert_eq!(falls_back.target, Target::Majority);
         let ladder = Preference::new(&[stale, eventual(v1::Copies::Local)], false);
         assert_eq!((ladder.target, ladder.is_local), (Target::Reader, true));
     }

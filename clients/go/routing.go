@@ -293,12 +293,18 @@ func describe(request proto.Message, isEventualByDefault bool) (d destination, k
 		return d, nil
 	}
 	var first *pb.Rung // It decides, because it serves most requests.
+	hasEventualRung := false
 	for _, rung := range leveled.GetConsistency().GetRungs() {
+		hasEventualRung = hasEventualRung || rung.Level == pb.Level_LEVEL_EVENTUAL
 		first = cmp.Or(first, rung)
 		d.isLocal = d.isLocal || rung.Copies == pb.Copies_COPIES_LOCAL || rung.Copies == pb.Copies_COPIES_LOCAL_QUORUM
 	}
 	switch first.GetLevel() {
 	case pb.Level_LEVEL_LINEARIZABLE:
+		// The receipt of a write that may fall back does not name the leader.
+		if hasEventualRung {
+			d.target = targetMajority
+		}
 	case pb.Level_LEVEL_UNSPECIFIED:
 		if isEventualByDefault {
 			d.target = targetCoordinator

@@ -113,7 +113,7 @@ export class Router {
   pick(request: Request, isEventualByDefault: boolean, visited: ReadonlySet<number>): Destination {
     const { endpoints } = this;
     const rungs = request.consistency?.rungs ?? [];
-    const preference = preferenceOf(rungs.at(0), isEventualByDefault);
+    const preference = preferenceOf(rungs, isEventualByDefault);
     const isLocal = rungs.some(({ copies }) => copies === Copies.LOCAL || copies === Copies.LOCAL_QUORUM);
     const isEventual = preference === "majority" || preference === "coordinator";
     const home = preference === "leader" && !isLocal ? 0 : endpoints.pickSticky(isEventual ? visited : new Set());
@@ -228,8 +228,11 @@ function stableHash(key: Uint8Array): bigint {
 }
 
 /** The first rung decides, because it serves most requests. */
-function preferenceOf(first: Rung | undefined, isEventualByDefault: boolean): Preference {
+function preferenceOf(rungs: readonly Rung[], isEventualByDefault: boolean): Preference {
+  const first = rungs.at(0);
   if (first === undefined || first.level === Level.UNSPECIFIED) return isEventualByDefault ? "coordinator" : "leader";
+  // The receipt of a write that may fall back does not name the leader.
+  if (first.level === Level.LINEARIZABLE && rungs.some((rung) => rung.level === Level.EVENTUAL)) return "majority";
   if (first.level !== Level.EVENTUAL) return first.level === Level.LINEARIZABLE ? "leader" : "reader";
   const isMajority = first.copies === Copies.QUORUM || first.copies === Copies.ALL;
   return isMajority && first.ack === Ack.DISK ? "majority" : "coordinator";

@@ -240,6 +240,9 @@ def _target(rungs: Sequence[kv.Rung], is_eventual_by_default: bool) -> Target:
     if not rungs or rungs[0].level == kv.LEVEL_UNSPECIFIED:
         return Target.COORDINATOR if is_eventual_by_default else Target.LEADER
     first = rungs[0]
+    if first.level == kv.LEVEL_LINEARIZABLE and any(rung.level == kv.LEVEL_EVENTUAL for rung in rungs[1:]):
+        # The receipt of such a write does not name the leader.
+        return Target.MAJORITY
     if first.level != kv.LEVEL_EVENTUAL:
         return Target.LEADER if first.level == kv.LEVEL_LINEARIZABLE else Target.READER
     is_majority = first.copies in (kv.COPIES_QUORUM, kv.COPIES_ALL)
