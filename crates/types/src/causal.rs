@@ -51,7 +51,7 @@ pub use attempt::{Attempt, WriteTag, count_writes, hidden_copies, with_copies};
 pub use basis::narrow_contexts;
 pub use batch::accept_all;
 pub use clock::Clock;
-pub use committed::{CommittedState, StoredValue, log_dot};
+pub use committed::{CommittedState, MARK_UNABSORBED, StoredValue, log_dot};
 pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError, ContextSource};
 pub use delta::Delta;
 pub use dots::Dots;

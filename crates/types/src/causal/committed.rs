@@ -6,6 +6,7 @@
 //! the log prefix. Not here: the table's storage, and when an entry is proposed (`overlay` describes the rows
 //! that are absorbed).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -23,6 +24,9 @@ use crate::time::{Revision, Timestamp};
 const STORED_VERSION: u8 = 1;
 /// Keys settled per batch after the clock changes.
 const SETTLE_BATCH_KEYS: usize = 1024;
+
+/// The overlay mark of a replica that may hold a majority write which the log lacks.
+pub const MARK_UNABSORBED: u64 = u64::MAX;
 
 /// The dot of the strong write at `revision`. The log uses revisions as counters, so a plain version in the
 /// table needs no stored dot. Numbers that no write has are known to be unused once the log is past them.
@@ -244,7 +248,27 @@ impl CommittedState {
         if self.clock.covers(put.dot) || self.beyond(key).is_some_and(|it| it.contains(put.dot)) {
             return None;
         }
-        Some(self.accept(at, key, Vec::new(), put).unwrap_or_default())
+        if !self.only_extends_base(key, put) {
+            return Some(self.accept(at, key, Vec::new(), put).unwrap_or_default());
+        }
+        self.clock.add(put.dot);
+        self.clock_changed = true;
+        self.settle(at);
+        let timestamp = put.timestamp.min(Timestamp(at.0));
+        Some(put.live_value().map(|it| (put.dot, Value { timestamp, ..it })).into_iter().collect())
+    }
+
+    /// Whether a write leaves its key without dots beyond the base, as nearly all do on a healthy range.
+    fn only_extends_base(&self, key: &[u8], put: &Delta) -> bool {
+        let is_covered = |(actor, counters): (Actor, &Intervals)| {
+            actor == Actor::LOG || counters.top() <= self.clock.base_of(actor)
+        };
+        put.basis.is_none()
+            && put.dot.actor != Actor::LOG
+            && put.dot.counter.checked_sub(1) == Some(self.clock.base_of(put.dot.actor))
+            && put.context.actors().all(is_covered)
+            && put.context.closed().all(|(disk, below)| self.clock.has_closed(disk, below))
+            && !self.beyond.contains_key(key)
     }
 
     /// Absorbs a key's state from a primary's view. Returns the live values if they changed.
@@ -364,6 +388,9 @@ impl CommittedState {
     /// Drops the dots that the base now covers. Terminates because each pass removes dots from every key that
     /// is due.
     fn settle(&mut self, at: LogPosition) {
+        if self.beyond.is_empty() {
+            return;
+        }
         self.with_clock(at, |committed, clock| {
             loop {
                 let due = committed.unsettled.due(clock, SETTLE_BATCH_KEYS);
@@ -381,13 +408,17 @@ impl CommittedState {
 }
 
 /// Caps a state's context and timestamps at the entry at `at`.
-fn cap_state(view: &KeyState, at: LogPosition) -> KeyState {
+fn cap_state(view: &KeyState, at: LogPosition) -> Cow<'_, KeyState> {
+    let is_earlier = |(_, value): &(Dot, Value)| value.timestamp.0 <= at.0;
+    if view.live().all(is_earlier) && !has_later_log_dots(view.context(), at) {
+        return Cow::Borrowed(view);
+    }
     let values = view.live().map(|(dot, value)| {
         let timestamp = value.timestamp.min(Timestamp(at.0));
         let value = Value { timestamp, ..value.clone() };
         (*dot, value)
     });
-    KeyState::new(values, cap_context(view.context(), at))
+    Cow::Owned(KeyState::new(values, cap_context(view.context(), at)))
 }
 
 /// Caps a delta's context and timestamp at the entry at `at`.
@@ -395,16 +426,19 @@ fn cap_delta(delta: &Delta, at: LogPosition) -> Delta {
     Delta {
         context: cap_context(&delta.context, at),
         timestamp: delta.timestamp.min(Timestamp(at.0)),
-        basis: delta.basis.as_ref().map(|it| Box::new(cap_state(it, at))),
+        basis: delta.basis.as_ref().map(|it| Box::new(cap_state(it, at).into_owned())),
         value: delta.value.clone(),
         ..*delta
     }
 }
 
+fn has_later_log_dots(seen: &Dots, at: LogPosition) -> bool {
+    seen.counters(Actor::LOG).is_some_and(|counters| counters.top() > at.0)
+}
+
 /// Removes log dots after `at` from a context: it cannot have seen them.
 fn cap_context(seen: &Dots, at: LogPosition) -> Dots {
-    let later = |counters: &Intervals| counters.top() > at.0;
-    if !seen.counters(Actor::LOG).is_some_and(later) {
+    if !has_later_log_dots(seen, at) {
         return seen.clone();
     }
     let mut kept = Dots::new();
@@ -454,6 +488,33 @@ mod tests {
             plain.merge(at, &base);
             skipping.merge(at, &base);
             assert_eq!(plain, skipping, "base up to {last}");
+        }
+    }
+
+    #[test]
+    fn an_overwrite_equals_accepting_the_put_without_earlier_values() {
+        let mut random = crate::rng::SeededRng::new(1);
+        for _ in 0..200 {
+            let (mut fast, mut plain) = (CommittedState::default(), CommittedState::default());
+            for revision in 1..30 {
+                let mut dot = || {
+                    let actor = Actor { disk: 1 + random.below(2), start: 1 };
+                    Dot::new(actor, (plain.clock.base_of(actor) + random.below(3)).max(1))
+                };
+                let (own, seen) = (dot(), [dot(), log_dot(Revision(revision))]);
+                let put = Delta {
+                    value: Some("v".into()),
+                    timestamp: Timestamp(random.below(40)),
+                    context: seen.into_iter().filter(|it| *it != own).collect(),
+                    ..Delta::no_op(own)
+                };
+                let (at, key) = (Revision(revision), Bytes::from(vec![random.below(3) as u8]));
+                if let Some(live) = fast.overwrite(at, &key, &put) {
+                    assert_eq!(live, plain.accept(at, &key, Vec::new(), &put).unwrap_or_default());
+                }
+                assert_eq!(fast, plain);
+                assert_eq!(fast.take_changes(), plain.take_changes());
+            }
         }
     }
 }

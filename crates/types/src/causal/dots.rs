@@ -165,7 +165,11 @@ impl Dots {
     pub fn is_subset(&self, other: &Self) -> bool {
         let closed =
             self.closed().all(|(disk, incarnation)| incarnation <= other.closed_below(disk));
-        closed && self.without(other).is_empty()
+        let is_covered = |(actor, mine): (Actor, &Intervals)| {
+            other.is_closed(actor)
+                || other.counters(actor).is_some_and(|theirs| mine.without(theirs).is_empty())
+        };
+        closed && self.actors().all(is_covered)
     }
 
     /// The dots of all actors except `actor`. Closed incarnations are omitted, as in [`Dots::without`].
@@ -229,11 +233,13 @@ impl Dots {
     /// The gapless prefix of each actor, and the closed incarnations.
     #[must_use]
     pub fn gapless(&self) -> Self {
-        let gapless = self.actors.iter().filter_map(|(actor, counters)| {
+        // Most callers add the log's dots.
+        let mut actors = Vec::with_capacity(self.actors.len() + 1);
+        actors.extend(self.actors.iter().filter_map(|(actor, counters)| {
             let top = counters.gapless();
             (top > 0).then(|| (*actor, Intervals::up_to(top)))
-        });
-        Self { actors: gapless.collect(), closed: self.closed.clone() }
+        }));
+        Self { actors, closed: self.closed.clone() }
     }
 
     /// Normalizes a record's `beyond` against the base of `clock` and returns whether it changed (see
