@@ -30,6 +30,7 @@ use crate::dependencies::EventualDependencies;
 use crate::error::EventualError;
 use crate::held_hints::HeldHints;
 use crate::host::Host;
+use crate::legacy::{LegacyAttempts, RetryQueue};
 use crate::mixed::absorb::Absorber;
 use crate::mixed::fence::Fences;
 use crate::mixed::{RaftLogs, absorb};
@@ -69,12 +70,13 @@ struct Components {
 
 impl Components {
     /// Connects the components.
-    fn connect(host: Host) -> Result<Components, EventualError> {
+    fn connect(host: Host) -> Result<(Components, RetryQueue), EventualError> {
         let host = Arc::new(host);
         let transport = Arc::new(Transport::new(host.clone()));
         let held_hints = Arc::new(HeldHints::default());
         let attempts = Arc::new(Attempts::open(&host.log, host.committed_state.clone())?);
-        let retries = Arc::new(Retries::new(host.clone(), attempts.clone()));
+        let (legacy, legacy_retries) = LegacyAttempts::open(host.clone(), held_hints.clone())?;
+        let retries = Arc::new(Retries::new(host.clone(), attempts.clone(), legacy));
         let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
         let logs = Arc::new(RaftLogs::new(host.clone(), transport.clone(), attempts));
         let stats = Arc::new(ReplicationStats::default());
@@ -148,7 +150,7 @@ impl Components {
             succession,
             tasks: Mutex::default(),
         };
-        Ok(parts)
+        Ok((parts, legacy_retries))
     }
 }
 
@@ -197,20 +199,21 @@ impl EventualNode {
         options: EventualOptions,
     ) -> Result<EventualNode, EventualError> {
         let host = Host::open(node, dependencies, options).await?;
-        let parts = Components::connect(host)?;
+        let (parts, legacy_retries) = Components::connect(host)?;
         parts.replicas.open_stored_replicas()?;
         let node = EventualNode { parts: Arc::new(parts) };
-        node.start_tasks();
+        node.start_tasks(legacy_retries);
         Ok(node)
     }
 
-    fn start_tasks(&self) {
+    fn start_tasks(&self, legacy_retries: RetryQueue) {
         let parts = &self.parts;
         let mut tasks = parts.tasks.lock();
         tasks.push(maintenance::start(self));
         tasks.push(succession::start(&parts.succession));
         tasks.push(copying::start(&parts.replicas));
         tasks.push(absorb::start(&parts.absorber));
+        tasks.push(legacy_retries.start(&parts.host, &parts.writer));
         if parts.host.options.hinted_handoff {
             tasks.push(hinted_handoff::start(&parts.handoff));
         }

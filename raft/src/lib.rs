@@ -11,7 +11,7 @@ mod node;
 pub mod salvage;
 
 pub use consensus::key_counts::KeyCounter;
-pub use consensus::overlay_link::{MARK_UNABSORBED, OverlayLink};
+pub use consensus::overlay_link::OverlayLink;
 pub use consensus::recent_events::{Event, EventFilter, EventPosition, Subscriber, WindowRead};
 pub use consensus::runtime::seed_thread;
 pub use consensus::state_machine::AppliedState;

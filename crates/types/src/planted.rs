@@ -85,6 +85,12 @@ bugs! {
     NoLeaderContext = "quorum-write-without-context",
     /// A strict quorum write that falls back from the log has not read its key.
     BlindStrictWrite = "strict-write-without-read",
+    /// An overlay mark shows only whether a majority write is unabsorbed now, not when the last one was absorbed.
+    OverlayMarkAsBit = "overlay-mark-as-bit",
+    /// A new leader takes the context of a quorum write before it has applied the entries of earlier leaders.
+    ContextBeforeOwnEntry = "context-before-own-entry",
+    /// The leader proposes the attempt of a write after its coordinator has fallen back.
+    AttemptAfterFallback = "attempt-after-fallback",
     /// A copy of a retried write stays after the other copy was replaced.
     DuplicatesKept = "duplicate-kept",
     /// Every eighth batch is only half applied, but fully acknowledged.

@@ -14,8 +14,6 @@ use crate::error::EventualError;
 
 /// The log group of the journal. Written from cluster version 11 on.
 const GROUP: u64 = 1 << 63 | 4;
-/// The log groups in which 0.4 kept its attempts.
-const LEGACY_GROUPS: [u64; 2] = [1 << 63 | 2, 1 << 63 | 3];
 /// The term of all entries. The group is not replicated.
 const TERM: u64 = 1;
 /// Most bytes of an entry, and of one attempt in it.
@@ -23,13 +21,6 @@ const BLOCK_MAX_BYTES: u64 = 32 << 10;
 const ATTEMPT_MAX_BYTES: u64 = 48;
 /// The most copies that the flags can express.
 pub(crate) const COPIES_MAX: u8 = 15;
-
-/// Frees the space of the attempts that 0.4 has stored.
-pub(super) fn remove_legacy_groups(log: &NodeLog) {
-    for group in log.groups().into_iter().filter(|group| LEGACY_GROUPS.contains(group)) {
-        log.remove_group(group, Box::new(|_| {}));
-    }
-}
 
 pub(super) struct Journal(GroupLog);
 

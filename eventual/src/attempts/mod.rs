@@ -41,7 +41,6 @@ impl Attempts {
         log: &NodeLog,
         logs: Arc<dyn CommittedState>,
     ) -> Result<Attempts, EventualError> {
-        journal::remove_legacy_groups(log);
         let (journal, mut table) = (Journal::open(log), AttemptTable::default());
         journal.read(|index, attempts| {
             table.saved_index = index - 1;

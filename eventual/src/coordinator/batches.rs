@@ -16,7 +16,7 @@ use crate::coordinator::replicate::{Replication, StoredWrite};
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
-use crate::replica::{Departure, Replica};
+use crate::replica::{OutgoingWrite, Replica};
 
 /// How long a write at `one` waits for others to share its log entry.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -82,7 +82,7 @@ impl Batches {
     }
 
     /// Returns whether the log has committed the batch.
-    async fn commit(&self, replica: &Replica, batch: &[Departure]) -> bool {
+    async fn commit(&self, replica: &Replica, batch: &[OutgoingWrite]) -> bool {
         let dots: Dots = batch.iter().map(|write| write.delta.dot).collect();
         let writes = batch.iter().filter(|write| !write.delta.is_no_op());
         let items: Vec<_> = writes.map(|it| (it.key.clone(), it.delta.state().encode())).collect();
@@ -108,7 +108,7 @@ impl Batches {
     }
 
     /// Measures when a primary has applied a committed write, for the estimates of staleness.
-    fn probe(&self, node: NodeId, range: RangeId, write: &Departure) {
+    fn probe(&self, node: NodeId, range: RangeId, write: &OutgoingWrite) {
         let (mut probed_until, now) = (self.probed_until.lock(), Instant::now());
         let until = probed_until.entry(node).or_insert(now);
         if *until <= now + PROBE_INTERVAL * PROBE_BURST {
@@ -119,7 +119,7 @@ impl Batches {
     }
 
     /// Sends a write that is in the local overlay to the other holders. No client waits for them.
-    fn replicate(&self, replica: &Arc<Replica>, placement: &RangePlacement, write: Departure) {
+    fn replicate(&self, replica: &Arc<Replica>, placement: &RangePlacement, write: OutgoingWrite) {
         let (key, deltas) = (write.key, vec![write.delta.encode()]);
         let stored = StoredWrite {
             range: replica.range,

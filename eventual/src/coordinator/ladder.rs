@@ -64,6 +64,13 @@ impl LocalWriter<'_> {
             (outcome.has_other_dots || outcome.is_reused)
                 && self.writer.retries.try_forget(request, self.placement)
         };
+        if let Some(attempt) = &mut held.legacy_attempt {
+            self.writer
+                .retries
+                .legacy
+                .record_outcome(request, attempt, &outcome, is_discarded)
+                .await?;
+        }
         let replayed = held.replayed || outcome.is_replayed;
         // If the range has ended meanwhile, its successor delivers the hint.
         let published = self.publish(&held, hold.dots(), is_discarded);

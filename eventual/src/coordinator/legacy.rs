@@ -1,16 +1,21 @@
-//! Writes in a cluster that has not reached version 10. No other cluster runs this code.
+//! Writes in a cluster that has not reached version 11. No other cluster runs this code.
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_types::Copies;
+use quorate_types::causal::KeyState;
 
+use crate::coordinator::Writer;
 use crate::coordinator::rungs::StrongOutcome;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
+use crate::legacy::KeyWriter;
 use crate::mixed::RaftLogs;
 use crate::mixed::propose::TOO_LARGE;
 use crate::quorum::Targets;
-use crate::request::{AppliedRecord, WriteRequest};
+use crate::request::{AppliedRecord, WriteRequest, WriteResult};
 
-/// Tries the strong rungs of a ladder. The log only commits the deltas that the coordinator has already published.
+/// Tries the strong rungs of a ladder before version 10. The log only commits the deltas that the coordinator has already published.
 pub(super) async fn try_strong_rungs(
     logs: &RaftLogs,
     request: &WriteRequest,
@@ -49,5 +54,26 @@ pub(super) fn no_eventual_rung(
             missing: targets.missing.clone(),
         },
         Err(error) => error.into(),
+    }
+}
+
+impl KeyWriter for Writer {
+    fn local_state(&self, key: &Bytes) -> Result<Option<KeyState>, EventualError> {
+        let Some(range) = self.host.placements.range_of(key) else {
+            return Ok(None);
+        };
+        let replica = self.replicas.get(range)?;
+        if self.host.placement(range)?.holders.is_primary(self.host.node) {
+            replica.key_state(key).map(Some)
+        } else {
+            self.reader.read_hints(&replica, key)
+        }
+    }
+
+    fn submit<'a>(
+        &'a self,
+        request: &'a WriteRequest,
+    ) -> BoxFuture<'a, Result<WriteResult, EventualError>> {
+        Box::pin(self.write(request))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::Store;
+use quorate_proto::internal::{Store, WriteAttempt};
 use quorate_types::causal::{
     Actor, Attempt, Delta, Dot, KeyState, Part, PlannedDelta, Update, WriteTag,
     missing_concurrent_deltas,
@@ -19,6 +19,7 @@ use crate::coordinator::planning::{PlanInput, plan_write, repeat_state};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::Hold;
+use crate::legacy::PlannedAttempt;
 use crate::replica::log_entry::Step;
 use crate::replica::{LocalWrite, PendingFlush, Replica, SyncHandle, WriteMetadata};
 use crate::request::{AppliedRecord, AppliedWrite, AttemptKind, Fallback, Removal, WriteRequest};
@@ -71,6 +72,7 @@ struct PlanNotes {
     removal: Option<Removal>,
     /// The view, if the log may need some of its values.
     planned_from: Option<KeyState>,
+    legacy_attempt: Option<Box<WriteAttempt>>,
 }
 
 /// Plans deltas from a key's state, for an actor and its last counter.
@@ -150,6 +152,7 @@ impl LocalWriter<'_> {
             is_in_view: false,
             replayed: false,
             is_discarded: false,
+            legacy_attempt: notes.legacy_attempt,
         };
         if let SearchResult::Found(found) = self.search {
             self.report_found(&mut applied, found.attempt);
@@ -248,7 +251,10 @@ impl LocalWriter<'_> {
                 writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
             }
         }
+        let first = Dot::new(actor, last + 1);
+        let attempt = PlannedAttempt { planned: &plan.deltas, view: &view, first, is_ladder };
         let notes = PlanNotes {
+            legacy_attempt: writer.retries.legacy.record(request, placement, self.search, attempt),
             fallback: self.fallback.max(plan.keeps_later_values.then_some(Fallback::Retry)),
             removal: plan.removal,
             planned_from: plan.needs_prerequisites.then(|| view.into_owned()),
@@ -313,8 +319,15 @@ impl LocalWriter<'_> {
         }
         let dots = deltas.iter().map(|delta| delta.dot).chain([record.dot]);
         let dots = dots.filter(|dot| dot.actor != Actor::LOG).collect();
-        let applied =
-            AppliedWrite { record, dots, state, is_in_view, replayed: true, is_discarded: false };
+        let applied = AppliedWrite {
+            record,
+            dots,
+            state,
+            is_in_view,
+            replayed: true,
+            is_discarded: false,
+            legacy_attempt: None,
+        };
         Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
     }
 

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use quorate_proto::internal::LadderOutcome;
-use quorate_types::causal::{Delta, Dot, Update};
+use quorate_types::causal::{Delta, Dot, MARK_UNABSORBED, Update};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Copies, NodeId};
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ use crate::coordinator::{LocalCopy, PlacedWrite, Writer};
 use crate::error::EventualError;
 use crate::mixed::LogAttempt;
 use crate::quorum::Acks;
-use crate::replica::{MARK_UNABSORBED, Replica, Stage};
+use crate::replica::{Replica, Stage};
 use crate::request::{AppliedWrite, Fallback, Removal, WriteRequest};
 use crate::retries::SearchResult;
 use crate::wire::dots_from_wire;
@@ -37,7 +37,7 @@ const BATCHED_VALUE_MAX_BYTES: usize = 256 << 10;
 pub(super) enum Route {
     /// In a batch of writes at `one`.
     Batched,
-    /// In its own log entry, without reading the key on other nodes.
+    /// In its own log entry, as a blind write: without reading the key on other nodes.
     Blind,
     /// In its own log entry, after reading what its level requires.
     Logged,
@@ -46,7 +46,7 @@ pub(super) enum Route {
 }
 
 /// The result of storing a write.
-pub(super) enum Stored {
+pub(super) enum Routed {
     Copy(Box<LocalCopy>),
     /// It has had no effect, and must start again on this route or a later one.
     Again(Route),
@@ -153,12 +153,12 @@ impl LocalWriter<'_> {
     pub(super) async fn store_batched(
         &self,
         rungs: &[FeasibleRung],
-    ) -> Result<Stored, EventualError> {
+    ) -> Result<Routed, EventualError> {
         let started = Instant::now();
         let Some((applied, delta, durability)) =
             self.store_in_transit(Stage::Queued, self.fallback)?
         else {
-            return Ok(Stored::Again(Route::Dynamo));
+            return Ok(Routed::Again(Route::Dynamo));
         };
         self.remember(&applied, &delta, 1);
         let memory = rungs.iter().all(|rung| rung.memory);
@@ -166,13 +166,13 @@ impl LocalWriter<'_> {
             // The disk is slow, so other nodes must acknowledge the write.
             let (applied, Durability { synced, .. }) = self.publish_delta(applied)?;
             let copy = LocalCopy::new(applied, started.elapsed());
-            return Ok(Stored::Copy(Box::new(LocalCopy { pending_sync: Some(synced), ..copy })));
+            return Ok(Routed::Copy(Box::new(LocalCopy { pending_sync: Some(synced), ..copy })));
         }
         let index = rungs.first().map_or(0, |rung| rung.index);
         let met = MetRung { index, fallback: applied.record.fallback, is_committed: false };
         let acks = Acks { primaries: vec![self.writer.host.node], stand_ins: Vec::new() };
         let copy = LocalCopy::new(applied, started.elapsed());
-        Ok(Stored::Copy(Box::new(LocalCopy { met: Some((met, acks)), ..copy })))
+        Ok(Routed::Copy(Box::new(LocalCopy { met: Some((met, acks)), ..copy })))
     }
 
     /// Proposes a write to the log, and stores it for replication unless that has met its level.
@@ -180,13 +180,13 @@ impl LocalWriter<'_> {
         &self,
         rungs: &[FeasibleRung],
         is_blind: bool,
-    ) -> Result<Stored, EventualError> {
+    ) -> Result<Routed, EventualError> {
         let needs_marks = is_blind && self.required_copies > 1;
         // Unless the log commits it, a blind write may not replace what a majority has.
         let fallback = self.fallback.max(needs_marks.then_some(Fallback::Primaries));
         let Some((mut applied, mut delta, _)) = self.store_in_transit(Stage::Proposed, fallback)?
         else {
-            return Ok(Stored::Again(Route::Dynamo));
+            return Ok(Routed::Again(Route::Dynamo));
         };
         let proposed = ProposedWrite { replica: self.replica, dot: Some(delta.dot) };
         let mut strong = StrongOutcome::default();
@@ -210,9 +210,9 @@ impl LocalWriter<'_> {
             }
             if met.is_none() {
                 return Ok(if must_read {
-                    Stored::Again(Route::Logged)
+                    Routed::Again(Route::Logged)
                 } else {
-                    Stored::Duplicate
+                    Routed::Duplicate
                 });
             }
         } else if met.is_some() {
@@ -227,14 +227,14 @@ impl LocalWriter<'_> {
                 (false, false) => LogResult::Unavailable,
             };
             let copy = Box::pin(self.fall_back(applied, proposed, rungs)).await?;
-            return Ok(Stored::Copy(Box::new(LocalCopy { strong, log, ..copy })));
+            return Ok(Routed::Copy(Box::new(LocalCopy { strong, log, ..copy })));
         }
         // The leader is listed first. If its followers are a majority, they may have committed without its disk.
         let unconfirmed = usize::from(outcome.replicas.len() > self.placement.majority());
         let primaries = outcome.replicas.iter().skip(unconfirmed).copied().map(NodeId).collect();
         let met = met.map(|met| (met, Acks { primaries, stand_ins: Vec::new() }));
         let copy = LocalCopy::new(applied, std::time::Duration::ZERO);
-        Ok(Stored::Copy(Box::new(LocalCopy { strong, met, ..copy })))
+        Ok(Routed::Copy(Box::new(LocalCopy { strong, met, ..copy })))
     }
 
     /// Tries the strong rungs, or else the log in place of the first eventual rung. Returns the default outcome if the
@@ -396,7 +396,7 @@ impl LocalWriter<'_> {
                 has_deleted_key: applied.record.removal == Some(Removal::All),
                 is_retry: delta.attempt.is_some_and(|it| it.is_retry()),
             };
-            self.writer.attempts.record(&self.request.key, tag, attempt);
+            self.writer.retries.attempts.record(&self.request.key, tag, attempt);
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
@@ -13,7 +14,6 @@ use crate::coordinator::read::{ReadRequest, ReadResult, Reader};
 use crate::dependencies::{CatchUp, RangePlacement};
 use crate::error::EventualError;
 use crate::quorum::Acks;
-use crate::replica::MARK_UNABSORBED;
 
 /// The result of [`Reader::read_through_log`].
 pub(super) enum LogRead {

@@ -33,12 +33,11 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Copies, NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::attempts::Attempts;
 use crate::coordinator::batches::Batches;
 use crate::coordinator::batching::Replicator;
 use crate::coordinator::folds::Folds;
 use crate::coordinator::local::{Durability, LocalWriter};
-use crate::coordinator::log_first::{Route, Stored};
+use crate::coordinator::log_first::{Route, Routed};
 use crate::coordinator::overlap::CollectedState;
 use crate::coordinator::read::{ReadRequest, Reader};
 use crate::coordinator::replicate::{Replication, StoredWrite, Waiter};
@@ -124,7 +123,6 @@ struct SentWrite {
 pub(crate) struct Writer {
     host: Arc<Host>,
     held_hints: Arc<HeldHints>,
-    attempts: Arc<Attempts>,
     retries: Arc<Retries>,
     replicas: Arc<Replicas>,
     logs: Arc<RaftLogs>,
@@ -145,7 +143,6 @@ impl Writer {
         replicator: Arc<Replicator>,
     ) -> Writer {
         Writer {
-            attempts: retries.attempts().clone(),
             batches: Arc::new(Batches::new(host.clone(), logs.clone(), replicator.clone())),
             host,
             held_hints,
@@ -170,15 +167,15 @@ impl Writer {
                 Route::Batched => local.store_batched(&rungs).await?,
                 Route::Blind => local.store_logged(&rungs, true).await?,
                 Route::Logged => local.store_logged(&rungs, false).await?,
-                Route::Dynamo => Stored::Copy(Box::new(local.store_copy(&rungs).await?)),
+                Route::Dynamo => Routed::Copy(Box::new(local.store_copy(&rungs).await?)),
             };
             let mut copy = match stored {
-                Stored::Copy(copy) => *copy,
-                Stored::Again(route) => {
+                Routed::Copy(copy) => *copy,
+                Routed::Again(route) => {
                     earliest = route;
                     continue;
                 }
-                Stored::Duplicate => {
+                Routed::Duplicate => {
                     (earliest, is_duplicate) = (Route::Dynamo, true);
                     continue;
                 }
@@ -430,16 +427,16 @@ impl<'a> LocalWriter<'a> {
         rungs: &[FeasibleRung],
     ) -> SentWrite {
         let LocalWriter { writer, request, placement, replica, .. } = *self;
-        let needs_no_mark = copy.log == LogResult::Committed
+        let keeps_overlay_mark = copy.log == LogResult::Committed
             || copy.strong.met_rung.is_some()
             || !rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
-        if !needs_no_mark {
+        if !keeps_overlay_mark {
             replica.raise_mark();
         }
         let stored = StoredWrite {
             range: request.range,
             dot: copy.applied.record.dot,
-            store: Store { needs_no_mark, ..self.to_store(&copy.applied) },
+            store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
             memory: copy.memory,
             counts_as_primary: copy.applied.is_in_view
                 && writer.replicas.counts_as_primary(placement, replica),

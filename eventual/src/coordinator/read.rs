@@ -295,6 +295,7 @@ impl Reader {
             replica.copy_log_tail().await?;
         }
         let mut attempts = self.retries.report(range, placement, &fetch);
+        self.retries.legacy.report(range, placement, &fetch, &mut attempts)?;
         let wanted = dots_from_wire(&fetch.wanted)?;
         let (state, missing) = if primary {
             let read = replica.fetch_with_missing(key, &wanted)?;

@@ -146,7 +146,9 @@ impl RaftLogs {
         let deadline = expires.and_then(|it| started.checked_add(Duration::from_micros(it.micros)));
         let mut outcome = None;
         if let (Some(command), Some(deadline)) = (attempt.command, deadline)
-            && (Instant::now() < deadline || is_planted(Bug::TentativeAsPut))
+            && (Instant::now() < deadline
+                || is_planted(Bug::TentativeAsPut)
+                || is_planted(Bug::AttemptAfterFallback))
         {
             let tag = (attempt.tag != 0).then(|| WriteTag::new(attempt.tag));
             let attempt = LogAttempt { command: *command, is_blind: attempt.is_blind, tag };

@@ -71,7 +71,7 @@ impl EventualNode {
                 handoff.sweep_hints(&replica, &placement);
                 if placement.is_log_first()
                     && replica.has_inherited()
-                    && let Err(error) = replica.lower_mark()
+                    && let Err(error) = replica.lower_mark_if_quiet()
                 {
                     tracing::debug!(range = %replica.range, %error, "failed to check the overlay");
                 }
@@ -85,13 +85,15 @@ impl EventualNode {
     /// Saves and expires the attempts of writes, and removes outdated copies from the keys after `next_suspect`.
     fn maintain_attempts(&self, next_suspect: &mut Bytes) {
         let Components { host, retries, replicas, .. } = &*self.parts;
-        let attempts = retries.attempts();
+        let attempts = &retries.attempts;
         // Each range has all nodes as its primaries or stand-ins. An unreachable one may have another attempt.
         let holders = host.placements.any();
         let mut nodes = holders.iter().flat_map(|it| it.holders.members());
         let has_space = host.peers.has_disk_space(false);
         let may_save = has_space && holders.as_ref().is_some_and(|it| it.supports_log_first);
-        attempts.maintain(may_save, nodes.all(|node| host.can_reach(*node)));
+        let are_all_reachable = nodes.all(|node| host.can_reach(*node));
+        attempts.maintain(may_save, are_all_reachable);
+        retries.legacy.expire(are_all_reachable, has_space);
         if !has_space {
             attempts.purge_journal();
         }

@@ -178,7 +178,8 @@ impl EventualNode {
             Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };
         stores.stores.iter().for_each(|store| self.parts.retries.remember(store));
-        let raises_mark = stores.stores.iter().any(|it| it.holders_wanted > 1 && !it.needs_no_mark);
+        let raises_mark =
+            stores.stores.iter().any(|it| it.holders_wanted > 1 && !it.keeps_overlay_mark);
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
             if primary {

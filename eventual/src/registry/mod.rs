@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_storage::disk::DiskMutex;
 use quorate_types::RangeId;
 use quorate_types::causal::Clock;
+use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::RwLock;
@@ -27,7 +28,6 @@ use crate::error::EventualError;
 use crate::host::Host;
 use crate::registry::copying::Copying;
 use crate::registry::departures::Departures;
-use crate::replica::MARK_UNABSORBED;
 use crate::replica::rows::range_of_store;
 use crate::replica::{OpenParams, Replica};
 

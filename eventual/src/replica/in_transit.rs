@@ -130,7 +130,7 @@ impl InTransit {
 }
 
 /// A write that leaves for the log or the Dynamo path.
-pub(crate) struct Departure {
+pub(crate) struct OutgoingWrite {
     pub(crate) key: Bytes,
     pub(crate) delta: Delta,
     /// When it got its dot.
@@ -208,14 +208,14 @@ impl Replica {
     }
 
     /// Takes the writes for the next log entry. The caller must then call [`Replica::end_batch`].
-    pub(crate) fn next_batch(&self) -> Vec<Departure> {
+    pub(crate) fn next_batch(&self) -> Vec<OutgoingWrite> {
         let in_transit = &mut self.state.lock().in_transit;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for write in in_transit.writes.values_mut().filter(|it| it.stage == Stage::Queued) {
             write.stage = Stage::Sent;
             bytes += write.bytes();
             let (key, delta) = (write.key.clone(), write.delta.clone());
-            batch.push(Departure { key, delta, since: write.since });
+            batch.push(OutgoingWrite { key, delta, since: write.since });
             if batch.len() >= BATCH_WRITES_MAX || bytes >= BATCH_BYTES_MAX {
                 break;
             }
@@ -241,7 +241,7 @@ impl Replica {
     /// Forgets the writes that the local replica of the log has applied, and stores the failed ones in the overlay, or
     /// as hints unless `is_primary`. Returns those, which the caller must replicate. `None`: no write is left, and the
     /// caller's task must end.
-    pub(crate) fn settle_in_transit(&self, is_primary: bool) -> Option<Vec<Departure>> {
+    pub(crate) fn settle_in_transit(&self, is_primary: bool) -> Option<Vec<OutgoingWrite>> {
         let logged = self.committed_state.as_ref().and_then(|log| log.taken_in(self.range));
         let (logged, _) = logged.unwrap_or_default();
         let (state, now) = (&mut *self.state.lock(), Instant::now());
@@ -270,7 +270,7 @@ impl Replica {
                 continue;
             };
             hints.extend((has_hint && (is_applied || is_primary)).then_some(dot));
-            failed.extend((stage == Stage::Failed).then_some(Departure { key, delta, since }));
+            failed.extend((stage == Stage::Failed).then_some(OutgoingWrite { key, delta, since }));
         }
         // A hint that stays is delivered, which is harmless.
         if !hints.is_empty() {

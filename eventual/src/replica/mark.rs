@@ -7,20 +7,19 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate_types::causal::{Actor, Dot, KeyState, Record, Value};
+use quorate_types::causal::{Actor, Dot, KeyState, MARK_UNABSORBED, Record, Value};
 
 use super::overlay::MERGE_ROWS_MAX;
 use super::rows::RowKeys;
 use super::{Replica, State};
 use crate::error::EventualError;
 
-/// The mark of a replica that may hold a majority write which the log lacks.
-pub(crate) const MARK_UNABSORBED: u64 = u64::MAX;
-
 /// What the log must cover before the mark is lowered.
 pub(super) struct MarkProgress {
     /// Whether a majority write may have arrived since `rows` was noted.
     is_raised: bool,
+    /// Whether one has arrived since the last check.
+    is_busy: bool,
     /// States without payloads.
     rows: Vec<(Bytes, KeyState)>,
     /// The highest log index that a row has needed.
@@ -29,7 +28,7 @@ pub(super) struct MarkProgress {
 
 impl Default for MarkProgress {
     fn default() -> MarkProgress {
-        MarkProgress { is_raised: true, rows: Vec::new(), index: 0 }
+        MarkProgress { is_raised: true, is_busy: false, rows: Vec::new(), index: 0 }
     }
 }
 
@@ -58,11 +57,18 @@ impl Replica {
     }
 
     pub(super) fn raise_mark_locked(&self, state: &mut State) {
-        state.mark.is_raised = true;
+        (state.mark.is_raised, state.mark.is_busy) = (true, true);
         self.mark.store(MARK_UNABSORBED, Ordering::SeqCst);
     }
 
-    /// Lowers the mark if the log has caught up. Call it periodically.
+    /// As [`Replica::lower_mark`], unless the mark was raised since the last call: under a stream of majority writes,
+    /// reading the rows would be wasted. Call it periodically.
+    pub(crate) fn lower_mark_if_quiet(&self) -> Result<(), EventualError> {
+        let is_busy = std::mem::take(&mut self.state.lock().mark.is_busy);
+        if is_busy { Ok(()) } else { self.lower_mark() }
+    }
+
+    /// Lowers the mark if the log has caught up.
     ///
     /// # Errors
     /// [`EventualError`] if a row or the committed state cannot be read.

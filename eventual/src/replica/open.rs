@@ -9,6 +9,7 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
+use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::causal::{Actor, Clock, Record, UnsettledKeys};
 use quorate_types::expiry_clock::ExpirySweep;
 
@@ -73,7 +74,7 @@ impl Replica {
             is_log_slow: false.into(),
             has_inherited: AtomicBool::new(false),
             attempts,
-            mark: super::MARK_UNABSORBED.into(),
+            mark: MARK_UNABSORBED.into(),
             state: DiskMutex::new(State {
                 expiry_sweep: ExpirySweep::default(),
                 clock,

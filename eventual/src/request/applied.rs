@@ -1,7 +1,7 @@
 //! A write that its coordinator has planned and stored.
 
 use bytes::Bytes;
-use quorate_proto::internal::Store;
+use quorate_proto::internal::{Store, WriteAttempt};
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, WriteError};
 
 use crate::error::EventualError;
@@ -87,4 +87,6 @@ pub(crate) struct AppliedWrite {
     pub(crate) replayed: bool,
     /// Whether its deltas were emptied, and only fill the gap of their dots.
     pub(crate) is_discarded: bool,
+    /// Its entry in the attempt log of cluster version 10.
+    pub(crate) legacy_attempt: Option<Box<WriteAttempt>>,
 }

@@ -28,24 +28,22 @@ use crate::attempts::{Attempts, KnownAttempt};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
+use crate::legacy::LegacyAttempts;
 use crate::request::{AppliedRecord, Fallback, WriteRequest, legacy_tag};
 
 /// What this node knows about the attempts of recent writes.
 pub(crate) struct Retries {
     host: Arc<Host>,
-    attempts: Arc<Attempts>,
+    pub(crate) attempts: Arc<Attempts>,
+    pub(crate) legacy: LegacyAttempts,
     /// Since when `dedup` has recorded writes.
     started: Instant,
     dedup: Mutex<DedupTable>,
 }
 
 impl Retries {
-    pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>) -> Retries {
-        Retries { host, attempts, started: Instant::now(), dedup: Mutex::default() }
-    }
-
-    pub(crate) fn attempts(&self) -> &Arc<Attempts> {
-        &self.attempts
+    pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>, legacy: LegacyAttempts) -> Retries {
+        Retries { host, attempts, legacy, started: Instant::now(), dedup: Mutex::default() }
     }
 
     /// Records a write that is being replicated.

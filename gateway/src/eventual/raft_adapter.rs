@@ -38,9 +38,10 @@ use tracing_mutex::parkinglot::RwLock;
 
 use crate::request::request_ids::command_without_id;
 use quorate_eventual::{CatchUp, LoggedAttempt, TailPage};
+use quorate_raft::CommittedProposal;
 use quorate_raft::machine::AppliedAttempt;
-use quorate_raft::{CommittedProposal, MARK_UNABSORBED};
 use quorate_storage::engine::Position;
+use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::planted::{Bug, is_planted};
 
 /// Starts a node's eventual store, which shares the log, engine and connections of its Raft groups.
@@ -459,7 +460,8 @@ impl CommittedState for RaftCommittedState {
             replicas: replicas.collect(),
             ..LadderOutcome::default()
         };
-        if let ApplyOutcome::Updated { replaced, .. } = &applied.outcome {
+        if let ApplyOutcome::Updated { replaced, newest_replaced, .. } = &applied.outcome {
+            outcome.newest_replaced = newest_replaced.0;
             outcome.replaced = replaced.to_bytes();
         }
         if let Some(delta) = first_delta.filter(|_| applied.replayed) {

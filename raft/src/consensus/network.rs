@@ -22,6 +22,7 @@ use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::Mutex;
 
@@ -35,8 +36,6 @@ use crate::consensus::types::{
     Consensus, LogId, Vote, encode_payload, log_id_from_wire, log_id_term, log_id_to_wire,
     vote_from_wire, vote_to_wire,
 };
-
-use super::overlay_link::MARK_UNABSORBED;
 
 /// Maximum AppendEntries requests in flight per group and follower. This bounds the leader's memory use for
 /// an unresponsive follower. At the rate set by `append_batching`, the window fills at a round-trip time of

@@ -4,12 +4,10 @@
 use std::sync::OnceLock;
 
 use quorate_types::RangeId;
+use quorate_types::causal::MARK_UNABSORBED;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::machine::AppliedAttempt;
-
-/// The mark of an overlay that may hold a majority write which the log lacks.
-pub const MARK_UNABSORBED: u64 = u64::MAX;
 
 /// Most attempts that wait for the eventual store. Further ones are dropped, as during a long replay at startup.
 const ATTEMPTS_MAX: usize = 1 << 18;

@@ -11,12 +11,11 @@ use openraft::EntryPayload;
 use quorate_proto::internal::{Command, command::Operation};
 use quorate_storage::engine::Position;
 use quorate_storage::log::LogError;
-use quorate_types::causal::Delta;
+use quorate_types::causal::{Delta, MARK_UNABSORBED};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ClientId, NodeId, RequestId, Timestamp};
 use tokio::time::Instant;
 
-use crate::consensus::overlay_link::MARK_UNABSORBED;
 use crate::consensus::types::decode_entry;
 use crate::group::{CommittedProposal, Group, ReadError};
 
@@ -60,7 +59,7 @@ impl Group {
         barrier.witnesses.add(self.node, self.overlay_mark());
         let mut at = self.await_applied(barrier, deadline).await?;
         let mark = barrier.witnesses.mark;
-        if mark != MARK_UNABSORBED && at.index < mark {
+        if mark != MARK_UNABSORBED && at.index < mark && !is_planted(Bug::OverlayMarkAsBit) {
             at = Box::pin(self.wait_applied_until(|at| at.index >= mark, deadline)).await?;
         }
         self.await_transactions(Some(key), at, deadline).await?;
@@ -80,7 +79,7 @@ impl Group {
     pub fn add_committed_context(&self, command: &mut Command) -> Option<ContextPoint> {
         let (term, applied) = (self.leader_term()?, self.applied());
         let Some(Operation::Update(update)) = &mut command.operation else { return None };
-        if applied.term != term {
+        if applied.term != term && !is_planted(Bug::ContextBeforeOwnEntry) {
             return None;
         }
         let point = ContextPoint { term, applied_index: applied.index };
@@ -107,8 +106,13 @@ impl Group {
     /// Whether a replica that has committed a majority write may hold an earlier one that its context lacks.
     pub fn may_have_missed_write(&self, point: ContextPoint, entry: &CommittedProposal) -> bool {
         let marks = entry.followers.iter().map(|node| self.replication.overlay_mark_of(*node));
+        let covered = if is_planted(Bug::OverlayMarkAsBit) {
+            MARK_UNABSORBED - 1
+        } else {
+            point.applied_index
+        };
         self.applied().term != point.term
-            || marks.chain([self.overlay_mark()]).any(|mark| mark > point.applied_index)
+            || marks.chain([self.overlay_mark()]).any(|mark| mark > covered)
     }
 
     /// Reads the next unapplied entries after `after`, or from the first one if the log no longer has `after`.

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_storage::engine::Version;
-use quorate_types::Revision;
 use quorate_types::causal::{Dot, Dots, Value, WriteError};
+use quorate_types::{Revision, Timestamp};
 
 use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
@@ -53,6 +53,8 @@ pub enum ApplyOutcome {
         live: Vec<(Dot, Value)>,
         /// For a put or delete, the key's earlier context. Otherwise the values that it replaced, except amounts.
         replaced: Box<Dots>,
+        /// The latest timestamp of a value that it read and replaced; 0 if there is none.
+        newest_replaced: Timestamp,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
     Deduplicated {

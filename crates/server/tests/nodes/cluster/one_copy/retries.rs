@@ -1,6 +1,9 @@
 //! A retry at another node undoes no later write, whatever the client's clock shows.
 
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
+
 use super::*;
+use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::with_cluster;
 
 const LEVELS: [&str; 4] = [LINEARIZABLE, LADDER, "eventual:quorum", "eventual:one"];
@@ -236,7 +239,19 @@ fn a_retry_at_a_node_that_missed_its_first_attempt_restores_no_value() {
 #[test]
 #[ignore = "extended"]
 fn attempts_on_both_sides_of_a_partition_are_removed_together() {
+    remove_attempts_on_both_sides(CLUSTER_VERSION);
+}
+
+#[test]
+#[ignore = "extended"]
+fn attempts_on_both_sides_are_removed_together_before_the_upgrade() {
+    remove_attempts_on_both_sides(ClusterVersion(10));
+}
+
+fn remove_attempts_on_both_sides(version: ClusterVersion) {
     with_each_removal(28, async |keyspace, at, write, removal| {
+        set_cluster_version(keyspace.world, version).await;
+        sleep(SETTLE).await;
         let (majority, isolated) = (keyspace.leader, keyspace.followers[0]);
         for (first, second, remover) in [
             (majority, isolated, Some(majority)),
