@@ -22,6 +22,8 @@ pub struct QuorateTarget {
     pub write: Option<Ladder>,
     /// Whether each strong request first makes the log absorb the writes held by a majority of primaries.
     pub fence: bool,
+    /// Whether each put first reads its key, and passes the causal context of that read.
+    pub with_context: bool,
 }
 
 // Generic and async functions are compiled in their caller's crate. Boxing compiles them here, optimized.
@@ -52,6 +54,7 @@ pub struct QuorateConnection {
     client: Client,
     read: ReadOptions,
     write: WriteOptions,
+    with_context: bool,
     /// At level `session`, the tokens of the sessions that have no request in flight.
     idle_sessions: Option<Mutex<Vec<Bytes>>>,
 }
@@ -71,6 +74,7 @@ impl Target for QuorateTarget {
         let mut rungs = self.read.iter().flat_map(Ladder::rungs);
         let has_sessions = rungs.any(|rung| rung.level == Level::Session);
         Ok(QuorateConnection {
+            with_context: self.with_context,
             idle_sessions: has_sessions.then(Mutex::default),
             client: match depth {
                 0 | 1 => client,
@@ -101,7 +105,12 @@ impl QuorateConnection {
         let write = || WriteOptions { token: token.clone(), ..self.write.clone() };
         match operation {
             Operation::Put { key, value } => {
-                let written = self.client.put_with(key, value, write()).await?;
+                let mut options = write();
+                if self.with_context {
+                    let read = Box::pin(self.client.get_with(key.clone(), read())).await?;
+                    options.context = Some(read.receipt.context);
+                }
+                let written = self.client.put_with(key, value, options).await?;
                 Ok((true, written.receipt.session_token))
             }
             Operation::Get { key } => {

@@ -128,7 +128,12 @@ def nine_nodes(_: str, server: str, settings: Settings) -> Iterator[Steps]:
                 _create(cluster, list(loads.values()), settings)
             for name, load in loads.items():
                 steps[name + suffix] = partial(_at_once, name + suffix, load, clusters, settings)
-        yield {name + suffix: steps[name + suffix] for name in SCALED for suffix in ("", ", independent")}
+                if clusters == [large]:
+                    # A generator spreads its requests over three times as many connections.
+                    title, deeper = f"{name}, equal depth", replace(load, depth=GENERATORS * load.depth)
+                    steps[title] = partial(_at_once, title, deeper, clusters, settings)
+        suffixes = ("", ", independent", ", equal depth")
+        yield {name + suffix: steps[name + suffix] for name in SCALED for suffix in suffixes}
 
 
 def _at_once(name: str, load: Load, clusters: Sequence[Cluster], settings: Settings) -> Figures:

@@ -59,6 +59,9 @@ pub(in crate::cli) struct BenchArgs {
     /// Make each request see all eventual writes acknowledged by a majority (except scans)
     #[arg(long)]
     fence: bool,
+    /// Read the key before each put, and pass its causal context; the pair counts as one request
+    #[arg(long)]
+    with_context: bool,
     /// Total requests per second, sent on a fixed schedule [default: as fast as responses arrive]
     #[arg(long, value_name = "R", value_parser = parse_rate)]
     rate: Option<f64>,
@@ -124,6 +127,7 @@ impl BenchArgs {
             read: self.level.clone().filter(|_| reads.is_ok()),
             write: self.level.clone().filter(|_| writes.is_ok()),
             fence: self.fence,
+            with_context: self.with_context,
         })
     }
 }
