@@ -240,7 +240,7 @@ impl PendingRequest<'_> {
         if now.duration_since(self.started) >= self.timeout {
             return false;
         }
-        if !self.retry_state.maybe_applied {
+        if !self.is_retry() {
             self.first_tried_at = now;
         }
         if let Some(Some(id)) = self.request.request_id_mut() {
@@ -251,9 +251,14 @@ impl PendingRequest<'_> {
         true
     }
 
+    /// Whether an earlier attempt may have been applied, or a part of a batch has been.
+    fn is_retry(&self) -> bool {
+        self.retry_state.maybe_applied || self.partial.is_some()
+    }
+
     /// Sends the age of a write that may have been applied, so that the server keeps what was written since.
     fn mark_retry(&mut self) {
-        if self.retry_state.maybe_applied
+        if self.is_retry()
             && let Some(Some(id)) = self.request.request_id_mut()
         {
             let elapsed_us = self.first_tried_at.elapsed().as_micros() as u64;

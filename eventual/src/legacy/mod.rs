@@ -10,19 +10,51 @@ mod duplicates;
 use std::sync::Arc;
 
 use quorate_proto::internal::write_attempt::{LogEffect, Search};
-use quorate_proto::internal::{Fetch, Fetched, LadderOutcome, WriteAttempt};
-use quorate_types::causal::{Dot, KeyState, PlannedDelta};
+use quorate_proto::internal::{Fetch, Fetched, LadderOutcome, WriteAttempt, WriteIdentity};
+use quorate_types::causal::{Delta, Dot, KeyState, PlannedDelta, WriteTag};
 use quorate_types::{RangeId, stable_hash};
 
 use self::attempt_log::AttemptLog;
 use self::duplicates::UnconfirmedRetries;
 pub(crate) use self::duplicates::{KeyWriter, RetryQueue};
+use crate::attempts::KnownAttempt;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::HeldHints;
 use crate::host::Host;
-use crate::request::WriteRequest;
+use crate::request::{WriteRequest, hash_write};
 use crate::retries::SearchResult;
+
+/// The tag of a write in cluster version 10, in which only messages carry it.
+pub(crate) fn tag(key: &[u8], identity: WriteIdentity) -> WriteTag {
+    hash_write(key, identity, 0)
+}
+
+/// The attempt that a node of 0.4 has returned to a search. Joins its deltas into `state`.
+pub(crate) fn earlier_attempt(
+    fetched: &Fetched,
+    state: &mut KeyState,
+) -> Result<Vec<KnownAttempt>, EventualError> {
+    let mut attempts = Vec::new();
+    for delta in fetched.earlier_attempt.iter().flat_map(|store| &store.deltas) {
+        let delta = Delta::decode(delta)?;
+        state.join(&delta.state());
+        attempts.push(KnownAttempt::of_value(delta.dot, false));
+    }
+    Ok(attempts)
+}
+
+/// Whether a retry must be refused because all primaries have responded, and one may have forgotten a deleted attempt.
+pub(crate) fn may_restore_deleted_value(
+    request: &WriteRequest,
+    placement: &RangePlacement,
+    responses: &[Fetched],
+) -> bool {
+    !placement.supports_log_first
+        && request.may_restore_value()
+        && responses.iter().filter(|it| it.primary).count() == placement.holders.primaries.len()
+        && responses.iter().any(|it| it.may_have_forgotten)
+}
 
 /// The deltas of an attempt, before they are stored.
 pub(crate) struct PlannedAttempt<'a> {

@@ -44,12 +44,8 @@ impl AttemptKind {
     }
 }
 
-/// The tag of a write in cluster version 10, in which only messages carry it.
-pub(crate) fn legacy_tag(key: &[u8], identity: WriteIdentity) -> WriteTag {
-    hash_write(key, identity, 0)
-}
-
-fn hash_write(key: &[u8], identity: WriteIdentity, context: u64) -> WriteTag {
+/// The tag of a write, given the hash of its context.
+pub(crate) fn hash_write(key: &[u8], identity: WriteIdentity, context: u64) -> WriteTag {
     let WriteIdentity { client, sequence, digest } = identity;
     let numbers = [stable_hash(key), client, sequence, digest.into(), context];
     WriteTag::new(stable_hash(numbers.map(u64::to_be_bytes).as_flattened()))
@@ -67,7 +63,7 @@ impl WriteRequest {
     pub(crate) fn tag(&self, placement: &RangePlacement) -> Option<WriteTag> {
         let identity = self.identity().filter(|_| placement.supports_one_copy)?;
         if !placement.supports_log_first {
-            return Some(legacy_tag(&self.key, identity));
+            return Some(crate::legacy::tag(&self.key, identity));
         }
         let context = self.seen.as_ref().map(Dots::to_bytes);
         Some(hash_write(&self.key, identity, context.map_or(1, |it| stable_hash(&it))))

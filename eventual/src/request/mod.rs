@@ -8,7 +8,7 @@ mod session;
 mod write;
 
 pub(crate) use self::applied::{AppliedRecord, AppliedWrite};
-pub(crate) use self::attempt::legacy_tag;
+pub(crate) use self::attempt::hash_write;
 pub use self::attempt::{AttemptKind, RetryTimes};
 pub use self::fallback::Fallback;
 pub use self::removal::Removal;

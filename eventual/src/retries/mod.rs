@@ -28,8 +28,8 @@ use crate::attempts::{Attempts, KnownAttempt};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::host::Host;
-use crate::legacy::LegacyAttempts;
-use crate::request::{AppliedRecord, Fallback, WriteRequest, legacy_tag};
+use crate::legacy::{self, LegacyAttempts};
+use crate::request::{AppliedRecord, Fallback, WriteRequest};
 
 /// What this node knows about the attempts of recent writes.
 pub(crate) struct Retries {
@@ -50,7 +50,7 @@ impl Retries {
     pub(crate) fn remember(&self, store: &Store) {
         let tag = match (store.tag, store.identity) {
             (0, None) => return,
-            (0, Some(identity)) => legacy_tag(&store.key, identity),
+            (0, Some(identity)) => legacy::tag(&store.key, identity),
             (tag, _) => WriteTag::new(tag),
         };
         if let Some(Ok(first)) = store.deltas.first().map(Delta::decode) {

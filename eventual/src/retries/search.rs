@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{self as wire, Fetch, Fetched};
-use quorate_types::causal::{Actor, Delta, Dot, KeyState, WriteTag, log_dot};
+use quorate_types::causal::{Actor, Dot, KeyState, WriteTag, log_dot};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp};
@@ -18,7 +18,8 @@ use super::Retries;
 use crate::attempts::{COPIES_MAX, KnownAttempt, RETENTION};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::request::{AttemptKind, Fallback, WriteRequest, legacy_tag};
+use crate::legacy;
+use crate::request::{AttemptKind, Fallback, WriteRequest};
 
 /// Longest wait for the other nodes, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -93,11 +94,7 @@ impl Retries {
         if is_retry && responses.iter().filter(|it| it.denies_attempt).count() == members.len() {
             return Ok(SearchResult::Denied);
         }
-        // Without tags, nothing would remove the copy of a deleted value.
-        let may_restore = !placement.supports_log_first
-            && request.may_restore_value()
-            && responses.iter().filter(|it| it.primary).count() == holders.primaries.len()
-            && responses.iter().any(|it| it.may_have_forgotten);
+        let may_restore = legacy::may_restore_deleted_value(request, placement, &responses);
         if is_retry && (request.attempt.age() > RETENTION || may_restore) {
             return Err(EventualError::RetryUnknown);
         }
@@ -149,10 +146,8 @@ impl Retries {
         let Some(write) = fetch.write.filter(|_| fetch.first_tried != 0) else {
             return Fetched::default();
         };
-        let tag = match fetch.tag {
-            0 => legacy_tag(&fetch.key, write),
-            tag => WriteTag::new(tag),
-        };
+        let legacy_tag = legacy::tag(&fetch.key, write);
+        let tag = if fetch.tag == 0 { legacy_tag } else { WriteTag::new(fetch.tag) };
         if fetch.attempt_age_us > 0 {
             self.attempts.record_retry(tag, Duration::from_micros(fetch.attempt_age_us));
         }
@@ -164,6 +159,10 @@ impl Retries {
             && !logs.may_know_request(range, id, earliest);
         let logged = logs.applied_request(range, id, write.digest);
         let mut attempts = self.attempts.find(tag);
+        if tag != legacy_tag {
+            // The cluster version may have changed between the attempts.
+            attempts.extend(self.attempts.find(legacy_tag));
+        }
         attempts.extend(logged.map(|(revision, has_deleted_key)| KnownAttempt {
             copies: COPIES_MAX,
             has_deleted_key,
@@ -220,12 +219,7 @@ fn found_attempt(responses: &[Fetched]) -> Result<Option<FoundAttempt>, Eventual
             state.join(&KeyState::decode(&fetched.state)?);
         }
         attempts.extend(fetched.attempts.iter().map(from_wire));
-        // A node of 0.4 returns the deltas instead.
-        for delta in fetched.earlier_attempt.iter().flat_map(|store| &store.deltas) {
-            let delta = Delta::decode(delta)?;
-            state.join(&delta.state());
-            attempts.push(KnownAttempt::of_value(delta.dot, false));
-        }
+        attempts.extend(legacy::earlier_attempt(fetched, &mut state)?);
     }
     let is_logged = |attempt: &KnownAttempt| attempt.dot.actor == Actor::LOG;
     let is_in_log = attempts.iter().any(is_logged);

@@ -1,10 +1,11 @@
 //! The IDs by which ranges recognize the retries of a write.
 
+use quorate_eventual::EventualError;
 use quorate_proto::v1::{self, pipeline_request::Request};
 
 use crate::causality::Causality;
 use crate::request::errors::GatewayError;
-use crate::request::request_ids::{WriteId, request_id_to_wire};
+use crate::request::request_ids::{Stamp, WriteId, request_id_to_wire};
 use crate::request::validate;
 
 impl Causality {
@@ -15,6 +16,34 @@ impl Causality {
         };
         validate::request_id(id)?;
         Ok(WriteId::from_wire(id, self.node.expiry_clock()))
+    }
+
+    /// Refuses an eventual write whose time contradicts this node's clock, if its client can correct that time. The
+    /// attempt may have been delayed, and would then erase later writes.
+    pub(crate) fn refuse_skewed(&self, id: &WriteId) -> Result<(), GatewayError> {
+        if matches!(id.stamp, Stamp::Skewed(_)) {
+            let cluster_time = self.node.expiry_clock().wall();
+            return Err(EventualError::ClockSkew { cluster_time }.into());
+        }
+        Ok(())
+    }
+
+    /// The clock to claim for the writes of an eventual batch. The batch is refused or late as a whole, so the time that
+    /// its own writes take must not count.
+    pub(crate) fn clock_of_batch(
+        &self,
+        id: Option<&v1::RequestId>,
+    ) -> Result<v1::ClientClock, GatewayError> {
+        let Some(id) = id else { return Ok(v1::ClientClock::Unspecified) };
+        let id = self.resolve_write_id(Some(id))?;
+        self.refuse_skewed(&id)?;
+        let is_trusted = matches!(id.stamp, Stamp::Trusted(_));
+        let is_late = id.retry_age.is_some() || id.is_stale(self.node.expiry_clock().now);
+        Ok(if is_trusted && is_late {
+            v1::ClientClock::Corrected
+        } else {
+            v1::ClientClock::Unspecified
+        })
     }
 
     /// Assigns a request ID to a write that has none. Returns whether it did.

@@ -32,7 +32,6 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, range_of};
 use crate::request::receipt::as_micros;
-use crate::request::request_ids::Stamp;
 use crate::request::request_ids::{WriteId, forwarded_request_id};
 use crate::request::response::OperationResponse;
 use crate::request::session_token::SeenWrites as SessionSeen;
@@ -157,10 +156,7 @@ impl EventualPath {
         respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
-        if matches!(write.request_id.stamp, Stamp::Skewed(_)) {
-            let cluster_time = self.node.expiry_clock().wall();
-            return Err(EventualError::ClockSkew { cluster_time }.into());
-        }
+        self.causality.refuse_skewed(&write.request_id)?;
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
         let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {

@@ -64,6 +64,7 @@ impl Operations {
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
         let session = self.causality.session(keyspace, request.consistency.as_ref())?;
+        let clock = self.causality.clock_of_batch(request.request_id.as_ref())?;
         let mut budget = ResponseBudget::new(&self.admission);
         let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());
@@ -77,8 +78,7 @@ impl Operations {
                     .sequence
                     .wrapping_mul(BATCH_SEQUENCE_STRIDE)
                     .wrapping_add(index as u64),
-                // A batch is never refused for its time, because some of its writes may have been applied.
-                clock: v1::ClientClock::Unspecified.into(),
+                clock: clock.into(),
                 ..id
             });
             served.push(async move {

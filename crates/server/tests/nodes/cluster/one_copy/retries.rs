@@ -385,6 +385,53 @@ fn a_late_first_attempt_erases_nothing_on_a_node_that_is_cut_off_from_its_retry(
 }
 
 #[test]
+fn a_late_batch_or_prefix_delete_erases_nothing() {
+    for clock in [v1::ClientClock::Estimated, v1::ClientClock::Corrected] {
+        with_cluster(47, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let isolated = keyspace.followers[0];
+            world.isolate(isolated);
+            let id = v1::RequestId { clock: clock.into(), ..keyspace.new_id() };
+            sleep(SETTLE).await;
+            for key in ["put", "delete"] {
+                keyspace.write(isolated, key, put("newer"), "eventual:one").await;
+            }
+            let operations = vec![requests::op_put("put", "older"), requests::op_delete("delete")];
+            let batch = requests::batch(&keyspace.name, operations).at("eventual:one").with_id(id);
+            let served = world.request_with_timeout(isolated, SETTLE, batch).await;
+            let is_refused = clock == v1::ClientClock::Estimated;
+            assert_eq!(served.is_err(), is_refused);
+            if is_refused {
+                let delete = requests::delete(&keyspace.name, "d").at("eventual:one").with_id(id);
+                let delete = v1::DeleteRequest { prefix: true, ..delete };
+                let refused = world.request_with_timeout(isolated, SETTLE, delete).await;
+                assert_eq!(v1::Error::from(refused.unwrap_err()).reason, "CLOCK_SKEW");
+            }
+            assert_eq!(keyspace.settled("put").await[0], "newer", "{clock:?}");
+            assert_eq!(keyspace.settled("delete").await, ["newer"], "{clock:?}");
+        });
+    }
+}
+
+#[test]
+fn a_late_first_attempt_finds_a_retry_from_before_the_upgrade() {
+    with_cluster(48, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        set_cluster_version(&world, ClusterVersion(10)).await;
+        sleep(SETTLE).await;
+        let (id, [first, second]) = (keyspace.new_id(), keyspace.followers);
+        let retry = retry_of(&keyspace, id);
+        keyspace.send(second, "k", put("older"), "eventual:quorum", retry).await.unwrap();
+        keyspace.write(second, "k", put("newer"), "eventual:all").await;
+        set_cluster_version(&world, CLUSTER_VERSION).await;
+        sleep(SETTLE).await;
+        let late = v1::RequestId { retry_age_us: Some(0), ..id };
+        keyspace.send(first, "k", put("older"), "eventual:quorum", late).await.unwrap();
+        assert_eq!(keyspace.settled("k").await, ["newer"]);
+    });
+}
+
+#[test]
 fn a_retried_delete_that_cannot_be_ordered_is_not_acknowledged() {
     with_cluster(46, async |world| {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
