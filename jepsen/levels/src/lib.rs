@@ -6,6 +6,7 @@
 //! `quorate_jepsen::levels`.
 
 mod keys;
+mod races;
 mod ranges;
 mod request;
 mod retries;

@@ -25,6 +25,7 @@ use crate::faults::inject;
 use crate::flapping;
 use crate::history::Violation;
 use crate::node::node_id;
+use crate::path_races;
 use crate::plan::one_of;
 use crate::situations::Situation;
 use crate::upgrade::finish_upgrade;
@@ -36,6 +37,8 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_TIME: Duration = Duration::from_secs(4);
 /// The time after the last fault in which all writes must reach all replicas.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(15);
+/// Longer than the failure detector distrusts a node that has been flapping.
+const STEADY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longer than a watch may stay at an isolated node.
 const ISOLATION_TIME: Duration = Duration::from_secs(13);
 /// Old versions are collected in steps, within this time after they have left the history.
@@ -221,6 +224,9 @@ impl Run {
         if settings.flaps {
             self.flap().await;
             self.heal().await?;
+            let mut workers = Vec::from_iter((0..path_races::KEYS).map(|_| self.worker()));
+            path_races::run(&self.world, &mut workers, &mut self.rng).await;
+            self.heal().await?;
         }
         if separates {
             self.retry_across_partition().await;
@@ -236,6 +242,12 @@ impl Run {
         let is_upgraded = || self.world.was_upgraded(Instant::now());
         self.world.eventually("the upgrade has finished", PREPARE_TIMEOUT, is_upgraded).await?;
         tokio::time::sleep_until(healed + CONVERGENCE_TIME).await;
+        // Until then, writes also count a stand-in for a node that has been flapping.
+        let world = &self.world;
+        let is_steady =
+            |(from, to)| world.process(from).is_some_and(|it| it.raft.peer_steady(node_id(to)));
+        let are_steady = || world.links_where(|_, _| true).into_iter().all(is_steady);
+        world.eventually("no node is flapping", STEADY_TIMEOUT, are_steady).await?;
         self.enter(Health::Healthy);
         self.burst().await;
         sleep(SETTLE_TIME).await;

@@ -31,6 +31,7 @@ mod load_balancer;
 mod message;
 mod node;
 mod obligations;
+mod path_races;
 mod plan;
 mod receipts;
 mod regions;

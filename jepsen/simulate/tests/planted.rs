@@ -194,6 +194,40 @@ fn a_log_that_ignores_contexts_breaks_the_mixed_model() {
     );
 }
 
+/// Searches the scenario `levels`, with few calls besides those of the episodes that `settings` turn on.
+fn assert_levels_detect(first: u64, settings: &str, bug: Bug) {
+    let others = ["flapping=0", "fallback=0", "upgrade=0", "lost-responses=0", "late-attempts=0"];
+    let settings = others.into_iter().chain(settings.split(','));
+    let options = Options {
+        family: Family::Levels,
+        clients: Some(1),
+        settings: settings.map(|text| Setting::parse(text).unwrap()).collect(),
+        planted: bug.into(),
+        ..Options::default()
+    };
+    find_failing_seed(first.., &options, OnlyWithBug);
+}
+
+#[test]
+#[ignore = "slow: runs seeds until one fails"]
+fn a_kept_duplicate_is_detected() {
+    assert_levels_detect(0, "lost-responses=1,late-attempts=1", Bug::DuplicatesKept);
+}
+
+#[test]
+#[ignore = "slow: runs seeds until one fails"]
+fn bugs_in_the_switch_between_log_and_overlays_are_detected() {
+    for (first, bug) in [
+        (0, Bug::LogTailIgnored),
+        (0, Bug::OverlayMarksIgnored),
+        (0, Bug::NoLeaderContext),
+        (0, Bug::BlindStrictWrite),
+        (0, Bug::AttemptAfterFallback),
+    ] {
+        assert_levels_detect(first, "flapping=1", bug);
+    }
+}
+
 /// Release 2 had this bug. It is too rare for the default sweep to find it reliably.
 #[test]
 #[ignore = "slow: searches many seeds"]

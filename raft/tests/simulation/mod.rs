@@ -18,6 +18,7 @@ mod high_latency;
 mod history;
 mod liveness;
 mod log_budget;
+mod overlay_marks;
 mod partition;
 mod power;
 mod quiescence;

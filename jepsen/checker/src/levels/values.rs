@@ -206,8 +206,12 @@ impl<'a> Response<'a, '_> {
     fn unexplained(&self) -> Vec<&Version<'a>> {
         // A condition is evaluated before its own write.
         let others = self.versions.iter().copied().filter(|it| !ptr::eq(it.call, self.call));
-        let (mut explained, mut rest): (Vec<_>, Vec<_>) =
-            others.partition(|it| it.write.value.is_none() || self.shows(it));
+        // Before cluster version 11, the removal of a duplicate can arrive without the write that caused it.
+        let is_removed_duplicate = |old: &Version<'_>| {
+            old.call.may_stay_duplicated() && self.versions.iter().any(|new| new.may_replace(old))
+        };
+        let (mut explained, mut rest): (Vec<_>, Vec<_>) = others
+            .partition(|it| it.write.value.is_none() || self.shows(it) || is_removed_duplicate(it));
         if self.read.has_more || !self.call.is_atomic() {
             explained.extend(rest.iter().copied());
         }
@@ -221,11 +225,7 @@ impl<'a> Response<'a, '_> {
         if self.read.has_more {
             return None;
         }
-        // Before cluster version 11, the removal of a duplicate can arrive without the write that caused it.
-        let is_removed_duplicate = |old: &Version<'_>| {
-            old.call.may_stay_duplicated() && self.versions.iter().any(|new| new.may_replace(old))
-        };
-        let mut missing = self.unexplained().into_iter().filter(|it| !is_removed_duplicate(it));
+        let mut missing = self.unexplained().into_iter();
         let (lost, seen) = missing.find_map(|it| Some((it, it.visible_to(self.call)?)))?;
         let cause = self.versions.iter().find_map(|it| {
             let retry = it.applied_by_ns()..it.call.end_ns;
