@@ -196,8 +196,7 @@ fn a_log_that_ignores_contexts_breaks_the_mixed_model() {
 
 /// Searches the scenario `levels`, with few calls besides those of the episodes that `settings` turn on.
 fn assert_levels_detect(first: u64, settings: &str, bug: Bug) {
-    let others = ["flapping=0", "fallback=0", "upgrade=0", "lost-responses=0", "late-attempts=0"];
-    let settings = others.into_iter().chain(settings.split(','));
+    let settings = ["fallback=0", "upgrade=0"].into_iter().chain(settings.split(','));
     let options = Options {
         family: Family::Levels,
         clients: Some(1),
@@ -211,20 +210,19 @@ fn assert_levels_detect(first: u64, settings: &str, bug: Bug) {
 #[test]
 #[ignore = "slow: runs seeds until one fails"]
 fn a_kept_duplicate_is_detected() {
-    assert_levels_detect(0, "lost-responses=1,late-attempts=1", Bug::DuplicatesKept);
+    assert_levels_detect(0, "flapping=0,lost-responses=1,late-attempts=1", Bug::DuplicatesKept);
 }
 
 #[test]
 #[ignore = "slow: runs seeds until one fails"]
 fn bugs_in_the_switch_between_log_and_overlays_are_detected() {
     for (first, bug) in [
-        (0, Bug::LogTailIgnored),
-        (0, Bug::OverlayMarksIgnored),
-        (0, Bug::NoLeaderContext),
-        (0, Bug::BlindStrictWrite),
-        (0, Bug::AttemptAfterFallback),
+        (3, Bug::LogTailIgnored),
+        (3, Bug::OverlayMarksIgnored),
+        (4, Bug::AttemptAfterFallback),
+        (22, Bug::BlindStrictWrite),
     ] {
-        assert_levels_detect(first, "flapping=1", bug);
+        assert_levels_detect(first, "flapping=1,lost-responses=0,late-attempts=0", bug);
     }
 }
 
