@@ -117,13 +117,20 @@ def _cassandra(is_durable: bool) -> Group:
 
 
 def _weaker(
-    goals: Mapping[tuple[str, str, str], float], mixed: str = "default", is_large: bool = False, options: tuple[str, ...] = ()
+    goals: Mapping[tuple[str, str, str], float],
+    mixed: str = "default",
+    is_large: bool = False,
+    options: tuple[str, ...] = (),
 ) -> Group:
     """Compares levels with `linearizable` on one cluster. The keyspace `mixed` stands in for `default`."""
-    loads = {workload: Load(workload=workload, keyspace=mixed, options=options) for workload in ("get", "put")}
+    loads = {
+        workload: Load(workload=workload, keyspace=mixed, options=options) for workload in ("get", "put")
+    }
     rows = [Row(f"linearizable {workload}s/s in `{mixed}`", workload) for workload in loads]
     for (keyspace, workload, level), goal in goals.items():
-        load = Load(workload=workload, keyspace=keyspace.replace("default", mixed), level=level, options=options)
+        load = Load(
+            workload=workload, keyspace=keyspace.replace("default", mixed), level=level, options=options
+        )
         name = f"{workload}s in `{load.keyspace}`, `{level}`"
         loads[name] = load
         rows.append(Row(f"{name}, relative to linearizable", name, per=workload, at_least=goal))
@@ -185,7 +192,8 @@ WORKLOADS = {
     "weaker": _weaker(WEAKER_GOALS),
     "weaker-16-ranges": _weaker(LOG_FIRST_GOALS, "hash-16"),
     "weaker-contexts": _weaker(
-        {load: goal for load, goal in LOG_FIRST_GOALS.items() if load[1] == "put"}, options=("--with-context",)
+        {load: goal for load, goal in LOG_FIRST_GOALS.items() if load[1] == "put"},
+        options=("--with-context",),
     ),
     "million-keys": _weaker(LOG_FIRST_GOALS, is_large=True),
     "weaker-latency": Group(
