@@ -1,7 +1,10 @@
 # The number of nodes. A keyspace has three replicas by default, and tolerates one failure at a time however
 # many nodes there are. Tolerating two needs five nodes and `quorate keyspace alter NAME --replication 5`.
 # Before scaling down, drain the highest-numbered nodes; see docs/guide/install.md.
+# An upgrade that leaves this value unchanged keeps the number of pods that an autoscaler has set.
 replicas: 3
+# Allows an upgrade that stops a pod while another is not ready, which can cost the cluster its majority.
+upgradeWithUnreadyPods: false
 
 image:
   # The repository that serves the image built by `packaging/build image`.

@@ -1,5 +1,6 @@
 {{- $name := .Release.Name -}}
 {{- $lookupImage := (.Values.zones).lookupImage -}}
+{{- include "quorate.requireReadyPods" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,7 +8,7 @@ metadata:
   labels:
     {{- include "quorate.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "quorate.replicas" . }}
   serviceName: {{ $name }}
   selector:
     matchLabels:
