@@ -117,7 +117,12 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
         None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
         None => {
             Context::refuse_unwritten(replaced, actor, last)?;
-            session = context_without(view, later);
+            // A view without values has its retired dots only as closed incarnations, which a difference omits.
+            session = if later.is_empty() {
+                view.context().clone()
+            } else {
+                context_without(view, later)
+            };
             session.union(replaced);
             WriteContext::Client(&session)
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::mixed::requests::WriteContext;
 use crate::mixed::run::{assert_bug_detected, run_seeds};
 use crate::mixed::world::{NODES, Settings, SharedCluster, TIMEOUT};
-use crate::requests::{LINEARIZABLE, ONE};
+use crate::requests::{LINEARIZABLE, Leveled, NEW_SESSION, ONE, get, put};
 
 /// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 40;
@@ -19,6 +19,8 @@ const RESTARTS_DEFAULT: u64 = 40;
 const ROUNDS: u64 = 8;
 /// Maximum encoded size of a clock, regardless of the number of restarts.
 const CLOCK_MAX_BYTES: usize = 4 << 10;
+/// Time in which a finished incarnation is retired, with [`eager_retirement`].
+const RETIREMENT_TIME: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Settings that retire incarnations as soon as possible.
@@ -118,7 +120,28 @@ fn detects_retirement_before_repaired_writes_are_absorbed() {
     assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }
 
+/// A session reads a value of a retired incarnation, and overwrites it at `one`.
+async fn overwrite_retired_value(world: SharedCluster) {
+    let (writer, other) = (world.primaries()[0], world.primaries()[1]);
+    world.must_put(writer, "key", "old", ONE, &WriteContext::default()).await;
+    world.await_drained().await;
+    world.cut_power(writer);
+    world.restart(writer).await;
+    tokio::time::sleep(RETIREMENT_TIME).await;
+    let read = get(world.keyspace(), "key").at(ONE).in_session(&NEW_SESSION);
+    let token = world.request(other, TIMEOUT, read).await.unwrap().receipt.unwrap().session_token;
+    let write = put(world.keyspace(), "key", "new").at(ONE).in_session(&token);
+    world.request(other, TIMEOUT, write).await.unwrap();
+    world.await_drained().await;
+    assert_eq!(world.read(other, "key", LINEARIZABLE).await.unwrap().texts(), ["new"]);
+}
+
+fn a_session_replaces_a_value_of_a_retired_incarnation() {
+    run_seeds(&eager_retirement(Bugs::default()), overwrite_retired_value);
+}
+
 quorate_seeds::seeded_tests!(
+    a_session_replaces_a_value_of_a_retired_incarnation,
     clocks_stay_small_across_restarts,
     an_unreplicated_write_survives_retirement
 );
