@@ -202,7 +202,11 @@ impl LocalWriter<'_> {
         if is_committed {
             self.record_commit(&mut applied, &mut delta, &outcome, needs_marks)?;
         }
-        let met = self.rung_met_by_log(&applied, rungs, &strong).filter(|_| is_committed);
+        // After an election, the leader may not know which followers have the entry. A receipt must name them.
+        let has_copies =
+            strong.met_rung.is_some() || outcome.replicas.len() >= self.placement.majority();
+        let met =
+            self.rung_met_by_log(&applied, rungs, &strong).filter(|_| is_committed && has_copies);
         if is_discarded {
             proposed.advance(Stage::Queued, Delta::no_op(delta.dot));
             if outcome.is_reused {

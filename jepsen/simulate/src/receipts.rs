@@ -13,12 +13,12 @@ use std::time::Duration;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::Group;
 use quorate_types::causal::{Delta, Dot};
-use quorate_types::{Level, NodeId, RangeId};
+use quorate_types::{Level, NodeId, RangeId, encode_key};
 use quorate_workloads::claims;
 use tokio::time::Instant;
 
 pub(crate) use self::ledger::Ledger;
-use crate::node::node_index;
+use crate::node::{Process, node_index};
 use crate::request::{Failure, describe_request};
 use crate::situations::Situation;
 use crate::world::World;
@@ -105,6 +105,15 @@ impl Exchange<'_> {
         self.started - Duration::from_micros(age_us.unwrap_or(0))
     }
 
+    /// The key of a put or delete.
+    fn written_key(&self) -> Option<&[u8]> {
+        match self.request {
+            Request::Put(it) => Some(&it.key),
+            Request::Delete(it) => Some(&it.key),
+            _ => None,
+        }
+    }
+
     /// The dot of an acknowledged write of the eventual store.
     fn dot(&self) -> Option<Dot> {
         match self.result.as_ref().ok()? {
@@ -189,6 +198,7 @@ impl World {
             let is_missing = self.process(at).filter(|_| is_fixed).is_some_and(|process| {
                 process.eventual.missing_dots(range, &wanted).is_ok_and(|it| !it.is_empty())
                     && !process.raft.group(range).is_some_and(|it| has_unapplied(&it, dot))
+                    && !exchange.written_key().is_some_and(|key| key_has(&process, range, key, dot))
             });
             if is_missing {
                 return Err(format!("copies include node {id}, which lacks write {dot}"));
@@ -272,4 +282,13 @@ fn has_unapplied(group: &Group, dot: Dot) -> bool {
         after = page.last;
     }
     false
+}
+
+/// Whether a node's state of a key reflects a write. A retry that has found its first attempt replicates only that state.
+fn key_has(process: &Process, range: RangeId, key: &[u8], dot: Dot) -> bool {
+    process.raft.catalog().range(range).is_some_and(|(keyspace, _)| {
+        let key = encode_key(keyspace.id, &keyspace.options.partitioning, key);
+        let missing = process.eventual.missing_dots_of_key(range, &key, &[dot].into_iter().collect());
+        missing.is_ok_and(|it| it.is_empty())
+    })
 }
