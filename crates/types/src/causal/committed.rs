@@ -248,27 +248,7 @@ impl CommittedState {
         if self.clock.covers(put.dot) || self.beyond(key).is_some_and(|it| it.contains(put.dot)) {
             return None;
         }
-        if !self.only_extends_base(key, put) {
-            return Some(self.accept(at, key, Vec::new(), put).unwrap_or_default());
-        }
-        self.clock.add(put.dot);
-        self.clock_changed = true;
-        self.settle(at);
-        let timestamp = put.timestamp.min(Timestamp(at.0));
-        Some(put.live_value().map(|it| (put.dot, Value { timestamp, ..it })).into_iter().collect())
-    }
-
-    /// Whether a write leaves its key without dots beyond the base, as nearly all do on a healthy range.
-    fn only_extends_base(&self, key: &[u8], put: &Delta) -> bool {
-        let is_covered = |(actor, counters): (Actor, &Intervals)| {
-            actor == Actor::LOG || counters.top() <= self.clock.base_of(actor)
-        };
-        put.basis.is_none()
-            && put.dot.actor != Actor::LOG
-            && put.dot.counter.checked_sub(1) == Some(self.clock.base_of(put.dot.actor))
-            && put.context.actors().all(is_covered)
-            && put.context.closed().all(|(disk, below)| self.clock.has_closed(disk, below))
-            && !self.beyond.contains_key(key)
+        Some(self.accept(at, key, Vec::new(), put).unwrap_or_default())
     }
 
     /// Absorbs a key's state from a primary's view. Returns the live values if they changed.

@@ -117,6 +117,12 @@ impl BenchArgs {
         let rungs = || self.level.iter().flat_map(|ladder| ladder.rungs());
         let reads = rungs().try_for_each(|rung| rung.level.read().map(|_| ()));
         let writes = rungs().try_for_each(|rung| rung.level.write().map(|_| ()));
+        if self.with_context && self.workload == Workload::Get {
+            return Err(CliError::usage(
+                "--with-context needs a workload with puts",
+                "use --workload put",
+            ));
+        }
         if self.workload.reads() {
             reads.map_err(|error| CliError::usage(error.to_string(), ""))?;
         } else {
