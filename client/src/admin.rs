@@ -487,6 +487,39 @@ impl Admin {
         .await
     }
 
+    /// Lists those of `ranges` that have no majority, or all such ranges if it is empty. With `confirm`, continues each
+    /// from its best surviving replica, which loses the writes that only the missing replicas have.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; `FIELD_INVALID` if a range does not exist, or the catalog has no majority.
+    pub async fn recover_ranges(
+        &self,
+        ranges: &[u64],
+        confirm: bool,
+    ) -> Result<Vec<v1::LostRange>, ClientError> {
+        let request = v1::RecoverRangesRequest { ranges: ranges.to_vec(), confirm };
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.recover_ranges(request).await
+            });
+        Ok(response.await?.ranges)
+    }
+
+    /// Pauses or resumes the automatic rebuilding of the replicas of unreachable nodes.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]; `FIELD_INVALID` before the cluster has finished its upgrade.
+    pub async fn set_rebuilds_paused(&self, is_paused: bool) -> Result<(), ClientError> {
+        let request = v1::PauseRebuildsRequest { resume: !is_paused };
+        let response =
+            self.call(RetryPolicy::IdempotentChange, request, async |mut admin, request| {
+                admin.pause_rebuilds(request).await
+            });
+        response.await.map(drop)
+    }
+
     /// Starts moving all replicas off a node, or stops that with `cancel`, and reports what the
     /// node still holds. Draining continues in the background; call again to check its progress.
     ///

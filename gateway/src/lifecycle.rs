@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::request::errors::GatewayError;
 
-/// Whether this node may serve: it is not stopping, and its clock is within bounds.
+/// Whether this node may serve: it is a member, it is not stopping, and its clock is within bounds.
 pub(crate) struct Lifecycle {
     node: RaftNode,
     stopping: watch::Sender<bool>,
@@ -47,6 +47,18 @@ impl Lifecycle {
     /// Whether [`Lifecycle::stop`] has been called.
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
+    }
+
+    /// Checks that this node may accept a new request.
+    ///
+    /// # Errors
+    ///
+    /// [`GatewayError::Stopping`], [`GatewayError::NotMember`].
+    pub fn check_serving(&self) -> Result<(), GatewayError> {
+        if self.is_stopping() {
+            return Err(GatewayError::Stopping);
+        }
+        self.node.refusal().map_or(Ok(()), |reason| Err(GatewayError::NotMember(reason)))
     }
 
     /// Checks that this node's clock is close enough to most other nodes' clocks to serve clients.

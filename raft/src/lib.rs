@@ -30,6 +30,8 @@ pub use node::catalog_updater::UpdateError;
 pub use node::disks::{DiskFault, MemberStatus};
 pub use node::group_failure::GroupFailed;
 pub use node::handlers::{EventualHandler, EventualResponder, ForwardHandler};
+pub use node::lost_ranges::{LostRange, Survivor};
+pub use node::membership::Departure;
 pub use node::redundancy::Redundancy;
 pub use node::replace_node::{ReplaceError, ReplaceStep};
 pub use node::status::NodeLoad;

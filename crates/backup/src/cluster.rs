@@ -1,14 +1,16 @@
 //! Cluster requests for long-running jobs, which must survive elections and restarts.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use quorate_client::{Admin, ClientError};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1;
 use quorate_types::KeyspaceOptions;
 use tokio::time::Instant;
 
-use crate::BackupError;
+use crate::{BackupError, Observer};
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -30,6 +32,21 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
             }
         }
     }
+}
+
+/// Like [`with_retries`], but reports the first failure, because the retries can take long.
+pub(crate) async fn with_reported_retries<T, F: Future<Output = Result<T, ClientError>>>(
+    action: &str,
+    observer: &dyn Observer,
+    send: impl Fn() -> F,
+) -> Result<T, BackupError> {
+    let is_reported = AtomicBool::new(false);
+    let report = |error: &ClientError| {
+        if error.is_retryable() && !is_reported.swap(true, Ordering::Relaxed) {
+            observer.on_message(&format!("waiting to {action}: {error}; see `quorate advise`"));
+        }
+    };
+    with_retries(action, || send().inspect_err(report)).await
 }
 
 /// Surveys the cluster at the start of a job. Does not retry, so that a wrong address fails fast.

@@ -11,7 +11,7 @@ use quorate_types::{Reason, Timestamp, chain, stable_hash};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::archive::backup_id_at;
-use crate::cluster::{survey, with_retries};
+use crate::cluster::{survey, with_reported_retries, with_retries};
 use crate::collisions::Collisions;
 use crate::digest_scan::DigestScan;
 use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, note_missing_writes, parts};
@@ -427,7 +427,8 @@ impl BackupWriter<'_> {
                     keyspace: read.keyspace.clone(),
                     position: read.from.clone().unwrap_or_default().position,
                 };
-                with_retries("reach all ranges", move || self.admin.settle(request.clone()))
+                let settle = move || self.admin.settle(request.clone());
+                with_reported_retries("reach all ranges", self.observer, settle)
             });
             for settled in try_join_all(requests).await? {
                 pass.through = pass.through.max(settled.revision);

@@ -11,7 +11,7 @@ use quorate_proto::internal::{Chunk, Draft, Manifest, Part, chunk::Item};
 use quorate_proto::v1::{self, ReadRowsRequest, RowCursor, SavedCatalog, SavedPage};
 use tokio::time::Instant;
 
-use crate::cluster::with_retries;
+use crate::cluster::with_reported_retries;
 use crate::digest_scan::DigestScan;
 use crate::{Backup, BackupError, BackupWriter};
 
@@ -157,7 +157,8 @@ impl<'a> Pass<'a> {
     async fn read(&self, request: ReadRowsRequest) -> Result<SavedPage, BackupError> {
         tokio::time::sleep_until(self.next_read).await;
         let action = format!("read keyspace {}", request.keyspace.clone().unwrap_or_default().name);
-        with_retries(&action, || self.writer.admin.read_rows(request.clone())).await
+        let read = || self.writer.admin.read_rows(request.clone());
+        with_reported_retries(&action, self.writer.observer, read).await
     }
 
     /// Adds a page to the pass, and returns the cursor of the range's next page, if any.

@@ -15,6 +15,7 @@ pub mod merges;
 pub mod meta_voters;
 pub mod moves;
 pub mod placement;
+pub mod recovery;
 pub mod regions;
 pub mod replacement;
 pub mod replica_ids;

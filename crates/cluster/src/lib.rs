@@ -11,12 +11,13 @@ pub mod clock_offsets;
 pub mod distances;
 pub mod environment;
 pub mod etcd_alarms;
+pub mod etcd_settings;
 pub mod failure_detector;
 pub mod node_clock;
 pub mod transport;
 
 pub use catalog::{
     access, colocation, dead_nodes, eviction, history_retention, indexes, keyspace_rules, links,
-    merges, meta_voters, moves, placement, regions, replacement, replica_ids, replication,
-    restores, split_policy, splits, version,
+    merges, meta_voters, moves, placement, recovery, regions, replacement, replica_ids,
+    replication, restores, split_policy, splits, version,
 };

@@ -39,7 +39,7 @@ pub(super) fn admit_etcd(
     bytes: usize,
     from_client: bool,
 ) -> Result<RequestPermit, Status> {
-    if gateway.is_stopping() {
+    if gateway.is_stopping() || gateway.node().refusal().is_some() {
         return Err(errors::stopped());
     }
     if from_client {

@@ -3,6 +3,8 @@
 //! The fallbacks are compiled everywhere. [`PORTABLE_VARIABLE`] selects them on Linux, so that tests can run them.
 
 #[cfg(target_os = "linux")]
+mod cgroup;
+#[cfg(target_os = "linux")]
 mod linux;
 mod portable;
 
@@ -10,7 +12,7 @@ use std::fs::File;
 use std::io::{self, PipeReader};
 use std::ops::Range;
 use std::os::unix::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -92,6 +94,21 @@ pub trait Platform: Sync {
     /// The resident memory of this process.
     fn resident_bytes(&self) -> Option<u64> {
         None
+    }
+
+    /// The memory limit of this process's container or service.
+    fn memory_limit_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// The CPU limit of this process's container or service, in CPUs.
+    fn cpu_limit(&self) -> Option<f64> {
+        None
+    }
+
+    /// Whether `path` is on btrfs, which frees an extent only when all of it is unused.
+    fn is_on_btrfs(&self, _path: &Path) -> bool {
+        false
     }
 
     /// Fills `buffer` if that needs no disk access.

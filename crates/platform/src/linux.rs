@@ -6,17 +6,20 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statfs};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::process::{Pid, Signal, getpid, nice, set_child_subreaper};
 
+use crate::cgroup::Cgroups;
 use crate::{CachedRead, Platform, Process};
 
 /// The unit of CPU times in `/proc` (`USER_HZ`).
 const TICK_MS: u64 = 10;
+/// `BTRFS_SUPER_MAGIC` in `statfs(2)`.
+const BTRFS_MAGIC: u32 = 0x9123_683e;
 
 pub(crate) struct Linux;
 
@@ -71,6 +74,19 @@ impl Platform for Linux {
 
     fn resident_bytes(&self) -> Option<u64> {
         Some(status_number("VmRSS:", 10)? * 1024)
+    }
+
+    fn memory_limit_bytes(&self) -> Option<u64> {
+        Cgroups::current().memory_limit_bytes()
+    }
+
+    fn cpu_limit(&self) -> Option<f64> {
+        Cgroups::current().cpu_limit()
+    }
+
+    fn is_on_btrfs(&self, path: &Path) -> bool {
+        // The field's type depends on the architecture, and the number has 32 bits.
+        statfs(path).is_ok_and(|stats| stats.f_type as u32 == BTRFS_MAGIC)
     }
 
     fn read_cached(&self, file: &File, buffer: &mut [u8], offset: u64) -> CachedRead {

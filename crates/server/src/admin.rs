@@ -237,6 +237,22 @@ impl Admin for AdminService {
         Ok(Response::new(response))
     }
 
+    async fn recover_ranges(
+        &self,
+        request: Request<v1::RecoverRangesRequest>,
+    ) -> Result<Response<v1::RecoverRangesResponse>, Status> {
+        let deadline = deadline_of(&request)?;
+        Ok(Response::new(self.gateway.admin().recover_ranges(request.get_ref(), deadline).await?))
+    }
+
+    async fn pause_rebuilds(
+        &self,
+        request: Request<v1::PauseRebuildsRequest>,
+    ) -> Result<Response<v1::PauseRebuildsResponse>, Status> {
+        self.gateway.admin().pause_rebuilds(*request.get_ref(), deadline_of(&request)?).await?;
+        Ok(Response::new(v1::PauseRebuildsResponse {}))
+    }
+
     async fn drain_node(
         &self,
         request: Request<v1::DrainNodeRequest>,

@@ -1,9 +1,10 @@
-//! The permissions of a node's data directory. New files are created private; earlier releases created them
-//! with the process's umask.
+//! The permissions and the file system of a node's data directory. New files are created private; earlier releases
+//! created them with the process's umask.
 
 use std::path::Path;
 
 use quorate_client::private_files;
+use quorate_platform::platform;
 
 /// The subdirectories of a data directory. Each may be a symbolic link to another disk.
 const SUBDIRECTORIES: [&str; 3] = ["log", "engine", "audit"];
@@ -33,5 +34,15 @@ pub(crate) fn restrict(dir: &Path) {
     if let Err(error) = result {
         let dir = dir.display();
         tracing::warn!(%error, "failed to make the data in {dir} private; run `chmod -R go= {dir}` as its owner");
+    }
+}
+
+/// Warns if the engine's file system keeps the space of deleted data.
+pub(crate) fn check_file_system(engine_dir: &Path) {
+    if platform().is_on_btrfs(engine_dir) {
+        let dir = engine_dir.display();
+        tracing::warn!(
+            "{dir} is on btrfs, which may not return the space of deleted data; prefer ext4 or XFS"
+        );
     }
 }

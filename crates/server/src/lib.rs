@@ -26,6 +26,7 @@ pub mod http_client;
 pub mod jwt_keys;
 mod leader_changes;
 mod links;
+pub mod memory;
 mod node_load;
 mod notify;
 mod page_rules;

@@ -70,7 +70,9 @@ async fn measure(dir: PathBuf, sender: watch::Sender<NodeLoad>) {
 }
 
 fn load(busy: &Trend, size: &Trend) -> NodeLoad {
+    // `available_parallelism` rounds a container's limit to whole CPUs.
     let cpus = available_parallelism().map_or(1, NonZero::get) as f64;
+    let cpus = platform().cpu_limit().filter(|limit| *limit < cpus + 1.0).unwrap_or(cpus);
     let share = busy.rate_per_second(SAMPLE_INTERVAL);
     let growth = size.rate_per_second(GROWTH_SPAN_MIN);
     NodeLoad {

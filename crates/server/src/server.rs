@@ -20,13 +20,13 @@ use quorate_cluster::transport::{GrpcTransport, PeerService, SharedTransport, Tr
 use quorate_etcd::EtcdOptions;
 use quorate_eventual::{EventualError, EventualNode, EventualOptions};
 use quorate_gateway::access::middleware::audit_peer_refusals;
-use quorate_gateway::request::handler::Services;
+use quorate_gateway::request::handler::{Handler, Services};
 use quorate_gateway::{
     AuditPolicy, Gateway, GatewayOptions, Limits, Listener, PrometheusHandle, ServeError,
     start_eventual,
 };
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{Environment, RaftNode, RaftNodeOptions, StartError};
+use quorate_raft::{Departure, Environment, RaftNode, RaftNodeOptions, StartError};
 use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk, ReservedDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
@@ -43,6 +43,7 @@ use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
 use crate::dev_network::DevTransport;
 use crate::jwt_keys::{self, JwtSource};
+use crate::memory::MemoryBudgets;
 use crate::node_load;
 use crate::notify::{self, ServiceState};
 use crate::start::start_gateway;
@@ -54,14 +55,10 @@ const LOG_TARGET: &str = "quorate::server";
 const CLIENT_DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 /// Additional time for the gRPC server to stop, after peer calls have been ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum size of the log's cache.
-const LOG_CACHE_MAX_BYTES: u64 = 16 << 20;
 /// Polling interval of the clock offset file.
 const CLOCK_OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Relative to the node's data directory.
 const AUDIT_DIR: &str = "audit";
-/// Size of the engine's page cache.
-const ENGINE_CACHE_BYTES: usize = 64 << 20;
 
 /// A peer given on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,8 +132,8 @@ pub struct ServerOptions {
     pub election_ms: u64,
     /// Failure detector threshold above which a silent node is considered down.
     pub phi_max: f64,
-    /// Memory limit for the engine's tables.
-    pub engine_memory_max_bytes: u64,
+    /// The sizes of buffers and caches.
+    pub memory: MemoryBudgets,
     /// Free space below which the node takes no new data, or `None` for the default.
     pub disk_reserve_bytes: Option<u64>,
     /// Size above which a range is split, if its keyspace splits automatically.
@@ -145,8 +142,6 @@ pub struct ServerOptions {
     pub range_max_requests: u64,
     /// How long a node must be unreachable before its replicas are rebuilt. Zero: never.
     pub rebuild_after: Duration,
-    /// Maximum total size of in-flight requests.
-    pub in_flight_max_bytes: u64,
     /// Requests that take longer are logged; zero: none are.
     pub slow_request_threshold: Duration,
     /// Selects the requests to record in the audit log.
@@ -224,6 +219,9 @@ pub enum ServerError {
     /// Data on disk does not match its checksum.
     #[error("the node stops serving: {0}")]
     DataLost(String),
+    /// Another process has this node's ID.
+    #[error("{0}")]
+    DuplicateId(String),
     /// Installing the signal handlers failed.
     #[error("cannot install the signal handlers")]
     Signals(#[source] io::Error),
@@ -348,13 +346,17 @@ async fn serve(
     node.raft.set_load(move || *load.borrow());
     node.gateway.admin().spawn_nodes_wanted_metric();
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
-    metrics::gauge!("quorate_engine_memory_max_bytes").set(options.engine_memory_max_bytes as f64);
+    metrics::gauge!("quorate_engine_memory_max_bytes").set(options.memory.engine_bytes as f64);
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
-    let handler = peers.with_fallback(crate::grpc_handler(&node.gateway)?);
+    let (open, opened) = watch::channel(false);
+    let handler = peers.with_fallback(held_until(opened, crate::grpc_handler(&node.gateway)?));
     let handler = audit_peer_refusals(node.gateway.authorizer(), handler);
     let mut serving =
         tokio::spawn(quorate_gateway::serve_grpc(handler, listeners.grpc, until(stopped.clone())));
+    // Meanwhile, the other ports queue their connections.
+    node.raft.await_first_contact().await;
+    open.send_replace(true);
     let mut routes = crate::router(node.gateway.clone(), metrics.clone());
     if let Some(transport) = node.dev_transport.clone() {
         routes = crate::console::with_partitions(routes, node.gateway.clone(), transport);
@@ -385,7 +387,10 @@ async fn serve(
     let exit_reason = tokio::select! {
         () = signals.wait(options.stdin_watch) => Ok(ExitReason::Stopped),
         failed = wait_for_disk_failure(&node.raft) => Err(failed),
-        () = node.raft.wait_until_reset_needed() => Ok(ExitReason::OldCopy),
+        departure = node.raft.await_departure() => match departure {
+            Departure::Reset => Ok(ExitReason::OldCopy),
+            Departure::Duplicate(reason) => Err(ServerError::DuplicateId(reason)),
+        },
         _ = &mut serving => Ok(ExitReason::Stopped),
     };
     tracing::info!(target: LOG_TARGET, "stopping");
@@ -417,6 +422,21 @@ async fn serve(
     exit_reason
 }
 
+/// Holds the calls to `handler` until `opened` is true.
+fn held_until(opened: watch::Receiver<bool>, handler: Handler) -> Handler {
+    Handler::new(move |call| {
+        if *opened.borrow() {
+            return handler.run(call);
+        }
+        let (mut opened, handler) = (opened.clone(), handler.clone());
+        Box::pin(async move {
+            // Without a sender, the node is stopping, and refuses the call.
+            let _ = opened.wait_for(|is_open| *is_open).await;
+            handler.run(call).await
+        })
+    })
+}
+
 /// Admits clients without a certificate, which use tokens, while access control is enabled. Runs until the
 /// node stops.
 async fn watch_auth_enabled(
@@ -440,9 +460,6 @@ fn serve_etcd(
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> tokio::task::JoinHandle<Result<(), ServeError>> {
-    let endpoint = options.etcd_listen.as_ref();
-    let endpoint = endpoint.map(|address| options.advertised_address(address).to_string());
-    node.raft.set_etcd_endpoint(endpoint.unwrap_or_default());
     let etcd = EtcdOptions {
         keyspace: options.etcd_keyspace.clone(),
         progress_interval: options.etcd_progress_interval,
@@ -498,17 +515,21 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         ReservedDisk::wrap(disk, &options.dir, &["log", "engine"], options.disk_reserve_bytes);
     let dir = options.dir.join("log");
     let identity = LogIdentity { cluster: cluster_tag(&options.cluster), node: options.id };
-    let log_options = LogOptions { cache_bytes_max: LOG_CACHE_MAX_BYTES, ..LogOptions::default() };
+    let log_options = LogOptions {
+        cache_bytes_max: options.memory.log_cache_bytes as u64,
+        ..LogOptions::default()
+    };
     let log = NodeLog::open(disk.clone(), &dir, identity, log_options)
         .map_err(|source| ServerError::Log { dir, source })?;
     let dir = options.dir.join("engine");
     let engine_options = EngineOptions {
-        memory_bytes_max: usize::try_from(options.engine_memory_max_bytes).unwrap_or(usize::MAX),
-        cache_bytes: ENGINE_CACHE_BYTES,
+        memory_bytes_max: options.memory.engine_bytes,
+        cache_bytes: options.memory.engine_cache_bytes,
         ..EngineOptions::default()
     };
     let engine = Engine::open(disk.clone(), &dir, engine_options)
-        .map_err(|source| ServerError::Engine { dir, source })?;
+        .map_err(|source| ServerError::Engine { dir: dir.clone(), source })?;
+    crate::data_dir::check_file_system(&dir);
     let randomness = Arc::new(SystemRandomness);
     let mut transport: SharedTransport = GrpcTransport::new(transport);
     let mut dev_transport = None;
@@ -522,7 +543,8 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         Environment { clock: clock(options), randomness: randomness.clone(), transport, disk };
     let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
     let limits = Limits {
-        request_bytes_max: usize::try_from(options.in_flight_max_bytes).unwrap_or(usize::MAX),
+        request_bytes_max: options.memory.request_bytes,
+        response_bytes_max: options.memory.response_bytes,
         slow_request_threshold: options.slow_request_threshold,
         ..Limits::default()
     };
@@ -619,6 +641,8 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
     let join =
         options.peers.iter().map(|peer| (NodeId(peer.id), peer.address.to_string())).collect();
     let (bootstrap, join) = if options.join { (Vec::new(), join) } else { (nodes, Vec::new()) };
+    let etcd_endpoint =
+        options.etcd_listen.as_ref().map(|it| options.advertised_address(it).to_string());
     let election = options.election_ms.max(50);
     let defaults = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
     RaftNodeOptions {
@@ -626,6 +650,8 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         range_max_bytes: options.range_max_bytes,
         range_max_requests: options.range_max_requests,
         rebuild_after: options.rebuild_after,
+        peer_budget_bytes: options.memory.peer_bytes,
+        etcd_endpoint: etcd_endpoint.unwrap_or_default(),
         bootstrap,
         join,
         heartbeat_ms: (election / 5).max(10),

@@ -105,6 +105,12 @@ bugs! {
     PurgeBeforeFlush = "purge-before-flush",
     /// A node whose disk lost synced data keeps participating.
     TrustAnyDisk,
+    /// Every process that uses a node's ID counts as that node.
+    TrustAnyProcess = "trust-any-process",
+    /// A node that is not a member still serves clients.
+    ServeWithoutMembership = "serve-without-membership",
+    /// An old copy of a data directory is set aside although a range has no majority without it.
+    DiscardLastCopy = "discard-last-copy",
     /// A cross-range transaction does not reserve the keys that it only compares.
     ReserveOnlyWrites,
     /// Historical reads and watches do not wait for the pending writes of a transaction.

@@ -46,6 +46,8 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::AdminReplaceNode
         | Rpc::AdminHandOver
         | Rpc::AdminMoveRange
+        | Rpc::AdminRecoverRanges
+        | Rpc::AdminPauseRebuilds
         | Rpc::AdminDrainNode
         | Rpc::AdminRemoveNode
         | Rpc::AdminFinishUpgrade

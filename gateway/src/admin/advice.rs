@@ -12,7 +12,7 @@ use quorate_types::limits::REPLICATION_DEFAULT;
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
-use super::remedies::{Remedies, is_almost_full};
+use super::remedies::{RECOVER_COMMAND, Remedies, is_almost_full};
 use super::status::is_scaled_down;
 use crate::access::Principal;
 use crate::admin::Admin;
@@ -94,15 +94,18 @@ pub(crate) struct Advice {
 }
 
 impl Advice {
-    pub(crate) fn new(
+    fn new(
         status: &StatusResponse,
         availability: &ClusterAvailability,
-        catalog: &CatalogView,
+        cluster: Remedies<'_>,
         is_visible: impl Fn(&str) -> bool,
     ) -> Advice {
-        let cluster = Remedies { catalog, nodes: &status.nodes };
-        let mut notices =
-            Vec::from_iter(status.nodes.iter().flat_map(|node| node_notices(node, cluster)));
+        let catalog = cluster.catalog;
+        let lost = lost_ranges_notice(cluster, &is_visible);
+        let has_lost_ranges = lost.is_some();
+        let mut notices = Vec::from_iter(isolation_notice(status.answered_by, cluster).or(lost));
+        notices.extend(status.nodes.iter().flat_map(|node| node_notices(node, cluster)));
+        notices.extend(pause_notice(catalog));
         let keyspaces = catalog.keyspaces().iter().filter(|it| is_visible(&it.name));
         notices.extend(keyspaces.filter_map(|it| replication_notice(it, catalog)));
         let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
@@ -111,7 +114,13 @@ impl Advice {
         notices.extend(upgrade_notice(status));
         // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
-        let (urgency, headline) = headline(availability);
+        let (urgency, headline) = match headline(availability) {
+            // Heartbeats do not show that a replica on a new disk has no vote.
+            (Urgency::Soon | Urgency::Note, _) if has_lost_ranges => {
+                (Urgency::Now, "Some ranges have no majority.".to_owned())
+            }
+            headline => headline,
+        };
         Advice { headline, urgency, notices }
     }
 
@@ -157,7 +166,22 @@ impl Admin {
         };
         let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
-        let advice = Advice::new(&status, &availability, &self.node.catalog(), is_visible)
+        let catalog = self.node.catalog();
+        let mut barred = Vec::from_iter(status.nodes.iter().map(|node| NodeId(node.id)));
+        barred.retain(|node| !self.node.has_valid_disk(*node));
+        // This asks for all replicas of all nodes, so a cluster that has had no accident skips it.
+        let is_suspect = |node: &NodeStatus| {
+            !node.trouble.is_empty()
+                || catalog.disk_of(NodeId(node.id)).is_some_and(|disk| disk.added > 0)
+        };
+        let mut cluster =
+            Remedies { catalog: &catalog, nodes: &status.nodes, barred: &barred, lost: &[] };
+        let lost;
+        if cluster.has_catalog_majority() && status.nodes.iter().any(is_suspect) {
+            lost = self.node.find_lost_ranges(&catalog).await;
+            cluster.lost = &lost;
+        }
+        let advice = Advice::new(&status, &availability, cluster, is_visible)
             .to_wire(self.node.node_id(), &capacity);
         Overview { status, availability, advice }
     }
@@ -167,7 +191,7 @@ impl Admin {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
         let catalog = self.node.catalog();
-        let cluster = Remedies { catalog: &catalog, nodes: &nodes };
+        let cluster = Remedies { catalog: &catalog, nodes: &nodes, barred: &[], lost: &[] };
         Capacity::new(&nodes, &Layout::new(&catalog, &status.cluster), |id| {
             cluster.can_drain(NodeId(id))
         })
@@ -235,6 +259,47 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
     (urgency, format!("All ranges are served. {next}"))
 }
 
+/// Returns a notice if the responding node reaches too few nodes to tell whether they or the network have failed.
+fn isolation_notice(responder: u64, cluster: Remedies<'_>) -> Option<Notice> {
+    let unreachable = cluster.nodes.iter().filter(|node| !node.reachable && !is_scaled_down(node));
+    let endpoints: Vec<&str> = unreachable.map(|node| node.endpoint.as_str()).collect();
+    if (Remedies { barred: &[], ..cluster }).has_catalog_majority() || endpoints.is_empty() {
+        return None;
+    }
+    let text = format!(
+        "Node {responder} reaches no majority of the nodes. They may be healthy, and this node cut off by a network \
+         partition."
+    );
+    let command = format!("quorate advise --endpoints {}", endpoints.join(","));
+    Some(Notice::new(
+        Urgency::Now,
+        text,
+        &[("Check the network, and ask them before you restart any:", command)],
+    ))
+}
+
+/// Returns a notice if visible keyspaces have ranges without a majority.
+fn lost_ranges_notice(cluster: Remedies<'_>, is_visible: impl Fn(&str) -> bool) -> Option<Notice> {
+    let keyspaces = cluster.lost.iter().filter_map(|it| cluster.catalog.range(it.range));
+    let mut names: Vec<String> =
+        keyspaces.map(|(it, _)| it.name.clone()).filter(|it| is_visible(it)).collect();
+    let ranges = pluralize(names.len(), "range");
+    names.dedup();
+    let text = format!("No majority is left in {ranges} of {}.", format_list(&names));
+    let description =
+        "Start the missing nodes. If their data is lost, continue from the remaining replicas:";
+    (!names.is_empty())
+        .then(|| Notice::new(Urgency::Now, text, &[(description, RECOVER_COMMAND.to_owned())]))
+}
+
+/// Returns a notice while rebuilds are paused, because a pause does not expire.
+fn pause_notice(catalog: &CatalogView) -> Option<Notice> {
+    let text = "Rebuilds are paused: the replicas of a failed node are not replaced.".to_owned();
+    let remedies =
+        [("After the maintenance, resume them:", "quorate node resume-rebuilds".to_owned())];
+    catalog.are_rebuilds_paused().then(|| Notice::new(Urgency::Soon, text, &remedies))
+}
+
 fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
     let id = node.id;
     if is_scaled_down(node) {
@@ -252,8 +317,8 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         let text = format!("Node {id} ({}, zone {}) is unreachable.", node.endpoint, node.zone);
         let remedies = [
             (
-                "Restart it on its machine with the same options:",
-                format!("quorate server --id {id} --dir DIR …"),
+                "Check the network. If the node has stopped, start it with the same options.",
+                String::new(),
             ),
             cluster.for_lost_machine(NodeId(id)),
         ];
@@ -319,14 +384,15 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         return Vec::new();
     }
     let id = node.id;
+    let host = node.endpoint.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
     let mut remedies: Vec<(&str, String)> = Vec::new();
     for kind in &node.alarms {
         remedies.push(match kind.as_str() {
             "clock" => ("Synchronize the machine's clock and keep it synchronized:", "timedatectl set-ntp true".to_owned()),
             "replicas-differ" if !cluster.are_all_reachable() => ("Start the unreachable nodes first: only a majority can rebuild the diverged replica.", String::new()),
-            "replicas-differ" => ("If all keyspaces have at least three replicas, restart the diverged node with an empty data directory:", "quorate server --id N --dir EMPTY-DIR …".to_owned()),
+            "replicas-differ" => ("If all keyspaces have at least three replicas, restart the diverged node with an empty data directory, --join, and a --peer option for another node.", String::new()),
             "stopped-replica" => cluster.for_lost_data(NodeId(id)),
-            "certificate-expired" => ("Renew the CA if it has expired, issue a certificate, and copy it to the node, which reloads it:", "quorate cert create-node HOST… --overwrite".to_owned()),
+            "certificate-expired" => ("Renew the CA if it has expired, issue a certificate for all names of the node, and copy it to the node, which reloads it:", format!("quorate cert create-node {host} --overwrite")),
             "disk-full" => {
                 remedies.extend(cluster.for_full_disk(node));
                 continue;
@@ -424,7 +490,10 @@ mod tests {
         let catalog = CatalogView::new(upgraded).unwrap();
         let mut nodes = Vec::from_iter((1..=count).map(healthy));
         nodes.iter_mut().take(affected).for_each(problem);
-        let notices = node_notices(&nodes[0], Remedies { catalog: &catalog, nodes: &nodes });
+        let notices = node_notices(
+            &nodes[0],
+            Remedies { catalog: &catalog, nodes: &nodes, barred: &[], lost: &[] },
+        );
         let remedies = notices.into_iter().flat_map(|notice| notice.remedies);
         remedies.map(|remedy| remedy.command).collect()
     }
@@ -445,7 +514,7 @@ mod tests {
         assert_eq!(commands(4, 4, full), ["quorate ranges"]);
 
         let failed = |node: &mut NodeStatus| node.trouble = "the log has failed".to_owned();
-        assert!(commands(3, 1, failed)[0].contains("EMPTY-DIR"));
+        assert_eq!(commands(3, 1, failed), [""]);
         assert_eq!(commands(1, 1, failed), ["quorate salvage --help"]);
         let skewed = |node: &mut NodeStatus| {
             node.trouble = "the clock is 3 s ahead".to_owned();

@@ -375,8 +375,9 @@ impl Admin {
         let group = self.node.group(range);
         let age = group.as_ref().and_then(|group| group.age_bound());
         let holders = self.eventual_store.measurements(range);
-        let holders: Vec<ReplicaMeasurements> =
+        let mut holders: Vec<ReplicaMeasurements> =
             holders.unwrap_or_else(|_| without_eventual_store());
+        holders.iter_mut().for_each(|it| it.reachable &= self.node.has_valid_disk(it.node));
         let leader = match &group {
             Some(group) => group.leader(),
             // The node that served the last request may have lost leadership since.
@@ -385,13 +386,16 @@ impl Admin {
                 .last_served(range)
                 .filter(|node| replicas.contains(node) && self.node.peer_reachable(*node)),
         };
-        let nodes: Vec<NodeId> = holders.iter().map(|holder| holder.node).collect();
+        let mut nodes: Vec<NodeId> = holders.iter().map(|holder| holder.node).collect();
+        nodes.retain(|node| self.node.has_valid_disk(*node));
         let mut slow_disks = nodes.clone();
         slow_disks.retain(|node| self.node.is_disk_slow(*node));
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
         let is_bypassed = slow_disks.contains(&local_id);
         let leader = leader.filter(|leader| !is_bypassed || self.node.peer_reachable(*leader));
-        let is_peer = |node: &&NodeId| **node != local_id && self.node.is_routable(**node);
+        let is_peer = |node: &&NodeId| {
+            **node != local_id && self.node.is_routable(**node) && self.node.has_valid_disk(**node)
+        };
         let peer_connections = replicas
             .iter()
             .filter(is_peer)

@@ -9,12 +9,13 @@ use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView, without_keyspace};
 use quorate_cluster::etcd_alarms::without_alarms;
+use quorate_cluster::etcd_settings::{compacts_automatically, set_compaction};
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
-use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive, validate_keyspace_name};
+use quorate_types::{Api, Effect, KeyspaceOptions, Splitting, Survive, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::access::Principal;
@@ -57,12 +58,17 @@ impl Admin {
         };
         let catalog = self
             .change_catalog(deadline, name, |base| {
-                check_secrets(with_keyspace_created(base, name, &options, settings)?, name)
+                let mut next = with_keyspace_created(base, name, &options, settings)?;
+                // Clients send the default history if their user chose none.
+                let compacts = options.api == Api::Etcd
+                    && options.history != KeyspaceOptions::default().history;
+                set_compaction(&mut next, base.next_keyspace, compacts);
+                check_secrets(next, name)
             })
             .await?;
         let created = any_keyspace(&catalog, name)?;
         self.await_leaders(created, deadline.min(Instant::now() + LEADERS_WAIT_MAX)).await;
-        Ok(v1::CreateKeyspaceResponse { keyspace: Some(keyspace_to_wire(created)) })
+        Ok(v1::CreateKeyspaceResponse { keyspace: Some(keyspace_to_wire(&catalog, created)) })
     }
 
     /// Changes the mutable options of a keyspace.
@@ -79,7 +85,8 @@ impl Admin {
         let catalog = self.node.catalog();
         let current = any_keyspace(&catalog, &request.name)?;
         check_open(current)?;
-        let wire = request.options.unwrap_or_default();
+        let mut wire = request.options.unwrap_or_default();
+        let compacts = take_compaction(&current.options, &mut wire);
         let next = from_wire(&wire, current.options.clone()).map_err(options_error)?;
         check_immutable_options(&current.options, &next)?;
         let changes_marks = marks(&next).ne(marks(&current.options));
@@ -100,9 +107,13 @@ impl Admin {
                 // Start from the options in `base`: a concurrent request may have changed another option.
                 let view = CatalogView::new(base.clone())?;
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
-                let current = view.keyspace(name).ok_or_else(missing)?.options.clone();
-                let options = from_wire(&wire, current)?;
-                check_secrets(with_keyspace_altered(base, name, &options, settings)?, name)
+                let current = view.keyspace(name).ok_or_else(missing)?;
+                let options = from_wire(&wire, current.options.clone())?;
+                let mut next = with_keyspace_altered(base, name, &options, settings)?;
+                if let Some(compacts) = compacts {
+                    set_compaction(&mut next, current.id.0, compacts);
+                }
+                check_secrets(next, name)
             })
             .await?;
         if changes_marks {
@@ -110,7 +121,7 @@ impl Admin {
             self.node.await_catalog_everywhere(catalog.epoch(), deadline).await;
         }
         let keyspace = any_keyspace(&catalog, name)?;
-        Ok(v1::AlterKeyspaceResponse { keyspace: Some(keyspace_to_wire(keyspace)) })
+        Ok(v1::AlterKeyspaceResponse { keyspace: Some(keyspace_to_wire(&catalog, keyspace)) })
     }
 
     /// Drops a keyspace with all its keys.
@@ -128,7 +139,9 @@ impl Admin {
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
         self.change_catalog(deadline, name, |base| {
-            Ok(without_alarms(without_keyspace(base, name)?, id))
+            let mut next = without_alarms(without_keyspace(base, name)?, id);
+            set_compaction(&mut next, id, false);
+            Ok(next)
         })
         .await?;
         Ok(v1::DropKeyspaceResponse {})
@@ -147,9 +160,9 @@ impl Admin {
         let catalog = self.node.catalog();
         let keyspaces = if request.name.is_empty() {
             check_catalog_loaded(&catalog)?;
-            catalog.keyspaces().iter().map(keyspace_to_wire).collect()
+            catalog.keyspaces().iter().map(|it| keyspace_to_wire(&catalog, it)).collect()
         } else {
-            vec![keyspace_to_wire(any_keyspace(&catalog, &request.name)?)]
+            vec![keyspace_to_wire(&catalog, any_keyspace(&catalog, &request.name)?)]
         };
         Ok(v1::ListKeyspacesResponse { keyspaces })
     }
@@ -311,7 +324,17 @@ fn check_immutable_options(
     }
 }
 
-fn keyspace_to_wire(keyspace: &KeyspaceView) -> v1::Keyspace {
+/// Whether a change enables or disables the automatic compaction of an etcd keyspace. A history of 0 disables it, and is
+/// taken out of `change`, because such a keyspace keeps its revisions.
+fn take_compaction(current: &KeyspaceOptions, change: &mut v1::KeyspaceOptions) -> Option<bool> {
+    let history = Duration::from_millis(change.history_ms.filter(|_| current.api == Api::Etcd)?);
+    change.history_ms.take_if(|millis| *millis == 0);
+    // A client that sends back all options with one changed has not chosen a history.
+    let is_repeated = history == current.history && !change.mode.is_empty();
+    (!is_repeated).then_some(!history.is_zero())
+}
+
+fn keyspace_to_wire(catalog: &CatalogView, keyspace: &KeyspaceView) -> v1::Keyspace {
     // Omit the problem text, because it contains keys.
     let without_problem =
         |index: &IndexView| v1::Index { problem: String::new(), ..index.descriptor.clone() };
@@ -325,6 +348,7 @@ fn keyspace_to_wire(keyspace: &KeyspaceView) -> v1::Keyspace {
         indexes: keyspace.indexes.iter().map(without_problem).collect(),
         evict_above_bytes: keyspace.evict_above_bytes,
         geography: Some(keyspace.geography.to_wire()),
+        compacts_automatically: compacts_automatically(catalog.wire(), keyspace.id.0),
     }
 }
 
@@ -332,6 +356,20 @@ fn keyspace_to_wire(keyspace: &KeyspaceView) -> v1::Keyspace {
 mod tests {
     use super::*;
     use quorate_types::Mode;
+
+    #[test]
+    fn only_a_chosen_history_enables_compaction() {
+        let etcd =
+            KeyspaceOptions { api: Api::Etcd, mode: Mode::Strong, ..KeyspaceOptions::default() };
+        let history =
+            |history_ms| v1::KeyspaceOptions { history_ms, ..v1::KeyspaceOptions::default() };
+        assert_eq!(take_compaction(&etcd, &mut history(to_wire(&etcd).history_ms)), Some(true));
+        assert_eq!(take_compaction(&etcd, &mut history(None)), None);
+        assert_eq!(take_compaction(&etcd, &mut to_wire(&etcd)), None);
+        assert_eq!(take_compaction(&KeyspaceOptions::default(), &mut history(Some(1))), None);
+        let mut off = history(Some(0));
+        assert_eq!((take_compaction(&etcd, &mut off), off), (Some(false), history(None)));
+    }
 
     #[test]
     fn changing_an_immutable_option_names_it() {

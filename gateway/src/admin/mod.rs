@@ -9,6 +9,7 @@ pub(crate) mod indexes;
 pub mod keyspaces;
 mod merge;
 pub(crate) mod nodes_wanted;
+mod recovery;
 mod remedies;
 pub(crate) mod repair;
 pub(crate) mod split;

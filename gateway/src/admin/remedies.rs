@@ -3,12 +3,16 @@
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::dead_nodes::with_lost;
-use quorate_cluster::moves::with_draining;
+use quorate_cluster::moves::{NO_NODE, with_draining};
 use quorate_cluster::placement::{check_drainable, ranges_on_node};
 use quorate_proto::v1::NodeStatus;
+use quorate_raft::LostRange;
 use quorate_types::{NodeId, RangeId};
 
 use super::status::is_scaled_down;
+
+/// Shows the ranges without a majority, and asks before it changes them.
+pub(super) const RECOVER_COMMAND: &str = "quorate range recover";
 
 /// A description, and a command that may be empty.
 pub(super) type Suggestion = (&'static str, String);
@@ -18,6 +22,10 @@ pub(super) type Suggestion = (&'static str, String);
 pub(super) struct Remedies<'a> {
     pub(super) catalog: &'a CatalogView,
     pub(super) nodes: &'a [NodeStatus],
+    /// The nodes that respond, but neither vote nor serve.
+    pub(super) barred: &'a [NodeId],
+    /// The ranges without a majority.
+    pub(super) lost: &'a [LostRange],
 }
 
 impl Remedies<'_> {
@@ -25,8 +33,10 @@ impl Remedies<'_> {
     fn has_majority(self, range: RangeId, without: NodeId) -> bool {
         let replicas = self.catalog.replicas(range);
         let reachable = self.nodes.iter().filter(|node| node.reachable).map(|node| NodeId(node.id));
-        let live = reachable.filter(|node| *node != without && replicas.contains(node));
-        live.count() * 2 > replicas.len()
+        let live = reachable.filter(|node| {
+            *node != without && replicas.contains(node) && !self.barred.contains(node)
+        });
+        live.count() * 2 > replicas.len() && self.lost.iter().all(|it| it.range != range)
     }
 
     /// Whether the catalog and all ranges of a node have a majority without it.
@@ -51,7 +61,7 @@ impl Remedies<'_> {
     /// What to do if a node's machine is permanently lost.
     pub(super) fn for_lost_machine(self, node: NodeId) -> Suggestion {
         if !self.can_rebuild(node) {
-            return without_majority();
+            return self.without_majority();
         }
         if with_lost(self.catalog.wire(), node).is_ok() {
             let description =
@@ -66,11 +76,28 @@ impl Remedies<'_> {
     /// What to do if a node's data is unusable.
     pub(super) fn for_lost_data(self, node: NodeId) -> Suggestion {
         if !self.can_rebuild(node) {
-            return without_majority();
+            return self.without_majority();
         }
-        let description =
-            "If this node's data is lost or outdated, restart it with an empty data directory:";
-        (description, format!("quorate server --id {node} --dir EMPTY-DIR …"))
+        let description = "If this node's data is lost or corrupt, restart it with an empty data directory, --join, \
+                           and a --peer option for another node.";
+        (description, String::new())
+    }
+
+    /// What to do about a node without which some range has no majority.
+    fn without_majority(self) -> Suggestion {
+        if self.has_catalog_majority() {
+            let description = "Keep its data directory: the other nodes lack the majority to rebuild it. If that is \
+                               permanent, see which ranges are affected, and continue them without it:";
+            return (description, RECOVER_COMMAND.to_owned());
+        }
+        let description = "Keep its data directory: the other nodes lack the majority to rebuild it. If that is \
+                           permanent, restore a backup, or salvage the remaining directories:";
+        (description, "quorate salvage --help".to_owned())
+    }
+
+    /// Whether the catalog can be changed.
+    pub(super) fn has_catalog_majority(self) -> bool {
+        self.has_majority(RangeId::META, NO_NODE)
     }
 
     /// What to do if a node's disk is almost full.
@@ -93,10 +120,4 @@ impl Remedies<'_> {
 /// Whether less than a tenth of a node's disk would be free after adding some bytes.
 pub(super) fn is_almost_full(node: &NodeStatus, added_bytes: u64) -> bool {
     node.disk_free_bytes.saturating_sub(added_bytes) < node.disk_total_bytes / 10
-}
-
-fn without_majority() -> Suggestion {
-    let description = "Keep its data directory: the other nodes lack the majority to rebuild it. If that is \
-                       permanent, restore a backup, or salvage the remaining directories:";
-    (description, "quorate salvage --help".to_owned())
 }

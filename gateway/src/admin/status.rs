@@ -9,6 +9,7 @@ use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, NodeView, RangeView};
+use quorate_cluster::etcd_settings;
 use quorate_cluster::placement::ranges_on_node;
 use quorate_proto::internal::{ReplicaReport, StatusRequest, StatusResponse};
 use quorate_proto::v1;
@@ -64,6 +65,9 @@ impl Admin {
             let mut status = reported.remove(&node.id).unwrap_or_else(|| unreachable_status(node));
             status.clock_offset_ms = self.node.peer_clock_offset_ms(node.id).unwrap_or(0);
             status.draining = node.draining;
+            if !status.reachable {
+                status.etcd = etcd_settings::endpoint_of(catalog.wire(), node.id).to_owned();
+            }
             if node.draining && !status.reachable {
                 let ranges = ranges_on_node(&catalog, node.id).len();
                 status.ranges = u32::try_from(ranges).unwrap_or(u32::MAX);

@@ -75,6 +75,12 @@ impl Admin {
             }
             tokio::time::sleep(PEER_POLL_INTERVAL).await;
         }
+        if !self.node.has_space_for_replica(to, self.known_size(&view, range, to).await) {
+            return Err(GatewayError::field(
+                "to",
+                format!("node {to} has no disk space for range {range}"),
+            ));
+        }
         let change = |base: &wire::Catalog| with_move(base, range, from, to);
         let has_started = |view: &CatalogView| {
             let current = view.moves(range).current;
@@ -82,6 +88,20 @@ impl Admin {
         };
         self.start_operation(deadline, "range", change, has_started).await?;
         Ok(response(false, format!("adding a replica on node {to}")))
+    }
+
+    /// A range's size, or 0 if it has not been measured or the space of `to` is unknown.
+    async fn known_size(&self, view: &CatalogView, range: RangeId, to: NodeId) -> u64 {
+        if self.node.has_space_for_replica(to, u64::MAX) {
+            return 0;
+        }
+        let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name).to_owned();
+        let request =
+            wire::StatusRequest { keyspace, sizes: true, ..wire::StatusRequest::default() };
+        let reports =
+            self.node.reports(&request).await.into_iter().filter_map(|(_, report)| report);
+        let replicas = reports.flat_map(|it| it.replicas).filter(|it| it.range == range.0);
+        replicas.filter_map(|it| it.measured_bytes).max().unwrap_or(0)
     }
 
     /// Chooses a reachable target node for a move whose request names none.
@@ -94,8 +114,9 @@ impl Admin {
     ) -> Result<NodeId, GatewayError> {
         let placement = Placement::new(view);
         loop {
-            let is_usable =
-                |node: NodeId| self.node.peer_reachable(node) && !self.node.is_disk_full(node);
+            let is_usable = |node: NodeId| {
+                self.node.peer_reachable(node) && self.node.has_space_for_replica(node, 0)
+            };
             if let Some(to) = placement.target(range, from, is_usable) {
                 return Ok(to);
             }
@@ -232,15 +253,16 @@ impl Admin {
             if let Some(unreachable) = self.unreachable_majority(holders) {
                 return Some(format!("range {range} has no majority without node {unreachable}"));
             }
-            let is_usable =
-                |node: NodeId| self.node.peer_reachable(node) && !self.node.is_disk_full(node);
+            let is_usable = |node: NodeId| {
+                self.node.peer_reachable(node) && self.node.has_space_for_replica(node, 0)
+            };
             let to = placement.target(*range, node, is_usable);
             let is_removable = view.can_remove_replica(*range, node);
             // A move in progress may free a target.
             let needs_target =
                 holders.contains(&node) && !is_removable && !view.moving().contains(range);
             (needs_target && to.is_none())
-                .then(|| format!("no reachable node can take range {range}"))
+                .then(|| format!("no reachable node with free space can take range {range}"))
         };
         held_ranges.iter().filter_map(reason).take(BLOCKED_REASONS_MAX).collect()
     }
@@ -335,13 +357,16 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
             ));
         }
         held_ranges.iter().find_map(|range| {
-let unreachable = self.unreachable_majority(view.replicas(*range))?;
-let keyspace = view.range(*range).map_or(META_NAME, |(one, _)| &one.name);
-Some(format!(
-                "range {range} of keyspace {keyspace} has no majority without node {unreachable}; start those \
-                 nodes, or drop the keyspace and restore it from a backup"
-            ))
-})
+            let unreachable = self.unreachable_majority(view.replicas(*range))?;
+            let (keyspace, way_out) = match view.range(*range) {
+                Some((keyspace, _)) => (keyspace.name.as_str(), "quorate range recover"),
+                None => (META_NAME, "quorate salvage --help"),
+            };
+            let problem = format!(
+                "range {range} of keyspace {keyspace} has no majority without node {unreachable}"
+            );
+            Some(format!("{problem}; start those nodes, or run `{way_out}` if they are lost"))
+        })
     }
 
     /// Raises the cluster version to the newest one that all nodes support.

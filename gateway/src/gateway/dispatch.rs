@@ -106,9 +106,7 @@ impl Gateway {
     }
 
     fn admit(&self, request: &Request, context: &Context) -> Result<RequestPermit, GatewayError> {
-        if self.is_stopping() {
-            return Err(GatewayError::Stopping);
-        }
+        self.shared.lifecycle.check_serving()?;
         if context.forwarded.is_none() {
             self.check_clock()?;
             check_clock_for_ttl(self.node(), request)?;

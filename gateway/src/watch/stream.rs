@@ -113,9 +113,7 @@ impl Watches {
         mut permit: WatchPermit,
         stalls: Option<Stalls>,
     ) -> Result<WatchMessages, GatewayError> {
-        if self.lifecycle.is_stopping() {
-            return Err(GatewayError::Stopping);
-        }
+        self.lifecycle.check_serving()?;
         let catalog = self.node.catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let interval = progress_interval(request.progress_interval_ms)?;

@@ -17,7 +17,9 @@ use futures::Stream;
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use metrics::Counter;
+use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
+use quorate_cluster::transport::{ByteBudget, Reservation};
 use tokio::time::Sleep;
 
 use crate::consensus::congestion::Congestion;
@@ -124,13 +126,16 @@ impl<S: Stream<Item = Request> + Unpin> Stream for CoalescedAppends<S> {
 }
 
 /// Limits the requests in flight on one replication stream. openraft builds the next request only when
-/// polled, from all entries available by then.
+/// polled, from all entries available by then. So no entry is read while the follower's budget is used up.
 pub(crate) struct PacedAppends<S> {
     input: S,
     in_flight: Arc<InFlight>,
     /// Timer started by the last request with entries.
     delay: Option<Pin<Box<Sleep>>>,
     congestion: Arc<Congestion>,
+    budget: Arc<ByteBudget>,
+    /// The wait for that budget.
+    turn: Option<BoxFuture<'static, ()>>,
     appends_sent: Counter,
     entries_sent: Counter,
 }
@@ -142,22 +147,31 @@ struct InFlight {
 }
 
 /// Counts a request with entries as in flight until dropped.
-pub(crate) struct InFlightGuard(Arc<InFlight>);
+pub(crate) struct InFlightGuard {
+    in_flight: Arc<InFlight>,
+    _bytes: Reservation,
+}
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.appends.fetch_sub(1, Ordering::AcqRel);
-        self.0.waker.wake();
+        self.in_flight.appends.fetch_sub(1, Ordering::AcqRel);
+        self.in_flight.waker.wake();
     }
 }
 
 impl<S: Stream<Item = Request> + Unpin> PacedAppends<S> {
-    pub(crate) fn new(input: S, congestion: Arc<Congestion>) -> PacedAppends<S> {
+    pub(crate) fn new(
+        input: S,
+        congestion: Arc<Congestion>,
+        budget: Arc<ByteBudget>,
+    ) -> PacedAppends<S> {
         PacedAppends {
             input,
             in_flight: Arc::default(),
             delay: None,
             congestion,
+            budget,
+            turn: None,
             appends_sent: metrics::counter!("quorate_raft_appends_sent_total"),
             entries_sent: metrics::counter!("quorate_raft_entries_sent_total"),
         }
@@ -178,6 +192,11 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
         if this.must_wait(cx) {
             return Poll::Pending;
         }
+        if this.turn.is_some() || !this.budget.is_free() {
+            let turn = this.turn.get_or_insert_with(|| Box::pin(this.budget.clone().await_turn()));
+            std::task::ready!(turn.as_mut().poll(cx));
+            this.turn = None;
+        }
         Pin::new(&mut this.input).poll_next(cx).map(|next| {
             let request = next?;
             if request.entries.is_empty() {
@@ -187,7 +206,14 @@ impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
             this.entries_sent.increment(request.entries.len() as u64);
             this.in_flight.appends.fetch_add(1, Ordering::AcqRel);
             this.delay = Some(Box::pin(tokio::time::sleep(this.congestion.entries_delay())));
-            let guard = InFlightGuard(this.in_flight.clone());
+            let sizes = request.entries.iter().map(|entry| match &entry.payload {
+                EntryPayload::Normal(command) => command.len(),
+                EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+            });
+            let guard = InFlightGuard {
+                in_flight: this.in_flight.clone(),
+                _bytes: this.budget.reserve(sizes.sum()),
+            };
             Some((request, Some(guard)))
         })
     }
@@ -204,8 +230,12 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
+    use quorate_proto::internal::Command;
+    use quorate_proto::internal::command::Operation;
+
     use super::*;
     use crate::consensus::congestion::{COMMIT_DELAY_MIN, ENTRIES_DELAY_MIN};
+    use crate::consensus::types::CommandBytes;
     use crate::consensus::types::{log_id, vote_from_wire};
 
     fn uncongested() -> Arc<Congestion> {
@@ -291,9 +321,32 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn ranges_share_the_budget_of_a_follower() {
+        let budget = ByteBudget::new(100);
+        let stream = || {
+            let command = Command { operation: Some(Operation::Ceiling(1)), ..Command::default() };
+            let mut large = request(1, 4, 3, 60);
+            large
+                .entries
+                .iter_mut()
+                .for_each(|it| it.payload = EntryPayload::Normal(CommandBytes::encode(&command)));
+            PacedAppends::new(futures::stream::iter([large]), uncongested(), budget.clone())
+        };
+        let (mut one, mut other) = (stream(), stream());
+        let in_flight = one.next().await.unwrap();
+        assert!(tokio::time::timeout(Duration::from_secs(60), other.next()).await.is_err());
+        drop(in_flight);
+        assert!(other.next().await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn entries_wait_briefly_for_the_previous_response() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut paced = PacedAppends::new(UnboundedReceiverStream::new(requests), uncongested());
+        let mut paced = PacedAppends::new(
+            UnboundedReceiverStream::new(requests),
+            uncongested(),
+            ByteBudget::new(1),
+        );
         let started = tokio::time::Instant::now();
         for at in [4, 5, 6, 7] {
             sender.send(request(1, at, 3, 1)).unwrap();

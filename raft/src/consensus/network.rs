@@ -37,8 +37,8 @@ use crate::consensus::types::{
     vote_from_wire, vote_to_wire,
 };
 
-/// Maximum AppendEntries requests in flight per group and follower. This bounds the leader's memory use for
-/// an unresponsive follower. At the rate set by `append_batching`, the window fills at a round-trip time of
+/// Maximum AppendEntries requests in flight per group and follower. Their bytes count against
+/// the follower's budget. At the rate set by `append_batching`, the window fills at a round-trip time of
 /// 250 ms.
 const APPENDS_IN_FLIGHT_MAX: usize = 128;
 /// AppendEntries timeout, after which the follower is treated as unreachable.
@@ -468,23 +468,24 @@ impl RaftNetworkV2<Consensus> for Network {
         let network = self.clone();
         let requests =
             CoalescedAppends::new(input, self.has_subscribers.clone(), self.congestion.clone());
-        let responses = PacedAppends::new(requests, self.congestion.clone())
-            .map(move |(request, guard)| {
-                let network = network.clone();
-                async move {
-                    let response = match network.follower_has_entries(&request).await {
-                        Ok(true) => Ok(Ok(request.last_log_id())),
-                        Ok(false) => network.append(request).await,
-                        Err(error) => Err(error),
-                    };
-                    drop(guard);
-                    if let Ok(Ok(Some(last))) = response {
-                        network.replication.record_match(network.target, last);
+        let responses =
+            PacedAppends::new(requests, self.congestion.clone(), self.calls.budget(self.target))
+                .map(move |(request, guard)| {
+                    let network = network.clone();
+                    async move {
+                        let response = match network.follower_has_entries(&request).await {
+                            Ok(true) => Ok(Ok(request.last_log_id())),
+                            Ok(false) => network.append(request).await,
+                            Err(error) => Err(error),
+                        };
+                        drop(guard);
+                        if let Ok(Ok(Some(last))) = response {
+                            network.replication.record_match(network.target, last);
+                        }
+                        response
                     }
-                    response
-                }
-            })
-            .buffered(APPENDS_IN_FLIGHT_MAX);
+                })
+                .buffered(APPENDS_IN_FLIGHT_MAX);
         let responses: AppendStream<'s> = Box::pin(responses);
         Box::pin(std::future::ready(Ok(responses)))
     }

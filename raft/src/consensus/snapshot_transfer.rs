@@ -99,7 +99,10 @@ impl OutgoingTransfer<'_> {
         &mut self,
         number: u64,
     ) -> Result<Option<wire::SnapshotResponse>, StreamingError<Consensus>> {
+        let budget = self.network.calls.budget(self.network.target);
+        budget.clone().await_turn().await;
         let chunk = self.chunk(number).map_err(|e| unreachable(&e))?;
+        let _in_flight = budget.reserve(chunk.data.len());
         self.network.distances.throttle(self.network.target, chunk.data.len()).await;
         let body = Body::Snapshot(Box::new(chunk));
         match self.network.transfer(Class::Bulk, body, CHUNK_TIMEOUT).await {

@@ -8,6 +8,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::ReplicaStatus;
 
+use crate::consensus::types::membership_to_wire;
 use crate::group::Group;
 
 /// `flushed_bytes` is an upper bound on the growth of the range since it was opened.
@@ -48,6 +49,8 @@ pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::Re
         revision: at.revision.0,
         closed: at.closed.0,
         measured_bytes: group.size_estimate.last_bytes(),
+        last: None,
+        membership: Some(membership_to_wire(&metrics.membership_config)),
         quotas: group.shared.machine.lock().prefix_usage(),
     }
 }

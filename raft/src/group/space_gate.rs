@@ -144,6 +144,11 @@ impl SpaceGate {
         report.map_or(u64::MAX, |it| it.headroom_bytes)
     }
 
+    /// The space that a node has for new replicas, if it is known.
+    pub(crate) fn spare_bytes(&self, node: NodeId) -> Option<u64> {
+        self.report(node).map(|it| it.headroom_bytes.saturating_sub(it.margin_bytes))
+    }
+
     /// See [`crate::RaftNode::is_disk_full`].
     pub(crate) fn is_disk_full(&self, node: NodeId) -> bool {
         self.headroom_bytes(node) == 0

@@ -21,6 +21,8 @@ pub(crate) enum AlarmSubject {
     DiskFull,
     /// WAL syncs do not return.
     DiskStalled,
+    /// The engine's flushes do not finish.
+    FlushStalled,
     /// A range makes no progress although a majority is reachable.
     RangeStalled,
     /// The node lacks a key that secrets need.
@@ -49,7 +51,7 @@ impl AlarmSubject {
             AlarmSubject::Diverged(_) => Self::KINDS[1],
             AlarmSubject::Stopped(_) => Self::KINDS[2],
             AlarmSubject::DiskFull => Self::KINDS[8],
-            AlarmSubject::DiskStalled => Self::KINDS[3],
+            AlarmSubject::DiskStalled | AlarmSubject::FlushStalled => Self::KINDS[3],
             AlarmSubject::RangeStalled => Self::KINDS[4],
             AlarmSubject::SecretKey => Self::KINDS[6],
             AlarmSubject::TaskFailing => Self::KINDS[5],
@@ -111,6 +113,15 @@ impl Alarms {
     /// Whether an alarm is raised for the subject.
     pub(crate) fn is_raised(&self, subject: AlarmSubject) -> bool {
         self.0.lock().contains_key(&subject)
+    }
+
+    /// The ranges whose replicas have stopped.
+    pub(crate) fn stopped_ranges(&self) -> Vec<u64> {
+        let range_of = |subject: &AlarmSubject| match subject {
+            AlarmSubject::Stopped(range) => Some(range.0),
+            _ => None,
+        };
+        self.0.lock().keys().filter_map(range_of).collect()
     }
 
     /// The distinct kinds of the raised alarms.

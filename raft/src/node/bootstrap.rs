@@ -3,12 +3,14 @@
 //! votes nor serves.
 //!
 //! A cluster is bootstrapped only after **all** nodes on the command line have reported that they are new
-//! too. With fewer, the new nodes could be the part of an existing cluster that has lost its disks.
+//! too. With fewer, the new nodes could be the part of an existing cluster that has lost its disks. A node without
+//! peers can only wait for such a cluster to contact it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogError, CatalogView};
+use quorate_cluster::etcd_settings;
 use quorate_cluster::regions::for_cluster_version;
 use quorate_cluster::replica_ids::{DISKS_MAX, disk_in, set_disk};
 use quorate_cluster::version::{DISKS_VERSION, version_of};
@@ -29,6 +31,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// exists.
 const FETCH_CATALOG_AFTER: Duration = Duration::from_secs(2);
 const FETCH_CATALOG_TIMEOUT: Duration = Duration::from_millis(500);
+/// A new node without peers listens for this long before it bootstraps. The members of a cluster that had its address dial
+/// it at least that often.
+pub(super) const FORMER_PEERS_WAIT: Duration = Duration::from_millis(1_500);
 /// Delay after a failed catalog update.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -135,7 +140,9 @@ impl Inner {
             if let Err(error) = self.try_bootstrap_or_join(&view).await {
                 tracing::error!(error = %chain(&error), "failed to join the cluster");
             }
-            if !self.is_member() && last_logged.elapsed() >= pause {
+            let is_listening =
+                self.bootstraps_alone() && self.started_at.elapsed() < FORMER_PEERS_WAIT * 2;
+            if !self.is_member() && !is_listening && last_logged.elapsed() >= pause {
                 (last_logged, pause) = (Instant::now(), LOG_INTERVAL);
                 let problem = self.problem().unwrap_or_default();
                 tracing::warn!("this node is not a cluster member yet: {problem}");
@@ -193,7 +200,7 @@ impl Inner {
     }
 
     /// Bootstraps a cluster if all initial members have reported that they are new.
-    pub(crate) async fn bootstrap_with_peers(self: &Arc<Self>) -> Result<(), StartError> {
+    async fn bootstrap_with_peers(self: &Arc<Self>) -> Result<(), StartError> {
         let initial_members = self.options.bootstrap.iter();
         let others = initial_members.filter(|node| node.id != self.node.0);
         let mut disks = Vec::new();
@@ -216,6 +223,9 @@ impl Inner {
                 )
                 .await;
             }
+            return Ok(());
+        }
+        if self.bootstraps_alone() && !self.may_bootstrap_alone() {
             return Ok(());
         }
         match disks.len() {
@@ -241,6 +251,18 @@ impl Inner {
         let mut initial_members = self.options.bootstrap.iter();
         let is_me = initial_members.next().is_some_and(|node| node.id == self.node.0);
         is_me && initial_members.next().is_none() && self.catalog.borrow().epoch() == 0
+    }
+
+    /// Whether no cluster looks for this node. A cluster that has grown from it would, after it has lost its disk.
+    fn may_bootstrap_alone(&self) -> bool {
+        if let Some(member) = self.peers.calling_members().first() {
+            self.wait_as_new(&format!(
+                "node {member} of an existing cluster expects this node here, so it does not bootstrap another; \
+                 restart it with --join --peer {member}=HOST:PORT to rejoin, or with another --cluster name"
+            ));
+            return false;
+        }
+        self.started_at.elapsed() >= FORMER_PEERS_WAIT
     }
 
     fn wait_as_new(&self, reason: &str) {
@@ -288,36 +310,34 @@ impl Inner {
         Ok(())
     }
 
-    /// Registers this node's address and disk in the catalog if necessary. Returns whether they are
+    /// Registers this node's addresses and disk in the catalog if necessary. Returns whether they are
     /// registered.
     pub(crate) async fn register(&self) -> bool {
         let view = self.catalog.current();
         let (me, own, member) = (&self.options.node, self.disks.own(), self.is_member());
-        if view.epoch() == 0 || with_member(view.wire(), me, &own, member).is_err() {
+        let etcd = self.options.etcd_endpoint.as_str();
+        let change = |base: &wire::Catalog| {
+            let has_new_etcd = member
+                && etcd_settings::endpoint_of(base, self.node) != etcd
+                && registration_in(base, self.node, &own) == Registration::ThisDisk;
+            let next = with_member(base, me, &own, member);
+            let mut next = if has_new_etcd {
+                next.unwrap_or_else(|_| catalog::next_epoch(base))
+            } else {
+                next?
+            };
+            etcd_settings::set_endpoint(&mut next, self.node, etcd);
+            Ok(next)
+        };
+        if view.epoch() == 0 || change(view.wire()).is_err() {
             return view.epoch() > 0;
         }
         let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        let change = |base: &wire::Catalog| with_member(base, me, &own, member);
         let registered = self.updater.update_catalog(deadline, change).await;
         if let Err(error) = &registered {
             tracing::debug!(%error, "failed to register this node");
         }
         registered.is_ok()
-    }
-
-    /// Whether this node's data directory is an old copy that can be replaced by an empty one, because the
-    /// meta range has a majority without this node.
-    pub(crate) async fn can_reset(&self) -> bool {
-        let member_status = self.disks.member_status.borrow().clone();
-        let is_old = matches!(
-            member_status,
-            MemberStatus::Barred(DiskFault::OldCopy { .. } | DiskFault::Superseded)
-        );
-        if !is_old || self.catalog.borrow().cluster_version() < DISKS_VERSION {
-            return false;
-        }
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-        self.updater.fetch_latest_catalog(None, 0, deadline).await.is_some()
     }
 
     /// Bars this node if the catalog's record of its disk does not match the actual disk.

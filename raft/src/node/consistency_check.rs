@@ -107,6 +107,7 @@ impl Inner {
                 | AlarmSubject::Stopped(_)
                 | AlarmSubject::DiskFull
                 | AlarmSubject::DiskStalled
+                | AlarmSubject::FlushStalled
                 | AlarmSubject::SecretKey
                 | AlarmSubject::RangeStalled
                 | AlarmSubject::TaskFailing => true,

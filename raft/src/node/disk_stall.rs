@@ -1,9 +1,10 @@
-//! Detects a disk on which WAL syncs do not return, and moves leadership away from it.
+//! Detects a disk on which WAL syncs or flushes do not return, and moves leadership away from it.
 //!
 //! A *slow* disk only changes routing: requests prefer other nodes and still use this one if no other
 //! can serve them, so a cluster in which every disk is slow keeps working. A *stalled* disk also raises
 //! an alarm, fails the readiness check, and makes the node reject appends, which it would otherwise
-//! queue in memory without limit. A disk that is bypassed for lack of space counts as slow.
+//! queue in memory without limit. A disk that is bypassed for lack of space counts as slow, and so does one
+//! whose flushes have stalled, which also raises the alarm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
-use crate::group::Group;
+use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
@@ -23,6 +24,8 @@ use crate::node::{Inner, RaftNode};
 const SLOW_AFTER: Duration = Duration::from_millis(700);
 /// The corresponding threshold for a stalled disk.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// Flushes have stalled once none has finished for this long while they were behind.
+const FLUSH_STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A slow disk counts as healthy again after this long without a slow write.
 const RECOVERED_AFTER: Duration = Duration::from_secs(2);
 /// Maximum time for one round of leadership transfers.
@@ -61,15 +64,45 @@ impl Detector {
     }
 }
 
+/// Like [`Detector`], for the engine's flushes.
+#[derive(Debug, Default)]
+struct FlushDetector {
+    flushed_bytes: u64,
+    waited: Duration,
+}
+
+impl FlushDetector {
+    /// Returns whether flushes have stalled.
+    fn sample(&mut self, flushed_bytes: u64, is_behind: bool) -> bool {
+        let has_progress =
+            std::mem::replace(&mut self.flushed_bytes, flushed_bytes) != flushed_bytes;
+        self.waited = if is_behind && !has_progress {
+            self.waited + HEARTBEAT_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        self.waited >= FLUSH_STALLED_AFTER
+    }
+}
+
 impl Inner {
-    /// Samples the WAL until the node stops. Never waits for the disk.
+    /// Samples the WAL and the engine until the node stops. Never waits for the disk.
     pub(crate) async fn watch_disk(self: Arc<Self>) {
-        let mut detector = Detector::default();
+        let (mut detector, mut flushes) = (Detector::default(), FlushDetector::default());
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             detector.sample(self.log.progress());
             let (is_slow, is_stalled) = (detector.is_slow(), detector.is_stalled());
-            self.disk_health.set_progress(is_slow, is_stalled);
+            // A flush that waits for space has its own alarm.
+            let is_behind = backpressure::is_behind(self.throttle.memory_percent())
+                && !self.throttle.space.is_disk_full(self.node);
+            let is_flush_stalled = flushes.sample(self.engine.flushed_bytes(), is_behind);
+            self.disk_health.set_progress(is_slow || is_flush_stalled, is_stalled);
+            let text = is_flush_stalled.then(|| {
+                let (node, seconds) = (self.node, FLUSH_STALLED_AFTER.as_secs());
+                format!("the disk of node {node} is stalled: no flush has finished for {seconds} s")
+            });
+            self.alarms.set(AlarmSubject::FlushStalled, text);
             if is_stalled {
                 let text = format!(
                     "the disk of node {} is stalled: a WAL sync has taken more than {} s",
@@ -119,6 +152,7 @@ impl Inner {
         let is_affected = self.peers.is_disk_slow(self.node)
             || group.is_quorum(|node| self.peers.is_connected_to(node));
         self.disk_health.is_stalled()
+            || self.alarms.is_raised(AlarmSubject::FlushStalled)
             || self.throttle.space.bypasses(self.node, &group.voter_nodes())
             || is_affected && !group.is_quorum(|node| self.peers.is_healthy(node))
     }

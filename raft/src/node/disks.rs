@@ -23,7 +23,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::node::catalog::is_other_cluster;
 use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 
 /// The log group that stores the disk ID, encoded as a vote: `term` is the ID, `node` is the number of
@@ -31,8 +30,6 @@ use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 const DISK_GROUP: u64 = 1 << 63 | 1;
 const PEER_DISKS_FILE: &str = "disks.met";
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between checks for an available majority.
-const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of the persisted peer WAL positions while no disk changes.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
 /// A peer that looks like an old copy is rejected immediately, but logged only after this long. A killed
@@ -61,6 +58,9 @@ pub enum DiskFault {
     /// The directory holds data of a different cluster than its peers.
     #[error("its data directory belongs to another cluster with the same name")]
     OtherCluster,
+    /// The cluster is connected to another process with this node's ID.
+    #[error("another process with its ID is running, and the cluster uses that one")]
+    Duplicate,
 }
 
 /// Compares a disk as its process found it (`reported`) with the earlier record of it (`recorded`).
@@ -108,7 +108,12 @@ impl MemberStatus {
                 "start a node with a new --id and --join, then run `quorate node replace {node}`"
             ),
             DiskFault::Superseded | DiskFault::OldCopy { .. } => {
-                "it will restart with an empty data directory once a majority of the other nodes is reachable".to_string()
+                "it keeps that data until each of its ranges has a majority without it, and then restarts with an \
+                 empty directory; if that does not happen, run `quorate advise`".to_string()
+            }
+            DiskFault::Duplicate => {
+                "stop the other process first. A copy of a data directory must not reach its original cluster; to \
+                 read its data, see `quorate salvage --help`".to_string()
             }
             DiskFault::OtherCluster => {
                 "start it with the peers of its own cluster, or with an empty data directory".to_string()
@@ -126,6 +131,8 @@ pub(crate) struct Disks {
     has_belonged: AtomicBool,
     /// Whether any peer is barred. This avoids locking in the common case that none is.
     any_barred: AtomicBool,
+    /// Whether most nodes' addresses currently lead to another cluster.
+    pub(super) is_in_other_cluster: AtomicBool,
     pub(crate) member_status: watch::Sender<MemberStatus>,
     peer_disk: Mutex<PeerDisks>,
 }
@@ -155,6 +162,7 @@ impl Disks {
             is_member: AtomicBool::new(false),
             has_belonged: AtomicBool::new(false),
             any_barred: AtomicBool::new(false),
+            is_in_other_cluster: AtomicBool::new(false),
             member_status: watch::Sender::new(MemberStatus::New("starting up".to_string())),
             peer_disk: Mutex::default(),
         }
@@ -200,13 +208,6 @@ impl Disks {
         }
     }
 
-    /// The number of peers that belong to another cluster.
-    fn foreign_peers(&self) -> usize {
-        let peer_disks = self.peer_disk.lock();
-        let foreign = |it: &&Barred| it.fault == DiskFault::OtherCluster;
-        peer_disks.barred.values().filter(foreign).count()
-    }
-
     /// Records a member's disk as its current one.
     pub(crate) fn record_peer(&self, peer: NodeId, disk: Disk) {
         let mut peer_disks = self.peer_disk.lock();
@@ -216,8 +217,8 @@ impl Disks {
         peer_disks.has_progress |= before != Some(disk);
     }
 
-    /// Validates the disk that a peer reports, records it if it is valid, and returns whether it is.
-    fn check_peer(&self, peer: NodeId, reported: Disk, reached: u64, member: bool) -> bool {
+    /// Returns whether the disk that a peer reports is valid, and if so records it if `should_record`.
+    fn check_peer(&self, peer: NodeId, reported: Disk, reached: u64, should_record: bool) -> bool {
         let known = self.peer_disk(peer);
         if let Some(fault) = known.and_then(|known| check_disk(&reported, &known)) {
             self.bar_peer(peer, fault);
@@ -229,7 +230,7 @@ impl Disks {
             let any = !peer_disks.barred.is_empty();
             self.any_barred.store(any, Ordering::Relaxed);
         }
-        if member && reported.id != 0 {
+        if should_record && reported.id != 0 {
             let before = known.filter(|known| known.started == reported.started);
             let reached = reached.max(before.map_or(0, |known| known.reached));
             self.record_peer(peer, Disk { reached, ..reported });
@@ -358,30 +359,30 @@ impl Inner {
         init_cluster_id(first, self.env.randomness.next());
     }
 
-    /// Processes the disk information in a peer's heartbeat, about both the peer and this node.
-    pub(crate) fn check_heartbeat_disks(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
+    /// Processes the disk information in a peer's heartbeat, about both the peer and this node. A sender
+    /// that is not verified may be a copy, whose disk has advanced separately from the original.
+    pub(crate) fn check_heartbeat_disks(
+        &self,
+        from: NodeId,
+        heartbeat: &wire::NodeBeat,
+        is_verified: bool,
+    ) {
         if is_planted(Bug::TrustAnyDisk) {
             return;
         }
-        let cluster = self.catalog.borrow().cluster_id();
-        if is_other_cluster(cluster, heartbeat.cluster) {
-            self.disks.bar_peer(from, DiskFault::OtherCluster);
-            let all = (self.peers.ids().len() + 1).max(self.options.bootstrap.len());
-            if self.disks.foreign_peers() * 2 > all {
-                self.bar(DiskFault::OtherCluster);
-            }
-            return;
-        }
         let is_valid = match heartbeat.disk {
-            Some(reported) => {
-                self.disks.check_peer(from, reported, heartbeat.reached, heartbeat.member)
-            }
+            Some(reported) => self.disks.check_peer(
+                from,
+                reported,
+                heartbeat.reached,
+                heartbeat.member && is_verified,
+            ),
             None => true,
         };
         let own = self.disks.own();
         let fault = heartbeat.met.and_then(|peer_disks| check_disk(&own, &peer_disks));
         // Ignore reports from a peer whose own disk is invalid.
-        if let Some(fault) = fault.filter(|_| is_valid) {
+        if let Some(fault) = fault.filter(|_| is_valid && is_verified) {
             self.bar(fault);
         }
     }
@@ -396,7 +397,8 @@ impl Inner {
             (fault, _) => fault,
         };
         let member_status = MemberStatus::Barred(fault);
-        if *self.disks.member_status.borrow() == member_status {
+        let before = self.disks.member_status.borrow().clone();
+        if before == member_status || before == MemberStatus::Barred(DiskFault::Duplicate) {
             return;
         }
         tracing::error!("this node neither votes nor serves: {fault}");
@@ -436,22 +438,6 @@ impl RaftNode {
     /// Whether this node participates in its cluster, and if not, why.
     pub fn member_status(&self) -> MemberStatus {
         self.inner.disks.member_status.borrow().clone()
-    }
-
-    /// Returns once this node's data directory has turned out to be an old copy and a majority of the others
-    /// is available to refill it. The node should then stop and restart with an empty directory.
-    pub async fn wait_until_reset_needed(&self) {
-        let mut member_status = self.inner.disks.member_status.subscribe();
-        loop {
-            let is_barred =
-                |member_status: &MemberStatus| matches!(member_status, MemberStatus::Barred(_));
-            // The sender lives as long as the node.
-            let _ = member_status.wait_for(is_barred).await;
-            if self.inner.can_reset().await {
-                return;
-            }
-            tokio::time::sleep(RESET_POLL_INTERVAL).await;
-        }
     }
 
     /// How many disks this node had before its current one, or `None` if it does not participate.

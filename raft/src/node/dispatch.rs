@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_cluster::replica_ids::generation_of;
-use quorate_cluster::transport::{Class, PeerHandler, PeerRequest};
+use quorate_cluster::transport::{Class, PeerHandler, PeerRequest, Rejection};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_storage::disk::DiskMutex;
@@ -21,6 +21,7 @@ use crate::node::Inner;
 use crate::node::disks::DiskFault;
 use crate::node::group_requests::{QueuedAppend, failure, serve, serve_append, try_serve};
 use crate::node::handlers::EventualHandler;
+use crate::node::peers::Admission;
 use crate::node::snapshot_receiver::IncomingTransfer;
 
 /// An eventual store request queued for its handler.
@@ -36,24 +37,40 @@ pub(crate) struct Inbound {
 }
 
 impl PeerHandler for Inner {
-    fn receive(&self, from: NodeId, envelopes: Vec<wire::Envelope>) {
+    fn incarnation(&self) -> u64 {
+        self.peers.incarnation()
+    }
+
+    fn receive(
+        &self,
+        from: NodeId,
+        incarnation: u64,
+        envelopes: Vec<wire::Envelope>,
+    ) -> Result<(), Rejection> {
+        let mut known = None;
         for envelope in envelopes {
-            let range = RangeId(envelope.group);
-            // The first node to open a successor range campaigns at once, maybe before it is open here.
-            let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
-                && self.groups.get(range).is_none()
-                && self.expects_successor(range);
-            if !is_early {
-                self.handle_envelope(from, envelope);
-            } else if let Some(inner) = self.this() {
-                tokio::spawn(async move {
-                    inner.await_successor(range).await;
-                    inner.handle_envelope(from, envelope);
-                    if inner.groups.get(range).is_none() && inner.disks.peer_fault(from).is_none() {
-                        inner.skip_split_if_stuck(range).await;
-                    }
-                });
+            let admission = match (&envelope.body, known) {
+                (Some(Body::Beat(heartbeat)), _) => {
+                    self.peers.admit(from, incarnation, Some(heartbeat))
+                }
+                (_, None) => self.peers.admit(from, incarnation, None),
+                (_, Some(admission)) => admission,
+            };
+            match *known.insert(admission) {
+                Admission::Accept => self.accept_envelope(from, envelope),
+                Admission::Ignore => self.ignore_envelope(from, &envelope),
+                Admission::Reject(rejection) => return Err(rejection),
             }
+        }
+        Ok(())
+    }
+
+    fn rejected(&self, by: NodeId, rejection: Rejection) {
+        match rejection {
+            Rejection::OtherCluster => self.peers.record_other_cluster(by),
+            // The rejecting node may be a copy itself, so a process that members still dial continues.
+            Rejection::DuplicateId if self.peers.is_dialled() => {}
+            Rejection::DuplicateId => self.bar(DiskFault::Duplicate),
         }
     }
 
@@ -103,6 +120,39 @@ fn is_for_specific_replica(body: &Body) -> bool {
 }
 
 impl Inner {
+    fn accept_envelope(&self, from: NodeId, envelope: wire::Envelope) {
+        let range = RangeId(envelope.group);
+        // The first node to open a successor range campaigns at once, maybe before it is open here.
+        let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
+            && self.groups.get(range).is_none()
+            && self.expects_successor(range);
+        if !is_early {
+            self.handle_envelope(from, envelope);
+        } else if let Some(inner) = self.this() {
+            tokio::spawn(async move {
+                inner.await_successor(range).await;
+                inner.handle_envelope(from, envelope);
+                if inner.groups.get(range).is_none() && inner.disks.peer_fault(from).is_none() {
+                    inner.skip_split_if_stuck(range).await;
+                }
+            });
+        }
+    }
+
+    /// Handles a message from a process that may have just restarted. A heartbeat lets it prove that at once.
+    fn ignore_envelope(&self, from: NodeId, envelope: &wire::Envelope) {
+        if envelope.response {
+            self.calls.fail(envelope.id);
+        } else if matches!(envelope.body, Some(Body::Beat(_))) {
+            self.send_heartbeat(from);
+        }
+    }
+
+    /// A send error is ignored: the failure detector notices unreachable peers.
+    pub(super) fn send_heartbeat(&self, to: NodeId) {
+        let _ = self.calls.notify(to, Class::Consensus, 0, Body::Beat(self.heartbeat_for(to)));
+    }
+
     fn handle_envelope(&self, from: NodeId, envelope: wire::Envelope) {
         let Some(body) = envelope.body else { return };
         let range = RangeId(envelope.group);
@@ -156,8 +206,9 @@ impl Inner {
             | Body::SendSnapshot(_)
             | Body::ReplaceVoter(_) => self.serve_group(from, range, id, body),
             Body::CatalogUpdate(update) => {
-                self.peers.learn_address(from, &update);
-                self.serve_node(from, range, id, Body::CatalogUpdate(update));
+                if self.peers.learn_address(from, &update) {
+                    self.serve_node(from, range, id, Body::CatalogUpdate(update));
+                }
             }
             Body::Forward(_)
             | Body::Status(_)
@@ -263,8 +314,7 @@ impl Inner {
         };
         if matches!(body, Body::Vote(_)) {
             // Ensures that a new leader knows the clocks of a majority. If this is lost, so is the vote.
-            let heartbeat = Body::Beat(self.heartbeat_for(from));
-            let _ = self.calls.notify(from, Class::Consensus, 0, heartbeat);
+            self.send_heartbeat(from);
             self.wake_for_candidate(&group, from);
         }
         if let Some(response) = try_serve(&group, &body) {
@@ -379,19 +429,21 @@ impl Inner {
     fn handle_heartbeat(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
         let was_heard = self.peers.is_alive(from);
         let state = self.peers.record_heartbeat(from, heartbeat);
-        self.check_heartbeat_disks(from, heartbeat);
+        self.check_heartbeat_disks(from, heartbeat, state.is_verified);
         let before = self.peers.replace_state(from, state);
-        if before.is_some_and(|b| b.incarnation != heartbeat.started) {
+        let is_new_process = before.is_none_or(|it| it.incarnation != heartbeat.started);
+        if is_new_process && before.is_some() {
             self.wake_groups_with(from);
         }
-        if !was_heard && self.peers.ids().contains(&from) {
-            // The peer treats this node as unreachable until it learns that it is heard.
-            let heartbeat = Body::Beat(self.heartbeat_for(from));
-            let _ = self.calls.notify(from, Class::Consensus, 0, heartbeat);
+        // A peer treats this node as unreachable until it learns that it is heard. A removed one gets no other
+        // heartbeats, and needs them to hand off its writes.
+        if self.peers.notify_if_removed(from, heartbeat.catalog_epoch, is_new_process)
+            && !self.is_removed()
+            || (!was_heard || is_new_process) && self.peers.ids().contains(&from)
+        {
+            self.send_heartbeat(from);
         }
-        self.peers.notify_if_removed(from, heartbeat.catalog_epoch);
-        let is_foreign = self.disks.peer_fault(from) == Some(DiskFault::OtherCluster);
-        if !is_foreign && heartbeat.catalog_epoch > self.catalog.borrow().epoch() {
+        if heartbeat.catalog_epoch > self.catalog.borrow().epoch() {
             let request = wire::CatalogRequest { epoch: self.catalog.borrow().epoch() };
             // If this request is lost, the next heartbeat triggers another.
             let _ = self.calls.notify(from, Class::Bulk, 0, Body::CatalogRequest(request));

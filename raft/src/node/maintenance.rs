@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
-use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, Expire, command};
 use quorate_types::{ExpiryClock, NodeId, RangeId, Revision, Task};
 use tokio::time::Instant;
@@ -80,10 +78,9 @@ impl Inner {
             let peers = self.peers.ids();
             clock_monitor.check(&self);
             self.peers.update_routes(&peers);
+            self.check_surrounding_cluster();
             for peer in peers {
-                let heartbeat = self.heartbeat_for(peer);
-                // Send errors are ignored: the failure detector notices unreachable peers.
-                let _ = self.calls.notify(peer, Class::Consensus, 0, Body::Beat(heartbeat));
+                self.send_heartbeat(peer);
                 self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
@@ -255,9 +252,9 @@ impl Inner {
     fn advance_gc_floor(&self, group: &Arc<Group>, clock: ExpiryClock, pauses: &WritePauses) {
         let at = group.applied();
         let machine = group.shared.machine.lock();
-        // In etcd keyspaces, clients control compaction.
         if machine.etcd().is_some() {
-            return;
+            drop(machine);
+            return self.compact_etcd_history(group, clock);
         }
         let history = machine.options().history;
         drop(machine);
@@ -283,7 +280,7 @@ impl Inner {
         }
     }
 
-    fn propose_in_background(&self, group: &Arc<Group>, operation: command::Operation) {
+    pub(super) fn propose_in_background(&self, group: &Arc<Group>, operation: command::Operation) {
         let (group, node) = (group.clone(), self.weak.clone());
         tokio::spawn(async move {
             let command = Command { operation: Some(operation), ..Command::default() };

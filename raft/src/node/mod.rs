@@ -17,13 +17,16 @@ mod disk_space;
 mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
+mod etcd_compaction;
 pub(crate) mod group_failure;
 mod group_requests;
 mod groups;
 pub(crate) mod handlers;
 mod health;
 mod log_compaction;
+pub(crate) mod lost_ranges;
 pub(crate) mod maintenance;
+pub(crate) mod membership;
 mod missed_splits;
 mod peer_api;
 mod peers;
@@ -51,7 +54,7 @@ use quorate_cluster::distances::REGION_BYTES_PER_SECOND_DEFAULT;
 use quorate_cluster::environment::{Clock, Randomness};
 use quorate_cluster::failure_detector::PHI_MAX_DEFAULT;
 use quorate_cluster::node_clock::NodeClock;
-use quorate_cluster::transport::{Calls, PeerHandler, SharedTransport};
+use quorate_cluster::transport::{Calls, PEER_BUDGET_BYTES_DEFAULT, PeerHandler, SharedTransport};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
@@ -163,6 +166,10 @@ pub struct RaftNodeOptions {
     pub rebuild_after: Duration,
     /// Bandwidth limit for snapshots, repair and hinted handoff from this node to other regions.
     pub region_bytes_per_second: u64,
+    /// The log entries and snapshots that may be in flight to one peer, over all ranges.
+    pub peer_budget_bytes: usize,
+    /// The advertised `HOST:PORT` of this node's etcd API, or empty if it has none.
+    pub etcd_endpoint: String,
 }
 
 impl RaftNodeOptions {
@@ -191,6 +198,8 @@ impl RaftNodeOptions {
             merge_after: Duration::from_secs(3600),
             rebuild_after: REBUILD_AFTER_DEFAULT,
             region_bytes_per_second: REGION_BYTES_PER_SECOND_DEFAULT,
+            peer_budget_bytes: PEER_BUDGET_BYTES_DEFAULT,
+            etcd_endpoint: String::new(),
         }
     }
 
@@ -297,8 +306,6 @@ pub(crate) struct Inner {
     overlay: Arc<crate::OverlayLink>,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
     pub(crate) eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
-    /// The address of this node's etcd API.
-    pub(crate) etcd_endpoint: OnceLock<String>,
     disk_space: DiskSpace,
     /// Reports node load. Provided by the owner of the process.
     pub(crate) load: OnceLock<NodeLoadProbe>,
@@ -376,8 +383,6 @@ impl RaftNode {
         if raft_node.inner.is_member() {
             raft_node.inner.open_meta_if_member().await?;
             raft_node.inner.reconcile().await?;
-        } else if raft_node.inner.bootstraps_alone() {
-            raft_node.inner.bootstrap_with_peers().await?;
         }
         raft_node.inner.start_tasks(known);
         Ok(raft_node)
@@ -445,12 +450,6 @@ impl RaftNode {
         let _ = self.inner.forward.set(handler);
     }
 
-    /// Sets the advertised `HOST:PORT` of this node's etcd API. Only the first call has an effect.
-    pub fn set_etcd_endpoint(&self, endpoint: String) {
-        // A second one is ignored.
-        let _ = self.inner.etcd_endpoint.set(endpoint);
-    }
-
     /// Sets the load probe. Only the first call has an effect. Without a probe, the node reports no load.
     pub fn set_load(&self, probe: impl Fn() -> NodeLoad + Send + Sync + 'static) {
         // A second one is ignored.
@@ -482,7 +481,8 @@ impl Inner {
         let first_call = env.randomness.next();
         let options = Arc::new(options);
         let clock = Arc::new(NodeClock::new(env.clock.clone()));
-        let calls = Arc::new(Calls::new(env.transport.clone(), first_call));
+        let calls =
+            Arc::new(Calls::new(env.transport.clone(), first_call, options.peer_budget_bytes));
         let throttle = Arc::new(WriteThrottle::new(engine.clone()));
         let disk_health = Arc::new(DiskHealth::default());
         let eventual = Arc::new(OnceLock::new());
@@ -538,7 +538,6 @@ impl Inner {
                 ),
                 forward: OnceLock::new(),
                 eventual,
-                etcd_endpoint: OnceLock::new(),
                 disk_space: DiskSpace::default(),
                 load: OnceLock::new(),
                 started_at: Instant::now(),
@@ -607,8 +606,14 @@ impl Inner {
             .engine
             .open_range(range.0, bounds)
             .map_err(|source| StartError::Engine { range, source })?;
-        let store = LogStore::new(self.log.group(range.0));
         let restore = |source| StartError::Restore { range, source };
+        let (id, log) = (self.replica_id(view, range), self.log.group(range.0));
+        if let Some(recovery) = view.recovery(range).filter(|it| it.replica == id) {
+            lost_ranges::force_membership(&log, table.durable(), recovery)
+                .await
+                .map_err(restore)?;
+        }
+        let store = LogStore::new(log);
         store.check_no_gap(table.durable()).map_err(restore)?;
         let hook = (range == RangeId::META).then(|| self.catalog.change_hook());
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
@@ -629,7 +634,6 @@ impl Inner {
             replication: Arc::clone(&replication),
         };
         let pace = Arc::<Pace>::default();
-        let id = self.replica_id(view, range);
         let _startup = machine.begin_startup();
         let raft = RangeRaft::new(id, self.config.clone(), factory, store, machine);
         let raft = pace::with_pace(pace.clone(), raft)

@@ -88,7 +88,7 @@ impl Inner {
     }
 
     /// Closes replicas that the catalog no longer assigns to this node, or assigns under a later member ID
-    /// because the range moved away and back.
+    /// because the range moved away and back. The survivor of a recovery keeps its data for its new ID.
     async fn close_unassigned(&self, view: &CatalogView, wanted: &BTreeSet<RangeId>) {
         let is_wanted = |group: &Arc<Group>| {
             wanted.contains(&group.range) && group.id == self.replica_id(view, group.range)
@@ -96,6 +96,14 @@ impl Inner {
         let mut gone = self.groups.all();
         gone.retain(|group| !is_wanted(group));
         for group in gone {
+            let id = self.replica_id(view, group.range);
+            if wanted.contains(&group.range)
+                && view.recovery(group.range).is_some_and(|it| it.replica == id)
+            {
+                tracing::warn!(range = %group.range, "continuing the range from this replica alone");
+                self.close_replica(&group).await;
+                continue;
+            }
             self.await_successors_created(&group, wanted).await;
             self.close_replica(&group).await;
             self.drop_data(group.range).await;

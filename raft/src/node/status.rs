@@ -141,6 +141,7 @@ impl Inner {
             if !request.keyspace.is_empty() && request.keyspace != keyspace {
                 continue;
             }
+            report.last = self.last_entry(&group);
             if request.hash {
                 add_hash(&group, &self.hashing, &mut report).await;
                 self.add_eventual(&group, &mut report).await;
@@ -162,7 +163,7 @@ impl Inner {
             id: self.node.0,
             endpoint: self.options.node.endpoint.clone(),
             http: self.options.node.http.clone(),
-            etcd: self.etcd_endpoint.get().cloned().unwrap_or_default(),
+            etcd: self.options.etcd_endpoint.clone(),
             region: self.options.node.region.clone(),
             zone: self.options.node.zone.clone(),
             weight: self.options.node.weight,
@@ -198,8 +199,17 @@ impl Inner {
             slice_hash: Bytes::new(),
             hot_keys: self.rebalancer.hot_keys(&view),
             indexes: self.index_reports(&view),
+            is_barred: !self.is_member(),
+            stopped_ranges: self.alarms.stopped_ranges(),
             secret_keys: None,
         }
+    }
+
+    /// The last entry that a replica has in its log or in its table.
+    fn last_entry(&self, group: &Group) -> Option<wire::LogId> {
+        let logged = self.log.group(group.range.0).last().map(|id| (id.term, id.index));
+        let applied = group.table().applied().map(|at| (at.term, at.index));
+        logged.max(applied).map(|(term, index)| wire::LogId { term, index })
     }
 
     /// This node's progress on unfinished index builds.
@@ -235,16 +245,9 @@ impl Inner {
         if let Some(error) = self.engine.failed() {
             return Some(format!("the engine has failed: {error}"));
         }
-        let view = self.catalog.borrow();
-        let removed = view.node(self.node).is_some_and(|n| n.removed);
-        if removed {
-            return Some(format!(
-                "node {} was permanently removed from the cluster and no longer serves",
-                self.node
-            ));
-        }
-        let standing = self.disks.member_status.borrow().clone();
-        standing.problem(self.node, view.cluster_version())
+        let status = self.disks.member_status.borrow().clone();
+        self.refusal()
+            .or_else(|| status.problem(self.node, self.catalog.borrow().cluster_version()))
     }
 }
 

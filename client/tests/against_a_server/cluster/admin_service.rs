@@ -205,6 +205,20 @@ impl Admin for Server {
         Ok(tonic::Response::new(v1::MergeRangeResponse::default()))
     }
 
+    async fn recover_ranges(
+        &self,
+        _: tonic::Request<v1::RecoverRangesRequest>,
+    ) -> Result<tonic::Response<v1::RecoverRangesResponse>, Status> {
+        Err(Status::unimplemented("recover_ranges"))
+    }
+
+    async fn pause_rebuilds(
+        &self,
+        _: tonic::Request<v1::PauseRebuildsRequest>,
+    ) -> Result<tonic::Response<v1::PauseRebuildsResponse>, Status> {
+        Err(Status::unimplemented("pause_rebuilds"))
+    }
+
     async fn drain_node(
         &self,
         _: tonic::Request<v1::DrainNodeRequest>,

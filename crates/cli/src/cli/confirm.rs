@@ -1,5 +1,5 @@
 //! Confirmation prompts for irreversible operations. If input or output is not a terminal, the prompt is
-//! skipped and the operation proceeds.
+//! skipped.
 
 use std::io::{self, BufRead, IsTerminal};
 
@@ -24,6 +24,11 @@ impl ConfirmArgs {
             return Ok(true);
         }
         prompt(question)
+    }
+
+    /// Like [`ConfirmArgs::confirm`], for an operation that can lose data: without a terminal, it needs --yes.
+    pub(super) fn require(&self, output: &Output, question: &str) -> Result<bool, CliError> {
+        Ok(self.yes || output.is_terminal() && io::stdin().is_terminal() && prompt(question)?)
     }
 }
 

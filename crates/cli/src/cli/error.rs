@@ -217,7 +217,11 @@ fn client_hint(error: &ClientError) -> Option<String> {
     let after = error.retry_after().map(|delay| {
         let after = format!("try again in {} ms", delay.as_millis());
         match error.metadata("levels") {
-            Some(levels) => format!("{after}; available now: --level {levels}"),
+            // Earlier releases also list `bounded`, which needs a bound and a recent leader.
+            Some("stale" | "stale, bounded") => {
+                format!("{after}; for reads, available now: --level stale")
+            }
+            Some(level) => format!("{after}; available now: --level {level}"),
             None => after,
         }
     });

@@ -11,11 +11,14 @@ use quorate_types::{Mode, NodeId, RangeId, Ring};
 
 use crate::catalog::moves::{NO_NODE, keyspace_mode, with_draining};
 use crate::catalog::placement::{check_drainable, ranges_on_node};
-use crate::catalog::version::{REPLICATION_VERSION, require_version};
+use crate::catalog::version::{RECOVERY_VERSION, REPLICATION_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
 /// The value of a dead node's setting if an operator has given up its data.
 const LOST: &str = "lost";
+
+/// Setting: present while an operator has paused rebuilds.
+const SETTING_PAUSED: &str = "rebuilds-paused";
 
 /// Setting: present while `node` is dead.
 fn setting(node: NodeId) -> String {
@@ -41,6 +44,11 @@ impl CatalogView {
     /// Whether a node is one of the [`CatalogView::dead_nodes`].
     pub fn is_dead(&self, node: NodeId) -> bool {
         self.dead_nodes.contains(&node)
+    }
+
+    /// Whether an operator has paused rebuilds. Only the nodes that an operator removes or replaces are then rebuilt.
+    pub fn are_rebuilds_paused(&self) -> bool {
+        self.wire().settings.contains_key(SETTING_PAUSED)
     }
 
     /// The ranges whose handoff a node has to perform when it returns.
@@ -97,6 +105,24 @@ pub fn with_dead(
         postpone_handoffs(&mut next);
     } else {
         next.settings.remove(&setting(node));
+    }
+    Ok(next)
+}
+
+/// The next catalog, in which rebuilds are paused or resumed.
+///
+/// # Errors
+/// [`CatalogError::Refused`] until all nodes obey a pause.
+pub fn with_rebuilds_paused(
+    base: &wire::Catalog,
+    is_paused: bool,
+) -> Result<wire::Catalog, CatalogError> {
+    require_version(base, RECOVERY_VERSION, "pausing rebuilds")?;
+    let mut next = next_epoch(base);
+    if is_paused {
+        next.settings.insert(SETTING_PAUSED.to_owned(), String::new());
+    } else {
+        next.settings.remove(SETTING_PAUSED);
     }
     Ok(next)
 }

@@ -1,12 +1,14 @@
 //! Plans replica moves from the catalog and the costs of ranges. No I/O.
 
 mod repair;
+mod space;
 
 use std::collections::BTreeMap;
 
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
+pub use self::space::Space;
 use crate::catalog::meta_voters::remember_voters;
 use crate::catalog::moves::{NO_NODE, after_moves, is_pending, with_replica_change};
 use crate::catalog::{CatalogError, CatalogView, NodeView};
@@ -30,19 +32,19 @@ pub struct Costs {
     by_range: BTreeMap<RangeId, f64>,
     /// Whether the cluster serves client traffic, so that fewer moves run at once.
     pub is_under_load: bool,
-    /// The nodes that have no space for another replica.
-    pub full_nodes: Vec<NodeId>,
+    /// The disk space of nodes and ranges.
+    pub space: Space,
 }
 
 static EQUAL_COSTS: Costs =
-    Costs { by_range: BTreeMap::new(), is_under_load: false, full_nodes: Vec::new() };
+    Costs { by_range: BTreeMap::new(), is_under_load: false, space: Space::UNLIMITED };
 
 impl Costs {
     /// Normalizes positive costs given in any unit.
     pub fn new(mut costs: BTreeMap<RangeId, f64>) -> Costs {
         let mean = costs.values().sum::<f64>() / costs.len() as f64;
         costs.values_mut().for_each(|cost| *cost /= mean);
-        Costs { by_range: costs, is_under_load: false, full_nodes: Vec::new() }
+        Costs { by_range: costs, is_under_load: false, space: Space::UNLIMITED }
     }
 
     fn get(&self, range: RangeId) -> f64 {
@@ -86,6 +88,8 @@ pub struct Placement<'a> {
     costs: &'a Costs,
     load: BTreeMap<NodeId, f64>,
     moves: BTreeMap<NodeId, usize>,
+    /// The space that the moves in progress will take on each node.
+    incoming_bytes: BTreeMap<NodeId, u64>,
 }
 
 impl<'a> Placement<'a> {
@@ -95,8 +99,13 @@ impl<'a> Placement<'a> {
     }
 
     fn with_costs(view: &'a CatalogView, costs: &'a Costs) -> Placement<'a> {
-        let mut placement =
-            Placement { view, costs, load: BTreeMap::new(), moves: BTreeMap::new() };
+        let mut placement = Placement {
+            view,
+            costs,
+            load: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            incoming_bytes: BTreeMap::new(),
+        };
         for range in all_ranges(view) {
             for node in view.replicas(range) {
                 *placement.load.entry(*node).or_default() += costs.get(range);
@@ -120,6 +129,8 @@ impl<'a> Placement<'a> {
         *self.load.entry(planned.from).or_default() -= cost;
         *self.moves.entry(planned.from).or_default() += 1;
         *self.moves.entry(planned.to).or_default() += 1;
+        *self.incoming_bytes.entry(planned.to).or_default() +=
+            self.costs.space.needed_bytes(planned.range);
     }
 
     fn load(&self, node: NodeId) -> f64 {
@@ -135,7 +146,7 @@ impl<'a> Placement<'a> {
     /// The nodes that could take a range's replica that leaves `from`.
     fn candidates(&self, range: RangeId, from: NodeId) -> impl Iterator<Item = &NodeView> {
         self.view.available_nodes().filter(move |node| {
-            !self.costs.full_nodes.contains(&node.id)
+            self.fits(range, node.id)
                 && !self.view.has_data_on(range, node.id)
                 && self.view.keeps_survival_goal(range, from, node.id)
         })
@@ -201,7 +212,7 @@ pub fn check_drainable(base: &wire::Catalog, node: NodeId) -> Result<(), Catalog
     )))
 }
 
-/// The moves to start now. In order of priority: rebuild and resize ranges, drain nodes, spread
+/// The moves to start now. In order of priority: rebuild and resize ranges, drain nodes, relieve full nodes, spread
 /// ranges over regions and zones, and balance load. `is_alive` reports whether a node is reachable.
 pub fn plan_moves(
     view: &CatalogView,
@@ -224,8 +235,22 @@ pub fn plan_moves(
     if is_replacing {
         return Vec::new();
     }
-    let for_spread = moves_for_spread(view, costs, &is_alive);
-    if for_spread.is_empty() { moves_for_balance(view, costs, is_alive) } else { for_spread }
+    let mut planned = Placement::with_costs(view, costs).moves_for_space(&is_alive);
+    if planned.is_empty() {
+        planned = moves_for_spread(view, costs, &is_alive);
+    }
+    // A zone may be unable to take its share of the cluster's load, or to give up any. Its nodes still share its own.
+    let mut zones: BTreeMap<_, Vec<&NodeView>> = BTreeMap::new();
+    for node in view.available_nodes() {
+        zones.entry((&node.region, &node.zone)).or_default().push(node);
+    }
+    let zones = zones.into_values().filter(|nodes| nodes.len() > 1);
+    for nodes in std::iter::once(view.available_nodes().collect()).chain(zones) {
+        if planned.is_empty() {
+            planned = moves_for_balance(view, costs, &nodes, &is_alive);
+        }
+    }
+    planned
 }
 
 /// Moves that improve a range's spread. Applies if the cluster has regions or several zones, or the
@@ -283,14 +308,14 @@ fn can_rebalance(view: &CatalogView, range: RangeId, is_alive: &impl Fn(NodeId) 
     !is_busy(view, range) && view.replicas(range).iter().all(|node| is_alive(*node))
 }
 
-/// Moves from nodes above their weighted share to nodes that are several ranges below theirs.
+/// Moves among the nodes in `present`, from those above their weighted share to those that are several ranges below theirs.
 fn moves_for_balance(
     view: &CatalogView,
     costs: &Costs,
-    is_alive: impl Fn(NodeId) -> bool,
+    present: &[&NodeView],
+    is_alive: &impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let mut loads = Placement::with_costs(view, costs);
-    let present: Vec<&NodeView> = view.available_nodes().collect();
     let weights: f64 = present.iter().map(|node| f64::from(node.weight)).sum();
     let all: f64 = present.iter().map(|node| loads.load(node.id)).sum();
     let share = |node: &NodeView| all * f64::from(node.weight) / weights.max(1.0);
@@ -306,11 +331,11 @@ fn moves_for_balance(
     ranges.sort_by(|one, other| costs.get(*other).total_cmp(&costs.get(*one)));
     for range in ranges {
         let holders = view.replicas(range);
-        if range == RangeId::META || !can_rebalance(view, range, &is_alive) {
+        if range == RangeId::META || !can_rebalance(view, range, is_alive) {
             continue;
         }
         let overload = |node: NodeId| {
-            let known = view.node(node)?;
+            let known = present.iter().find(|it| it.id == node)?;
             let load_factor = loads.load(node) / share(known).max(1e-9);
             (load_factor >= OVERLOAD_FACTOR && is_alive(node) && loads.can_start_move(node))
                 .then_some((node, load_factor))
@@ -378,9 +403,10 @@ fn moves_for_drain(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::dead_nodes::{with_dead, with_lost, with_rebuilds_paused};
     use crate::catalog::moves::{MOVES_VERSION, with_draining, with_move_ended};
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::with_version_raised;
+    use crate::catalog::version::{CLUSTER_VERSION, with_version_raised};
     use crate::catalog::{first_catalog, with_keyspace};
     use quorate_types::{KeyspaceOptions, Partitioning};
 
@@ -406,7 +432,8 @@ mod tests {
         assert_eq!(planned.len(), MOVES_PER_NODE_MAX);
         let in_use = Costs { is_under_load: true, ..Costs::default() };
         assert_eq!(plan_moves(&view, &in_use, |_| true).len(), 1);
-        let full = Costs { full_nodes: vec![NodeId(4)], ..Costs::default() };
+        let mut full = Costs::default();
+        full.space.spare_bytes.insert(NodeId(4), 0);
         assert_eq!(plan_moves(&view, &full, |_| true), []);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
@@ -455,6 +482,49 @@ mod tests {
         let possible = share.min(view.wire().ranges.len());
         assert!(load(4) + 3 > possible && load(4) <= possible, "{}", load(4));
         assert_eq!(moves, load(4), "no range moves twice");
+    }
+
+    #[test]
+    fn nodes_of_a_larger_zone_share_its_replicas() {
+        let mut base = catalog();
+        base.ranges.iter_mut().for_each(|range| range.replicas = vec![1, 2, 3]);
+        let view = CatalogView::new(run_to_completion(base, &EQUAL_COSTS).0).unwrap();
+        let counts = [1, 2, 3, 4].map(|node| ranges_on_node(&view, NodeId(node)).len());
+        // The first three also have the meta range.
+        assert_eq!(counts, [18, 18, 11, 7]);
+    }
+
+    /// Ranges of 10 bytes, and one node with limited space.
+    fn costs_with_space(node: u64, spare_bytes: u64) -> Costs {
+        let mut costs = Costs::default();
+        costs.space.unknown_range_bytes = 10;
+        costs.space.spare_bytes.insert(NodeId(node), spare_bytes);
+        costs
+    }
+
+    #[test]
+    fn rebuild_moves_only_what_fits_and_can_be_paused() {
+        let base = with_version_raised(&after_join(), |_| Some(CLUSTER_VERSION)).unwrap();
+        let mut base = with_dead(&base, NodeId(3), true).unwrap();
+        base.meta_voters = vec![1, 2, 4];
+        let moves = |base: &wire::Catalog, spare_bytes| {
+            let view = CatalogView::new(base.clone()).unwrap();
+            plan_moves(&view, &costs_with_space(4, spare_bytes), |node| node.0 != 3).len()
+        };
+        assert_eq!([9, 15, 25].map(|bytes| moves(&base, bytes)), [0, 1, 2]);
+        let paused = with_rebuilds_paused(&base, true).unwrap();
+        assert_eq!(moves(&paused, 25), 0);
+        assert_eq!(moves(&with_lost(&paused, NodeId(3)).unwrap(), 25), 2);
+    }
+
+    #[test]
+    fn full_node_gives_up_its_largest_range_that_fits() {
+        let view = CatalogView::new(after_join()).unwrap();
+        let mut costs = costs_with_space(4, 50);
+        costs.space.full_nodes.push(NodeId(2));
+        costs.space.range_bytes.extend([(RangeId(5), 40), (RangeId(6), 60)]);
+        let expected = PlannedMove { range: RangeId(5), from: NodeId(2), to: NodeId(4) };
+        assert_eq!(plan_moves(&view, &costs, |_| true), [expected]);
     }
 
     #[test]

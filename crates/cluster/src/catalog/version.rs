@@ -129,6 +129,9 @@ pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
 /// eventual puts and deletes alone.
 pub const LOG_FIRST_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version on all nodes can continue a range from one replica, and obey a pause of rebuilds.
+pub const RECOVERY_VERSION: ClusterVersion = ClusterVersion(11);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {

@@ -1,6 +1,7 @@
 //! Request-response calls over one-way messages: matches responses to requests by ID.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use super::budget::{ByteBudget, PeerBudgets};
 use super::delivery::{Probes, TRANSIT_MAX};
 use super::{Class, ENVELOPE_MAX_BYTES, NODE, SendError, SharedTransport};
 
@@ -56,18 +58,25 @@ pub struct Calls {
     pending: Mutex<HashMap<u64, Pending>>,
     probes: Mutex<Probes>,
     next: AtomicU64,
+    budgets: PeerBudgets,
 }
 
 impl Calls {
     /// Creates a call table over a transport. `first_id` must be random at each process start, so
     /// that a response to the previous process is not matched to a call of this one.
-    pub fn new(transport: SharedTransport, first_id: u64) -> Calls {
+    pub fn new(transport: SharedTransport, first_id: u64, peer_budget_bytes: usize) -> Calls {
         Calls {
             transport,
             pending: Mutex::default(),
             probes: Mutex::default(),
             next: AtomicU64::new(first_id),
+            budgets: PeerBudgets::new(peer_budget_bytes),
         }
+    }
+
+    /// Limits the data in flight to a peer. Callers of [`Calls::transfer`] reserve it before they load their data.
+    pub fn budget(&self, peer: NodeId) -> Arc<ByteBudget> {
+        self.budgets.of(peer)
     }
 
     /// The underlying transport.
@@ -213,6 +222,14 @@ impl Calls {
         if pending.to == from {
             // The caller may have given up just now.
             let _ = pending.response_sender.send(Ok(body));
+        }
+    }
+
+    /// Fails a call whose response cannot be used. The peer may have executed the request.
+    pub fn fail(&self, id: u64) {
+        if let Some(pending) = self.pending.lock().remove(&id) {
+            // The caller may have given up just now.
+            let _ = pending.response_sender.send(Err(CallError::ConnectionLost));
         }
     }
 

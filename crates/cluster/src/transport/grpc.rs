@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use prost::Message;
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_proto::internal::peer_server::{Peer, PeerServer};
 use quorate_proto::internal::{Envelope, Frame};
@@ -20,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tracing_mutex::parkinglot::{Mutex, RwLock};
 
-use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, SendError};
+use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, Rejection, SendError};
 
 /// Maximum number of queued messages per peer and class.
 const QUEUE_MESSAGES_MAX: usize = 16_384;
@@ -233,8 +234,10 @@ impl Dialler {
         // The peer sends only empty frames on this call; its end is the connection's end.
         let ended = loop {
             tokio::select! {
-                response = responses.message() => if !matches!(response, Ok(Some(_))) {
-                    break Ok(());
+                response = responses.message() => match response {
+                    Ok(Some(_)) => {}
+                    Ok(None) => break Ok(()),
+                    Err(status) => break self.check_rejection(&status),
                 },
                 () = changed(&mut certificates) => match self.renew(&mut responses).await {
                     Ok(()) => {}
@@ -244,6 +247,19 @@ impl Dialler {
         };
         *self.lane.sender.write() = None;
         ended
+    }
+
+    /// Fails if the peer has ended the stream with a rejection, so that its other address is dialled next.
+    fn check_rejection(&self, status: &Status) -> Result<(), String> {
+        let mut known = [Rejection::OtherCluster, Rejection::DuplicateId].into_iter();
+        let Some(rejection) = known.find(|it| rejection_code(*it) == status.code()) else {
+            return Ok(());
+        };
+        self.log_rejection(&format!("rejected this node: {rejection}"));
+        if let Some(handler) = self.handler.upgrade() {
+            handler.rejected(self.to, rejection);
+        }
+        Err(rejection.to_string())
     }
 
     /// Creates a queue that starts with the greeting for the peer.
@@ -364,6 +380,14 @@ impl Dialler {
             request.metadata_mut().insert(name, value);
         }
         Ok(request)
+    }
+}
+
+/// The status code that ends the stream of a rejected process. The gRPC library never returns these itself.
+const fn rejection_code(rejection: Rejection) -> Code {
+    match rejection {
+        Rejection::OtherCluster => Code::FailedPrecondition,
+        Rejection::DuplicateId => Code::AlreadyExists,
     }
 }
 
@@ -513,29 +537,43 @@ impl Peer for PeerService {
         let handler = self.handler.clone();
         let keeps_alive = request.metadata().contains_key(HEADER_KEEPALIVE);
         let mut frames = request.into_inner();
-        let (ended, end) = tokio::sync::oneshot::channel::<()>();
+        let (ended, end) = tokio::sync::oneshot::channel();
         tokio::spawn(async move {
-            let _ended = ended;
+            let mut incarnation = None;
             let received = metrics::counter!("quorate_peer_received_bytes_total");
             while let Ok(Some(frame)) = frames.message().await {
                 let Some(handler) = handler.upgrade() else {
                     return;
                 };
                 received.increment(frame.encoded_len() as u64);
-                handler.receive(from, frame.envelopes);
+                // In every release, a stream starts with a heartbeat.
+                let incarnation = *incarnation.get_or_insert_with(|| {
+                    match frame.envelopes.first().and_then(|first| first.body.as_ref()) {
+                        Some(Body::Beat(greeting)) => greeting.started,
+                        Some(_) | None => 0,
+                    }
+                });
+                if let Err(rejection) = handler.receive(from, incarnation, frame.envelopes) {
+                    // The dialler may be gone.
+                    let _ = ended.send(rejection);
+                    return;
+                }
             }
         });
         // The response stream has no envelopes. It ends when the dialler's stream ends or this node stops.
-        let end_signals = (end, self.stopped.clone());
-        let empty_stream =
-            futures::stream::unfold(end_signals, move |(mut end, mut stopped)| async move {
-                let has_ended = tokio::select! {
-                    _ = &mut end => true,
-                    _ = stopped.wait_for(|stopped| *stopped) => true,
-                    () = tokio::time::sleep(EMPTY_FRAME_INTERVAL), if keeps_alive => false,
-                };
-                (!has_ended).then_some((Ok(Frame::default()), (end, stopped)))
-            });
+        let end_signals = Some((end, self.stopped.clone()));
+        let empty_stream = futures::stream::unfold(end_signals, move |signals| async move {
+            let (mut end, mut stopped) = signals?;
+            let rejection = tokio::select! {
+                ended = &mut end => Some(ended.ok()?),
+                _ = stopped.wait_for(|stopped| *stopped) => return None,
+                () = tokio::time::sleep(EMPTY_FRAME_INTERVAL), if keeps_alive => None,
+            };
+            Some(match rejection {
+                Some(it) => (Err(Status::new(rejection_code(it), it.to_string())), None),
+                None => (Ok(Frame::default()), Some((end, stopped))),
+            })
+        });
         Ok(Response::new(Box::pin(empty_stream)))
     }
 }
@@ -545,7 +583,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use futures::StreamExt;
-    use quorate_proto::internal::{Failure, envelope::Body};
+    use quorate_proto::internal::Failure;
 
     use super::*;
 

@@ -3,11 +3,13 @@
 //! A transport carries envelopes and knows nothing of Raft. It never blocks: a slow or dead peer
 //! affects only its own queue, and the sender gets an error immediately.
 
+mod budget;
 mod calls;
 mod delivery;
 mod grpc;
 mod requests;
 mod simulated;
+mod simulated_strangers;
 #[cfg(test)]
 mod tests;
 
@@ -18,10 +20,12 @@ use quorate_proto::internal::Envelope;
 use quorate_types::NodeId;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 
+pub use budget::{ByteBudget, PEER_BUDGET_BYTES_DEFAULT, Reservation};
 pub use calls::{CallError, Calls};
 pub use grpc::{GrpcTransport, PeerService, TransportOptions};
 pub use requests::{NODE, PeerRequest};
 pub use simulated::{DeliveryEvent, FaultRates, Link, MessageFilter, SimulatedNetwork};
+pub use simulated_strangers::StrangerLink;
 
 /// Space reserved in a message for the overhead around an envelope and around an entry in it.
 const OVERHEAD_BYTES: usize = 64 << 10;
@@ -73,6 +77,17 @@ pub enum SendError {
     Full,
 }
 
+/// Why a node closes the connection of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    /// The two belong to different clusters.
+    #[error("it belongs to another cluster with the same name")]
+    OtherCluster,
+    /// The process uses the ID of a member that still responds.
+    #[error("another process has the same node ID, and still responds")]
+    DuplicateId,
+}
+
 /// The interface to the network between nodes. Envelopes to one peer in one class arrive in order
 /// or not at all. After a loss, all later envelopes are lost until the next connection.
 pub trait PeerTransport: Send + Sync + Debug {
@@ -92,8 +107,20 @@ pub trait PeerTransport: Send + Sync + Debug {
 
 /// Handles messages from peers. Its methods must not block.
 pub trait PeerHandler: Send + Sync {
-    /// Receives messages from one peer, in order.
-    fn receive(&self, from: NodeId, envelopes: Vec<Envelope>);
+    /// Identifies this process among all that use its node's ID. Its heartbeats carry the same number.
+    fn incarnation(&self) -> u64;
+    /// Receives messages from one process, in order. Its `incarnation` is 0 if it is unknown.
+    ///
+    /// # Errors
+    /// The transport must close the connection, and give the sender the reason.
+    fn receive(
+        &self,
+        from: NodeId,
+        incarnation: u64,
+        envelopes: Vec<Envelope>,
+    ) -> Result<(), Rejection>;
+    /// Called when the process at a peer's address has rejected this one.
+    fn rejected(&self, by: NodeId, rejection: Rejection);
     /// The first message to send on each new connection to a peer.
     fn greet(&self, peer: NodeId) -> Option<Envelope> {
         let _ = peer;

@@ -105,6 +105,8 @@ struct State {
     startup_messages: BTreeMap<NodeId, StartupMessages>,
     /// Incremented to cancel all pending redeliveries.
     redelivery_epoch: u64,
+    /// The addresses that nodes have been told to dial. Messages are routed by node ID regardless.
+    dialled: HashSet<String>,
 }
 
 /// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
@@ -124,7 +126,7 @@ fn may_outlive_process(envelope: &Envelope) -> bool {
 /// The messages that one process received shortly after it started, and all forwarded client requests.
 struct StartupMessages {
     since: Instant,
-    messages: Vec<(Duration, NodeId, Class, Envelope)>,
+    messages: Vec<(Duration, NodeId, Class, Message)>,
     /// Whether to replay them to the node's next process.
     should_replay: bool,
 }
@@ -134,12 +136,12 @@ impl StartupMessages {
         StartupMessages { since: Instant::now(), messages: Vec::new(), should_replay: false }
     }
 
-    fn record(&mut self, (from, _, class): Lane, envelope: &Envelope) {
-        let after = self.since.elapsed();
+    fn record(&mut self, (from, _, class): Lane, message: &Message) {
+        let (after, envelope) = (self.since.elapsed(), &message.envelope);
         let is_request = matches!(envelope.body, Some(Body::Forward(_)));
         if (after < STARTUP_WINDOW || is_request) && may_outlive_process(envelope) {
             let after = after.min(STARTUP_WINDOW);
-            self.messages.push((after, from, class, envelope.clone()));
+            self.messages.push((after, from, class, message.clone()));
         }
     }
 }
@@ -159,7 +161,21 @@ impl State {
 /// A message in flight. A crash removes messages, so each timer identifies its message by number.
 struct Sent {
     number: u64,
+    message: Message,
+}
+
+/// An envelope, and the process that sent it.
+#[derive(Clone)]
+struct Message {
+    incarnation: u64,
     envelope: Envelope,
+}
+
+impl Message {
+    /// A rejection is dropped: these links have one process for each ID, so it concerns one that has ended.
+    fn deliver(self, from: NodeId, handler: &dyn PeerHandler) {
+        let _ = handler.receive(from, self.incarnation, vec![self.envelope]);
+    }
 }
 
 impl std::fmt::Debug for SimulatedNetwork {
@@ -247,13 +263,13 @@ impl SimulatedNetwork {
         let mut replayed = messages;
         replayed.retain(|_| state.chance(REPLAYED_PER_MILLE));
         drop(state);
-        for (after, from, class, envelope) in replayed {
-            self.redeliver_after((from, node, class), envelope, after);
+        for (after, from, class, message) in replayed {
+            self.redeliver_after((from, node, class), message, after);
         }
     }
 
     /// Schedules a redelivery of a message after `delay`.
-    fn redeliver_after(&self, lane: Lane, envelope: Envelope, delay: Duration) {
+    fn redeliver_after(&self, lane: Lane, message: Message, delay: Duration) {
         let network = self.clone();
         let redelivery_epoch = self.state.lock().redelivery_epoch;
         tokio::spawn(async move {
@@ -268,9 +284,9 @@ impl SimulatedNetwork {
                 state.delivered += 1;
                 state.handlers.get(&to).and_then(Weak::upgrade)
             };
-            network.notify_observer(lane, &envelope, DeliveryEvent::Redelivered);
+            network.notify_observer(lane, &message.envelope, DeliveryEvent::Redelivered);
             if let Some(handler) = handler {
-                handler.receive(from, vec![envelope]);
+                message.deliver(from, &*handler);
             }
         });
     }
@@ -379,6 +395,16 @@ impl SimulatedNetwork {
         }
     }
 
+    /// The running process of a node.
+    pub(super) fn handler(&self, node: NodeId) -> Option<Arc<dyn PeerHandler>> {
+        self.state.lock().handlers.get(&node)?.upgrade()
+    }
+
+    /// Whether any node has looked for a peer at this address.
+    pub fn was_dialled(&self, address: &str) -> bool {
+        self.state.lock().dialled.contains(address)
+    }
+
     /// Messages delivered so far.
     pub fn delivered(&self) -> u64 {
         self.state.lock().delivered
@@ -390,7 +416,7 @@ impl SimulatedNetwork {
         from: NodeId,
         to: NodeId,
         class: Class,
-        envelope: Envelope,
+        message: Message,
     ) -> Option<(Instant, u64)> {
         let mut state = self.state.lock();
         if state.blocked.contains(&(from, to)) || state.should_drop(&(from, to, class)) {
@@ -398,7 +424,7 @@ impl SimulatedNetwork {
         }
         if let Some((is_lost, until)) = state.selective_losses.get(&to)
             && Instant::now() < *until
-            && envelope.body.as_ref().is_some_and(is_lost)
+            && message.envelope.body.as_ref().is_some_and(is_lost)
         {
             return None;
         }
@@ -408,7 +434,7 @@ impl SimulatedNetwork {
         }
         state.last_number += 1;
         let number = state.last_number;
-        state.queues.entry((from, to, class)).or_default().push_back(Sent { number, envelope });
+        state.queues.entry((from, to, class)).or_default().push_back(Sent { number, message });
         let span = DELAY_MAX_MICROSECONDS - DELAY_MIN_MICROSECONDS;
         let mut extra = state.random.as_mut().map_or(0, |r| r.next_u64() % span);
         if state.chance(fault_rates.slow_per_mille) {
@@ -435,11 +461,11 @@ impl SimulatedNetwork {
         state.chance(per_mille)
     }
 
-    fn dispatch(&self, lane: Lane, envelope: Envelope) {
+    fn dispatch(&self, lane: Lane, message: Message) {
         let watched = self.state.lock().watcher.0.is_some();
-        let observed = watched.then(|| envelope.clone());
+        let observed = watched.then(|| message.envelope.clone());
         let (from, to, class) = lane;
-        let scheduled = self.schedule(from, to, class, envelope);
+        let scheduled = self.schedule(from, to, class, message);
         if let Some(envelope) = observed {
             let event = scheduled.map_or(DeliveryEvent::Lost, |_| DeliveryEvent::Sent);
             self.notify_observer(lane, &envelope, event);
@@ -462,7 +488,7 @@ impl SimulatedNetwork {
             let is_due = q.front().is_some_and(|sent| sent.number <= number);
             is_due.then(|| q.pop_front()).flatten()
         });
-        let Some(Sent { envelope, .. }) = due else {
+        let Some(Sent { message, .. }) = due else {
             return;
         };
         if state.blocked.contains(&(from, to)) {
@@ -474,17 +500,17 @@ impl SimulatedNetwork {
         if let Some(startup_messages) =
             state.startup_messages.get_mut(&to).filter(|_| handler.is_some())
         {
-            startup_messages.record((from, to, class), &envelope);
+            startup_messages.record((from, to, class), &message);
         }
         drop(state);
-        self.notify_observer((from, to, class), &envelope, DeliveryEvent::Delivered);
+        self.notify_observer((from, to, class), &message.envelope, DeliveryEvent::Delivered);
         let Some(handler) = handler else { return };
         if let Some(delay) = self.redelivery_delay()
-            && may_be_duplicated(&envelope)
+            && may_be_duplicated(&message.envelope)
         {
-            self.redeliver_after((from, to, class), envelope.clone(), delay);
+            self.redeliver_after((from, to, class), message.clone(), delay);
         }
-        handler.receive(from, vec![envelope]);
+        message.deliver(from, &*handler);
     }
 }
 
@@ -532,7 +558,11 @@ impl PeerTransport for Link {
 
     fn set_fallback(&self, _: NodeId, _: &str) {}
 
-    fn set_peer(&self, _id: NodeId, _address: &str) {}
+    fn set_peer(&self, _id: NodeId, address: &str) {
+        if !address.is_empty() {
+            self.network.state.lock().dialled.insert(address.to_owned());
+        }
+    }
 
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
         // Partitions are silent: the sender gets no error.
@@ -545,8 +575,10 @@ impl PeerTransport for Link {
         }
         let doubles = self.network.should_duplicate() && may_be_duplicated(&envelope);
         let again = doubles.then(|| envelope.clone());
+        let incarnation =
+            self.handler.get().and_then(Weak::upgrade).map_or(0, |it| it.incarnation());
         for envelope in std::iter::once(envelope).chain(again) {
-            self.network.dispatch((from, to, class), envelope);
+            self.network.dispatch((from, to, class), Message { incarnation, envelope });
         }
         Ok(())
     }

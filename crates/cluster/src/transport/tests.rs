@@ -35,7 +35,15 @@ impl PeerTransport for Queue {
 }
 
 impl PeerHandler for Queue {
-    fn receive(&self, _: NodeId, _: Vec<Envelope>) {}
+    fn incarnation(&self) -> u64 {
+        1
+    }
+
+    fn receive(&self, _: NodeId, _: u64, _: Vec<Envelope>) -> Result<(), Rejection> {
+        Ok(())
+    }
+
+    fn rejected(&self, _: NodeId, _: Rejection) {}
 
     fn lost(&self, _: NodeId, _: Class) {}
 }
@@ -44,7 +52,7 @@ impl PeerHandler for Queue {
 async fn a_transfer_times_out_only_after_it_has_left_the_queue() {
     const IGNORED: u64 = 99;
     let queue = Arc::new(Queue::default());
-    let calls = Arc::new(Calls::new(queue.clone(), 1));
+    let calls = Arc::new(Calls::new(queue.clone(), 1, PEER_BUDGET_BYTES_DEFAULT));
     let responses = calls.clone();
     let peer = tokio::spawn(async move {
         loop {

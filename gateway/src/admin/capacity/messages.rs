@@ -72,7 +72,8 @@ fn explain_add(capacity: &mut Capacity, all: &Load<'_>, pools: &[Load<'_>], layo
     capacity.reasons.extend(describe_forecast(capacity, all));
     let Layout { free_id, cluster, .. } = layout;
     let mut command = format!(
-        "quorate server --id {free_id} --cluster {cluster} --dir DIR --listen HOST:PORT --join"
+        "quorate server --id {free_id} --cluster {cluster} --dir node-{free_id} --listen 0.0.0.0:7450 \
+         --advertise $(hostname):7450 --join"
     );
     if let Some(peer) = all.nodes.iter().find(|node| node.reachable) {
         command += &format!(" --peer {}={}", peer.id, peer.endpoint);
@@ -135,7 +136,7 @@ fn explain_spread(capacity: &mut Capacity, all: &Load<'_>) {
         ("Check the placement and leaders of the ranges:", "quorate ranges"),
         (
             "If the busiest or largest range is in an ordered keyspace, split it:",
-            "quorate range split KEY --keyspace NAME",
+            "quorate range split --help",
         ),
         (
             "A hot key, a hash partition and an etcd keyspace cannot be split; they need larger machines.",

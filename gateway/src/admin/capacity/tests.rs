@@ -99,7 +99,7 @@ fn lightly_loaded_cluster_has_enough_nodes() {
 #[test]
 fn busy_cluster_needs_more_nodes() {
     let add = "Add a node: CPU usage is 75 %";
-    let command = "quorate server --id 4 --cluster prod --dir DIR --listen HOST:PORT --join --peer 1=node-1:7450\"";
+    let command = "quorate server --id 4 --cluster prod --dir node-4 --listen 0.0.0.0:7450 --advertise $(hostname):7450 --join --peer 1=node-1:7450\"";
     let then = "With 4 nodes, CPU usage would be 56 %.";
     cluster_with_cpu(&[0.75; 3]).check(Verdict::Add, 4, &[add, command, then]);
     cluster_with_cpu(&[0.95; 3]).check(Verdict::Add, 5, &["Add 2 nodes"]);

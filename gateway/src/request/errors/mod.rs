@@ -347,6 +347,10 @@ pub enum GatewayError {
     /// The node is stopping. No effect.
     #[error("this node is stopping")]
     Stopping,
+    /// The node is not a member of its cluster. No effect. Its reason is that of a stopping node, which the clients of
+    /// all releases leave.
+    #[error("{0}")]
+    NotMember(String),
     /// A bug in this node, or in a peer's version.
     #[error("internal: {what}")]
     Internal {
@@ -464,6 +468,7 @@ impl GatewayError {
             | Self::StalenessExceeded { .. }
             | Self::ClockOffset { .. }
             | Self::Interrupted { .. }
+            | Self::NotMember(_)
             | Self::Stopping => Code::Unavailable,
             Self::TimedOut
             | Self::NotConverged { .. }
@@ -524,7 +529,7 @@ impl GatewayError {
             Self::LeaseLimit { .. } => Reason::LeaseLimit,
             Self::ClockOffset { .. } => Reason::ClockOffset,
             Self::DataLoss { .. } => Reason::DataLoss,
-            Self::Stopping => Reason::NodeStopping,
+            Self::Stopping | Self::NotMember(_) => Reason::NodeStopping,
             Self::Internal { .. } => Reason::Internal,
             Self::Access(refusal) => access_code_and_reason(refusal).1,
             Self::Eventual(error) => eventual_code_and_reason(error).1,
@@ -585,6 +590,7 @@ impl GatewayError {
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
+            | Self::NotMember(_)
             | Self::Stopping => Effect::None,
         }
     }
@@ -648,7 +654,7 @@ impl GatewayError {
             Self::NoLeader { range, missing, .. } | Self::NoMajority { range, missing } => {
                 put("range", range.to_string());
                 put("missing", format_ids(missing));
-                put("levels", "stale, bounded".to_owned());
+                put("levels", "stale".to_owned());
             }
             Self::RangeMoved { range } | Self::RangeUnknown { range } => {
                 put("range", range.to_string())
@@ -708,6 +714,7 @@ impl GatewayError {
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
+            | Self::NotMember(_)
             | Self::Stopping
             | Self::RequestIdReused
             | Self::Interrupted { .. }

@@ -9,7 +9,7 @@ use quorate_cluster::replica_ids::{
     duplicate_incarnations, set_cluster_id_if_missing, with_unique_incarnations,
 };
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, bootstrap_version, with_version_raised,
+    CLUSTER_VERSION, ClusterVersion, bootstrap_version, version_of, with_version_raised,
 };
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
@@ -44,8 +44,16 @@ impl CatalogUpdater {
         if common.is_none_or(|common| common <= view.cluster_version()) {
             return Ok(view.cluster_version());
         }
-        let view = self.raise_version_to(deadline, CLUSTER_VERSION).await?;
-        Ok(view.cluster_version())
+        match self.raise_version_to(deadline, CLUSTER_VERSION).await {
+            // The response to an earlier attempt was lost, or another caller was faster.
+            Err(UpdateError::Refused(refusal)) => {
+                match self.fetch_latest_catalog(None, 0, deadline).await {
+                    Some(latest) if Some(version_of(&latest)) >= common => Ok(version_of(&latest)),
+                    Some(_) | None => Err(refusal.into()),
+                }
+            }
+            raised => Ok(raised?.cluster_version()),
+        }
     }
 
     /// On the meta leader, raises the version of a new cluster.

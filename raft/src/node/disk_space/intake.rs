@@ -23,7 +23,7 @@ use crate::group::space_gate::adds_data;
 use crate::node::Inner;
 
 /// Received data takes this many times its size: once in the WAL or a spool file, and then in the engine.
-const INTAKE_FACTOR: u64 = 1 + SPACE_FACTOR;
+pub(in crate::node) const INTAKE_FACTOR: u64 = 1 + SPACE_FACTOR;
 /// A snapshot that did not fit is tried again after this long, in case it has shrunk, or once there is more space.
 const SNAPSHOT_RETRY_AFTER: Duration = Duration::from_secs(60);
 

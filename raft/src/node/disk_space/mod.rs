@@ -20,10 +20,13 @@ use tracing_mutex::parkinglot::Mutex;
 use crate::group::space_gate::DiskFull;
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
+pub(super) use intake::INTAKE_FACTOR;
 use intake::Intake;
 
 /// A full node takes data again once it has its reserve divided by this in addition.
 const RESUME_DIVISOR: u64 = 8;
+/// New replicas must leave the reserve divided by this free in addition.
+const MARGIN_DIVISOR: u64 = 2;
 /// An idle node measures its space once in this many heartbeats.
 const IDLE_HEARTBEATS: u64 = 10;
 
@@ -73,13 +76,15 @@ fn next_report(
 ) -> SpaceReport {
     let headroom_bytes = spare_bytes.saturating_sub(space.reserve_bytes);
     let was_full = previous.is_some_and(|it| it.headroom_bytes == 0);
+    let margin_bytes = space.reserve_bytes / MARGIN_DIVISOR;
     if headroom_bytes > u64::from(was_full) * space.reserve_bytes / RESUME_DIVISOR {
-        return SpaceReport { headroom_bytes, is_exhausted: false };
+        return SpaceReport { headroom_bytes, margin_bytes, is_exhausted: false };
     }
     // It stays exhausted until it has recovered. Otherwise, freeing a little space would stop its ranges' writes.
     let was_exhausted = previous.is_some_and(|it| it.is_exhausted);
     SpaceReport {
         headroom_bytes: 0,
+        margin_bytes,
         is_exhausted: was_exhausted
             || has_declined
             || space.free_bytes < space.exhausted_below_bytes(),
@@ -168,6 +173,12 @@ impl RaftNode {
     /// The space that `node` has for new data, in bytes. Unlimited if it is unknown, or the node is unreachable.
     pub fn headroom_bytes(&self, node: NodeId) -> u64 {
         self.inner.throttle.space.headroom_bytes(node)
+    }
+
+    /// Whether `node` has space for a new replica of a range of this size, or its space is unknown.
+    pub fn has_space_for_replica(&self, node: NodeId, range_bytes: u64) -> bool {
+        let spare_bytes = self.inner.throttle.space.spare_bytes(node);
+        spare_bytes.is_none_or(|spare| range_bytes.saturating_mul(INTAKE_FACTOR) < spare)
     }
 
     /// Whether `node`, which may be this node, is reachable and has the `disk-full` alarm.

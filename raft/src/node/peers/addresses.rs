@@ -38,33 +38,37 @@ impl Peers {
     }
 
     /// Learns a new or moved node's address from the catalog update that it sends, because responses use
-    /// outgoing connections. Removed nodes are ignored.
-    pub(crate) fn learn_address(&self, from: NodeId, update: &wire::CatalogUpdate) {
-        let catalog = self.catalog.borrow();
-        let removed = catalog.node(from).is_some_and(|node| node.removed);
+    /// outgoing connections. Returns false if the sender may be a copy of a node that is still running.
+    pub(crate) fn learn_address(&self, from: NodeId, update: &wire::CatalogUpdate) -> bool {
+        let catalog = self.catalog.current();
         let nodes = update.next.iter().flat_map(|next| &next.nodes);
         let announced = nodes.filter(|node| NodeId(node.id) == from).last();
-        let is_dialable =
-            |node: &&wire::CatalogNode| !node.removed && can_be_dialled(&node.endpoint);
-        if let Some(node) = announced.filter(is_dialable).filter(|_| !removed) {
+        if let Some(node) = announced.filter(|node| can_be_dialled(&node.endpoint)) {
+            let has_moved = catalog.node(from).is_some_and(|known| known.endpoint != node.endpoint);
+            if has_moved && !self.may_move(from) {
+                return false;
+            }
             self.transport.set_peer(from, &node.endpoint);
         }
         // A node that joins through a single address needs the catalog to find the meta leader. If this
         // message is lost, its next attempt triggers another.
         let epoch = update.next.as_ref().map_or(0, |next| next.epoch);
-        drop(catalog);
-        if !removed && epoch == 0 {
+        if epoch == 0 {
             self.send_catalog(from, &wire::CatalogRequest { epoch });
         }
+        true
     }
 
-    /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
-    pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64) {
+    /// Sends the catalog to a node that was removed, if its `epoch` is older. Returns whether it was removed.
+    pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64, is_new_process: bool) -> bool {
         let view = self.catalog.current();
-        if let Some(node) = view.node(from).filter(|n| n.removed && epoch < view.epoch()) {
+        let Some(node) = view.node(from).filter(|node| node.removed) else { return false };
+        // Only once, because it may announce another address.
+        if is_new_process {
             self.transport.set_peer(from, &node.endpoint);
-            self.send_catalog(from, &wire::CatalogRequest { epoch });
         }
+        self.send_catalog(from, &wire::CatalogRequest { epoch });
+        true
     }
 }
 

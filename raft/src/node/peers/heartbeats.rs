@@ -14,6 +14,8 @@ use crate::node::peers::Peers;
 pub(crate) struct PeerState {
     /// The peer's incarnation. A change means that it restarted.
     pub(crate) incarnation: u64,
+    /// Whether that process is known to be the one at the peer's address.
+    pub(crate) is_verified: bool,
     /// When that incarnation was first seen.
     pub(super) known_since: Instant,
     /// The highest cluster version that the peer's binary supports.
@@ -120,6 +122,7 @@ impl Peers {
             catalog_current_at,
             known_since: known.map_or_else(Instant::now, |known| known.known_since),
             incarnation: heartbeat.started,
+            is_verified: self.is_verified(from, heartbeat),
             version: ClusterVersion(heartbeat.version),
             catalog_epoch: heartbeat.catalog_epoch,
             disk: heartbeat.disk.unwrap_or_default(),

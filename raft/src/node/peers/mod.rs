@@ -1,9 +1,11 @@
 //! What a node knows about the other nodes, from their heartbeats, and how it reaches them.
 
 mod addresses;
+mod admission;
 mod catalog_copies;
 mod connectivity;
 mod heartbeats;
+mod processes;
 mod relay;
 mod round_trips;
 mod routes;
@@ -28,6 +30,8 @@ use crate::node::catalog::CatalogStore;
 use crate::node::disk_health::DiskHealth;
 use crate::node::peers::connectivity::PeerReports;
 use crate::node::peers::heartbeats::PeerState;
+pub(crate) use crate::node::peers::processes::Admission;
+use crate::node::peers::processes::Processes;
 use crate::node::peers::routes::Routes;
 use crate::node::{Environment, RaftNodeOptions};
 
@@ -48,6 +52,7 @@ pub(crate) struct Peers {
     started_at: Instant,
     detector: Mutex<FailureDetector>,
     states: Mutex<BTreeMap<NodeId, PeerState>>,
+    processes: Mutex<BTreeMap<NodeId, Processes>>,
     reports: PeerReports,
     routes: Routes,
     round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
@@ -78,6 +83,7 @@ impl Peers {
             started_at: Instant::now(),
             detector: Mutex::new(FailureDetector::new(options.phi_max)),
             states: Mutex::default(),
+            processes: Mutex::default(),
             reports: PeerReports::default(),
             routes: Routes::default(),
             round_trips: Mutex::default(),

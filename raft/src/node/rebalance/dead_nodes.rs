@@ -39,15 +39,15 @@ impl Downtimes {
     }
 
     /// A node that has died or returned, unknown to the catalog. A node dies after a downtime of `limit`,
-    /// unless that is zero.
+    /// unless that is zero or rebuilds are paused.
     pub(crate) fn changed_node(
         &self,
         peers: &Peers,
         view: &CatalogView,
         limit: Duration,
     ) -> Option<NodeId> {
-        let overdue =
-            self.by_node.iter().filter(|(_, downtime)| !limit.is_zero() && **downtime >= limit);
+        let is_enabled = !limit.is_zero() && !view.are_rebuilds_paused();
+        let overdue = self.by_node.iter().filter(|(_, downtime)| is_enabled && **downtime >= limit);
         // A drained node may be stopped, and an operator's replacement changes the voters itself.
         let died = overdue.map(|(node, _)| *node).find(|node| {
             !view.is_dead(*node) && !view.is_drained(*node) && view.replacement_of(*node).is_none()

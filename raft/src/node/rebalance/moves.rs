@@ -211,9 +211,12 @@ impl Rebalancer {
             *last_check = overdue;
         }
         let mut costs = surveys.costs().cloned().unwrap_or_default();
-        let nodes = view.nodes().iter().map(|node| node.id);
-        costs.full_nodes = nodes.filter(|node| self.throttle.space.is_disk_full(*node)).collect();
-        let planned = plan_moves(view, &costs, |node| self.peers.is_connected_to(node));
+        costs.space = surveys.space(self, view);
+        let is_alive = |node| self.peers.is_connected_to(node);
+        let planned = plan_moves(view, &costs, is_alive);
+        costs.space.spare_bytes.clear();
+        let lacks_space =
+            self.throttle.space.is_active() && plan_moves(view, &costs, is_alive) != planned;
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
         let is_required = |planned_move: &PlannedMove| {
             let source = view.node(planned_move.from);
@@ -222,7 +225,7 @@ impl Rebalancer {
                 || source.is_none_or(|node| node.draining || view.is_dead(node.id))
         };
         let needs_costs = surveys.costs().is_none() && !planned.iter().all(is_required);
-        surveys.poll(self, view, needs_costs);
+        surveys.poll(self, view, needs_costs, lacks_space);
         if needs_costs || planned.is_empty() {
             return;
         }

@@ -209,6 +209,20 @@ impl SimDisk {
         Self { shared: Arc::clone(&self.shared), generation: state.generation }
     }
 
+    /// A separate disk with the same contents, like a snapshot of a volume.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        let state = self.shared.lock();
+        let copy = State {
+            dirs: state.dirs.clone(),
+            files: state.files.clone(),
+            last_file: state.last_file,
+            sync_latency: state.sync_latency,
+            ..State::default()
+        };
+        Self { shared: Arc::new(Mutex::new(copy)), generation: 0 }
+    }
+
     /// Lets `operations` more mutating operations succeed, then fails the power during the next
     /// one. Every call then fails until [`SimDisk::power_cut`] restarts the disk.
     pub fn fail_power_after(&self, operations: u64) {

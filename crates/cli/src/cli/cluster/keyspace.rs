@@ -196,11 +196,22 @@ pub(in crate::cli) async fn run(
         KeyspaceCommand::Create(args) => {
             let admin = client.admin();
             let (options, maintenance) = (args.options(), args.limits.maintenance());
-            let created = if args.replication.is_some() {
+            let mut created = if args.replication.is_some() {
                 admin.create_keyspace_with_defaults(&args.name, &options, maintenance).await?
             } else {
                 admin.create_growing_keyspace(&args.name, &options, maintenance).await?
             };
+            // The request cannot tell a chosen history from the default one.
+            if options.api == Api::Etcd
+                && args.limits.history.is_some()
+                && !created.compacts_automatically
+            {
+                let change =
+                    KeyspaceChange { history: args.limits.history, ..KeyspaceChange::default() };
+                created = admin
+                    .alter_keyspace_replicated(&args.name, 0, change, MaintenanceChange::default())
+                    .await?;
+            }
             warn_of_unused_options(&mut output, &created, args.limits.history, args.conflict);
             print_one(&mut output, &created, "created")?;
         }
@@ -289,7 +300,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             options.conflict,
             options.partitioning,
             options.replication.to_string(),
-            history(options.history_ms),
+            history(keyspace),
             keyspace.ranges.len().to_string(),
         ]
     });
@@ -297,7 +308,12 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
     output.line(table(&headers, rows))
 }
 
-fn history(millis: Option<u64>) -> String {
+fn history(keyspace: &v1::Keyspace) -> String {
+    let options = keyspace.options.as_ref();
+    if options.is_some_and(|it| it.api == "etcd") && !keyspace.compacts_automatically {
+        return "until compacted".to_owned();
+    }
+    let millis = options.and_then(|it| it.history_ms);
     let duration = millis.map_or(KeyspaceOptions::default().history, Duration::from_millis);
     format_duration(duration)
 }
@@ -375,7 +391,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, action: &str) -> Resu
         ("survives", or(geography.survive(), "no promise")),
         ("leaders", or(geography.leaders(), "auto")),
         ("lease reads", or_none(geography.lease_reads_ms.map(u64::from))),
-        ("history", history(options.history_ms)),
+        ("history", history(keyspace)),
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),
         ("longest value", value["value_max_bytes"].to_string()),

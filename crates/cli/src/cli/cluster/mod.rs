@@ -10,6 +10,7 @@ pub(super) mod link;
 pub(super) mod metrics;
 pub(super) mod node;
 pub(super) mod range;
+mod range_recovery;
 pub(super) mod ranges;
 pub(super) mod repair;
 pub(super) mod ring;

@@ -1,4 +1,4 @@
-//! `quorate node`: replaces, drains and removes nodes.
+//! `quorate node`: replaces, drains and removes nodes, and pauses rebuilds.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,17 @@ pub(in crate::cli) enum NodeCommand {
     Drain(DrainArgs),
     /// Permanently remove a drained or lost node from the cluster
     Remove(RemoveArgs),
+    /// Stop rebuilding the replicas of unreachable nodes, for maintenance
+    #[command(after_help = "Example:
+  quorate node pause-rebuilds
+  quorate node resume-rebuilds
+
+The pause applies to the whole cluster, and does not expire. `node remove --force` and `node replace`
+still rebuild their node.")]
+    PauseRebuilds,
+    /// Rebuild the replicas of unreachable nodes again
+    #[command(after_help = "Example:\n  quorate node resume-rebuilds")]
+    ResumeRebuilds,
     /// List the nodes (same as `quorate status`)
     #[command(after_help = "Example:\n  quorate node list")]
     List,
@@ -83,11 +94,25 @@ pub(in crate::cli) async fn run(command: NodeCommand, session: Session) -> Resul
         NodeCommand::List => super::status::run(session).await,
         NodeCommand::Drain(args) => drain(args, session).await,
         NodeCommand::Remove(args) => remove(args, session).await,
+        NodeCommand::PauseRebuilds => set_rebuilds_paused(true, session).await,
+        NodeCommand::ResumeRebuilds => set_rebuilds_paused(false, session).await,
     }
 }
 
-/// A rejected drain or removal is due to the cluster's state, so it is not a usage error.
-fn map_rejection(error: ClientError) -> CliError {
+async fn set_rebuilds_paused(is_paused: bool, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    client.admin().set_rebuilds_paused(is_paused).await.map_err(map_rejection)?;
+    let text = if is_paused {
+        "rebuilds are paused until `quorate node resume-rebuilds`"
+    } else {
+        "rebuilds are enabled"
+    };
+    output.text_or_json(text, &json!({"paused": is_paused}))?;
+    output.flush()
+}
+
+/// A rejected change of the nodes or replicas is due to the cluster's state, so it is not a usage error.
+pub(super) fn map_rejection(error: ClientError) -> CliError {
     if error.reason() == Some(Reason::FieldInvalid) {
         return CliError::refused(Exit::Condition, error.to_string(), "");
     }

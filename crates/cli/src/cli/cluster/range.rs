@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use quorate_client::ClientError;
 use serde_json::{Value, json};
 
+use super::range_recovery::RecoverArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -24,6 +25,8 @@ pub(in crate::cli) enum RangeCommand {
     Split(SplitArgs),
     /// Merge the two ranges that meet at a key
     Merge(MergeArgs),
+    /// Continue ranges that have lost their majority from their best remaining replicas
+    Recover(RecoverArgs),
 }
 
 #[derive(Args, Debug)]
@@ -84,6 +87,7 @@ pub(in crate::cli) async fn run(command: RangeCommand, session: Session) -> Resu
         RangeCommand::Move(args) => move_replica(args, session).await,
         RangeCommand::Split(args) => split(args, session).await,
         RangeCommand::Merge(args) => merge(args, session).await,
+        RangeCommand::Recover(args) => super::range_recovery::run(args, session).await,
     }
 }
 

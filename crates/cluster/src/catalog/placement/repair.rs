@@ -6,7 +6,7 @@ use quorate_types::{NodeId, RangeId};
 
 use super::{Placement, PlannedMove, all_ranges, can_rebalance, is_busy};
 use crate::catalog::CatalogView;
-use crate::catalog::dead_nodes::may_skip_fill;
+use crate::catalog::dead_nodes::{is_lost, may_skip_fill};
 use crate::catalog::meta_voters::VOTERS_FEW;
 use crate::catalog::moves::{NO_NODE, is_pending};
 use crate::catalog::version::REPLICATION_VERSION;
@@ -66,7 +66,9 @@ impl Placement<'_> {
         let skips_fill = is_pending(moves)
             && may_skip_fill(view.wire(), moves, from)
             && !view.splitting().contains(&range);
-        if !has_majority || is_busy(view, range) && !skips_fill {
+        let is_requested = is_lost(view.wire(), from) || view.replacement_of(from).is_some();
+        let is_paused = view.are_rebuilds_paused() && !is_requested;
+        if is_paused || !has_majority || is_busy(view, range) && !skips_fill {
             return None;
         }
         let is_draining = view.node(from).is_some_and(|node| node.draining);

@@ -39,7 +39,7 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
         tokio::time::sleep(SETTLE_TIME).await;
         let handler = world.process(at).unwrap().raft.peer_handler();
         let handler = handler.upgrade().unwrap();
-        handler.receive(node_id(outside), vec![envelope]);
+        handler.receive(node_id(outside), 0, vec![envelope]).unwrap();
         tokio::time::sleep(SETTLE_TIME).await;
 
         for node in world.all() {

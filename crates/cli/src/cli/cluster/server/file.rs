@@ -52,6 +52,7 @@ pub(super) struct ServerFile {
     pub(super) certs_dir: Option<PathBuf>,
     pub(super) election_ms: Option<u64>,
     pub(super) phi_max: Option<f64>,
+    pub(super) memory_max_bytes: Option<u64>,
     pub(super) engine_memory_max_bytes: Option<u64>,
     pub(super) disk_reserve: Option<u64>,
     pub(super) range_max_bytes: Option<u64>,

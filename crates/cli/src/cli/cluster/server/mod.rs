@@ -16,6 +16,7 @@ use quorate_gateway::{AuditPolicy, JwtOptions};
 use quorate_server::address::HostPort;
 use quorate_server::allowlist::{AllowedHost, AllowedOrigin, Allowlist};
 use quorate_server::jwt_keys::{self, JwtSource};
+use quorate_server::memory::{MEMORY_MIN_BYTES, MemoryBudgets};
 use quorate_server::server::{PeerOptions, ServerOptions};
 use quorate_types::{chain, format_duration, parse_duration};
 use tracing_subscriber::EnvFilter;
@@ -33,8 +34,6 @@ const ZONE_VARIABLE: &str = "QUORATE_ZONE";
 pub const CLUSTER_DEFAULT: &str = "quorate";
 const LISTEN_DEFAULT: &str = "127.0.0.1:7450";
 const ELECTION_DEFAULT_MS: u64 = 300;
-const ENGINE_MEMORY_DEFAULT_BYTES: u64 = 128 << 20;
-const IN_FLIGHT_DEFAULT_BYTES: u64 = 64 << 20;
 const SLOW_REQUEST_THRESHOLD_DEFAULT: Duration = Duration::from_secs(1);
 
 /// Shown by `quorate server --help`.
@@ -153,7 +152,11 @@ pub struct ServerArgs {
     /// later, with fewer false positives [default: 8]
     #[arg(long, value_name = "PHI")]
     pub phi_max: Option<f64>,
-    /// Memory limit for the storage engine's tables [default: 128 MiB]
+    /// Memory that this node may use. Below 1 GiB, its buffers and caches shrink in proportion [default: the limit of its
+    /// container or service]
+    #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
+    pub memory_max_bytes: Option<u64>,
+    /// Memory limit for the storage engine's tables [default: an eighth of the memory, at most 128 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub engine_memory_max_bytes: Option<u64>,
     /// Free disk space below which the node takes no new data [default: a tenth of the disk, at most 1 GiB]
@@ -168,7 +171,8 @@ pub struct ServerArgs {
     /// Rebuild a node's replicas on the other nodes once it has been unreachable this long; 0 disables [default: 10m]
     #[arg(long, value_name = "DURATION", env = "QUORATE_REBUILD_AFTER", value_parser = parse_duration)]
     pub rebuild_after: Option<Duration>,
-    /// Maximum total size of in-flight requests; above it, clients are told to retry [default: 64 MiB]
+    /// Maximum total size of in-flight requests; above it, clients are told to retry [default: a sixteenth of the memory,
+    /// at most 64 MiB]
     #[arg(long, value_name = "BYTES", value_parser = crate::cli::size::parse::<u64>)]
     pub in_flight_max_bytes: Option<u64>,
     /// Log requests that take longer than this, with their level, route and timings; 0 disables it [default: 1s]
@@ -358,10 +362,11 @@ impl ServerArgs {
                 .or(file.phi_max)
                 .unwrap_or(quorate_cluster::failure_detector::PHI_MAX_DEFAULT),
             disk_reserve_bytes: self.disk_reserve.or(file.disk_reserve),
-            engine_memory_max_bytes: self
-                .engine_memory_max_bytes
-                .or(file.engine_memory_max_bytes)
-                .unwrap_or(ENGINE_MEMORY_DEFAULT_BYTES),
+            memory: memory_budgets(
+                self.memory_max_bytes.or(file.memory_max_bytes),
+                self.engine_memory_max_bytes.or(file.engine_memory_max_bytes),
+                self.in_flight_max_bytes.or(file.in_flight_max_bytes),
+            )?,
             range_max_bytes: self
                 .range_max_bytes
                 .or(file.range_max_bytes)
@@ -374,10 +379,6 @@ impl ServerArgs {
                 .rebuild_after
                 .or(file.rebuild_after)
                 .unwrap_or(quorate_raft::REBUILD_AFTER_DEFAULT),
-            in_flight_max_bytes: self
-                .in_flight_max_bytes
-                .or(file.in_flight_max_bytes)
-                .unwrap_or(IN_FLIGHT_DEFAULT_BYTES),
             slow_request_threshold: self
                 .slow_request_threshold
                 .or(file.slow_request_threshold)
@@ -394,6 +395,25 @@ impl ServerArgs {
         check(&options)?;
         Ok(options)
     }
+}
+
+/// The budgets for a limit, except for those that are given.
+fn memory_budgets(
+    limit_bytes: Option<u64>,
+    engine_bytes: Option<u64>,
+    request_bytes: Option<u64>,
+) -> Result<MemoryBudgets, CliError> {
+    if let Some(bytes) = limit_bytes.filter(|bytes| *bytes < MEMORY_MIN_BYTES) {
+        let hint = format!("the minimum is {}MiB", MEMORY_MIN_BYTES >> 20);
+        return Err(CliError::usage(format!("--memory-max-bytes {bytes} is too low"), hint));
+    }
+    let derived = MemoryBudgets::new(limit_bytes);
+    let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+    Ok(MemoryBudgets {
+        engine_bytes: engine_bytes.map_or(derived.engine_bytes, size),
+        request_bytes: request_bytes.map_or(derived.request_bytes, size),
+        ..derived
+    })
 }
 
 fn flag_or_file<T>(flag: Vec<T>, file: Vec<T>) -> Vec<T> {

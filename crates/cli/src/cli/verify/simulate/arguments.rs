@@ -19,8 +19,9 @@ const NODES: std::ops::RangeInclusive<usize> = 3..=7;
   quorate simulate --seeds 17 --trace
 
 Scenarios: all (each seed picks some), calm, network, crashes, disks, clocks, topology, regions.
-The scenario levels checks how consistency levels combine. It has its own workload, faults and
-duration, and its runs are not shrunk.
+The scenario levels checks how consistency levels combine, and accidents checks copied, restored,
+removed and foreign nodes. These two have their own workload, faults and duration, and their runs
+are not shrunk.
 
 Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
 eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,

@@ -25,7 +25,7 @@ pub(super) fn report_failure(args: &SimulateArgs, played: &SeedResult, output: &
     }
     output.notice(&format!("replay: {}", args.command(&plan)));
     let hangs = played.outcome.stats == RunStats::default();
-    if args.no_shrink || hangs || plan.checks_levels {
+    if args.no_shrink || hangs || plan.script.is_some() {
         return;
     }
     let shrunk_plan = shrink_plan(args, &plan, problems, output);

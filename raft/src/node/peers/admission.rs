@@ -1,0 +1,98 @@
+//! Applies the rules of `processes` to the messages and rejections that arrive.
+
+use std::time::Duration;
+
+use quorate_cluster::transport::Rejection;
+use quorate_proto::internal as wire;
+use quorate_types::NodeId;
+use quorate_types::planted::{Bug, is_planted};
+
+use crate::node::catalog::is_other_cluster;
+use crate::node::peers::Peers;
+use crate::node::peers::processes::{Admission, Evidence, Processes};
+
+impl Peers {
+    /// Decides whether a process speaks for the node `from`, given its next message if that is a heartbeat.
+    pub(crate) fn admit(
+        &self,
+        from: NodeId,
+        incarnation: u64,
+        heartbeat: Option<&wire::NodeBeat>,
+    ) -> Admission {
+        if incarnation == 0 || is_planted(Bug::TrustAnyProcess) {
+            return Admission::Accept;
+        }
+        let evidence = heartbeat.map_or_else(Evidence::default, |heartbeat| Evidence {
+            echoed: self.echoed_uptime(heartbeat),
+            is_foreign: is_other_cluster(self.catalog.borrow().cluster_id(), heartbeat.cluster),
+        });
+        let now = self.started_at.elapsed();
+        let admission =
+            self.processes.lock().entry(from).or_default().admit(incarnation, evidence, now);
+        match admission {
+            // A new node cannot tell a copy of its peer from a member of the cluster that had this address before.
+            Admission::Reject(Rejection::DuplicateId) if self.catalog.borrow().epoch() == 0 => {
+                Admission::Ignore
+            }
+            admission => admission,
+        }
+    }
+
+    /// This node's uptime when it sent the heartbeat that `heartbeat` echoes.
+    fn echoed_uptime(&self, heartbeat: &wire::NodeBeat) -> Option<Duration> {
+        let uptime = Duration::from_micros(heartbeat.echo.wrapping_sub(self.incarnation));
+        (heartbeat.echo != 0 && uptime <= self.started_at.elapsed()).then_some(uptime)
+    }
+
+    fn check_processes(
+        &self,
+        node: NodeId,
+        check: impl FnOnce(&Processes, Duration) -> bool,
+    ) -> bool {
+        self.processes.lock().get(&node).is_some_and(|it| check(it, self.started_at.elapsed()))
+    }
+
+    /// Whether the sender of an accepted heartbeat is known to be the process at its node's address.
+    pub(super) fn is_verified(&self, from: NodeId, heartbeat: &wire::NodeBeat) -> bool {
+        // The first release sends no times, and echoes none.
+        heartbeat.sent == 0
+            || is_planted(Bug::TrustAnyProcess)
+            || self.check_processes(from, |it, _| it.has_responded())
+    }
+
+    /// Whether the process that speaks for a node may announce another address.
+    pub(super) fn may_move(&self, node: NodeId) -> bool {
+        is_planted(Bug::TrustAnyProcess) || self.check_processes(node, Processes::may_move)
+    }
+
+    /// Whether any peer currently sends its messages to this process.
+    pub(crate) fn is_dialled(&self) -> bool {
+        self.ids().into_iter().any(|peer| self.check_processes(peer, Processes::responds))
+    }
+
+    /// Records that a node of another cluster is at a peer's address.
+    pub(crate) fn record_other_cluster(&self, peer: NodeId) {
+        self.processes.lock().entry(peer).or_default().rejected_at =
+            Some(self.started_at.elapsed());
+    }
+
+    /// Whether most nodes' addresses lead to another cluster.
+    pub(crate) fn are_most_in_other_cluster(&self) -> bool {
+        let peers = self.ids();
+        let is_replaced =
+            |peer: &&NodeId| self.check_processes(**peer, Processes::is_replaced_by_other_cluster);
+        peers.iter().filter(is_replaced).count() * 2 > peers.len() + 1
+    }
+
+    /// Whether a verified peer has checked this node's disk, and has no newer catalog.
+    pub(crate) fn has_confirming_peer(&self) -> bool {
+        let epoch = self.catalog.borrow().epoch();
+        self.states.lock().values().any(|peer| peer.is_verified && peer.catalog_epoch <= epoch)
+    }
+
+    /// The members of an existing cluster that have contacted this node.
+    pub(crate) fn calling_members(&self) -> Vec<NodeId> {
+        let states = self.states.lock();
+        states.iter().filter(|(_, peer)| peer.catalog_epoch > 0).map(|(node, _)| *node).collect()
+    }
+}

@@ -1,0 +1,191 @@
+//! Decides which process speaks for a node ID. A copy of a data directory has the ID and the disk ID of its original.
+//!
+//! A node sends only on connections that it has dialled, so only the process at a peer's address can echo its heartbeats.
+//! That process *responds*, and has the ID. Another one is ignored while it is heard, and rejected once it has responded
+//! since the other appeared. A process that does not respond yet counts while the ID is silent, so that a node can restart
+//! or move. But what it reports about disks is not recorded. No I/O; all times are this node's uptime.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_cluster::transport::Rejection;
+
+/// A process keeps its ID for this long after its last message.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+/// A process must have had its ID for this long before it may announce another address. Any node that still hears the
+/// original has rejected it by then.
+const MOVE_DELAY: Duration = Duration::from_secs(2);
+/// A peer counts as responding, or as replaced by another cluster, for this long after the last evidence.
+const EVIDENCE_AGE_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of other processes that are remembered for an ID.
+const CONTENDERS_MAX: usize = 8;
+
+/// What a heartbeat shows about its sender.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Evidence {
+    /// When this node sent the heartbeat that it echoes.
+    pub(super) echoed: Option<Duration>,
+    /// It belongs to another cluster.
+    pub(super) is_foreign: bool,
+}
+
+/// What to do with the messages of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Accept,
+    /// Drop them: it is not known yet whether the previous process has ended.
+    Ignore,
+    Reject(Rejection),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    incarnation: u64,
+    since: Duration,
+    heard_at: Duration,
+    responds: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Contender {
+    since: Duration,
+    is_foreign: bool,
+}
+
+/// The processes that have used one node ID.
+#[derive(Debug, Default)]
+pub(super) struct Processes {
+    holder: Option<Holder>,
+    /// When this node sent the latest heartbeat that any of them has echoed.
+    echoed: Option<Duration>,
+    /// The others, by incarnation.
+    contenders: BTreeMap<u64, Contender>,
+    /// When the process at the node's address last rejected this one as part of another cluster.
+    pub(super) rejected_at: Option<Duration>,
+}
+
+impl Processes {
+    /// Records a message. Only heartbeats have `evidence`.
+    pub(super) fn admit(
+        &mut self,
+        incarnation: u64,
+        evidence: Evidence,
+        now: Duration,
+    ) -> Admission {
+        let is_foreign = evidence.is_foreign
+            || self.contenders.get(&incarnation).is_some_and(|it| it.is_foreign);
+        if is_foreign {
+            self.holder.take_if(|holder| holder.incarnation == incarnation);
+            self.contender(incarnation, now).is_foreign = true;
+            return Admission::Reject(Rejection::OtherCluster);
+        }
+        let responds = evidence.echoed > self.echoed;
+        self.echoed = self.echoed.max(evidence.echoed);
+        match &mut self.holder {
+            Some(holder) if holder.incarnation == incarnation => {
+                holder.heard_at = now;
+                holder.responds |= responds;
+            }
+            Some(holder) if holder.responds && !responds && now < holder.heard_at + HOLD_TIME => {
+                let since = self.contender(incarnation, now).since;
+                let are_both_running = self.echoed > Some(since);
+                return if are_both_running {
+                    Admission::Reject(Rejection::DuplicateId)
+                } else {
+                    Admission::Ignore
+                };
+            }
+            _ => {
+                self.contenders.retain(|_, contender| contender.is_foreign);
+                self.holder = Some(Holder { incarnation, since: now, heard_at: now, responds });
+            }
+        }
+        Admission::Accept
+    }
+
+    fn contender(&mut self, incarnation: u64, now: Duration) -> &mut Contender {
+        if self.contenders.len() >= CONTENDERS_MAX && !self.contenders.contains_key(&incarnation) {
+            self.contenders.pop_first();
+        }
+        self.contenders.entry(incarnation).or_insert(Contender { since: now, is_foreign: false })
+    }
+
+    /// Whether the process that has the ID has ever received this node's messages.
+    pub(super) fn has_responded(&self) -> bool {
+        self.holder.is_some_and(|holder| holder.responds)
+    }
+
+    /// Whether it has done so recently.
+    pub(super) fn responds(&self, now: Duration) -> bool {
+        self.has_responded() && self.echoed.is_some_and(|at| now < at + EVIDENCE_AGE_MAX)
+    }
+
+    /// Whether the process that has the ID may give this node another address for it.
+    pub(super) fn may_move(&self, now: Duration) -> bool {
+        self.holder.is_some_and(|holder| holder.responds || now >= holder.since + MOVE_DELAY)
+    }
+
+    /// Whether a node of another cluster is at this node's address.
+    pub(super) fn is_replaced_by_other_cluster(&self, now: Duration) -> bool {
+        self.rejected_at.is_some_and(|at| now < at + EVIDENCE_AGE_MAX) && !self.responds(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ORIGINAL: u64 = 1;
+    const OTHER: u64 = 2;
+
+    /// Admits a heartbeat. Times are in milliseconds.
+    fn hear(processes: &mut Processes, from: u64, echoed: Option<u64>, now: u64) -> Admission {
+        let evidence = Evidence { echoed: echoed.map(Duration::from_millis), is_foreign: false };
+        processes.admit(from, evidence, Duration::from_millis(now))
+    }
+
+    fn with_original() -> Processes {
+        let mut processes = Processes::default();
+        assert_eq!(hear(&mut processes, ORIGINAL, Some(50), 100), Admission::Accept);
+        processes
+    }
+
+    #[test]
+    fn copy_is_rejected_once_the_original_has_responded_after_it_appeared() {
+        let processes = &mut with_original();
+        assert_eq!(hear(processes, OTHER, None, 200), Admission::Ignore);
+        // This may be a late message of a process that has ended.
+        assert_eq!(hear(processes, ORIGINAL, Some(150), 210), Admission::Accept);
+        assert_eq!(hear(processes, OTHER, None, 220), Admission::Ignore);
+        assert_eq!(hear(processes, ORIGINAL, Some(250), 300), Admission::Accept);
+        assert_eq!(hear(processes, OTHER, None, 310), Admission::Reject(Rejection::DuplicateId));
+    }
+
+    #[test]
+    fn restarted_process_takes_over_with_its_first_response() {
+        let processes = &mut with_original();
+        assert_eq!(hear(processes, OTHER, Some(150), 200), Admission::Accept);
+        assert_eq!(hear(processes, ORIGINAL, Some(50), 210), Admission::Ignore);
+        assert!(processes.may_move(Duration::from_millis(210)));
+    }
+
+    #[test]
+    fn moved_process_takes_over_from_a_silent_one_after_a_delay() {
+        let processes = &mut with_original();
+        assert_eq!(hear(processes, OTHER, None, 1_200), Admission::Accept);
+        assert!(!processes.has_responded() && !processes.may_move(Duration::from_secs(3)));
+        assert!(processes.may_move(Duration::from_secs(4)));
+        assert_eq!(hear(processes, ORIGINAL, Some(1_250), 1_300), Admission::Accept);
+        assert_eq!(hear(processes, OTHER, None, 1_310), Admission::Ignore);
+    }
+
+    #[test]
+    fn process_of_another_cluster_never_gets_the_id() {
+        let processes = &mut Processes::default();
+        let rejected = Admission::Reject(Rejection::OtherCluster);
+        let evidence = Evidence { echoed: None, is_foreign: true };
+        assert_eq!(processes.admit(OTHER, evidence, Duration::ZERO), rejected);
+        assert_eq!(hear(processes, OTHER, None, 10), rejected);
+        assert_eq!(hear(processes, ORIGINAL, None, 20), Admission::Accept);
+    }
+}
