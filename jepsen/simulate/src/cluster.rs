@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::transport::SimulatedNetwork;
+use quorate_cluster::transport::{SimulatedNetwork, StrangerLink};
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_storage::disk::SimDisk;
@@ -140,7 +140,8 @@ impl Cluster {
         let mut options = self.settings.options(at, incarnation);
         adjust(&mut options);
         let (sender, alive) = watch::channel(());
-        let started = options.start(self.disk(at), self.clock(at), &self.network, alive);
+        let started =
+            options.start(self.disk(at), self.clock(at), self.network.link(node_id(at)), alive);
         let started = Box::pin(started).await;
         let mut node = self.nodes[at].lock();
         if node.starting != Some(incarnation) {
@@ -153,6 +154,30 @@ impl Cluster {
         node.starting = None;
         node.process = started.clone().ok().map(|process| (process, sender));
         Some(started)
+    }
+
+    /// Starts another process with a node's ID from `disk`. It advertises `address`, which no member is configured with.
+    /// It ends when the returned sender is dropped and [`Process::stop`] is called.
+    ///
+    /// # Errors
+    ///
+    /// Why it failed to start.
+    pub async fn start_stranger(
+        &self,
+        at: usize,
+        disk: SimDisk,
+        address: &str,
+    ) -> Result<(Process, watch::Sender<()>), String> {
+        let incarnation = {
+            let mut node = self.nodes[at].lock();
+            node.incarnation += 1;
+            node.incarnation
+        };
+        let mut options = self.settings.options(at, incarnation);
+        address.clone_into(&mut options.raft.node.endpoint);
+        let (sender, alive) = watch::channel(());
+        let link = StrangerLink::new(&self.network, node_id(at));
+        Ok((Box::pin(options.start(disk, self.clock(at), link, alive)).await?, sender))
     }
 
     /// Kills a node's process. Its writes survive, synced or not.

@@ -8,10 +8,11 @@
 //! `liveness` and `final_checks` check the cluster during and after faults. `receipts` compares every response
 //! with the `ground_truth`. `history` records and checks operations, `trace` records events
 //! as text and as one hash, and `shrink` minimizes a failing plan. `levels` is a scenario with its own
-//! workload and faults, whose clients use the real client library over `client_network`.
+//! workload and faults, whose clients use the real client library over `client_network`. So is `accidents`.
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
+mod accidents;
 mod client_faults;
 mod client_network;
 mod cluster;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::environment::{SeededRandomness, SimulatedClock};
-use quorate_cluster::transport::SimulatedNetwork;
+use quorate_cluster::transport::SharedTransport;
 use quorate_eventual::{EventualNode, EventualOptions};
 use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, start_eventual};
 use quorate_proto::internal::CatalogNode;
@@ -183,7 +183,7 @@ impl NodeOptions {
         self,
         disk: SimDisk,
         clock: SimulatedClock,
-        network: &SimulatedNetwork,
+        transport: SharedTransport,
         alive: watch::Receiver<()>,
     ) -> Result<Process, String> {
         let disk: Arc<dyn Disk> = Arc::new(disk);
@@ -199,7 +199,7 @@ impl NodeOptions {
         let seams = Environment {
             clock: Arc::new(clock),
             randomness: Arc::new(SeededRandomness::new(seed)),
-            transport: network.link(id),
+            transport,
             disk,
         };
         let raft = RaftNode::start(self.raft, seams, log, engine);

@@ -17,7 +17,7 @@ use crate::{concurrent_faults, disk_faults, lasting_faults, wrong_clocks};
 /// Inclusive bounds of the counts that a seed chooses.
 pub(crate) const NODES: (u64, u64) = (3, 7);
 const CLIENTS: (u64, u64) = (2, 20);
-const LEVELS_NODES_AND_CLIENTS: (u64, u64) = (3, 5);
+const SCRIPTED_NODES_AND_CLIENTS: (u64, u64) = (3, 5);
 const FAULTS: (u64, u64) = (2, 24);
 const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
@@ -61,11 +61,13 @@ pub enum Family {
     Regions,
     /// The black-box check of how levels combine, which has its own workload and faults.
     Levels,
+    /// Copies of nodes, restored snapshots, removed nodes that return, and other clusters, with their own workload.
+    Accidents,
 }
 
 impl Family {
     /// Every fault family.
-    pub const ALL: [Family; 9] = [
+    pub const ALL: [Family; 10] = [
         Family::All,
         Family::Calm,
         Family::Network,
@@ -75,6 +77,7 @@ impl Family {
         Family::Topology,
         Family::Regions,
         Family::Levels,
+        Family::Accidents,
     ];
 
     /// Looks up a family by name.
@@ -113,6 +116,7 @@ impl Family {
             Family::Topology => "topology",
             Family::Regions => "regions",
             Family::Levels => "levels",
+            Family::Accidents => "accidents",
         }
     }
 }
@@ -186,8 +190,8 @@ pub struct Plan {
     pub time: Duration,
     /// The workloads that clients run.
     pub workloads: Vec<Workload>,
-    /// Runs the scenario [`Family::Levels`] instead of `workloads` and `faults`.
-    pub checks_levels: bool,
+    /// The scenario that runs instead of `workloads` and `faults`: [`Family::Levels`] or [`Family::Accidents`].
+    pub script: Option<Family>,
     /// The faults to inject, ordered by start time.
     pub faults: Vec<ScheduledFault>,
     /// The configuration of nodes and clients.
@@ -221,15 +225,16 @@ impl Plan {
         let mut rng = SeededRng::new(seed ^ 0x71a1);
         // Draw everything in the same order regardless of the options, so that overriding one choice (as
         // shrinking does) leaves the others unchanged.
-        let checks_levels = options.family == Family::Levels;
+        let script =
+            Some(options.family).filter(|it| matches!(it, Family::Levels | Family::Accidents));
         let bounds = |usual| {
-            if checks_levels { LEVELS_NODES_AND_CLIENTS } else { usual }
+            if script.is_some() { SCRIPTED_NODES_AND_CLIENTS } else { usual }
         };
         let nodes = between(&mut rng, bounds(NODES)) as usize;
         let clients = between(&mut rng, bounds(CLIENTS)) as usize;
         let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
         let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
-        let mut workloads: Vec<Workload> = if checks_levels {
+        let mut workloads: Vec<Workload> = if script.is_some() {
             Vec::new()
         } else if options.workloads.is_empty() {
             // A workload without a client proves nothing.
@@ -298,7 +303,7 @@ impl Plan {
             clients: options.clients.unwrap_or(clients),
             time,
             workloads,
-            checks_levels,
+            script,
             faults: faults.into_iter().filter(|fault| fault.at < time).collect(),
             settings,
             thorough: options.thorough,

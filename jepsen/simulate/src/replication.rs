@@ -170,7 +170,8 @@ impl World {
         Ok(())
     }
 
-    async fn remove_lost(&self, lost: usize) -> Result<(), String> {
+    /// Takes the next step of removing a lost node, and fails until that is complete.
+    pub(crate) async fn remove_lost(&self, lost: usize) -> Result<(), String> {
         let process = self.any_process().ok_or("no node is running")?;
         let deadline = || Instant::now() + REQUEST_TIMEOUT;
         let catalog =

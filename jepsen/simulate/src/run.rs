@@ -15,7 +15,7 @@ use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
-use crate::plan::Plan;
+use crate::plan::{Family, Plan};
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
@@ -155,7 +155,7 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     let is_manual = |it: &&ScheduledFault| matches!(it.fault, Fault::SplitRange { .. });
     let manual_splits = world.plan.faults.iter().filter(is_manual).count() as u64;
     // The clients of these workloads request splits too.
-    if !world.plan.workloads.contains(&Workload::Tokens) && !world.plan.checks_levels {
+    if !world.plan.workloads.contains(&Workload::Tokens) && world.plan.script.is_none() {
         (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
     }
     let situations = *world.situations.lock();
@@ -181,8 +181,12 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
 
 /// Returns the number of successful calls, and the violations in their histories.
 async fn run_and_check(world: &SharedWorld) -> (u64, Vec<Violation>) {
-    if world.plan.checks_levels {
-        return Box::pin(crate::levels::run(world)).await;
+    match world.plan.script {
+        Some(Family::Accidents) => {
+            return (Box::pin(crate::accidents::run(world)).await, Vec::new());
+        }
+        Some(_) => return Box::pin(crate::levels::run(world)).await,
+        None => {}
     }
     // The client library gets its clock and its random numbers from here.
     let environment = ClientNetwork::new(world.plan.execution_seed, world.clock(0));

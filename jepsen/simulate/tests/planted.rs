@@ -331,3 +331,13 @@ default_sweep_controls! {
     forward_to_any_process: ForwardToAnyProcess from 8 causes OnlyWithBug,
     quiesced_after_restart: QuiescedAfterRestart from 27 causes OnlyWithBug,
 }
+
+#[test]
+#[ignore = "extended: searches for a planted bug"]
+fn misplaced_trust_in_a_process_is_detected() {
+    for bug in [Bug::TrustAnyProcess, Bug::ServeWithoutMembership, Bug::DiscardLastCopy] {
+        let options =
+            Options { family: Family::Accidents, planted: bug.into(), ..Options::default() };
+        find_failing_seed(0.., &options, OnlyWithBug);
+    }
+}

@@ -40,6 +40,10 @@ fn levels_combine_as_documented() {
     check_seeds(Family::Levels);
 }
 
+fn members_survive_accidents() {
+    check_seeds(Family::Accidents);
+}
+
 #[test]
 #[ignore = "extended"]
 fn runs_are_deterministic() {
@@ -72,4 +76,8 @@ fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
     assert!(reached.counts().any(|(name, count)| name == "read served by lease" && count > 0));
 }
 
-quorate_seeds::seeded_tests!(seeds_find_no_violations, levels_combine_as_documented);
+quorate_seeds::seeded_tests!(
+    seeds_find_no_violations,
+    levels_combine_as_documented,
+    members_survive_accidents
+);
