@@ -28,6 +28,7 @@ mod etcd;
 #[path = "../netns/mod.rs"]
 mod netns;
 
+mod accidents;
 mod atlas;
 mod audit;
 mod backups;
