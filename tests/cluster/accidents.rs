@@ -34,6 +34,7 @@ async fn copy_of_a_running_node_exits_and_leaves_it_alone() {
 async fn emptied_first_node_does_not_bootstrap_again() {
     let mut cluster = Cluster::start(1).await;
     cluster.join_and_wait(2).await;
+    cluster.ready().await;
     cluster.node(1).kill();
     std::fs::remove_dir_all(&cluster.node(1).dir).unwrap();
     cluster.node(1).start();
@@ -79,7 +80,7 @@ async fn etcd_history_is_compacted_once_it_is_set() {
     let request = json!({"key": key, "revision": first}).to_string();
     let read = async || post(&addresses[0], "/v3/kv/range", &request).await;
     assert!(read().await.contains("kvs"));
-    assert!(cluster.expect(0, "keyspace list").await.text().contains("until compacted"));
+    assert!(cluster.expect(0, "keyspace show etcd").await.text().contains("until compacted"));
 
     cluster.expect(0, "keyspace alter etcd --history 1s").await;
     wait_until("a compaction", READY_TIMEOUT, async || {

@@ -224,10 +224,7 @@ async fn linearizable_requests_fail_without_majority() {
     let write = cluster.run("put k w --timeout 1500ms").await;
     assert!([5, 6].contains(&write.code), "{write:?}");
     let advice = cluster.expect(0, "advise").await.text();
-    assert!(
-        advice.contains("quorate server --id 3") && !advice.contains("node replace"),
-        "{advice}"
-    );
+    assert!(advice.contains("network partition") && !advice.contains("node replace"), "{advice}");
     cluster.node(1).kill();
     let refused = cluster.run("put k w --timeout 500ms").await;
     assert_eq!(refused.code, 5, "{refused:?}");

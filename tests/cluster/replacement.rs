@@ -64,13 +64,9 @@ async fn check_old_node_cannot_rejoin(
         ..quorate_client::ClientOptions::default()
     };
     let old = quorate_client::Client::connect(options).unwrap();
-    // It may forward requests to other nodes, but must not serve them from its own replicas.
     wait_until("the old node to stop serving", WAIT_TIMEOUT, async || {
-        match old.get_with("load/0/once-0", read_at("stale")).await {
-            Ok(got) => got.receipt.node.0 != lost,
-            // The other nodes send no heartbeats to a removed node.
-            Err(error) => error.reason() == Some(quorate_types::Reason::NoLeader),
-        }
+        let got = old.get_with("load/0/once-0", read_at("stale")).await;
+        got.is_err_and(|error| error.to_string().contains("permanently removed"))
     })
     .await;
     let (leader, _) = cluster.leader_and_term().await;

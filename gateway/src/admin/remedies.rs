@@ -61,7 +61,7 @@ impl Remedies<'_> {
     /// What to do if a node's machine is permanently lost.
     pub(super) fn for_lost_machine(self, node: NodeId) -> Suggestion {
         if !self.can_rebuild(node) {
-            return self.without_majority();
+            return self.without_majority(node);
         }
         if with_lost(self.catalog.wire(), node).is_ok() {
             let description =
@@ -76,7 +76,7 @@ impl Remedies<'_> {
     /// What to do if a node's data is unusable.
     pub(super) fn for_lost_data(self, node: NodeId) -> Suggestion {
         if !self.can_rebuild(node) {
-            return self.without_majority();
+            return self.without_majority(node);
         }
         let description = "If this node's data is lost or corrupt, restart it with an empty data directory, --join, \
                            and a --peer option for another node.";
@@ -84,8 +84,8 @@ impl Remedies<'_> {
     }
 
     /// What to do about a node without which some range has no majority.
-    fn without_majority(self) -> Suggestion {
-        if self.has_catalog_majority() {
+    fn without_majority(self, node: NodeId) -> Suggestion {
+        if self.has_majority(RangeId::META, node) {
             let description = "Keep its data directory: the other nodes lack the majority to rebuild it. If that is \
                                permanent, see which ranges are affected, and continue them without it:";
             return (description, RECOVER_COMMAND.to_owned());

@@ -288,7 +288,8 @@ fn has_unapplied(group: &Group, dot: Dot) -> bool {
 fn key_has(process: &Process, range: RangeId, key: &[u8], dot: Dot) -> bool {
     process.raft.catalog().range(range).is_some_and(|(keyspace, _)| {
         let key = encode_key(keyspace.id, &keyspace.options.partitioning, key);
-        let missing = process.eventual.missing_dots_of_key(range, &key, &[dot].into_iter().collect());
+        let missing =
+            process.eventual.missing_dots_of_key(range, &key, &[dot].into_iter().collect());
         missing.is_ok_and(|it| it.is_empty())
     })
 }

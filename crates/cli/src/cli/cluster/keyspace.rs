@@ -300,7 +300,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             options.conflict,
             options.partitioning,
             options.replication.to_string(),
-            history(keyspace),
+            history(options.history_ms),
             keyspace.ranges.len().to_string(),
         ]
     });
@@ -308,12 +308,16 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
     output.line(table(&headers, rows))
 }
 
-fn history(keyspace: &v1::Keyspace) -> String {
-    let options = keyspace.options.as_ref();
-    if options.is_some_and(|it| it.api == "etcd") && !keyspace.compacts_automatically {
+/// How long old versions are kept. An etcd keyspace ignores its option until that is set explicitly.
+fn effective_history(keyspace: &v1::Keyspace) -> String {
+    let options = keyspace.options.clone().unwrap_or_default();
+    if options.api == "etcd" && !keyspace.compacts_automatically {
         return "until compacted".to_owned();
     }
-    let millis = options.and_then(|it| it.history_ms);
+    history(options.history_ms)
+}
+
+fn history(millis: Option<u64>) -> String {
     let duration = millis.map_or(KeyspaceOptions::default().history, Duration::from_millis);
     format_duration(duration)
 }
@@ -391,7 +395,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, action: &str) -> Resu
         ("survives", or(geography.survive(), "no promise")),
         ("leaders", or(geography.leaders(), "auto")),
         ("lease reads", or_none(geography.lease_reads_ms.map(u64::from))),
-        ("history", history(keyspace)),
+        ("history", effective_history(keyspace)),
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),
         ("longest value", value["value_max_bytes"].to_string()),

@@ -29,8 +29,8 @@ pub(in crate::cli) enum NodeCommand {
   quorate node pause-rebuilds
   quorate node resume-rebuilds
 
-The pause applies to the whole cluster, and does not expire. `node remove --force` and `node replace`
-still rebuild their node.")]
+The pause applies to the whole cluster, and does not expire. `node remove --force` and
+`node replace` still rebuild their node.")]
     PauseRebuilds,
     /// Rebuild the replicas of unreachable nodes again
     #[command(after_help = "Example:\n  quorate node resume-rebuilds")]

@@ -120,20 +120,25 @@ fn detects_retirement_before_repaired_writes_are_absorbed() {
     assert_bug_detected(300, &settings, &["is lost"], write_while_isolated);
 }
 
-/// A session reads a value of a retired incarnation, and overwrites it at `one`.
+/// Sessions read values of a retired incarnation, and overwrite them at `one`.
 async fn overwrite_retired_value(world: SharedCluster) {
     let (writer, other) = (world.primaries()[0], world.primaries()[1]);
-    world.must_put(writer, "key", "old", ONE, &WriteContext::default()).await;
+    let keys = Vec::from_iter((0..ROUNDS).map(|number| format!("key-{number}")));
+    for key in &keys {
+        world.must_put(writer, key, "old", ONE, &WriteContext::default()).await;
+    }
     world.await_drained().await;
     world.cut_power(writer);
     world.restart(writer).await;
     tokio::time::sleep(RETIREMENT_TIME).await;
-    let read = get(world.keyspace(), "key").at(ONE).in_session(&NEW_SESSION);
-    let token = world.request(other, TIMEOUT, read).await.unwrap().receipt.unwrap().session_token;
-    let write = put(world.keyspace(), "key", "new").at(ONE).in_session(&token);
-    world.request(other, TIMEOUT, write).await.unwrap();
-    world.await_drained().await;
-    assert_eq!(world.read(other, "key", LINEARIZABLE).await.unwrap().texts(), ["new"]);
+    for key in &keys {
+        let read = get(world.keyspace(), key).at(ONE).in_session(&NEW_SESSION);
+        let receipt = world.request(other, TIMEOUT, read).await.unwrap().receipt.unwrap();
+        let write = put(world.keyspace(), key, "new").at(ONE).in_session(&receipt.session_token);
+        world.request(other, TIMEOUT, write).await.unwrap();
+        world.await_drained().await;
+        assert_eq!(world.read(other, key, LINEARIZABLE).await.unwrap().texts(), ["new"]);
+    }
 }
 
 fn a_session_replaces_a_value_of_a_retired_incarnation() {
