@@ -155,7 +155,7 @@ async fn console_renders_healthy_and_minority_cluster() {
     cluster.node(3).kill();
     let minority = [
         ("", "Linearizable requests are refused"),
-        ("", "quorate server --id 3"),
+        ("", "network partition"),
         ("#/keys", "A stronger level was refused"),
         (key, "Available levels"),
         (key, "Read at eventual:one"),
