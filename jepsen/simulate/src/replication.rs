@@ -180,7 +180,11 @@ impl World {
             return Ok(());
         }
         let gateway = process.gateway.boxed();
-        for node in catalog.nodes().iter().filter(|it| it.draining && node_index(it.id) != lost) {
+        for node in catalog
+            .nodes()
+            .iter()
+            .filter(|it| it.draining && !it.removed && node_index(it.id) != lost)
+        {
             let request = v1::DrainNodeRequest { node: node.id.0, cancel: true };
             gateway.drain_node(&request, deadline()).await.map_err(|error| error.to_string())?;
         }

@@ -7,6 +7,7 @@
 //! peers can only wait for such a cluster to contact it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogError, CatalogView};
@@ -133,7 +134,8 @@ impl Inner {
         let mut last_logged = Instant::now();
         let mut pause = LOG_AFTER;
         let mut before = self.catalog.current();
-        while !self.is_member() {
+        // A member that is barred while it starts must not join again: the catalog still lists its disk.
+        while !self.disks.has_belonged.load(Ordering::Relaxed) {
             let view = self.catalog.current();
             self.peers.update_addresses(&before, &view);
             before = view.clone();

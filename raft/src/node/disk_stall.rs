@@ -175,6 +175,16 @@ impl RaftNode {
 mod tests {
     use super::*;
 
+    #[test]
+    fn flushes_stall_only_while_they_are_behind_and_make_no_progress() {
+        let samples = FLUSH_STALLED_AFTER.as_millis().div_ceil(HEARTBEAT_INTERVAL.as_millis());
+        let mut detector = FlushDetector::default();
+        assert!((0..2 * samples).all(|_| !detector.sample(0, false)));
+        assert!((1..samples).all(|_| !detector.sample(0, true)));
+        assert!(detector.sample(0, true));
+        assert!(!detector.sample(1, true));
+    }
+
     fn sample(detector: &mut Detector, count: u32, completed: u64, is_waiting: bool) {
         for _ in 0..count {
             detector.sample(LogProgress { completed, is_waiting });

@@ -128,7 +128,7 @@ pub(crate) struct Disks {
     own: Mutex<Disk>,
     is_member: AtomicBool,
     /// Whether the directory has ever belonged to a cluster, and so holds data.
-    has_belonged: AtomicBool,
+    pub(super) has_belonged: AtomicBool,
     /// Whether any peer is barred. This avoids locking in the common case that none is.
     any_barred: AtomicBool,
     /// Whether most nodes' addresses currently lead to another cluster.

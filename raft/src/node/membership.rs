@@ -15,6 +15,8 @@ use crate::node::{Inner, RaftNode};
 
 /// A starting node that hears no peer serves after this long.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A starting node that hears only a majority serves after this long.
+const OBJECTION_TIME: Duration = Duration::from_millis(300);
 const FIRST_CONTACT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval at which an old copy checks whether the cluster has its data.
 const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,9 +89,12 @@ impl RaftNode {
         let deadline = Instant::now() + FIRST_CONTACT_TIMEOUT + bootstrap_time;
         let is_confirmed = || {
             let has_catalog = inner.catalog.borrow().epoch() > 0;
+            let (peers, confirming) = (inner.peers.ids().len(), inner.peers.confirming_peers());
+            // Nodes that were restored together confirm each other, so the others get time to object.
+            let has_waited = inner.started_at.elapsed() >= OBJECTION_TIME;
             inner.is_member()
                 && has_catalog
-                && (inner.peers.ids().is_empty() || inner.peers.has_confirming_peer())
+                && (confirming >= peers || has_waited && confirming * 2 >= peers)
         };
         while !is_confirmed() && inner.refusal().is_none() && Instant::now() < deadline {
             sleep(FIRST_CONTACT_POLL_INTERVAL).await;

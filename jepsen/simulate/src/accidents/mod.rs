@@ -267,10 +267,13 @@ impl Run<'_> {
     /// Removes stopped members with `--force`.
     async fn remove(&mut self, lost: &[usize]) -> Result<(), String> {
         let deadline = Instant::now() + READY_TIMEOUT;
+        let mut pending = lost.to_vec();
         loop {
             let mut result = Ok(());
-            for at in lost {
-                result = result.and(self.world.remove_lost(*at).await);
+            for at in std::mem::take(&mut pending) {
+                let removed = self.world.remove_lost(at).await;
+                pending.extend(removed.is_err().then_some(at));
+                result = result.and(removed);
             }
             if result.is_ok() || Instant::now() >= deadline {
                 self.members.retain(|at| !lost.contains(at));

@@ -84,10 +84,11 @@ impl Peers {
         peers.iter().filter(is_replaced).count() * 2 > peers.len() + 1
     }
 
-    /// Whether a verified peer has checked this node's disk, and has no newer catalog.
-    pub(crate) fn has_confirming_peer(&self) -> bool {
+    /// The number of verified peers that have checked this node's disk, and have no newer catalog.
+    pub(crate) fn confirming_peers(&self) -> usize {
         let epoch = self.catalog.borrow().epoch();
-        self.states.lock().values().any(|peer| peer.is_verified && peer.catalog_epoch <= epoch)
+        let states = self.states.lock();
+        states.values().filter(|peer| peer.is_verified && peer.catalog_epoch <= epoch).count()
     }
 
     /// The members of an existing cluster that have contacted this node.
