@@ -85,12 +85,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, 
 	if err != nil {
 		return nil, err
 	}
-	got := &Got{
-		Entry: readEntry(response.Entry), Found: response.Found, Concurrent: readEntries(response.Siblings),
-		Typed: readTyped(response.Typed), Partial: response.Partial, Receipt: readReceipt(response.Receipt),
-	}
-	got.Key = key
-	return got, nil
+	return readGot(key, response), nil
 }
 
 // Put writes a key.
@@ -101,6 +96,10 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...O
 	if err != nil {
 		return nil, err
 	}
+	return c.put(ctx, key, value, set)
+}
+
+func (c *Client) put(ctx context.Context, key string, value []byte, set *settings) (*Written, error) {
 	request := &pb.PutRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Value: value, TtlMs: set.ttlMillis, Context: set.seen,
 		Lease: set.lease, Consistency: c.consistency(set, false),
@@ -167,6 +166,12 @@ func (c *Client) CompareAndSet(
 	if err != nil {
 		return nil, err
 	}
+	return c.compareAndSet(ctx, key, expect, value, set)
+}
+
+func (c *Client) compareAndSet(
+	ctx context.Context, key string, expect Expect, value []byte, set *settings,
+) (*Swapped, error) {
 	request := &pb.CompareAndSetRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Expect: expect.state(), Value: value, TtlMs: set.ttlMillis,
 		Lease: set.lease, Consistency: c.consistency(set, false),
@@ -230,11 +235,7 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 	ctx context.Context, c *Client, request Request, id RequestID, call call[Request, Response],
 ) (Response, error) {
 	var none Response
-	deadline, hasDeadline := ctx.Deadline()
-	if !hasDeadline {
-		deadline = time.Now().Add(c.link.timeout)
-	}
-	retry, err := newRetryState(&c.link.shared, request, earlier(deadline, time.Now().Add(timeoutMax)), id)
+	retry, err := newRetryState(&c.link.shared, request, c.link.deadline(ctx), id)
 	if err != nil {
 		return none, err
 	}

@@ -190,6 +190,14 @@ func (l *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
 	return context.WithValue(ctx, sentKey{}, isSent), isSent
 }
 
+// deadline returns the deadline of a request that starts now.
+func (l *link) deadline(ctx context.Context) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return earlier(deadline, time.Now().Add(timeoutMax))
+	}
+	return time.Now().Add(l.timeout)
+}
+
 // stopped returns an error if the client is closed or the context is done.
 func (l *link) stopped(ctx context.Context) error {
 	if l.lifetime.Err() != nil {

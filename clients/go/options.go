@@ -27,11 +27,13 @@ const (
 	transactionPuts
 	updates
 	queries
+	merges
 )
 
 var methodNames = map[methods]string{
 	gets: "Get", puts: "Put", deletes: "Delete", swaps: "CompareAndSet", scans: "Scan", watches: "Watch",
 	transactions: "Transact", transactionPuts: "OpPutWith", updates: "Update", queries: "Query",
+	merges: "ReadModifyWrite",
 }
 
 // settings holds the combined options of a request.
@@ -98,10 +100,10 @@ func At(revision uint64) Option {
 	return Option{"At", gets | scans | queries, func(s *settings) error { s.revision = revision; return nil }}
 }
 
-// TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put, CompareAndSet, Update
-// and OpPutWith.
+// TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put, CompareAndSet, Update,
+// OpPutWith and ReadModifyWrite.
 func TTL(ttl time.Duration) Option {
-	return Option{"TTL", puts | swaps | updates | transactionPuts, func(s *settings) error {
+	return Option{"TTL", puts | swaps | updates | transactionPuts | merges, func(s *settings) error {
 		if ttl < time.Millisecond {
 			return invalid("ttl", "%v; allowed: 1ms or more", ttl)
 		}

@@ -64,7 +64,7 @@ type Entry struct {
 	ExpiresAt time.Time
 	// Dot is the unique ID of an eventual write. It is empty for a committed value.
 	Dot string
-	// Siblings is the number of other concurrent values, in a scan at an eventual level. Use Get to read them.
+	// Siblings is the number of other concurrent values, in the result of a get or a scan. Got.Values returns them.
 	Siblings int
 }
 
@@ -83,7 +83,19 @@ type Got struct {
 	Receipt Receipt
 }
 
-// Written is the result of Put.
+// Values returns all values of the key: none if it was not found, and several after concurrent writes.
+func (g *Got) Values() [][]byte {
+	if !g.Found {
+		return nil
+	}
+	values := [][]byte{g.Value}
+	for _, sibling := range g.Concurrent {
+		values = append(values, sibling.Value)
+	}
+	return values
+}
+
+// Written is the result of Put and ReadModifyWrite.
 type Written struct {
 	// Revision is the key's new revision, or 0 at eventual levels.
 	Revision uint64
@@ -169,6 +181,18 @@ func readReceipt(wire *pb.Receipt) Receipt {
 		Took:           time.Duration(wire.GetMicros().GetTotal()) * time.Microsecond,
 		Context:        wire.GetContext(),
 	}
+}
+
+func readGot(key string, wire *pb.GetResponse) *Got {
+	got := &Got{
+		Entry: readEntry(wire.Entry), Found: wire.Found, Concurrent: readEntries(wire.Siblings),
+		Typed: readTyped(wire.Typed), Partial: wire.Partial, Receipt: readReceipt(wire.Receipt),
+	}
+	got.Key, got.Siblings = key, len(got.Concurrent)
+	for i := range got.Concurrent {
+		got.Concurrent[i].Siblings = got.Siblings
+	}
+	return got
 }
 
 func readEntry(wire *pb.KeyValue) Entry {

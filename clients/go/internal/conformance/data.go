@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 
 	"quorate"
 )
@@ -21,15 +23,28 @@ type change struct {
 
 // runData runs the commands that read and write keys.
 func runData(ctx context.Context, client *quorate.Client, c command) (any, error) {
+	var level []quorate.Option
+	if c.Level != "" {
+		level = append(level, quorate.Level(c.Level))
+	}
 	switch c.Op {
+	case "served":
+		return served(ctx, client, c, level)
+	case "merge":
+		var union string
+		_, err := client.ReadModifyWrite(ctx, c.Key, func(values [][]byte) ([]byte, error) {
+			union = unionOf(append(values, []byte(c.Value)))
+			return []byte(union), nil
+		}, level...)
+		return union, err
 	case "put":
-		written, err := client.Put(ctx, c.Key, []byte(c.Value))
+		written, err := client.Put(ctx, c.Key, []byte(c.Value), level...)
 		if err != nil {
 			return nil, err
 		}
 		return written.Revision, nil
 	case "get", "typed":
-		got, err := client.Get(ctx, c.Key)
+		got, err := client.Get(ctx, c.Key, level...)
 		if err != nil || !got.Found {
 			return nil, err
 		}
@@ -49,6 +64,32 @@ func runData(ctx context.Context, client *quorate.Client, c command) (any, error
 		return query(ctx, client, c)
 	}
 	return nil, errors.New("unknown command " + c.Op)
+}
+
+// served returns the rung that served a put or, without a value, a get.
+func served(ctx context.Context, client *quorate.Client, c command, level []quorate.Option) (any, error) {
+	if c.Value == "" {
+		got, err := client.Get(ctx, c.Key, level...)
+		if err != nil {
+			return nil, err
+		}
+		return got.Receipt.Rung, nil
+	}
+	written, err := client.Put(ctx, c.Key, []byte(c.Value), level...)
+	if err != nil {
+		return nil, err
+	}
+	return written.Receipt.Rung, nil
+}
+
+// unionOf returns the sorted union of comma-separated lists.
+func unionOf(lists [][]byte) string {
+	var items []string
+	for _, list := range lists {
+		items = append(items, strings.FieldsFunc(string(list), func(r rune) bool { return r == ',' })...)
+	}
+	slices.Sort(items)
+	return strings.Join(slices.Compact(items), ",")
 }
 
 func transact(ctx context.Context, client *quorate.Client, c command) (any, error) {

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -17,17 +18,18 @@ import (
 )
 
 type command struct {
-	Op, Keyspace, Key, Value, Prefix, Context, Token string
-	Endpoints                                        []string
-	CertsDir                                         string `json:"certs_dir"`
-	TokenFile                                        string `json:"token_file"`
-	CacheDir                                         string `json:"cache_dir"`
-	TimeoutMillis                                    int    `json:"timeout_ms"`
-	MaxAgeMillis                                     int    `json:"max_age_ms"`
-	Compare, Spans                                   [][2]any
-	Then, Otherwise                                  []step
-	Change                                           change
-	Limit                                            int
+	Op, Keyspace, Key, Value, Prefix, Context, Token, Level string
+	Endpoints                                               []string
+	CertsDir                                                string `json:"certs_dir"`
+	TokenFile                                               string `json:"token_file"`
+	CacheDir                                                string `json:"cache_dir"`
+	TimeoutMillis                                           int    `json:"timeout_ms"`
+	TTLMillis                                               int    `json:"ttl_ms"`
+	MaxAgeMillis                                            int    `json:"max_age_ms"`
+	Compare, Spans                                          [][2]any
+	Then, Otherwise                                         []step
+	Change                                                  change
+	Limit                                                   int
 }
 
 type driver struct {
@@ -75,7 +77,8 @@ func (d *driver) run(ctx context.Context, c command) (result any, err error) {
 	}
 	switch c.Op {
 	case "campaign":
-		if d.lock, err = client.Election(c.Key).Campaign(ctx, []byte(c.Value), time.Minute); err == nil {
+		ttl := cmp.Or(millis(c.TTLMillis), time.Minute)
+		if d.lock, err = client.Election(c.Key).Campaign(ctx, []byte(c.Value), ttl); err == nil {
 			result = d.lock.Token
 		}
 	case "leader":
