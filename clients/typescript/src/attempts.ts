@@ -28,7 +28,7 @@ export const MESSAGE_MAX_BYTES = 24 << 20;
 /** The timeout of the first attempt. It doubles after each timeout or OVERLOADED error. */
 const ATTEMPT_MS = 1000;
 /** A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome. */
-const RETRY_MS_MIN = 50;
+export const RETRY_MS_MIN = 50;
 const BACKOFF_MS_FIRST = 5;
 const BACKOFF_MS_MAX = 200;
 /** The upper bound on a retry delay suggested by a server. */

@@ -9,7 +9,8 @@ import { Lease, leaseId, Lock, type LockOptions } from "./leases.js";
 import { parseLadder } from "./levels.js";
 import { type RpcResponse, Link } from "./link.js";
 import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
-import { type ConsistencySchema, Kv } from "./proto/quorate/v1/kv_pb.js";
+import { type ConsistencySchema, type GetResponse, Kv } from "./proto/quorate/v1/kv_pb.js";
+import { type Merge, readModifyWrite, type ReadModifyWriteOptions } from "./read-modify-write.js";
 import { Scan } from "./scan.js";
 import { encodeMatch, type Match } from "./terms.js";
 import {
@@ -20,7 +21,7 @@ import {
   type Transaction,
   type TransactionResult,
 } from "./transactions.js";
-import { type Data, data, ttlMillis } from "./values.js";
+import { type Data, data, ttlMillis, type TtlOptions } from "./values.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
 /** The token of a new session that has not seen anything yet. */
@@ -58,9 +59,8 @@ export interface WriteOptions extends RequestOptions {
   requestId?: RequestId;
 }
 
-export interface PutOptions extends WriteOptions {
-  /** The time to live in milliseconds. Defaults to the keyspace's TTL. */
-  ttl?: number;
+/** The time to live defaults to the keyspace's TTL. */
+export interface PutOptions extends WriteOptions, TtlOptions {
   /**
    * The causal context from the receipt of a get, which selects the values to replace. At every level, the others
    * remain as siblings, so an empty context replaces nothing. By default, the write replaces the values that its level
@@ -102,8 +102,8 @@ export interface QueryOptions extends Omit<ScanOptions, "start" | "end" | "rever
 
 export type TransactionOptions = Omit<WriteOptions, "fence">;
 
-/** The `ttl` applies to the parts that an update adds. An existing counter keeps its expiry. */
-export type UpdateOptions = RequestOptions & Pick<PutOptions, "ttl" | "context">;
+/** The time to live applies to the parts that an update adds. An existing counter keeps its expiry. */
+export type UpdateOptions = RequestOptions & TtlOptions & Pick<PutOptions, "context">;
 
 /**
  * Creates a client. Connections are opened lazily, so this succeeds even if no server is running. Throws a QuorateError
@@ -128,13 +128,7 @@ abstract class Operations {
 
   /** Reads a key. The result has no value if the key does not exist. */
   async get(key: Data, options: GetOptions = {}): Promise<Got> {
-    const request = {
-      keyspace: this.keyspaceName,
-      key: data(key, "key"),
-      atRevision: options.at,
-      consistency: this.consistency(options.level ?? this.levelOfReads, options),
-    };
-    return new Got(await this.run(Kv.method.get, request, options));
+    return new Got(await this.#read(key, options));
   }
 
   /** Writes a key. */
@@ -143,7 +137,7 @@ abstract class Operations {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       value: data(value, "value"),
-      ttlMs: ttlMillis(options.ttl),
+      ttlMs: ttlMillis(options),
       lease: leaseId(options.lease),
       context: options.context,
       requestId: options.requestId,
@@ -177,13 +171,31 @@ abstract class Operations {
       key: data(key, "key"),
       value: data(value, "value"),
       expect: encodeExpected(options),
-      ttlMs: ttlMillis(options.ttl),
+      ttlMs: ttlMillis(options),
       lease: leaseId(options.lease),
       requestId: options.requestId,
       consistency: this.consistency(options.level, options),
     };
     const { succeeded, revision, current, receipt } = await this.run(Kv.method.compareAndSet, request, options);
     return { succeeded, revision, current: current && new Entry(current), receipt: readReceipt(receipt) };
+  }
+
+  /**
+   * Reads all values of a key, and replaces them with the result of `merge`. A value that is written in the meantime
+   * remains as a sibling for the next merge. In a strong keyspace, `merge` is called again instead, until the timeout;
+   * the call then rejects with the reason `COMPARE_FAILED`. If `merge` throws, so does the call, and nothing is written.
+   *
+   * The level defaults to `eventual:quorum`, or to `linearizable` in a strong keyspace. Without a TTL or a lease, the
+   * result expires with the last of the merged values. If one is permanent, or there are none, the keyspace's TTL applies.
+   */
+  async readModifyWrite(key: Data, merge: Merge, options: ReadModifyWriteOptions = {}): Promise<Written> {
+    const { fence, signal, timeout = this.link.settings.timeout } = options;
+    const store = {
+      read: (level: string, timeout: number) => this.#read(key, { level, timeout, fence, signal }),
+      put: this.put.bind(this),
+      compareAndSet: this.compareAndSet.bind(this),
+    };
+    return readModifyWrite(store, data(key, "key"), merge, { ...options, timeout });
   }
 
   /**
@@ -250,12 +262,22 @@ abstract class Operations {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       change: encodeChange(change),
-      ttlMs: ttlMillis(options.ttl),
+      ttlMs: ttlMillis(options),
       context: options.context,
       consistency: this.consistency(options.level),
     };
     const { typed, receipt } = await this.run(Kv.method.update, request, options);
     return { typed: readTyped(typed) ?? new Typed({}), receipt: readReceipt(receipt) };
+  }
+
+  #read(key: Data, options: GetOptions): Promise<GetResponse> {
+    const request = {
+      keyspace: this.keyspaceName,
+      key: data(key, "key"),
+      atRevision: options.at,
+      consistency: this.consistency(options.level ?? this.levelOfReads, options),
+    };
+    return this.run(Kv.method.get, request, options);
   }
 
   /** @internal */
@@ -280,7 +302,7 @@ abstract class Operations {
 
 /**
  * A client for one keyspace of a cluster, created by `connect`. Concurrent requests do not block each other. Keys and
- * values are bytes, or strings, which are encoded as UTF-8. All durations are in milliseconds.
+ * values are bytes, or strings, which are encoded as UTF-8. Durations are in milliseconds, except `ttlSeconds`.
  */
 export class Client extends Operations {
   /** Closes the connections, which are shared with its sessions and keyspace clients. Requests in flight fail. */
@@ -316,15 +338,15 @@ export class Client extends Operations {
 
   /**
    * Grants a lease, and keeps it alive until it is revoked. Attached keys are deleted immediately on revocation, or
-   * after `ttl` milliseconds if this process dies.
+   * after the time to live if this process dies. Pass `{ ttlSeconds }` or `{ ttlMs }`; a number is in milliseconds.
    */
-  lease(ttl: number, options: { signal?: AbortSignal } = {}): Promise<Lease> {
-    return Lease.grant(this.link, this.keyspaceName, ttl, options.signal);
+  lease(ttl: TtlOptions | number, options: { signal?: AbortSignal } = {}): Promise<Lease> {
+    return Lease.grant(this.link, this.keyspaceName, typeof ttl === "object" ? ttl : { ttl }, options.signal);
   }
 
   /**
-   * Acquires the lock stored in the key `name`, and holds it until `unlock`. Rejects with the reason `LOCK_TAKEN` if
-   * the wait times out.
+   * Acquires the lock stored in the key `name`, and holds it until `unlock`. It keeps waiting while the cluster is
+   * unavailable. If the wait times out, it rejects with the reason `LOCK_TAKEN`, or with the error of its last try.
    */
   lock(name: Data, options: LockOptions = {}): Promise<Lock> {
     return Lock.take(this, name, options);

@@ -2,7 +2,8 @@
 import { create } from "@bufbuild/protobuf";
 import type { Client } from "./client.js";
 import type { QuorateError } from "./errors.js";
-import { type Lock, LOCK_POLL_MS, type LockOptions } from "./leases.js";
+import type { Lock, LockOptions } from "./leases.js";
+import { LOCK_POLL_MS } from "./lock-waiter.js";
 import { notifyChanges, Wakeup } from "./notify.js";
 import { KeyValueSchema } from "./proto/quorate/v1/kv_pb.js";
 import { Entry } from "./responses.js";
@@ -18,7 +19,7 @@ export class Election {
 
   /**
    * Waits until this candidate, identified by `value`, is elected. It leads while it holds the returned lock, and
-   * resigns by unlocking it. Rejects with the reason `LOCK_TAKEN` if the wait times out.
+   * resigns by unlocking it. It waits and fails as `Client.lock` does.
    */
   campaign(value: Data, options: Omit<LockOptions, "value"> = {}): Promise<Lock> {
     return this.client.lock(this.key, { ...options, value });

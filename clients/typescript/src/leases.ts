@@ -5,14 +5,13 @@
 // created the lock's key, and reject stale holders.
 import { uptime } from "node:os";
 import { setTimeout as pause } from "node:timers/promises";
-import { jittered } from "./attempts.js";
 import type { Client } from "./client.js";
 import { QuorateError } from "./errors.js";
 import type { Link } from "./link.js";
+import { LockWaiter } from "./lock-waiter.js";
 import { Lease as Service } from "./proto/quorate/v1/lease_pb.js";
 import type { Operation } from "./transactions.js";
-import { type Data, data, ttlMillis } from "./values.js";
-import type { Watch } from "./watch.js";
+import { type Data, data, ttlMillis, type TtlOptions } from "./values.js";
 
 /** A lease is renewed this many times per TTL. */
 const RENEWALS_PER_TTL = 3;
@@ -20,9 +19,6 @@ const RENEWALS_PER_TTL = 3;
 const RENEW_RETRY_MS = 100;
 /** The interval between checks for whether this machine was suspended. */
 const SUSPEND_CHECK_MS = 1000;
-const LOCK_TTL_MS_DEFAULT = 10_000;
-/** A waiter is notified when the lock is released, but also polls at this interval. */
-export const LOCK_POLL_MS = 2000;
 /**
  * A holder reads its lock's key at this interval, because other clients can delete or overwrite it. A watch would keep
  * the process running.
@@ -53,20 +49,25 @@ export class Lease {
     /** The ID by which other processes can refer to the lease. The CLI shows it in hexadecimal. */
     readonly id: bigint,
     /** The time to live after each keep-alive, in milliseconds. */
-    readonly ttl: number,
+    readonly ttlMs: number,
     requestedAt: number,
   ) {
     // Measure from before the request was sent, so that the lease is certain to be valid until then.
-    this.#expiresAt = requestedAt + ttl;
-    void this.#keepAlive(requestedAt + ttl / RENEWALS_PER_TTL);
+    this.#expiresAt = requestedAt + ttlMs;
+    void this.#keepAlive(requestedAt + ttlMs / RENEWALS_PER_TTL);
   }
 
   /** @internal */
-  static async grant(link: Link, keyspace: string, ttl: number, signal?: AbortSignal): Promise<Lease> {
+  static async grant(link: Link, keyspace: string, ttl: TtlOptions, signal?: AbortSignal): Promise<Lease> {
     const requestedAt = now();
     const request = { keyspace, ttlMs: ttlMillis(ttl) };
     const { id, ttlMs } = await link.run(Service.method.grant, request, { signal });
     return new Lease(link, keyspace, id, Number(ttlMs), requestedAt);
+  }
+
+  /** @deprecated Use `ttlMs`, which is the same. */
+  get ttl(): number {
+    return this.ttlMs;
   }
 
   /** Aborted, with a reason, when the lease can no longer be relied on. Pass it to requests that need the lease. */
@@ -110,7 +111,7 @@ export class Lease {
         const ttl = Number(kept[0].ttlMs);
         if (ttl === 0) this.#lose("it was revoked, or has expired");
         this.#expiresAt = sent + ttl;
-        renewAt = sent + this.ttl / RENEWALS_PER_TTL;
+        renewAt = sent + this.ttlMs / RENEWALS_PER_TTL;
       } catch (error) {
         if ((error as QuorateError).reason === "CLOSED") this.#lose("the client is closed");
         renewAt = now() + RENEW_RETRY_MS;
@@ -123,11 +124,10 @@ export function leaseId(lease: Lease | bigint | undefined): bigint | undefined {
   return lease instanceof Lease ? lease.id : lease;
 }
 
-export interface LockOptions {
+/** The lock is released after its time to live, 10 s by default, if this process dies. */
+export interface LockOptions extends TtlOptions {
   /** Identifies the holder to readers of the lock's key. */
   value?: Data;
-  /** The time in milliseconds after which the lock is released if this process dies. Defaults to 10,000. */
-  ttl?: number;
   /** The maximum time to wait for the lock, in milliseconds. By default there is no limit. */
   wait?: number;
   /** Aborts the wait. */
@@ -154,38 +154,9 @@ export class Lock {
 
   /** @internal */
   static async take(client: Client, name: Data, options: LockOptions): Promise<Lock> {
-    const { value = "", ttl = LOCK_TTL_MS_DEFAULT, wait = Infinity, signal } = options;
     const key = data(name, "name");
-    const until = performance.now() + wait;
-    const lease = await client.lease(ttl, { signal });
-    let watch: Watch | undefined;
-    let nextEvent: Promise<void> | undefined;
-    try {
-      for (;;) {
-        const swapped = await client.compareAndSet(key, value, { absent: true, lease, signal });
-        if (swapped.succeeded) return new Lock(client, key, lease, swapped.revision);
-        const left = until - performance.now();
-        if (left <= 0) {
-          const message = `failed to acquire the lock within ${wait} ms`;
-          throw new QuorateError(message, { reason: "LOCK_TAKEN", isRetryable: true });
-        }
-        // The lock may have been released before the watch started, so retry immediately.
-        if (watch === undefined) {
-          watch = await client.watch("", { key, signal });
-          continue;
-        }
-        nextEvent ??= watch.next().then(() => {
-          nextEvent = undefined;
-        });
-        await Promise.race([nextEvent, pause(Math.min(left, jittered(LOCK_POLL_MS)), undefined, { ref: false })]);
-      }
-    } catch (error) {
-      // Report the original error. If revoking fails, the lease expires later.
-      await lease.revoke().catch(() => {});
-      throw error;
-    } finally {
-      watch?.close();
-    }
+    const { lease, token } = await new LockWaiter(client, key, options).acquire();
+    return new Lock(client, key, lease, token);
   }
 
   /**

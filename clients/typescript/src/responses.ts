@@ -125,6 +125,11 @@ export class Got {
   get text(): string | undefined {
     return this.value && text(this.value);
   }
+
+  /** All values: `value`, and then those of the siblings. Empty if the key does not exist. */
+  get values(): Uint8Array[] {
+    return this.value === undefined ? [] : [this.value, ...this.siblings.map((item) => item.value)];
+  }
 }
 
 /** The result of a put. */

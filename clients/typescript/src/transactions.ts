@@ -4,7 +4,7 @@ import { invalid, QuorateError } from "./errors.js";
 import { type Lease, leaseId } from "./leases.js";
 import type * as kv from "./proto/quorate/v1/kv_pb.js";
 import { Entry, readReceipt, type Receipt } from "./responses.js";
-import { type Data, data, ttlMillis } from "./values.js";
+import { type Data, data, ttlMillis, type TtlOptions } from "./values.js";
 
 /** The expected state of a key: a value, a revision, absence or presence. */
 export type Expected = { expect: Data } | { revision: bigint } | { absent: true } | { present: true };
@@ -12,9 +12,9 @@ export type Expected = { expect: Data } | { revision: bigint } | { absent: true 
 /** A condition on one key. */
 export type Compare = { key: Data } & Expected;
 
-/** A put, delete or get of the named key. See `PutOptions` for `ttl` (in milliseconds) and `lease`. */
+/** A put, delete or get of the named key. See `PutOptions` for the time to live and `lease`. */
 export type Operation =
-  { put: Data; value: Data; ttl?: number; lease?: Lease | bigint } | { delete: Data } | { get: Data };
+  ({ put: Data; value: Data; lease?: Lease | bigint } & TtlOptions) | { delete: Data } | { get: Data };
 
 /** Executes `then` if all conditions hold, and `otherwise` if not. Without conditions, it is an atomic batch. */
 export interface Transaction {
@@ -63,7 +63,7 @@ function encodeOperation(step: Operation): MessageInitShape<typeof kv.OperationS
   if ("get" in step) return { operation: { case: "get", value: { key: data(step.get, "key") } } };
   if ("delete" in step) return { operation: { case: "delete", value: { key: data(step.delete, "key") } } };
   const [key, value] = [data(step.put, "key"), data(step.value, "value")];
-  return { operation: { case: "put", value: { key, value, ttlMs: ttlMillis(step.ttl), lease: leaseId(step.lease) } } };
+  return { operation: { case: "put", value: { key, value, ttlMs: ttlMillis(step), lease: leaseId(step.lease) } } };
 }
 
 export function readTransaction(transaction: Transaction, wire: kv.TxnResponse): TransactionResult {

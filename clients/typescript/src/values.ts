@@ -27,9 +27,23 @@ export function decodeFile(bytes: Buffer): string {
   return bytes.toString(mark === "feff" || mark === "fffe" ? "utf16le" : "utf8").replace(/^\ufeff/, "");
 }
 
-/** Validates a TTL in milliseconds and converts it for the protocol. */
-export function ttlMillis(ttl: number | undefined): bigint {
-  if (ttl === undefined) return 0n; // the keyspace's default
-  if (!(ttl >= 1 && ttl <= Number.MAX_SAFE_INTEGER)) throw invalid("ttl", `${ttl} ms; allowed: 1 or more`);
-  return BigInt(Math.floor(ttl));
+/** A time to live of at least 1 ms. Setting more than one of these fails with the reason `FIELD_INVALID`. */
+export interface TtlOptions {
+  /** The time to live in milliseconds. */
+  ttlMs?: number;
+  /** The time to live in seconds. */
+  ttlSeconds?: number;
+  /** @deprecated Use `ttlMs`, which is the same, or `ttlSeconds`. */
+  ttl?: number;
+}
+
+/** Validates a TTL and converts it to milliseconds for the protocol, in which 0 selects the default. */
+export function ttlMillis({ ttl, ttlMs, ttlSeconds }: TtlOptions): bigint {
+  if (ttl === undefined && ttlMs === undefined && ttlSeconds === undefined) return 0n;
+  const given = Object.entries({ ttl, ttlMs, ttlSeconds }).filter(([, amount]) => amount !== undefined);
+  const [[field]] = given;
+  if (given.length > 1) throw invalid(field, "set only one of ttlMs, ttlSeconds and ttl");
+  const millis = ttlMs ?? ttl ?? Math.round(ttlSeconds! * 1000);
+  if (!(millis >= 1 && millis <= Number.MAX_SAFE_INTEGER)) throw invalid(field, `${millis} ms; allowed: 1 ms or more`);
+  return BigInt(Math.floor(millis));
 }

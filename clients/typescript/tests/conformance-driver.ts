@@ -14,6 +14,8 @@ interface Command extends Omit<quorate.Transaction, "compare"> {
   token_file?: string;
   context?: string;
   timeout_ms: number;
+  level?: string;
+  ttl_ms?: number;
   compare?: [string, string | number | boolean][];
   change: quorate.Change;
   spans: (quorate.Term | null)[][];
@@ -30,6 +32,7 @@ let leaders: ReturnType<quorate.Election["observe"]> | undefined;
 
 async function run(command: Command): Promise<unknown> {
   const { op, key, value } = command;
+  const level = command.level || undefined;
   if (op === "connect") {
     const { endpoints, context, certs_dir: certsDir, token_file: accessTokenFile, timeout_ms: timeout } = command;
     const accessToken = command.token || undefined;
@@ -38,9 +41,14 @@ async function run(command: Command): Promise<unknown> {
   const client = clients[0].keyspace(command.keyspace);
   switch (op) {
     case "put":
-      return Number((await client.put(key, value)).revision);
+      return Number((await client.put(key, value, { level })).revision);
     case "get":
-      return (await client.get(key)).text;
+      return (await client.get(key, { level })).text;
+    case "served":
+      if (typeof value === "string") return (await client.put(key, value, { level })).receipt.rung;
+      return (await client.get(key, { level })).receipt.rung;
+    case "merge":
+      return merge(client, command, level);
     case "typed":
       return stateOf((await client.get(key)).typed!);
     case "update":
@@ -50,7 +58,7 @@ async function run(command: Command): Promise<unknown> {
     case "query":
       return query(client, command);
     case "campaign":
-      lock = await client.election(key).campaign(value, { ttl: 60_000 });
+      lock = await client.election(key).campaign(value, { ttlMs: command.ttl_ms || 60_000 });
       return Number(lock.token);
     case "leader":
       return (await client.election(key).leader())?.text;
@@ -90,6 +98,16 @@ async function run(command: Command): Promise<unknown> {
 
 async function onChange(values: quorate.ConfigValues): Promise<void> {
   if (values.bytes("reject")) throw new Error(values.text("reject"));
+}
+
+async function merge(client: quorate.Client, { key, value }: Command, level: string | undefined): Promise<string> {
+  let written = "";
+  const union = (values: Uint8Array[]) => {
+    const items = [...values, value].flatMap((list) => Buffer.from(list).toString().split(","));
+    return (written = [...new Set(items.filter(Boolean))].sort().join(","));
+  };
+  await client.readModifyWrite(key, union, { level });
+  return written;
 }
 
 async function transact(client: quorate.Client, { compare, then, otherwise }: Command): Promise<unknown> {

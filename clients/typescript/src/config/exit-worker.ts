@@ -5,8 +5,8 @@ import { Link } from "../link.js";
 import { readOptions } from "../options.js";
 import type { ExitTask, LastReport } from "./exit.js";
 
-async function store({ source, keyspace, key, value, ttl }: LastReport): Promise<void> {
-  await new Client(new Link(readOptions(...source)), keyspace).put(key, value, { ttl, level: "linearizable" });
+async function store({ source, keyspace, key, value, ttlMs }: LastReport): Promise<void> {
+  await new Client(new Link(readOptions(...source)), keyspace).put(key, value, { ttlMs, level: "linearizable" });
 }
 
 const { reports, done } = workerData as ExitTask;

@@ -12,7 +12,7 @@ export interface LastReport {
   key: string;
   value: string;
   /** In milliseconds, like `timeout`. */
-  ttl: number;
+  ttlMs: number;
   timeout: number;
 }
 

@@ -35,7 +35,7 @@ export class Reporter {
 
   /** Keeps the report in `key` current until `signal` is aborted, and then removes it. Never rejects. */
   async run(client: Client, { source, timeout }: Settings, key: string, signal: AbortSignal): Promise<void> {
-    const target = { keyspace: client.keyspaceName, key, ttl: STOPPED_TTL_MS, timeout };
+    const target = { keyspace: client.keyspaceName, key, ttlMs: STOPPED_TTL_MS, timeout };
     const cancelExitReport = reportAtExit(() =>
       this.#progress?.isRollingOut ? { ...target, source: source(), value: this.#report(true) } : undefined,
     );
@@ -49,7 +49,7 @@ export class Reporter {
         continue;
       }
       try {
-        lease ??= await client.lease(REPORT_TTL_MS, { signal });
+        lease ??= await client.lease({ ttlMs: REPORT_TTL_MS }, { signal });
         // Without the signal: an aborted write could overwrite the last report.
         await client.put(key, report, { lease, level: "linearizable" });
         stored = report;
@@ -60,7 +60,7 @@ export class Reporter {
     }
     // The rollout would take a missing report for a crash.
     if (lease !== undefined && this.#progress?.isRollingOut) {
-      const announced = client.put(key, this.#report(true), { ttl: STOPPED_TTL_MS, level: "linearizable" });
+      const announced = client.put(key, this.#report(true), { ttlMs: STOPPED_TTL_MS, level: "linearizable" });
       // After the client was closed, only the exit can still announce it.
       await announced.then(cancelExitReport, () => {});
     } else {
