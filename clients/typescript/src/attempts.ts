@@ -6,6 +6,7 @@
 // An increment that may have been received is never retried.
 import { create, type DescMethodUnary, isMessage, type Message, toBinary } from "@bufbuild/protobuf";
 import { hasIncrements } from "./changes.js";
+import { Detours } from "./detours.js";
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, abortError, invalid, QuorateError, type RequestId } from "./errors.js";
 import { clusterTimeOf, effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
@@ -61,9 +62,16 @@ export class SharedState {
   /** Keyspaces whose default level is an eventual one. */
   readonly eventualKeyspaces = new Set<string>();
   readonly router: Router;
+  readonly detours = new Detours();
 
   constructor(readonly endpoints: Endpoints) {
     this.router = new Router(endpoints);
+  }
+
+  /** Avoids an endpoint temporarily, and stops using it as the detour. */
+  markFailed(index: number): void {
+    this.endpoints.markFailed(index);
+    this.detours.drop(index);
   }
 }
 
@@ -116,6 +124,11 @@ export class RetryState {
     if (this.#attempts > this.#correctedAfter && left < RETRY_MS_MIN) throw this.#error();
     const isEventual = this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
     this.#to = this.shared.router.pick(this.#request, isEventual, this.#visited);
+    const detour = this.shared.detours.around(this.#to.index, this.#visited);
+    if (detour !== undefined && this.shared.router.isEligible(detour, this.#to)) {
+      this.#to.avoided = this.#to.index;
+      this.#to.index = detour;
+    }
     const { index } = this.#to;
     this.#visited.add(index);
     this.#attempts++;
@@ -123,6 +136,11 @@ export class RetryState {
     // No attempt can follow one that times out.
     if (!this.isIdempotent) return { index, timeout: Math.max(1, left) };
     return { index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
+  }
+
+  /** Where the current attempt goes. */
+  get destination(): Destination {
+    return this.#to;
   }
 
   /** Returns the target of the current attempt. */
@@ -150,7 +168,7 @@ export class RetryState {
     if (delay !== undefined) {
       const isNodeFault = rejection === undefined || NODE_FAULTS.has(rejection.reason);
       this.shared.router.failed(this.#to, isNodeFault);
-      if (isNodeFault) endpoints.markFailed(this.#to.index);
+      if (isNodeFault) this.shared.markFailed(this.#to.index);
     }
     // An eventual request that runs out of time reports the replicas that it lacks.
     // An overloaded node queues only the writes that have time to wait.

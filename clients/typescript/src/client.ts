@@ -183,10 +183,11 @@ abstract class Operations {
   /**
    * Reads all values of a key, and replaces them with the result of `merge`. A value that is written in the meantime
    * remains as a sibling for the next merge. In a strong keyspace, `merge` is called again instead, until the timeout;
-   * the call then rejects with the reason `COMPARE_FAILED`. If `merge` throws, so does the call, and nothing is written.
+   * the call then rejects with the reason `COMPARE_FAILED`. If `merge` throws, the call rejects and writes nothing.
    *
    * The level defaults to `eventual:quorum`, or to `linearizable` in a strong keyspace. Without a TTL or a lease, the
-   * result expires with the last of the merged values. If one is permanent, or there are none, the keyspace's TTL applies.
+   * result expires with the last of the merged values. If one of them is permanent, or there are none, the keyspace's
+   * TTL applies.
    */
   async readModifyWrite(key: Data, merge: Merge, options: ReadModifyWriteOptions = {}): Promise<Written> {
     const { fence, signal, timeout = this.link.settings.timeout } = options;

@@ -53,6 +53,18 @@ const PERMANENT = new Set([
   "NOT_IMPLEMENTED",
 ]);
 
+// The errors of a node that is cut off from the others, or is about to leave.
+const ISOLATED = new Set([
+  "NO_LEADER",
+  "NO_MAJORITY",
+  "NOT_CAUGHT_UP",
+  "STALENESS_EXCEEDED",
+  "TIMED_OUT",
+  "HOLDERS_MISSING",
+  "CLOCK_OFFSET",
+  "NODE_STOPPING",
+]);
+
 const TRANSIENT_CODES = new Set([
   status.UNAVAILABLE,
   status.DEADLINE_EXCEEDED,
@@ -111,6 +123,11 @@ export function effectOf(failure: Failure): Effect {
 export function isNodeSpecific({ rejection }: Failure): boolean {
   const reasons = ["KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED", "UNIMPLEMENTED"];
   return rejection?.effect === "none" && reasons.includes(rejection.reason);
+}
+
+/** Whether to replace the connection, because the same address may lead to a node that does not have this failure. */
+export function needsNewConnection({ rejection }: Failure): boolean {
+  return rejection === undefined || ISOLATED.has(rejection.reason);
 }
 
 /** The node's time in microseconds, if it rejected the attempt because the time in the request ID is off. */

@@ -4,6 +4,7 @@ import {
   create,
   type DescMessage,
   type DescMethodUnary,
+  type Message,
   type MessageInitShape,
   type MessageShape,
   toBinary,
@@ -11,25 +12,31 @@ import {
 import { type ServiceError, status } from "@grpc/grpc-js";
 import { RetryState, SharedState } from "./attempts.js";
 import { Endpoints } from "./endpoints.js";
-import { type Failure, readFailure } from "./failures.js";
+import { type Failure, needsNewConnection, readFailure } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
+import { isDegraded, Prober } from "./prober.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 import { RangesRequestSchema, RangesResponseSchema, StatusResponseSchema } from "./proto/topology_pb.js";
-import { REFRESH_TIMEOUT_MS } from "./routing.js";
+import { type Destination, REFRESH_TIMEOUT_MS } from "./routing.js";
 import { Transport } from "./transport.js";
 
 export type RpcResponse<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
 
 const ADMIN = { typeName: "quorate.v1.Admin" };
+/** The minimum time between the requests for the endpoints' regions that probe rounds cause. */
+const IDENTIFY_MS = 30_000;
 
 export class Link {
   readonly transport: Transport;
   readonly shared: SharedState;
+  readonly #prober: Prober;
+  #identifiedAt = -Infinity;
 
   constructor(readonly settings: Settings) {
     this.transport = new Transport(settings);
     this.shared = new SharedState(new Endpoints(settings.endpoints));
+    this.#prober = new Prober(this.transport, this.shared);
   }
 
   /** Sends a request, and retries until it succeeds, fails permanently or times out. */
@@ -38,13 +45,16 @@ export class Link {
     request: MessageInitShape<I>,
     { timeout = this.settings.timeout, signal }: { timeout?: number; signal?: AbortSignal } = {},
   ): Promise<RpcResponse<O>> {
-    const retry = new RetryState(this.shared, method, create(method.input, request), timeout);
+    const message = create(method.input, request);
+    const retry = new RetryState(this.shared, method, message, timeout);
     try {
       while (!this.transport.isEnded(signal)) {
         const result = await this.#attempt(method, retry, signal);
         if ("response" in result) {
-          const to = retry.succeeded(result.response.receipt);
+          const { receipt } = result.response;
+          const to = retry.succeeded(receipt);
           if (to?.keyspace !== undefined) this.#refreshRoutes(to.keyspace, to.index);
+          if (receipt !== undefined && isDegraded(receipt)) this.#findDetour(message, retry.destination);
           return result.response;
         }
         if (this.transport.isEnded(signal)) throw retry.abortError(signal, result);
@@ -57,25 +67,42 @@ export class Link {
     }
   }
 
+  #findDetour(request: Message, to: Destination): void {
+    if (!this.#prober.startRound(request, to) || !to.isLocal || this.shared.endpoints.count === 1) return;
+    // A local level can only move to an endpoint whose region is known.
+    if (performance.now() - this.#identifiedAt < IDENTIFY_MS) return;
+    this.#identifiedAt = performance.now();
+    this.#identifyNodes();
+  }
+
   /**
    * Fetches the keyspace's ranges and the endpoints' nodes in the background. Failures are ignored: requests work
    * without routes, and the refresh is repeated later.
    */
   #refreshRoutes(keyspace: string, from: number): void {
     const { router } = this.shared;
-    const fetch = async <O extends DescMessage>(index: number, name: string, request: Uint8Array, output: O) =>
-      await this.transport.call(index, { parent: ADMIN, name, output }, request, REFRESH_TIMEOUT_MS).response;
     const request = toBinary(RangesRequestSchema, create(RangesRequestSchema, { keyspace }));
-    fetch(from, "Ranges", request, RangesResponseSchema).then(
+    this.#fetch(from, "Ranges", request, RangesResponseSchema).then(
       (response) => router.recordRanges(keyspace, response),
       (error: ServiceError) => error.code === status.PERMISSION_DENIED && router.stopRefreshes(keyspace),
     );
+    this.#identifyNodes();
+  }
+
+  #identifyNodes(): void {
+    const { router } = this.shared;
     for (const index of router.unidentified()) {
-      fetch(index, "Status", new Uint8Array(), StatusResponseSchema).then(
+      this.#fetch(index, "Status", new Uint8Array(), StatusResponseSchema).then(
         (response) => router.recordStatus(index, response),
         () => {},
       );
     }
+  }
+
+  async #fetch<O extends DescMessage>(index: number, name: string, request: Uint8Array, output: O) {
+    const { transport } = this;
+    const method = { parent: ADMIN, name, output };
+    return transport.call(transport.connection(index), method, request, REFRESH_TIMEOUT_MS).response;
   }
 
   async #attempt<O extends DescMessage>(
@@ -85,18 +112,23 @@ export class Link {
   ): Promise<{ response: RpcResponse<O> } | Failure> {
     const { transport, shared } = this;
     const { index, timeout } = retry.begin();
+    const { avoided } = retry.destination;
+    if (avoided !== undefined) this.#prober.recheck(avoided);
     if (!retry.isIdempotent) {
       const isAlive = await Liveness.check(transport, shared.endpoints, retry.target(), signal);
       if (!isAlive || transport.isEnded(signal)) return { ...FROZEN, isSent: false };
     }
     const target = retry.target();
+    const connection = transport.connection(index);
     let liveness: Liveness | undefined;
     try {
-      const call = transport.call(index, method, retry.bytes, Math.max(1, Math.min(timeout, target.left)), signal);
-      if (retry.isIdempotent) liveness = new Liveness(transport, shared.endpoints, target, call.cancel);
+      const call = transport.call(connection, method, retry.bytes, Math.max(1, Math.min(timeout, target.left)), signal);
+      if (retry.isIdempotent) liveness = new Liveness(transport, shared.endpoints, target, connection, call.cancel);
       return { response: (await call.response) as RpcResponse<O> };
     } catch (error) {
-      return liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
+      const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
+      if (!signal?.aborted && needsNewConnection(failure)) connection.hasFailed = true;
+      return failure;
     } finally {
       liveness?.stop();
     }

@@ -1,10 +1,12 @@
 // Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
 // An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
 // the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if that stays
-// unanswered while another endpoint answers one.
+// unanswered while another endpoint answers one. If there is only one endpoint, a new connection to it counts as another:
+// a load balancer or a DNS name may lead it to a different node.
+import type { Connection } from "./connection.js";
 import type { Endpoints } from "./endpoints.js";
 import type { Failure } from "./failures.js";
-import type { Transport } from "./transport.js";
+import { RECONNECT_MS, type Transport } from "./transport.js";
 
 /**
  * The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the endpoint
@@ -43,10 +45,11 @@ export class Liveness {
     private readonly transport: Transport,
     private readonly endpoints: Endpoints,
     private readonly target: Target,
+    private readonly connection: Connection,
     private readonly abandon: () => void,
   ) {
     this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
-    if (target.alternatives.length > 0) this.#wait();
+    if (target.alternatives.length > 0 || endpoints.count === 1) this.#wait();
   }
 
   /** Whether a request that cannot be retried may be sent to the endpoint. */
@@ -56,16 +59,26 @@ export class Liveness {
     target: Target,
     signal?: AbortSignal,
   ): Promise<boolean> {
-    if (target.alternatives.length === 0 || endpoints.respondedWithin(target.index, RESPONSE_FRESHNESS_MS)) return true;
+    const isAlone = endpoints.count === 1;
+    if (target.alternatives.length === 0 && !isAlone) return true;
+    if (endpoints.respondedWithin(target.index, RESPONSE_FRESHNESS_MS)) return true;
+    const connection = transport.connection(target.index);
     return new Promise((resolve) => {
-      const probe = transport.probe(target.index, (hasResponded) => {
+      let isCancelled = false;
+      const probe = transport.probe(connection, (hasResponded) => {
         liveness.stop();
         clearTimeout(timer);
         signal?.removeEventListener("abort", cancel);
-        resolve(hasResponded);
+        // If the only endpoint is unreachable, the request itself reports why.
+        const maySend = hasResponded || (isAlone && !isCancelled);
+        if (!maySend && !signal?.aborted) connection.hasFailed = true;
+        resolve(maySend);
       });
-      const cancel = () => probe.cancel();
-      const liveness = new Liveness(transport, endpoints, target, cancel);
+      const cancel = () => {
+        isCancelled = true;
+        probe.cancel();
+      };
+      const liveness = new Liveness(transport, endpoints, target, connection, cancel);
       const timer = setTimeout(cancel, target.left);
       signal?.addEventListener("abort", cancel);
     });
@@ -83,24 +96,44 @@ export class Liveness {
 
   /** An endpoint whose connection fails is not frozen, because attempts there fail promptly. */
   #check(): void {
-    const { index, alternatives } = this.target;
-    if (this.endpoints.respondedWithin(index, this.#delay)) return this.#wait();
-    this.#probe(index, () => this.#wait());
-    this.#timer = setTimeout(() => {
-      for (const other of alternatives) {
-        this.#probe(other, (hasResponded) => {
-          if (!hasResponded) return;
-          this.stop();
-          this.isFrozen = true;
-          this.abandon();
-        });
-      }
-    }, this.#delay);
+    const { transport, connection } = this;
+    const { index } = this.target;
+    if (transport.isEnded() || connection.isClosed) return;
+    const isCurrent = transport.isCurrent(index, connection);
+    if (isCurrent && this.endpoints.respondedWithin(index, this.#delay)) return this.#wait();
+    this.#probe(index, connection, () => this.#wait());
+    this.#timer = setTimeout(() => this.#checkOthers(), this.#delay);
   }
 
-  #probe(index: number, done: (hasResponded: boolean) => void): void {
-    if (this.transport.isEnded()) return;
-    const probe = this.transport.probe(index, (hasResponded) => {
+  #checkOthers(): void {
+    const { transport } = this;
+    const { index, alternatives } = this.target;
+    if (transport.isEnded()) return;
+    for (const other of alternatives) this.#compareWith(other, transport.connection(other));
+    if (alternatives.length > 0) return;
+    // Keep the first health check, and replace that of the previous new connection, which may be frozen too.
+    for (const probe of this.#probes.splice(1)) probe.cancel();
+    this.#timer = setTimeout(() => this.#checkOthers(), RECONNECT_MS);
+    if (!transport.isCurrent(index, this.connection)) return this.#compareWith(index, transport.connection(index));
+    const spare = transport.spare(index);
+    if (spare === undefined) return;
+    this.#compareWith(index, spare);
+    spare.release();
+  }
+
+  /** Abandons the attempt if the other connection responds first. */
+  #compareWith(index: number, other: Connection): void {
+    this.#probe(index, other, (hasResponded) => {
+      if (!hasResponded) return;
+      if (this.transport.isCurrent(index, this.connection)) this.transport.adopt(index, other);
+      this.stop();
+      this.isFrozen = true;
+      this.abandon();
+    });
+  }
+
+  #probe(index: number, connection: Connection, done: (hasResponded: boolean) => void): void {
+    const probe = this.transport.probe(connection, (hasResponded) => {
       if (hasResponded) this.endpoints.noteResponse(index);
       if (this.#probes.includes(probe)) done(hasResponded);
     });

@@ -8,6 +8,9 @@ import type { GetResponse } from "./proto/quorate/v1/kv_pb.js";
 import { Got, type Written } from "./responses.js";
 import { type Data, ttlMillis } from "./values.js";
 
+/** The parts of a level that are meant for the write. */
+const WRITE_SUFFIXES = /,strict|,memory/g;
+
 /** Computes a key's new value from all of its values: none if it does not exist, several after concurrent writes. */
 export type Merge = (values: Uint8Array[]) => Data | Promise<Data>;
 
@@ -33,7 +36,7 @@ export async function readModifyWrite(
   let level = options.level ?? "eventual:quorum";
   for (let conflicts = 0; ; conflicts++) {
     const startedAt = performance.now();
-    const response = await store.read(level.replaceAll(",memory", ""), left()).catch((error: QuorateError) => {
+    const response = await store.read(level.replace(WRITE_SUFFIXES, ""), left()).catch((error: QuorateError) => {
       if (options.level !== undefined || error.reason !== "LEVEL_NOT_SERVED") throw error;
       level = "linearizable";
       return store.read(level, left());
@@ -59,7 +62,7 @@ export async function readModifyWrite(
   }
 }
 
-/** The TTL with which a write expires with the last value of a read. Undefined without values, or if one is permanent. */
+/** The time until the last value of a read expires. Undefined if there are no values, or one is permanent. */
 function remainingTtlMs({ found, entry, siblings, readAt }: GetResponse): number | undefined {
   const expiriesUs = [entry, ...siblings].map((item) => Number(item?.expiresAt ?? 0n));
   if (!found || expiriesUs.includes(0)) return undefined;

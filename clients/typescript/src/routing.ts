@@ -60,6 +60,8 @@ export interface Destination {
   readonly sent: Route;
   readonly home: number;
   index: number;
+  /** The endpoint that was avoided because it is cut off. */
+  avoided?: number;
 }
 
 type Request = Message & { keyspace?: string; key?: Uint8Array; consistency?: Consistency };
@@ -156,6 +158,11 @@ export class Router {
   failed(to: Destination, isNodeFault: boolean): void {
     for (const candidate of CANDIDATES[to.preference]) to.route[candidate] = undefined;
     if (isNodeFault) this.#nodes[to.index] = undefined;
+  }
+
+  /** Whether the endpoint may serve as a detour. A local level stays in the home endpoint's region. */
+  isEligible(index: number, to: Destination): boolean {
+    return !to.isLocal || index === to.home || this.#allows(index, to);
   }
 
   /** The endpoints whose node is unknown. */

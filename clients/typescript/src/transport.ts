@@ -1,23 +1,12 @@
-// The gRPC transport. The retry policy is in attempts.ts.
+// The gRPC transport: each endpoint's current connection, and calls. The retry policy is in attempts.ts.
 import { type DescMessage, fromBinary, type MessageShape } from "@bufbuild/protobuf";
-import { ChannelCredentials, Client, type ClientReadableStream, connectivityState, status } from "@grpc/grpc-js";
-import { MESSAGE_MAX_BYTES } from "./attempts.js";
+import { type ChannelCredentials, type ClientReadableStream, status } from "@grpc/grpc-js";
+import { Connection } from "./connection.js";
 import { abortError } from "./errors.js";
 import type { Settings } from "./options.js";
 
-const CHANNEL_OPTIONS = {
-  // Connect to nodes directly, ignoring `http_proxy`.
-  "grpc.enable_http_proxy": 0,
-  // The client has its own retry policy, which knows what is safe to resend.
-  "grpc.enable_retries": 0,
-  "grpc.max_send_message_length": MESSAGE_MAX_BYTES,
-  "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
-  "grpc.initial_reconnect_backoff_ms": 100,
-  "grpc.max_reconnect_backoff_ms": 500,
-  // A frozen or partitioned server is detected after the sum of these two.
-  "grpc.keepalive_time_ms": 1000,
-  "grpc.keepalive_timeout_ms": 1000,
-};
+/** The minimum time between replacements of an endpoint's failed connection, and between its spare connections. */
+export const RECONNECT_MS = 500;
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
@@ -29,31 +18,86 @@ interface Method<O extends DescMessage> {
   output: O;
 }
 
-/** A client's gRPC channels, opened lazily. */
+/** The connections of one endpoint. */
+interface Slot {
+  current?: Connection;
+  replacedAt: number;
+  /** The slot has no reference to it, so it closes with its last health check. */
+  spare?: Connection;
+  spareOpenedAt: number;
+  /** The number of connections so far. */
+  turn: number;
+}
+
+/** A client's connections, opened lazily. Methods that return one throw if the client is closed. */
 export class Transport {
-  readonly #clients = new Map<number, { client: Client; credentials?: ChannelCredentials }>();
+  readonly #slots: Slot[];
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
 
-  constructor(private readonly settings: Settings) {}
+  constructor(private readonly settings: Settings) {
+    this.#slots = settings.endpoints.map(() => ({ replacedAt: -Infinity, spareOpenedAt: -Infinity, turn: 0 }));
+  }
 
   /** Whether the client is closed or the signal is aborted. */
   isEnded(signal?: AbortSignal): boolean {
     return this.#isClosed || (signal?.aborted ?? false);
   }
 
-  /** Sends a request to an endpoint. Rejects with gRPC's ServiceError, also once the call has been cancelled. */
+  /** Returns the connection for an endpoint's next call. One that has failed is replaced first. */
+  connection(index: number): Connection {
+    const slot = this.#slots[index];
+    const { current } = slot;
+    if (current !== undefined && !this.#isObsolete(index, current)) return current;
+    const opened = this.open(index);
+    if (current === undefined) return (slot.current = opened);
+    this.adopt(index, opened);
+    opened.release();
+    return opened;
+  }
+
+  /** Whether the endpoint's calls use this connection. */
+  isCurrent(index: number, connection: Connection): boolean {
+    return this.#slots[index].current === connection;
+  }
+
+  /** Returns an additional connection to an endpoint, which may reach another node. The caller must release it. */
+  open(index: number): Connection {
+    if (this.#isClosed) throw abortError(undefined);
+    const address = this.settings.endpoints[index].split("://").at(-1)!;
+    return new Connection(address, this.#credentials(index), this.#slots[index].turn++);
+  }
+
+  /** Like `open`, but callers within RECONNECT_MS share one connection. Returns undefined if that has been closed. */
+  spare(index: number): Connection | undefined {
+    const slot = this.#slots[index];
+    if (performance.now() - slot.spareOpenedAt < RECONNECT_MS) {
+      return slot.spare?.isClosed ? undefined : slot.spare?.retain();
+    }
+    slot.spareOpenedAt = performance.now();
+    return (slot.spare = this.open(index));
+  }
+
+  /** Makes an open connection the endpoint's current one. The previous one closes after its calls in flight. */
+  adopt(index: number, connection: Connection): void {
+    const slot = this.#slots[index];
+    if (this.#isClosed || slot.current === connection) return;
+    slot.current?.release();
+    slot.current = connection.retain();
+    slot.replacedAt = performance.now();
+  }
+
+  /** Sends a request. Rejects with gRPC's ServiceError, also once the call has been cancelled. */
   call<O extends DescMessage>(
-    index: number,
+    connection: Connection,
     method: Method<O>,
     request: Uint8Array,
     timeout: number,
     signal?: AbortSignal,
   ): { response: Promise<MessageShape<O>>; cancel: () => void } {
-    const client = this.#client(index);
     let cancel!: () => void;
     const response = new Promise<MessageShape<O>>((resolve, reject) => {
-      const call = client.makeUnaryRequest(
+      const call = connection.client.makeUnaryRequest(
         pathOf(method),
         asBuffer,
         (bytes) => read(method.output, bytes),
@@ -61,33 +105,36 @@ export class Transport {
         this.settings.metadata(),
         { deadline: Date.now() + timeout },
         (error, response) => {
-          this.#calls.delete(call);
+          this.#finish(call, connection);
           signal?.removeEventListener("abort", cancel);
           if (error === null) resolve(response!);
           else reject(error);
         },
       );
       cancel = () => call.cancel();
-      this.#calls.add(call);
+      this.#track(call, connection);
       signal?.addEventListener("abort", cancel);
     });
     return { response, cancel };
   }
 
-  /** Sends a health check. Any status from the server counts as a response. */
-  probe(index: number, done: (hasResponded: boolean) => void): { cancel(): void } {
-    return this.#client(index).makeUnaryRequest(HEALTH_CHECK, asBuffer, asBuffer, new Uint8Array(), (error) =>
-      done(error === null || !NO_RESPONSE_CODES.has(error.code)),
-    );
+  /** Sends a health check. Any status from the server counts as a response. The connection is open during `done`. */
+  probe(connection: Connection, done: (hasResponded: boolean) => void): { cancel(): void } {
+    const call = connection.client.makeUnaryRequest(HEALTH_CHECK, asBuffer, asBuffer, new Uint8Array(), (error) => {
+      done(error === null || !NO_RESPONSE_CODES.has(error.code));
+      this.#finish(call, connection);
+    });
+    this.#track(call, connection);
+    return call;
   }
 
   /** Opens a server stream. */
   stream<O extends DescMessage>(
-    index: number,
+    connection: Connection,
     method: Method<O>,
     request: Uint8Array,
   ): ClientReadableStream<MessageShape<O>> {
-    const call = this.#client(index).makeServerStreamRequest(
+    const call = connection.client.makeServerStreamRequest(
       pathOf(method),
       asBuffer,
       (bytes) => read(method.output, bytes),
@@ -96,31 +143,40 @@ export class Transport {
     );
     // The reader still receives errors. This listener keeps an abandoned stream from crashing the process.
     call.on("error", () => {});
-    call.on("status", () => this.#calls.delete(call));
-    this.#calls.add(call);
+    call.on("status", () => this.#finish(call, connection));
+    this.#track(call, connection);
     return call;
   }
 
-  /** Closes all channels and cancels calls in flight. */
+  /** Closes all connections and cancels calls in flight. */
   close(): void {
     this.#isClosed = true;
     for (const call of this.#calls) call.cancel();
-    for (const { client } of this.#clients.values()) client.close();
-    this.#clients.clear();
+    for (const slot of this.#slots) {
+      slot.current?.release();
+      slot.current = undefined;
+    }
   }
 
-  #client(index: number): Client {
-    if (this.#isClosed) throw abortError(undefined);
-    const known = this.#clients.get(index);
-    if (known?.client.getChannel().getConnectivityState(false) === connectivityState.READY) return known.client;
-    const [address, scheme] = this.settings.endpoints[index].split("://").reverse();
-    const credentials = scheme === "http" ? undefined : this.settings.credentials?.();
-    if (known !== undefined && known.credentials === credentials) return known.client;
-    // The channel would reconnect with the certificates that were replaced.
-    known?.client.close();
-    const client = new Client(address, credentials ?? ChannelCredentials.createInsecure(), CHANNEL_OPTIONS);
-    this.#clients.set(index, { client, credentials });
-    return client;
+  #track(call: { cancel(): void }, connection: Connection): void {
+    this.#calls.add(call);
+    connection.retain();
+  }
+
+  #finish(call: { cancel(): void }, connection: Connection): void {
+    if (this.#calls.delete(call)) connection.release();
+  }
+
+  #isObsolete(index: number, connection: Connection): boolean {
+    if (connection.hasFailed && performance.now() - this.#slots[index].replacedAt >= RECONNECT_MS) {
+      if (!connection.isStarting) return true;
+    }
+    // The channel would reconnect with certificates that were replaced.
+    return !connection.isReady && connection.credentials !== this.#credentials(index);
+  }
+
+  #credentials(index: number): ChannelCredentials | undefined {
+    return this.settings.endpoints[index].startsWith("http://") ? undefined : this.settings.credentials?.();
   }
 }
 

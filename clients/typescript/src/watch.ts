@@ -5,8 +5,9 @@ import type { ClientReadableStream, ServiceError } from "@grpc/grpc-js";
 import { Entry } from "./responses.js";
 import { backoff, jittered, type SharedState, noResponse, RETRY_AFTER_MS_MAX } from "./attempts.js";
 import { readTyped, type Typed } from "./changes.js";
+import type { Connection } from "./connection.js";
 import { abortError, QuorateError } from "./errors.js";
-import { type Failure, isNodeSpecific, readFailure, moreInformative } from "./failures.js";
+import { type Failure, isNodeSpecific, needsNewConnection, readFailure, moreInformative } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
@@ -87,6 +88,7 @@ type Message = MessageShape<typeof wire.WatchResponseSchema>;
 export class Watch implements AsyncIterableIterator<WatchEvent> {
   readonly #state: WatchState;
   readonly #events: AsyncGenerator<WatchEvent, void, void>;
+  #connection: Connection | undefined;
   #stream: ClientReadableStream<Message> | undefined;
   #messages: AsyncIterator<Message> | undefined;
   #positions: readonly WatchPosition[] = [];
@@ -199,6 +201,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       this.#messages = undefined;
       this.#cancel();
       if (this.#isClosed || this.transport.isEnded(this.signal)) continue;
+      if (needsNewConnection(failure)) this.#connection!.hasFailed = true;
       await pause(this.#state.failed(failure, timeout), undefined, { signal: this.signal }).catch(() => {});
     }
     return [];
@@ -210,10 +213,11 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     let liveness: Liveness | undefined;
     if (this.#messages === undefined) {
       const { index, request } = this.#state.begin();
-      this.#stream = this.transport.stream(index, wire.Watch.method.watch, request);
+      const connection = (this.#connection = this.transport.connection(index));
+      this.#stream = this.transport.stream(connection, wire.Watch.method.watch, request);
       this.#messages = this.#stream[Symbol.asyncIterator]();
       const target = { index, alternatives: this.#state.alternatives(), left: idleMax };
-      liveness = new Liveness(this.transport, this.#state.shared.endpoints, target, this.#cancel);
+      liveness = new Liveness(this.transport, this.#state.shared.endpoints, target, connection, this.#cancel);
     }
     let isIdle = false;
     const timer = setTimeout(() => {
@@ -265,7 +269,8 @@ class WatchState {
 
   /** Returns the endpoint index and request for the next stream. */
   begin(): { index: number; request: Uint8Array } {
-    this.#index = this.shared.endpoints.pick(this.#visited);
+    const picked = this.shared.endpoints.pick(this.#visited);
+    this.#index = this.shared.detours.around(picked, this.#visited) ?? picked;
     this.#visited.add(this.#index);
     const request = create(wire.WatchRequestSchema, {
       ...this.request,
@@ -302,7 +307,7 @@ class WatchState {
       if (!rejection.isRetryable) throw this.#error(failure);
       maxDelay = Math.min(rejection.retryAfter ?? maxDelay, RETRY_AFTER_MS_MAX);
     }
-    endpoints.markFailed(this.#index);
+    this.shared.markFailed(this.#index);
     if (!hasUntried) {
       this.#visited.clear();
       if (isNodeSpecific(this.#bestFailure)) throw this.#error(this.#bestFailure);

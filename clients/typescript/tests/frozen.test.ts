@@ -1,8 +1,8 @@
 // A frozen endpoint, which accepts connections and never responds, does not use up a short timeout.
 import assert from "node:assert/strict";
-import { type AddressInfo, connect as dial, createServer, type Socket } from "node:net";
 import { after, before, test, type TestContext } from "node:test";
 import { connect } from "../src/index.js";
+import { Balancer } from "./balancer.js";
 import { Cluster, skip } from "./cluster.js";
 
 /** Shorter than one attempt may take, so a retry after a timeout would come too late. */
@@ -18,27 +18,10 @@ after(() => cluster?.stop());
 
 /** A client whose first endpoint is a relay to a node. Once frozen, the relay forwards nothing. */
 async function throughRelay(context: TestContext) {
-  const [host, port] = cluster.endpoints[0].split(":");
-  const sockets: Socket[] = [];
-  let isFrozen = false;
-  const forward = (from: Socket, to: Socket) => {
-    sockets.push(from);
-    from.on("data", (bytes) => isFrozen || to.write(bytes)).on("error", () => to.destroy());
-  };
-  const relay = createServer((inbound) => {
-    const outbound = dial(Number(port), host);
-    forward(inbound, outbound);
-    forward(outbound, inbound);
-  });
-  await new Promise<void>((done) => relay.listen(0, "127.0.0.1", done));
-  const endpoints = [`127.0.0.1:${(relay.address() as AddressInfo).port}`, cluster.endpoints[1]];
-  const client = connect({ endpoints, timeout: TIMEOUT_MS });
-  context.after(async () => {
-    await client.close();
-    relay.close();
-    for (const socket of sockets) socket.destroy();
-  });
-  return { client, freeze: () => (isFrozen = true) };
+  const relay = await Balancer.start(context, cluster.endpoints[0]);
+  const client = connect({ endpoints: [relay.endpoint, cluster.endpoints[1]], timeout: TIMEOUT_MS });
+  context.after(() => client.close());
+  return { client, freeze: () => relay.frozen.add(cluster.endpoints[0]) };
 }
 
 for (const isEstablished of [false, true]) {

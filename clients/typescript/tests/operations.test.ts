@@ -205,7 +205,7 @@ describe("a cluster", { skip }, () => {
   test("readme examples print the expected output", () => {
     const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
     const examples = [...readme.matchAll(/```js\n(.*?)```/gs)].map((it) => it[1]);
-    assert.equal(examples.length, 3);
+    assert.equal(examples.length, 4);
     // Write the file inside the package, so that importing it by name resolves.
     const file = fileURLToPath(new URL("../example.mjs", import.meta.url));
     const env = { ...process.env, QUORATE_ENDPOINTS: cluster.endpoints.join(",") };

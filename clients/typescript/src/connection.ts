@@ -1,0 +1,98 @@
+// One connection to an endpoint: a gRPC channel that shares its socket with no other, and closes when it is unused.
+import type { Socket } from "node:net";
+import { ChannelCredentials, Client, connectivityState } from "@grpc/grpc-js";
+import { MESSAGE_MAX_BYTES } from "./attempts.js";
+import { FIRST_ADDRESS, SCHEME } from "./resolver.js";
+
+const CHANNEL_OPTIONS = {
+  // Connect to nodes directly, ignoring `http_proxy`.
+  "grpc.enable_http_proxy": 0,
+  // The client has its own retry policy, which knows what is safe to resend.
+  "grpc.enable_retries": 0,
+  "grpc.service_config_disable_resolution": 1,
+  // With the global pool, a new channel could reuse the socket of the one that it replaces.
+  "grpc.use_local_subchannel_pool": 1,
+  "grpc.max_send_message_length": MESSAGE_MAX_BYTES,
+  "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
+  "grpc.initial_reconnect_backoff_ms": 100,
+  "grpc.max_reconnect_backoff_ms": 500,
+  // A frozen or partitioned server is detected after the sum of these two.
+  "grpc.keepalive_time_ms": 1000,
+  "grpc.keepalive_timeout_ms": 1000,
+};
+/** A handshake gets at least this long, or else requests with short timeouts could never connect over a slow link. */
+const HANDSHAKE_MS_MIN = 2000;
+
+/** A reference-counted connection, opened by its first call. Its creator has the first reference. */
+export class Connection {
+  readonly client: Client;
+  /** Set after a failure that a connection to another node might not have. */
+  hasFailed = false;
+  readonly #createdAt = performance.now();
+  readonly #sockets = new Set<Socket>();
+  #references = 1;
+
+  /** `turn` selects the first address to try, if the host name has several. */
+  constructor(
+    address: string,
+    readonly credentials: ChannelCredentials | undefined,
+    turn: number,
+  ) {
+    const observed = observeSockets(credentials ?? ChannelCredentials.createInsecure(), (socket) => {
+      this.#sockets.add(socket.once("close", () => this.#sockets.delete(socket)));
+      if (this.isClosed) this.#destroySockets();
+    });
+    this.client = new Client(`${SCHEME}:${address}`, observed, { ...CHANNEL_OPTIONS, [FIRST_ADDRESS]: turn });
+  }
+
+  get isReady(): boolean {
+    return this.#state() === connectivityState.READY;
+  }
+
+  /** Whether it is recent and still connecting. */
+  get isStarting(): boolean {
+    return this.#state() === connectivityState.CONNECTING && performance.now() - this.#createdAt < HANDSHAKE_MS_MIN;
+  }
+
+  get isClosed(): boolean {
+    return this.#references === 0;
+  }
+
+  /** Keeps the connection open until the matching `release`. */
+  retain(): this {
+    this.#references++;
+    return this;
+  }
+
+  /** Drops a reference. The last one closes the connection. */
+  release(): void {
+    if (--this.#references > 0) return;
+    this.client.close();
+    this.#destroySockets();
+  }
+
+  #state(): connectivityState {
+    return this.client.getChannel().getConnectivityState(false);
+  }
+
+  /** gRPC leaves a socket open until the peer completes the handshake or closes it, which a frozen one never does. */
+  #destroySockets(): void {
+    // First let gRPC shut the channel down, so that it does not reconnect.
+    setImmediate(() => this.#sockets.forEach((socket) => socket.destroy()));
+  }
+}
+
+/** Returns equivalent credentials that report each TCP connection before its handshake. */
+function observeSockets(credentials: ChannelCredentials, report: (socket: Socket) => void): ChannelCredentials {
+  const observed = Object.create(credentials) as ChannelCredentials;
+  observed._createSecureConnector = (...parameters) => {
+    const connector = credentials._createSecureConnector(...parameters);
+    const connect = connector.connect.bind(connector);
+    connector.connect = (socket) => {
+      report(socket);
+      return connect(socket);
+    };
+    return connector;
+  };
+  return observed;
+}
