@@ -20,11 +20,28 @@ class Driver:
             timeout=timeout_ms / 1000, access_token=token or None, access_token_file=token_file, **options
         )
 
-    def put(self, key, value):
-        return self.client.put(key, value).revision
+    def put(self, key, value, level=None):
+        return self.client.put(key, value, level=level).revision
 
-    def get(self, key):
-        return self.client.get(key).text
+    def get(self, key, level=None):
+        return self.client.get(key, level=level).text
+
+    def served(self, key, level, value=None):
+        done = (
+            self.client.get(key, level=level) if value is None else self.client.put(key, value, level=level)
+        )
+        return done.receipt.rung
+
+    def merge(self, key, value, level=None):
+        merged = []
+
+        def union(values):
+            items = {item for text in (value, *map(bytes.decode, values)) for item in text.split(",")}
+            merged.append(",".join(sorted(items - {""})))
+            return merged[-1]
+
+        self.client.read_modify_write(key, union, level=level)
+        return merged[-1]
 
     def typed(self, key):
         return state_of(self.client.get(key).typed)
@@ -41,8 +58,8 @@ class Driver:
         match = [low if low is not None and low == high else quorate.Span(low, high) for low, high in spans]
         return [entry.key_text for entry in self.client.query(key, match, **options)]
 
-    def campaign(self, key, value):
-        self.lock = self.client.election(key).campaign(value, ttl=60)
+    def campaign(self, key, value, ttl_ms=60_000):
+        self.lock = self.client.election(key).campaign(value, ttl=ttl_ms / 1000)
         return self.lock.token
 
     def leader(self, key):

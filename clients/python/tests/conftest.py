@@ -178,8 +178,12 @@ def five_nodes(program: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 @pytest.fixture
 def relay() -> Iterator[Callable[..., str]]:
-    """Starts TCP load balancers, which call `on_request` for each request with a key under `routed/`."""
+    """Starts TCP load balancers, which call `on_request` for each request with a key under `routed/`.
+
+    Its attribute `connections` has the connections that clients have not closed yet.
+    """
     listeners: list[socket.socket] = []
+    connections: set[socket.socket] = set()
 
     def copy(source: socket.socket, sink: socket.socket, on_request: Callable[[], None]) -> None:
         with contextlib.suppress(OSError), source:
@@ -189,11 +193,13 @@ def relay() -> Iterator[Callable[..., str]]:
                     on_request()
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
+        connections.discard(source)
 
     def accept(listener: socket.socket, targets: list[str], on_request: Callable[[], None]) -> None:
         with contextlib.suppress(OSError):
             for host, port in itertools.cycle(target.split(":") for target in targets):
                 inbound, outbound = listener.accept()[0], socket.create_connection((host, int(port)))
+                connections.add(inbound)
                 for arguments in [(inbound, outbound, on_request), (outbound, inbound, lambda: None)]:
                     threading.Thread(target=copy, args=arguments, daemon=True).start()
 
@@ -202,6 +208,7 @@ def relay() -> Iterator[Callable[..., str]]:
         threading.Thread(target=accept, args=(listeners[-1], targets, on_request), daemon=True).start()
         return f"127.0.0.1:{listeners[-1].getsockname()[1]}"
 
+    start.connections = connections
     yield start
     for listener in listeners:
         listener.shutdown(socket.SHUT_RDWR)
@@ -211,7 +218,7 @@ def relay() -> Iterator[Callable[..., str]]:
 class MockNode:
     """A mock node that records requests and responds or fails as scripted."""
 
-    def __init__(self, handler: Callable[[Any, grpc.ServicerContext], Any]) -> None:
+    def __init__(self, handler: Callable[[Any, grpc.ServicerContext], Any], address: str) -> None:
         self.requests: list[Any] = []
         by_path = {path: (request, response) for request, (path, response) in CALLS.items()}
 
@@ -229,7 +236,7 @@ class MockNode:
                 )
 
         self._server = grpc.server(futures.ThreadPoolExecutor(4), handlers=[Handler()])
-        self.endpoint = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self.endpoint = f"{address.rpartition(':')[0]}:{self._server.add_insecure_port(address)}"
         self._server.start()
 
     def stop(self) -> None:
@@ -241,8 +248,8 @@ def node() -> Iterator[Callable[..., MockNode]]:
     """Starts mock nodes, and stops them after the test."""
     nodes: list[MockNode] = []
 
-    def start(handler: Callable[[Any, grpc.ServicerContext], Any]) -> MockNode:
-        nodes.append(MockNode(handler))
+    def start(handler: Callable[[Any, grpc.ServicerContext], Any], address: str = "127.0.0.1:0") -> MockNode:
+        nodes.append(MockNode(handler, address))
         return nodes[-1]
 
     yield start

@@ -3,6 +3,7 @@
 import os
 import re
 import runpy
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -54,12 +55,22 @@ def test_readme_examples_print_the_expected_output(cluster, number):
     assert done.stdout.splitlines() == printed
 
 
-def test_secure_cluster_requires_certificates(start_cluster):
+def test_secure_cluster_requires_certificates(start_cluster, monkeypatch):
     cluster = start_cluster("--secure", "--nodes", "1")
     certs_dir = Path(cluster.ready["certs"])
     with quorate.connect(cluster.endpoints, certs_dir=certs_dir) as client:
         client.put("k", "v")
         assert client.get("k").text == "v"
+    port = cluster.endpoints[0].rpartition(":")[2]
+    with quorate.connect(f"localhost:{port}", certs_dir=certs_dir) as client:
+        assert client.get("k")
+    # The certificate is valid for the address, but not for this name.
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("127.0.0.1", port))])
+    with (
+        quorate.connect(f"other.localhost:{port}", certs_dir=certs_dir, timeout=0.5) as misnamed,
+        pytest.raises(quorate.LostError),
+    ):
+        misnamed.get("k")
     with quorate.connect(cluster.endpoints, ca=certs_dir / "ca.crt") as nobody:
         with pytest.raises(quorate.ServerError) as rejection:
             nobody.get("k")

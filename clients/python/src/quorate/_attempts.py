@@ -36,6 +36,15 @@ ID_CHANGES_MAX = 2
 # With these reasons, the range has recorded a final result for the request ID that all attempts share.
 _DECIDED = frozenset({"COMPARE_FAILED", "ALREADY_EXISTS", "BELOW_WINDOW"})
 _NODE_FAULTS = frozenset({"NODE_STOPPING", "CLOCK_OFFSET"})
+_WRITES = (
+    kv.PutRequest,
+    kv.DeleteRequest,
+    kv.CompareAndSetRequest,
+    kv.UpdateRequest,
+    kv.LeaseGrantRequest,
+    kv.LeaseKeepAliveRequest,
+    kv.LeaseRevokeRequest,
+)
 
 
 def check_timeout(timeout: float) -> float:
@@ -99,7 +108,8 @@ class RetryState:
         self._best_failure: Failure | None = None
         self._own_id: RequestId | None = None
         self._request_id = request_id
-        if _is_write(request) and "request_id" in request.DESCRIPTOR.fields_by_name:
+        self._is_write = _is_write(request)
+        if self._is_write and hasattr(request, "request_id"):
             self._assign_id()
 
     def begin(self) -> tuple[int, float]:
@@ -118,6 +128,12 @@ class RetryState:
         self._attempts += 1
         self._set_retry_age()
         return index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
+
+    @property
+    def attempt(self) -> Attempt:
+        """The latest attempt."""
+        assert self._attempt is not None
+        return self._attempt
 
     def alternatives(self) -> list[int]:
         """The endpoints that the request has not been sent to yet."""
@@ -179,19 +195,18 @@ class RetryState:
             self._raise_final_error(failure)
         return jittered(delay)
 
-    def succeeded(self, response: Any) -> Attempt | None:
-        """Updates the shared state from a successful response. Returns the attempt if the routes of its
-        keyspace should be refreshed.
+    def succeeded(self, receipt: kv.Receipt) -> bool:
+        """Updates the shared state from a successful response. Returns whether the routes of its keyspace
+        should be refreshed.
         """
         assert self._attempt is not None
         self._shared.endpoints.mark_healthy(self._attempt.index)
-        receipt = response.receipt
         self._shared.identity.observe(receipt.revision)
-        if "consistency" in self.request.DESCRIPTOR.fields_by_name and not self.request.consistency.rungs:
+        if hasattr(self.request, "consistency") and not self.request.consistency.rungs:
             keyspaces = self._shared.eventual_keyspaces
             change = keyspaces.add if receipt.level.level == kv.LEVEL_EVENTUAL else keyspaces.discard
             change(self.request.keyspace)
-        return self._attempt if self._shared.router.succeeded(self._attempt, receipt) else None
+        return self._shared.router.succeeded(self._attempt, receipt)
 
     def close(self) -> None:
         """Releases the request ID. No further attempts follow."""
@@ -261,7 +276,7 @@ class RetryState:
 
     def _set_retry_age(self) -> None:
         """Sends the age of a write that may have been applied, and zero for any other write."""
-        if self._request_id is None or not _is_write(self.request):
+        if self._request_id is None or not self._is_write:
             return
         age_us = 0
         if self._maybe_applied or self._own_id is None:
@@ -279,7 +294,7 @@ class RetryState:
         """Raises the most informative error, with the combined effect of all attempts."""
         best = self._best_failure
         effect = Effect.NONE
-        if _is_write(self.request):
+        if self._is_write:
             if last is not None and last.effect == Effect.APPLIED:
                 effect = Effect.APPLIED
             elif self._maybe_applied:
@@ -319,15 +334,4 @@ def _is_write(request: Any) -> bool:
     if isinstance(request, kv.TxnRequest):
         operations = [*request.then, *request.otherwise]
         return any(operation.WhichOneof("operation") != "get" for operation in operations)
-    return isinstance(
-        request,
-        (
-            kv.PutRequest,
-            kv.DeleteRequest,
-            kv.CompareAndSetRequest,
-            kv.UpdateRequest,
-            kv.LeaseGrantRequest,
-            kv.LeaseKeepAliveRequest,
-            kv.LeaseRevokeRequest,
-        ),
-    )
+    return isinstance(request, _WRITES)

@@ -9,6 +9,8 @@ from ._proto import topology_pb2 as topology
 from ._proto import watch_pb2 as watch
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+# An empty message, which asks about the whole server.
+HEALTH_REQUEST = b""
 
 CALLS: dict[type[Any], tuple[str, type[Any]]] = {
     kv.GetRequest: ("/quorate.v1.Kv/Get", kv.GetResponse),

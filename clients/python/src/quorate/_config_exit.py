@@ -29,4 +29,5 @@ def announce_exit(process: Process, options: Options, keyspace: str, key: bytes,
         request = kv.PutRequest(keyspace=keyspace, key=key, value=report, ttl_ms=STOPPED_TTL_SECONDS * 1000)
         # Some versions of Python cannot start threads at this point.
         with contextlib.suppress(ClientError, RuntimeError), contextlib.closing(Link(options)) as link:
+            link.shared.endpoints.note_response(0)  # Saves the thread that would monitor a single endpoint.
             link.run(request, None)

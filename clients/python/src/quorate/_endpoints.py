@@ -30,7 +30,10 @@ class Endpoints:
 
     def pick(self, visited: set[int]) -> int:
         """Picks an endpoint in round-robin order, preferring unvisited and then healthy ones."""
-        order = self._from(next(self._turn) % len(self))
+        first = next(self._turn) % len(self.addresses)
+        if not visited and not self._avoid_until[first]:
+            return first
+        order = self._from(first)
         for is_good in (
             lambda index: index not in visited and self._is_healthy(index),
             lambda index: index not in visited,
@@ -45,7 +48,10 @@ class Endpoints:
         """Picks the home endpoint: the same for as long as it is healthy, so that in the eventual store a
         write sees this client's earlier writes.
         """
-        for index in self._from(self._sticky):
+        home = self._sticky
+        if not visited and not self._avoid_until[home]:
+            return home
+        for index in self._from(home):
             if index not in visited and self._is_healthy(index):
                 self._sticky = index
                 return index

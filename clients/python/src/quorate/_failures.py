@@ -65,6 +65,9 @@ PERMANENT = frozenset(
     }
 )
 
+# Another node may not have these problems: this one may be stopping, or cut off from the others.
+_NODE_REASONS = TRANSIENT - {"OVERLOADED", "CLOCK_SKEW", "RANGE_MOVED", "INDEX_BUILDING", "NOT_CONVERGED"}
+
 _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports these when there was no connection to send the request on.
 _NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
@@ -100,6 +103,8 @@ class Failure:
     """False if the request never left this machine."""
     is_timeout: bool = False
     """Whether the attempt might have succeeded with more time."""
+    is_cancelled: bool = False
+    """Whether this process ended the attempt, as it does with streams before a fork."""
 
     @property
     def effect(self) -> Effect:
@@ -119,6 +124,13 @@ class Failure:
         return (
             rejection.reason in ("KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED") or rejection.code == "UNIMPLEMENTED"
         )
+
+    @property
+    def needs_new_connection(self) -> bool:
+        """Whether a new connection to the same endpoint might succeed, by reaching another node."""
+        if self.rejection is None:
+            return not self.is_cancelled
+        return self.rejection.reason in _NODE_REASONS
 
     @property
     def cluster_time_us(self) -> int | None:
@@ -165,7 +177,10 @@ def read_failure(error: grpc.RpcError) -> Failure:
     if goaway is not None:
         return Failure(message, ServerError(goaway[1], code="PERMISSION_DENIED"))
     if code in _LOST_CODES:
-        return Failure(message, is_timeout=code in ("DEADLINE_EXCEEDED", "CANCELLED"))
+        is_cancelled = code == "CANCELLED" and message.startswith("Locally cancelled")
+        return Failure(
+            message, is_timeout=code in ("DEADLINE_EXCEEDED", "CANCELLED"), is_cancelled=is_cancelled
+        )
     # From a proxy, or from the gRPC library on either side.
     effect = Effect.NONE if code in _NO_EFFECT_CODES else Effect.UNKNOWN
     fate = Fate(effect)

@@ -26,15 +26,18 @@ class _Calls:
         self.reset()
 
     def reset(self) -> None:
-        self._changed = threading.Condition()
+        # Calls take the lock directly, which is faster than through the condition.
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._count = 0
         self._streams: set[Any] = set()
         self._forking: set[int] = set()
 
     def begin(self) -> None:
-        with self._changed:
-            # Bounded, because another fork hook may itself make a call.
-            self._changed.wait_for(lambda: not self._forking, FORK_DELAY_SECONDS_MAX)
+        with self._lock:
+            if self._forking:
+                # Bounded, because another fork hook may itself make a call.
+                self._changed.wait_for(lambda: not self._forking, FORK_DELAY_SECONDS_MAX)
             self._count += 1
 
     def track(self, start: Callable[[], Any], *, is_stream: bool = False) -> Any:
@@ -53,10 +56,11 @@ class _Calls:
         return call
 
     def end(self, call: object = None) -> None:
-        with self._changed:
+        with self._lock:
             self._streams.discard(call)
             self._count = max(0, self._count - 1)
-            self._changed.notify_all()
+            if self._forking:
+                self._changed.notify_all()
 
     def pause(self) -> None:
         until = time.monotonic() + FORK_DELAY_SECONDS_MAX

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 
 from ._errors import InvalidError
@@ -44,6 +45,17 @@ def parse_ladder(text: str) -> list[kv.Rung]:
     if len(rungs) > RUNGS_MAX:
         raise InvalidError("level", f"{len(rungs)} levels in a ladder; allowed: 1 to {RUNGS_MAX}")
     return rungs
+
+
+@functools.lru_cache(maxsize=256)
+def sessionless(ladder: str | None) -> kv.Consistency:
+    """Returns the consistency of a request without a session. It is shared, so do not modify it."""
+    return kv.Consistency(rungs=[] if ladder is None else parse_ladder(ladder), no_session=True)
+
+
+def drop_write_settings(rung: kv.Rung) -> None:
+    """Turns the rung of a write into that of a read."""
+    rung.strict, rung.ack = False, kv.ACK_DISK
 
 
 def parse_duration(text: str, field: str) -> float:

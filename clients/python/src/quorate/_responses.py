@@ -154,6 +154,11 @@ class Got:
         return self.value is not None
 
     @property
+    def values(self) -> tuple[bytes, ...]:
+        """The value and those of its siblings. Empty if the key does not exist."""
+        return () if self.value is None else (self.value, *(item.value for item in self.siblings))
+
+    @property
     def text(self) -> str | None:
         """The value as text, or None for a missing key. Raises UnicodeDecodeError if it is not UTF-8."""
         return None if self.value is None else self.value.decode()
@@ -307,26 +312,28 @@ class WatchEvent:
 
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_ROLES = {number: name[len("ROLE_") :].lower() for name, number in kv.Role.items()}
 
 
 def receipt(wire: kv.Receipt) -> Receipt:
-    return Receipt(
+    # Every response has one, and the constructor of a frozen dataclass makes a slow call for each field.
+    # Slicing a repeated field is faster than iterating over it.
+    result = object.__new__(Receipt)
+    vars(result).update(
         level=level_text(wire.level),
         rung=wire.rung,
         node=wire.node,
-        role=kv.Role.Name(wire.role)[len("ROLE_") :].lower()
-        if wire.role in kv.Role.values()
-        else "unspecified",
+        role=_ROLES.get(wire.role, "unspecified"),
         range=wire.range,
-        replicas=tuple(wire.replicas),
-        stand_ins=tuple(wire.stand_ins),
+        replicas=tuple(wire.replicas[:]),
+        stand_ins=tuple(wire.stand_ins[:]),
         revision=wire.revision,
         staleness_ms=wire.staleness_ms if wire.HasField("staleness_ms") else None,
         tentative=wire.tentative,
         siblings=wire.siblings,
         replaced_unseen=wire.replaced_unseen,
         replayed=wire.replayed,
-        failed=tuple(wire.failed),
+        failed=tuple(wire.failed[:]),
         session_missing=wire.session_missing,
         total_us=wire.micros.total,
         context=wire.context,
@@ -336,6 +343,7 @@ def receipt(wire: kv.Receipt) -> Receipt:
         by_lease=wire.by_lease,
         fallback=wire.fallback,
     )
+    return result
 
 
 def entry(wire: kv.KeyValue) -> Entry:
@@ -350,13 +358,14 @@ def entry(wire: kv.KeyValue) -> Entry:
 
 
 def got(key: bytes, wire: kv.GetResponse) -> Got:
+    first = wire.entry
     return Got(
         key=key,
-        value=wire.entry.value if wire.found else None,
-        revision=wire.entry.revision,
+        value=first.value if wire.found else None,
+        revision=first.revision,
         receipt=receipt(wire.receipt),
-        expires_at=_time(wire.entry.expires_at),
-        siblings=tuple(map(entry, wire.siblings)),
+        expires_at=_time(first.expires_at),
+        siblings=tuple(map(entry, wire.siblings[:])),
         typed=typed(wire.typed),
         partial=wire.partial,
     )

@@ -13,9 +13,10 @@ import enum
 import math
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Callable
 
+from ._detours import Detours
 from ._endpoints import Endpoints
 from ._proto import kv_pb2 as kv
 from ._proto import topology_pb2 as topology
@@ -69,6 +70,8 @@ class Attempt:
     sent: Route
     home: int = 0
     index: int = 0
+    # The endpoint that the attempt would have gone to, if that is cut off.
+    bypassed: int | None = None
 
 
 @dataclass
@@ -107,23 +110,45 @@ class Router:
         # The node of each endpoint that has identified itself since it last failed.
         self._nodes: list[topology.NodeStatus | None] = [None] * len(endpoints)
         self._keyspaces: dict[str, _Keyspace] = {}
+        self.detours = Detours(clock)
 
     def pick(self, request: Any, is_eventual_by_default: bool, visited: set[int]) -> Attempt:
         """Picks the endpoint of a request's next attempt."""
+        attempt = self._route(request, is_eventual_by_default, visited)
+        detour = self.detours.active.get(attempt.index)
+        if detour is not None and detour.index not in visited and self._is_eligible(detour.index, attempt):
+            attempt.bypassed, attempt.index = attempt.index, detour.index
+        return attempt
+
+    def eligible(self, attempt: Attempt) -> list[int]:
+        """The endpoints that may become the detour around the attempt's endpoint."""
+        return [
+            index for index in self._endpoints.others({attempt.index}) if self._is_eligible(index, attempt)
+        ]
+
+    def _is_eligible(self, index: int, attempt: Attempt) -> bool:
+        return not attempt.is_local or index == attempt.home or self._allows(index, attempt)
+
+    def _route(self, request: Any, is_eventual_by_default: bool, visited: set[int]) -> Attempt:
         endpoints = self._endpoints
-        rungs = request.consistency.rungs if "consistency" in request.DESCRIPTOR.fields_by_name else ()
+        rungs = request.consistency.rungs[:] if hasattr(request, "consistency") else ()
         target = _target(rungs, is_eventual_by_default)
-        is_local = any(rung.copies in (kv.COPIES_LOCAL, kv.COPIES_LOCAL_QUORUM) for rung in rungs)
-        key = _routing_key(request) if len(endpoints) > 1 else b""
+        is_local = bool(rungs) and any(
+            rung.copies in (kv.COPIES_LOCAL, kv.COPIES_LOCAL_QUORUM) for rung in rungs
+        )
+        key = routing_key(request) if len(endpoints) > 1 else b""
         name = (request.keyspace or "default") if key else ""
         keyspace = self._keyspaces.get(name)
         route = keyspace.route(key) if keyspace else Route()
-        attempt = Attempt(name, target, is_local, route, replace(route))
+        sent = Route(route.range, route.leader, route.coordinator, route.reader)
+        attempt = Attempt(name, target, is_local, route, sent)
         is_eventual = target in (Target.MAJORITY, Target.COORDINATOR)
         if target != Target.LEADER or is_local:
             attempt.home = endpoints.pick_sticky(visited if is_eventual else set())
         attempt.index = home = attempt.home
-        first = {Target.COORDINATOR: 0, Target.READER: route.reader}.get(target, route.leader)
+        first = (
+            route.reader if target is Target.READER else 0 if target is Target.COORDINATOR else route.leader
+        )
         for node in (first, route.coordinator if is_eventual else 0):
             index = self._endpoint_of(node, attempt)
             if index is not None and index not in visited:
@@ -162,7 +187,12 @@ class Router:
         if target in (Target.READER, Target.MAJORITY):
             route.reader = 0
         if is_node_fault:
-            self._nodes[attempt.index] = None
+            self.forget(attempt.index)
+            self.detours.drop(attempt.index)
+
+    def forget(self, index: int) -> None:
+        """Records that the endpoint may now lead to another node."""
+        self._nodes[index] = None
 
     def unidentified(self) -> list[int]:
         """The endpoints whose node is unknown."""
@@ -249,7 +279,7 @@ def _target(rungs: Sequence[kv.Rung], is_eventual_by_default: bool) -> Target:
     return Target.MAJORITY if is_majority and first.ack == kv.ACK_DISK else Target.COORDINATOR
 
 
-def _routing_key(request: Any) -> bytes:
+def routing_key(request: Any) -> bytes:
     """Empty if the request has no single range. A transaction is decided in the range of its greatest key."""
     if isinstance(request, kv.TxnRequest):
         keys = [compare.key for compare in request.compare]

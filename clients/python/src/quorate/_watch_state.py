@@ -42,6 +42,9 @@ class WatchState:
     def begin(self) -> tuple[int, wire.WatchRequest]:
         """Returns the endpoint index and request for the next stream."""
         self._index = self._shared.endpoints.pick(self._visited)
+        detour = self._shared.router.detours.active.get(self._index)
+        if detour is not None and detour.index not in self._visited:
+            self._index = detour.index
         self._visited.add(self._index)
         request = wire.WatchRequest()
         request.CopyFrom(self._request)

@@ -5,16 +5,18 @@ from __future__ import annotations
 
 import copy
 import os
+import time
 from collections.abc import Iterator, Iterable
 from typing import Any, Callable
 
 from .. import _operations as operations
 from .. import _responses as responses
+from .._attempts import RETRY_SECONDS_MIN, backoff, jittered
 from .._changes import Change
 from .._config_copy import ConfigCopy
 from .._config_state import ConfigValues, normalize_prefix
-from .._errors import ClientError, InvalidError, RequestId
-from .._levels import parse_ladder
+from .._errors import ClientError, InvalidError, RequestId, ServerError
+from .._levels import drop_write_settings, sessionless
 from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
 from .._options import Path_, check_keyspace, read_options
 from .._proto import kv_pb2 as kv
@@ -43,6 +45,7 @@ from ._watch import Watch
 
 # The token of a new session that has not seen anything yet.
 NEW_SESSION_TOKEN = b"\0"
+MERGE_LEVEL_DEFAULT = "eventual:quorum"
 
 
 def connect(
@@ -365,35 +368,67 @@ class Operations:
         key: Data,
         merge: Callable[[list[bytes]], Data],
         *,
-        level: str = "eventual:quorum",
+        level: str | None = None,
         ttl: float | None = None,
         timeout: float | None = None,
     ) -> Written:
         """Reads all values of a key and replaces them with the result of `merge`.
 
         `merge` receives an empty list if the key does not exist, and several values after concurrent writes.
-        A value written in the meantime is kept as a sibling for the next merge. This requires an eventual
-        level; at other levels, use `cas`.
+        A value written in the meantime is kept as a sibling for the next merge. If `merge` raises, nothing is
+        written.
 
+        A strong keyspace has no siblings. There, the write is a compare-and-set, and `merge` is called again
+        after each conflict. When the timeout expires, this raises ServerError with the reason
+        `COMPARE_FAILED`. In other keyspaces, the read and the write each have the timeout.
+
+        level: the level or ladder of both the read and the write. Defaults to `eventual:quorum`, or to
+            `linearizable` in a strong keyspace.
         ttl: the time to live in seconds. By default, the result expires with the last of the merged values.
             If one of them is permanent, or there are none, it is permanent unless the keyspace has a TTL.
         """
-        read_level = level.replace(",strict", "").replace(",memory", "")
-        request = kv.GetRequest(
-            keyspace=self._keyspace,
-            key=data(key, "key"),
-            consistency=self._consistency(read_level or self._read_level),
-        )
+        name, conflicts = data(key, "key"), 0
+        left = self._link.options.timeout if timeout is None else timeout
+        until = time.monotonic() + left
+        while True:
+            try:
+                response = self._read_for_write(name, level or MERGE_LEVEL_DEFAULT, left)
+            except ServerError as error:
+                if level or error.reason != "LEVEL_NOT_SERVED":
+                    raise
+                level = "linearizable"
+                continue
+            got = responses.got(name, response)
+            value = merge(list(got.values))
+            new_ttl = responses.remaining_ttl(response) if ttl is None else ttl
+            # Only a strong keyspace returns no context.
+            if got.receipt.context or got.receipt.level != "linearizable":
+                level, context = level or MERGE_LEVEL_DEFAULT, got.receipt.context
+                return self.put(name, value, level=level, ttl=new_ttl, context=context, timeout=timeout)
+            swapped = self.cas(
+                name,
+                value,
+                revision=got.revision if got else None,
+                absent=not got,
+                level=level,
+                ttl=new_ttl,
+                timeout=max(until - time.monotonic(), RETRY_SECONDS_MIN),
+            )
+            if swapped:
+                return Written(swapped.revision, "", swapped.receipt)
+            delay, conflicts = jittered(backoff(conflicts)), conflicts + 1
+            left = until - time.monotonic() - delay
+            if left < RETRY_SECONDS_MIN:
+                message = f"failed to merge {name!r} after {conflicts} conflicts; nothing was written"
+                raise ServerError(message, code="FAILED_PRECONDITION", reason="COMPARE_FAILED")
+            _io.pause(delay)
+
+    def _read_for_write(self, key: bytes, level: str, timeout: float) -> kv.GetResponse:
+        request = kv.GetRequest(keyspace=self._keyspace, key=key, consistency=self._consistency(level))
+        for rung in request.consistency.rungs:
+            drop_write_settings(rung)
         response: kv.GetResponse = self._run(request, timeout)
-        got = responses.got(request.key, response)
-        if not (got.receipt.level or "").startswith("eventual"):
-            raise InvalidError("level", "merging requires an eventual level; at linearizable, use cas")
-        values = [] if got.value is None else [got.value, *(item.value for item in got.siblings)]
-        if ttl is None:
-            ttl = responses.remaining_ttl(response)
-        return self.put(
-            key, merge(values), ttl=ttl, context=got.receipt.context, level=level, timeout=timeout
-        )
+        return response
 
     def increment(
         self, key: Data, amount: int = 1, *, level: str | None = None, timeout: float | None = None
@@ -467,8 +502,11 @@ class Operations:
     def _consistency(
         self, level: str | None, fence: bool = False, best_available: bool = False
     ) -> kv.Consistency:
+        plain = sessionless(level)
+        if not (self._token or fence or best_available):
+            return plain
         return kv.Consistency(
-            rungs=[] if level is None else parse_ladder(level),
+            rungs=plain.rungs,
             session_token=self._token,
             no_session=not self._token,
             fence=fence,
@@ -603,7 +641,8 @@ class Client(Operations):
         ttl: the time in seconds after which the lock is released if this process dies.
         wait: the maximum time to wait for the lock, in seconds. None waits indefinitely.
 
-        Raises LockTakenError if the wait times out.
+        The wait continues while the cluster is unavailable, and replaces its lease if that ends. If it times
+        out, this raises LockTakenError, or the last error if the cluster is unavailable.
         """
         return _io.opening(self._lock(data(name, "name"), data(value), ttl, wait))
 

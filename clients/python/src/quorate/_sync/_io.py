@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import queue
 import threading
 import time
 from collections.abc import Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Any, Callable, TypeVar
 
 import grpc
 
-from .._calls import CALLS, HEALTH_CHECK
-from .._errors import ClientError, InvalidError
+from .._addresses import lookup_seconds
+from .._connections import Connection, Connections
+from .._errors import InvalidError
 from .._fork import calls
-from .._options import CHANNEL_OPTIONS, Options
+from .._options import Options
 
 T = TypeVar("T")
 
@@ -24,71 +26,76 @@ STREAM_WAITING_MAX = 2
 
 
 class Transport:
-    """A client's gRPC channels, opened lazily."""
+    """Makes calls on a client's connections."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._lock = threading.Lock()
-        # Calls in flight keep using the channels with earlier certificates, which disconnect when idle.
-        self._channels: dict[tuple[int, object], grpc.Channel] = {}
-        self._is_closed = False
+        self.connections = Connections(options, grpc, _close_in_background)
 
-    def call(self, index: int, request: Any, timeout: float) -> Any:
-        """Sends a request to an endpoint. Raises grpc.RpcError."""
+    def call(self, connection: Connection, request: Any, timeout: float) -> Any:
+        """Sends a request, or a health check for `b""`. Raises grpc.RpcError."""
         calls.begin()
         try:
-            return self._method(index, request)(request, timeout=timeout, metadata=self._options.metadata)
+            if connection.channel is None:
+                timeout -= self._look_up(connection, timeout)
+            method = self.connections.begin_call(connection, type(request))
+            try:
+                return method(request, timeout=timeout, metadata=self._options.metadata)
+            finally:
+                self.connections.release(connection)
         finally:
             calls.end()
 
-    def start(self, index: int, request: Any, timeout: float) -> Any:
+    def start(self, connection: Connection, request: Any, timeout: float) -> Any:
         """Like `call`, but returns a future for `wait_any`."""
-        method = self._method(index, request)
-        return calls.track(lambda: method.future(request, timeout=timeout, metadata=self._options.metadata))
+        return calls.track(lambda: self._start(connection, request, timeout))
 
-    def _method(self, index: int, request: Any) -> Any:
-        path, response = CALLS[type(request)]
-        return self._channel(index).unary_unary(
-            path,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response.FromString,
-        )
-
-    def probe(self, index: int, timeout: float) -> Any:
-        """Sends a health check, and returns its future."""
-        method = self._channel(index).unary_unary(HEALTH_CHECK)
-        return calls.track(lambda: method.future(b"", timeout=timeout))
-
-    def stream(self, index: int, request: Any) -> Stream:
+    def stream(self, connection: Connection, request: Any) -> Stream:
         """Opens a server stream."""
-        path, response = CALLS[type(request)]
-        method = self._channel(index).unary_stream(
-            path,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response.FromString,
-        )
-        return Stream(calls.track(lambda: method(request, metadata=self._options.metadata), is_stream=True))
+        return Stream(calls.track(lambda: self._start(connection, request, None), is_stream=True))
 
     def close(self) -> None:
         """Closes all channels and cancels calls in flight."""
-        with self._lock:
-            self._is_closed = True
-            channels, self._channels = self._channels, {}
-        for channel in channels.values():
+        for channel in self.connections.close():
             channel.close()
 
-    def _channel(self, index: int) -> grpc.Channel:
-        with self._lock:
-            if self._is_closed:
-                raise ClientError("the client is closed")
-            target, credentials = self._options.target(index)
-            if (index, credentials) not in self._channels:
-                self._channels[index, credentials] = (
-                    grpc.insecure_channel(target, options=CHANNEL_OPTIONS)
-                    if credentials is None
-                    else grpc.secure_channel(target, credentials, options=CHANNEL_OPTIONS)
-                )
-            return self._channels[index, credentials]
+    def _start(self, connection: Connection, request: Any, timeout: float | None) -> Any:
+        """Starts a call, which is a stream if it has no timeout."""
+        waited = self._look_up(connection, timeout) if connection.channel is None else 0.0
+        connections, metadata = self.connections, self._options.metadata
+        method = connections.begin_call(connection, type(request))
+        try:
+            if timeout is None:
+                call = method(request, metadata=metadata)
+            else:
+                call = method.future(request, timeout=timeout - waited, metadata=metadata)
+        except BaseException:
+            connections.release(connection)
+            raise
+        call.add_done_callback(lambda _: connections.release(connection))
+        return call
+
+    def _look_up(self, connection: Connection, timeout: float | None) -> float:
+        """Resolves the name of a connection that is about to open. Returns the seconds that it waited."""
+        started, lookup = time.monotonic(), self.connections.names[connection.index].look_up()
+        if lookup is None:
+            return 0.0
+        wait([lookup], lookup_seconds(timeout))
+        return time.monotonic() - started
+
+
+def _close_in_background(channel: grpc.Channel) -> None:
+    """Closing waits for the channel's own thread, which may be the caller."""
+
+    def close() -> None:
+        calls.begin()
+        try:
+            channel.close()
+        finally:
+            calls.end()
+
+    with contextlib.suppress(RuntimeError):  # The interpreter is exiting.
+        threading.Thread(target=close, name="quorate-close", daemon=True).start()
 
 
 class Stream:

@@ -9,16 +9,18 @@ the revision that created the lock's key, and reject stale holders.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from typing import TYPE_CHECKING
 
-from .._attempts import jittered
+from .._attempts import backoff, jittered
 from .._clock import seconds
-from .._errors import ClientError, LeaseLostError, LockLostError, LockTakenError
+from .._errors import ClientError, Effect, LeaseLostError, LockLostError, LockTakenError
 from .._fork import this_process
 from .._operations import Compare, Data, Delete, Put
 from .._proto import kv_pb2 as kv
 from . import _io
+from ._notify import is_transient
 
 if TYPE_CHECKING:
     from ._client import Client
@@ -153,28 +155,30 @@ class Lock:
     def _acquire(
         cls, client: Client, name: bytes, value: bytes, ttl: float, wait: float | None
     ) -> Lock:
-        until = None if wait is None else time.monotonic() + wait
-        lease = Lease._grant(client, ttl)
-        releases: Watch | None = None
+        until = math.inf if wait is None else time.monotonic() + wait
+        waiter, failures = _Waiter(client, name, value, ttl), 0
         try:
             while True:
-                swapped = client.cas(name, value, absent=True, lease=lease)
-                if swapped:
-                    return cls(client, name, lease, swapped.revision)
-                left = LOCK_POLL_SECONDS if until is None else until - time.monotonic()
-                if left <= 0:
-                    raise LockTakenError(f"failed to acquire the lock {name!r} within {wait} s")
-                if releases is None:
-                    # The lock may have been released before the watch started, so retry immediately.
-                    releases = client.watch(key=name, puts=False)
-                else:
-                    releases.next(timeout=min(left, jittered(LOCK_POLL_SECONDS)))
+                try:
+                    if lock := waiter.try_lock():
+                        return lock
+                    if time.monotonic() >= until:
+                        raise LockTakenError(f"failed to acquire the lock {name!r} within {wait} s")
+                    waiter.wait_for_release(min(until - time.monotonic(), jittered(LOCK_POLL_SECONDS)))
+                    failures = 0
+                except ClientError as error:
+                    can_pass = is_transient(error) or isinstance(error, LeaseLostError)
+                    if not can_pass or time.monotonic() >= until:
+                        raise
+                    waiter.stop_watching()
+                    _io.pause(jittered(backoff(failures)))
+                    failures += 1
         except BaseException:
-            lease._abandon()
+            if waiter.lease is not None:
+                waiter.lease._abandon()
             raise
         finally:
-            if releases is not None:
-                releases.close()
+            waiter.stop_watching()
 
     def __enter__(self) -> Lock:
         return self
@@ -233,3 +237,47 @@ class Lock:
             self._has_key_changed = True
             raise LockLostError(f"the lock {self.name!r} is no longer held; nothing was written")
         return done.revision
+
+
+class _Waiter:
+    """The lease and the watch of a caller that waits for a lock. Both are replaced if they end."""
+
+    def __init__(self, client: Client, name: bytes, value: bytes, ttl: float) -> None:
+        self._client = client
+        self._name = name
+        self._value = value
+        self._ttl = ttl
+        self.lease: Lease | None = None
+        self._releases: Watch | None = None
+
+    def try_lock(self) -> Lock | None:
+        """Returns None if another client holds the lock."""
+        if self.lease is not None and self.lease.is_lost:
+            # This also deletes the waiter's own key, if it has created one, so it never waits for itself.
+            self.lease.revoke()
+            self.lease = None
+        lease = self.lease = self.lease or Lease._grant(self._client, self._ttl)
+        try:
+            swapped = self._client.cas(self._name, self._value, absent=True, lease=lease)
+        except ClientError as error:
+            if error.effect != Effect.NONE or error.reason == "LEASE_NOT_FOUND":
+                lease._lost = f"failed to acquire the lock: {error}"
+            raise
+        if not swapped:
+            return None
+        # The lease may have ended since the key was written.
+        lease.check()
+        return Lock(self._client, self._name, lease, swapped.revision)
+
+    def wait_for_release(self, timeout: float) -> None:
+        """Returns when the lock may have been released, at the latest after `timeout` seconds."""
+        if self._releases is None:
+            # The lock may have been released before the watch started, so do not wait.
+            self._releases = self._client.watch(key=self._name, puts=False)
+        else:
+            self._releases.next(timeout)
+
+    def stop_watching(self) -> None:
+        releases, self._releases = self._releases, None
+        if releases is not None:
+            releases.close()

@@ -10,6 +10,8 @@ from typing import Any, Callable
 import grpc
 
 from .._attempts import RetryState, SharedState, has_increments
+from .._connections import Connection
+from .._detours import is_degraded
 from .._endpoints import Endpoints
 from .._errors import ClientError, RequestId
 from .._failures import Failure, frozen, read_failure
@@ -20,10 +22,13 @@ from .._request_ids import ClusterClock
 from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
 from . import _io
 from ._liveness import Liveness
+from ._probes import Prober
 
 # If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
 # Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
 UNMONITORED_ATTEMPTS_MIN = 4
+# For the same reason, a client's only endpoint is not monitored if it has responded within this time.
+BUSY_SECONDS = 0.05
 
 
 class Link:
@@ -37,7 +42,7 @@ class Link:
         self.options = options
         self.is_closed = False
         self._cluster_clock = ClusterClock()  # A forked child inherits its offset.
-        self._by_process: dict[Process, tuple[_io.Transport, SharedState]] = {}
+        self._by_process: dict[Process, tuple[_io.Transport, SharedState, Prober]] = {}
 
     def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
         # As a default argument the function outlives its module at interpreter exit.
@@ -53,7 +58,7 @@ class Link:
     def shared(self) -> SharedState:
         return self._state()[1]
 
-    def _state(self) -> tuple[_io.Transport, SharedState]:
+    def _state(self) -> tuple[_io.Transport, SharedState, Prober]:
         process = this_process()
         state = self._by_process.get(process)
         if state is None:
@@ -61,74 +66,97 @@ class Link:
                 raise ClientError("the client is closed")
             # No lock: a fork could copy it while it is held. `setdefault` is atomic.
             shared = SharedState(Endpoints(self.options.endpoints), self._cluster_clock)
-            state = self._by_process.setdefault(process, (_io.Transport(self.options), shared))
+            transport = _io.Transport(self.options)
+            state = self._by_process.setdefault(
+                process, (transport, shared, Prober(transport, shared.router))
+            )
         return state
 
     def close(self) -> None:
         """Closes the connections of this process."""
         self.is_closed = True
         if this_process() in self._by_process:
-            self.transport.close()
+            transport, _, prober = self._state()
+            transport.close()
+            prober.close()
 
     def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
         """Sends a request, and retries until it succeeds, fails permanently or times out."""
-        retry = RetryState(
-            self.shared, request, self.options.timeout if timeout is None else timeout, request_id
-        )
+        transport, shared, prober = self._state()
+        retry = RetryState(shared, request, self.options.timeout if timeout is None else timeout, request_id)
         try:
             while True:
+                index, seconds = retry.begin()
+                connection = transport.connections.current(index)
                 try:
-                    response = self._attempt(retry)
+                    if seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left() and not has_increments(request):
+                        response = transport.call(connection, request, seconds)
+                    else:
+                        response = self._monitored_attempt(retry, connection, seconds)
                 except grpc.RpcError as error:
                     response = read_failure(error)
                 if not isinstance(response, Failure):
-                    if attempt := retry.succeeded(response):
-                        self._refresh_routes(attempt)
-                    return response
+                    break
+                if response.needs_new_connection:
+                    connection.has_failed = True
                 _io.pause(retry.failed(response))
         finally:
             retry.close()
+        receipt, attempt = response.receipt, retry.attempt
+        if retry.succeeded(receipt):
+            self._refresh_routes(attempt)
+        has_round_begun = is_degraded(receipt) and prober.suspect(request, attempt)
+        if has_round_begun and attempt.is_local and len(shared.endpoints) > 1:
+            self._identify_endpoints(attempt)  # A local level takes a detour only to a known region.
+        if attempt.bypassed is not None:
+            prober.recheck(attempt.bypassed)
+        return response
 
     def _refresh_routes(self, attempt: Attempt) -> None:
-        """Fetches the keyspace's ranges and the endpoints' nodes in the background. Failures are ignored:
-        requests work without routes, and the refresh is repeated later.
-        """
-        transport, shared = self._state()
-        router, keyspace = shared.router, attempt.keyspace
+        """Fetches the keyspace's ranges and the endpoints' nodes in the background."""
+        record = partial(self.shared.router.record_ranges, attempt.keyspace)
+        self._fetch(
+            attempt.keyspace, attempt.index, topology.RangesRequest(keyspace=attempt.keyspace), record
+        )
+        self._identify_endpoints(attempt)
 
-        def fetch(index: int, request: Any, record: Callable[[Any], None]) -> None:
-            def finish(call: Any) -> None:
-                if call.cancelled():
-                    return
-                error = call.exception()
-                if error is None:
-                    record(call.result())
-                elif isinstance(error, grpc.RpcError) and error.code() == grpc.StatusCode.PERMISSION_DENIED:
-                    router.stop_refreshes(keyspace)
-
-            # The client may have been closed meanwhile, which gRPC reports as a ValueError.
-            with contextlib.suppress(ClientError, ValueError):
-                transport.start(index, request, REFRESH_TIMEOUT_SECONDS).add_done_callback(finish)
-
-        ranges = topology.RangesRequest(keyspace=keyspace)
-        fetch(attempt.index, ranges, partial(router.record_ranges, keyspace))
+    def _identify_endpoints(self, attempt: Attempt) -> None:
+        router = self.shared.router
         for index in router.unidentified():
-            fetch(index, topology.StatusRequest(), partial(router.record_status, index))
+            self._fetch(
+                attempt.keyspace, index, topology.StatusRequest(), partial(router.record_status, index)
+            )
 
-    def _attempt(self, retry: RetryState) -> Any:
+    def _fetch(self, keyspace: str, index: int, request: Any, record: Callable[[Any], None]) -> None:
+        """Failures are ignored: requests work without routes, and the refresh is repeated later."""
+        transport, router = self.transport, self.shared.router
+
+        def finish(call: Any) -> None:
+            if call.cancelled():
+                return
+            error = call.exception()
+            if error is None:
+                record(call.result())
+            elif isinstance(error, grpc.RpcError) and error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                router.stop_refreshes(keyspace)
+
+        # The client may have been closed meanwhile, which gRPC reports as a ValueError.
+        with contextlib.suppress(ClientError, ValueError):
+            connection = transport.connections.current(index)
+            transport.start(connection, request, REFRESH_TIMEOUT_SECONDS).add_done_callback(finish)
+
+    def _monitored_attempt(self, retry: RetryState, connection: Connection, seconds: float) -> Any:
         """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
-        transport, shared = self._state()
-        index, seconds = retry.begin()
-        alternatives = retry.alternatives()
-        is_safe_to_resend = not has_increments(retry.request)
-        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left()):
-            return transport.call(index, retry.request, seconds)
-        liveness = Liveness(transport, shared.endpoints, index, alternatives, retry.left())
-        if not is_safe_to_resend:
+        transport, shared, _ = self._state()
+        endpoints, alternatives = shared.endpoints, retry.alternatives()
+        if not alternatives and (len(endpoints) > 1 or endpoints.responded_within(0, BUSY_SECONDS)):
+            return transport.call(connection, retry.request, seconds)
+        liveness = Liveness(transport, endpoints, connection, alternatives, retry.left())
+        if has_increments(retry.request):
             if not liveness.check(seconds):
                 return frozen(is_sent=False)
-            return transport.call(index, retry.request, max(0.001, min(seconds, retry.left())))
-        response = transport.start(index, retry.request, seconds)
+            return transport.call(connection, retry.request, max(0.001, min(seconds, retry.left())))
+        response = transport.start(connection, retry.request, seconds)
         try:
             if liveness.freezes_before(response, seconds):
                 return frozen(is_sent=True)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
+from .._connections import Connection
 from .._failures import Failure, frozen, idle_timeout, read_failure
 from .._fork import leak, this_process
 from .._responses import WatchEvent, WatchPosition
@@ -33,6 +34,7 @@ class Watch:
         self._process = this_process()
         self._state = state
         self._stream: _io.Stream | None = None
+        self._connection: Connection | None = None
         self._events: deque[WatchEvent] = deque()
         self._is_closed = False
         # Seconds spent waiting since the stream's last message.
@@ -116,6 +118,8 @@ class Watch:
             if self._is_closed:
                 break
             self._drop_stream()
+            if self._connection is not None and failure.needs_new_connection:
+                self._connection.has_failed = True
             _io.pause(self._state.failed(failure, timeout))
             if until is not None and time.monotonic() >= until:
                 return False
@@ -127,11 +131,15 @@ class Watch:
         """
         transport = self._link.transport
         index, request = self._state.begin()
-        stream = self._stream = transport.stream(index, request)
-        alternatives = self._state.alternatives()
-        if not alternatives:
+        connection = self._connection = transport.connections.current(index)
+        stream = self._stream = transport.stream(connection, request)
+        if self._is_closed:
+            self._drop_stream()
+            return None
+        endpoints, alternatives = self._link.shared.endpoints, self._state.alternatives()
+        if not alternatives and len(endpoints) > 1:
             return stream
-        liveness = Liveness(transport, self._link.shared.endpoints, index, alternatives, timeout)
+        liveness = Liveness(transport, endpoints, connection, alternatives, timeout)
         is_frozen = liveness.freezes_before(stream.first(), end - time.monotonic())
         return None if is_frozen or self._is_closed else stream
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Sequence
 from concurrent.futures import Future
 from typing import Any, Callable, Generic, TypeVar
@@ -13,10 +14,10 @@ from typing import Any, Callable, Generic, TypeVar
 import grpc
 import grpc.aio
 
-from .._calls import CALLS, HEALTH_CHECK
-from .._errors import ClientError
+from .._addresses import lookup_seconds
+from .._connections import Connection, Connections
 from .._fork import Process, this_process
-from .._options import CHANNEL_OPTIONS, Options
+from .._options import Options
 from .._responses import WatchEvent
 from .._sync import _io as blocking
 
@@ -24,7 +25,7 @@ T = TypeVar("T")
 
 
 class Transport:
-    """A client's gRPC channels, opened lazily.
+    """Makes calls on a client's connections.
 
     grpc.aio has one polling thread per process. A fork does not copy it and grpc.aio does not restart it, so
     every call would hang in the child. The child uses gRPC's blocking API from threads instead.
@@ -35,73 +36,70 @@ class Transport:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._channels: dict[tuple[int, object], grpc.aio.Channel] = {}
-        self._is_closed = False
         has_poller = Transport._poller_process in (None, this_process())
         self._blocking = None if has_poller else blocking.Transport(options)
-
-    async def call(self, index: int, request: Any, timeout: float) -> Any:
-        """Sends a request to an endpoint. Raises grpc.RpcError."""
-        return await self.start(index, request, timeout)
-
-    def start(self, index: int, request: Any, timeout: float) -> Any:
-        """Like `call`, but returns a future for `wait_any`."""
-        if self._blocking is not None:
-            return _from_thread(self._blocking.start(index, request, timeout))
-        path, response = CALLS[type(request)]
-        method = self._channel(index).unary_unary(
-            path,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response.FromString,
+        self.connections = (
+            self._blocking.connections
+            if self._blocking
+            else Connections(options, grpc.aio, self._close_later)
         )
-        return _as_future(method(request, timeout=timeout, metadata=self._options.metadata))
+        self._closing: set[asyncio.Future[None]] = set()
 
-    def probe(self, index: int, timeout: float) -> Any:
-        """Sends a health check, and returns its future."""
+    async def call(self, connection: Connection, request: Any, timeout: float) -> Any:
+        """Sends a request, or a health check for `b""`. Raises grpc.RpcError."""
         if self._blocking is not None:
-            return _from_thread(self._blocking.probe(index, timeout))
-        return _as_future(self._channel(index).unary_unary(HEALTH_CHECK)(b"", timeout=timeout))
+            return await _from_thread(self._blocking.start(connection, request, timeout))
+        if connection.channel is None:
+            timeout -= await self._prepare(connection, timeout)
+        method = self.connections.begin_call(connection, type(request))
+        try:
+            # Cancelling this coroutine cancels the call.
+            return await method(request, timeout=timeout, metadata=self._options.metadata)
+        finally:
+            self.connections.release(connection)
 
-    def stream(self, index: int, request: Any) -> Stream:
+    def start(self, connection: Connection, request: Any, timeout: float) -> Any:
+        """Like `call`, but returns a future for `wait_any`."""
+        future = asyncio.ensure_future(self.call(connection, request, timeout))
+        # asyncio would log the error of a call whose result is no longer needed.
+        future.add_done_callback(lambda _: future.cancelled() or future.exception())
+        return future
+
+    async def stream(self, connection: Connection, request: Any) -> Stream:
         """Opens a server stream."""
         if self._blocking is not None:
-            return Stream(_ThreadedCall(self._blocking.stream(index, request)))
-        path, response = CALLS[type(request)]
-        method = self._channel(index).unary_stream(
-            path,
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response.FromString,
+            return Stream(_ThreadedCall(self._blocking.stream(connection, request)))
+        if connection.channel is None:
+            await self._prepare(connection, None)
+        call = self.connections.begin_call(connection, type(request))(
+            request, metadata=self._options.metadata
         )
-        return Stream(method(request, metadata=self._options.metadata))
+        call.add_done_callback(lambda _: self.connections.release(connection))
+        return Stream(call)
 
     async def close(self) -> None:
         """Closes all channels and cancels calls in flight."""
-        self._is_closed = True
         if self._blocking is not None:
             self._blocking.close()
-        channels, self._channels = self._channels, {}
-        for channel in channels.values():
+        for channel in self.connections.close():
             await channel.close()
+        if self._closing:
+            await asyncio.wait(self._closing)
 
-    def _channel(self, index: int) -> grpc.aio.Channel:
-        if self._is_closed:
-            raise ClientError("the client is closed")
-        target, credentials = self._options.target(index)
-        if (index, credentials) not in self._channels:
-            Transport._poller_process = this_process()
-            self._channels[index, credentials] = (
-                grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
-                if credentials is None
-                else grpc.aio.secure_channel(target, credentials, options=CHANNEL_OPTIONS)
-            )
-        return self._channels[index, credentials]
+    async def _prepare(self, connection: Connection, timeout: float | None) -> float:
+        """Resolves the name of a connection that is about to open. Returns the seconds that it waited."""
+        Transport._poller_process = this_process()
+        started, lookup = time.monotonic(), self.connections.names[connection.index].look_up()
+        if lookup is None:
+            return 0.0
+        await wait_any([_from_thread(lookup)], lookup_seconds(timeout))
+        return time.monotonic() - started
 
-
-def _as_future(call: Any) -> asyncio.Future[Any]:
-    """A call of grpc.aio as a future. Cancelling it cancels the call."""
-    future: asyncio.Future[Any] = asyncio.ensure_future(call)
-    future.add_done_callback(lambda _: call.cancel())
-    return future
+    def _close_later(self, channel: grpc.aio.Channel) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop has ended.
+            task = asyncio.get_running_loop().create_task(channel.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
 
 def _from_thread(source: Any) -> asyncio.Future[Any]:

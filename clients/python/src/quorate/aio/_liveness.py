@@ -3,7 +3,8 @@ request's timeout.
 
 An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The
 client sends the endpoint a health check, which a running node answers at once, and gives up on the endpoint
-only if that stays unanswered while another endpoint answers one.
+only if that stays unanswered while another endpoint answers one. If the client has only one endpoint, which
+may be a load balancer, a new connection takes the role of the other endpoint.
 """
 
 from __future__ import annotations
@@ -11,6 +12,10 @@ from __future__ import annotations
 import time
 from typing import Any
 
+import grpc
+
+from .._calls import HEALTH_REQUEST
+from .._connections import Connection
 from .._endpoints import Endpoints
 from . import _io
 
@@ -30,11 +35,17 @@ class Liveness:
     """Monitors the endpoint of one attempt of a request that has `left` seconds of its timeout."""
 
     def __init__(
-        self, transport: _io.Transport, endpoints: Endpoints, index: int, alternatives: list[int], left: float
+        self,
+        transport: _io.Transport,
+        endpoints: Endpoints,
+        connection: Connection,
+        alternatives: list[int],
+        left: float,
     ) -> None:
         self._transport = transport
         self._endpoints = endpoints
-        self._index = index
+        self._connection = connection
+        self._index = connection.index
         self._alternatives = alternatives
         delay = left / PROBES_PER_DEADLINE
         self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
@@ -66,16 +77,23 @@ class Liveness:
         def left() -> float:
             return max(0.001, until - time.monotonic())
 
-        probe = self._transport.probe(self._index, left())
+        transport, connections = self._transport, self._transport.connections
+        probe = transport.start(self._connection, HEALTH_REQUEST, left())
+        candidate = None
         own, others = [probe, *responses], []
         try:
             if not await _io.wait_any(own, min(self._delay, left())):
-                others = [self._transport.probe(index, left()) for index in self._alternatives]
+                if len(self._endpoints) == 1:
+                    candidate = connections.spare(self._connection)
+                targets = [candidate] if candidate else map(connections.current, self._alternatives)
+                others = [transport.start(item, HEALTH_REQUEST, left()) for item in targets]
             while others and await _io.wait_any(own + others, left()):
                 done = [item for item in others if item.done()]
                 if any(item.done() for item in own):
                     break
                 if any(map(_has_response, done)):
+                    if candidate:
+                        connections.adopt(candidate)
                     return True
                 others = [item for item in others if item not in done]
             # No alternative is left, so only the endpoint itself can end the wait.
@@ -86,6 +104,8 @@ class Liveness:
         finally:
             for item in (probe, *others):
                 item.cancel()
+            if candidate:
+                connections.release(candidate)
 
 
 def _has_response(probe: Any) -> bool:
@@ -93,4 +113,4 @@ def _has_response(probe: Any) -> bool:
     if probe.cancelled():
         return False
     error = probe.exception()
-    return error is None or error.code().name not in _NO_RESPONSE_CODES
+    return error is None or (isinstance(error, grpc.RpcError) and error.code().name not in _NO_RESPONSE_CODES)

@@ -21,9 +21,13 @@ RECOVERY_RETRY_SECONDS = 4.0
 CANCEL_CHECK_SECONDS = 1.0
 
 
+def is_transient(error: ClientError) -> bool:
+    """Whether the work may succeed later, if necessary with a new lease or a new watch."""
+    return error.is_retryable or error.reason in ("LEASE_NOT_FOUND", "REVISION_COLLECTED")
+
+
 def retry_delay(error: ClientError) -> float:
-    # A new lease or a new watch does not have these problems.
-    if error.is_retryable or error.reason in ("LEASE_NOT_FOUND", "REVISION_COLLECTED"):
+    if is_transient(error):
         return jittered(RETRY_SECONDS)
     if error.reason in ("KEYSPACE_NOT_FOUND", "UNAUTHENTICATED"):
         return RECOVERY_RETRY_SECONDS

@@ -1,0 +1,164 @@
+"""The lifecycle of a client's connections: which one an endpoint uses, and when it is replaced and closed.
+
+Behind a load balancer or a name with several addresses, a new connection is the only way to reach another
+node. Each connection is a gRPC channel with a subchannel pool of its own. The I/O is in `_io`.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from typing import Any, Callable
+
+import grpc
+
+from ._addresses import Name
+from ._calls import CALLS, HEALTH_CHECK
+from ._errors import ClientError
+from ._options import CHANNEL_OPTIONS, Options
+from ._proto import watch_pb2 as watch
+
+# The minimum interval between replacements of an endpoint's connection after failures.
+REPLACEMENT_SECONDS_MIN = 0.5
+
+
+class Connection:
+    """One connection to an endpoint. Its channel is opened by the first call."""
+
+    def __init__(self, index: int, turn: int, credentials: grpc.ChannelCredentials | None) -> None:
+        self.index = index
+        # Selects the first of the name's addresses to try.
+        self.turn = turn
+        self.credentials = credentials
+        self.channel: Any = None
+        # The channel's callables by request type. Creating one takes about a tenth of a call's CPU time.
+        self.methods: dict[type[Any], Any] = {}
+        # The calls in flight, and the callers that hold it as a candidate.
+        self.users = 0
+        # Set after a failure that may be specific to its node. The endpoint's next use replaces it.
+        self.has_failed = False
+        # A retired connection is closed when it has no users.
+        self.is_retired = False
+        # The candidate that all frozen-endpoint checks of this connection share.
+        self.spare: Connection | None = None
+
+
+class Connections:
+    """The connections of one process. Thread-safe.
+
+    api: `grpc` or `grpc.aio`.
+    close_channel: closes a channel that has no calls, without blocking.
+    """
+
+    def __init__(self, options: Options, api: Any, close_channel: Callable[[Any], None]) -> None:
+        self._options = options
+        self._api = api
+        self._close_channel = close_channel
+        # Reentrant, because the garbage collector can end a call at any allocation.
+        self._lock = threading.RLock()
+        targets = [options.target(index) for index in range(len(options.endpoints))]
+        self.names = [Name(authority) for authority, _ in targets]
+        self._current = [Connection(index, 0, credentials) for index, (_, credentials) in enumerate(targets)]
+        self._turns = [0] * len(targets)
+        self._replaced_at = [-math.inf] * len(targets)
+        self._open: set[Connection] = set()
+        self._is_closed = False
+
+    def current(self, index: int) -> Connection:
+        """Returns the endpoint's connection: a new one after a failure, or if the certificates changed."""
+        connection = self._current[index]
+        credentials = connection.credentials and self._options.credentials
+        if not connection.has_failed and credentials is connection.credentials:
+            return connection
+        with self._lock:
+            if connection is self._current[index]:
+                if credentials is not connection.credentials:
+                    self.adopt(Connection(index, connection.turn, credentials))
+                elif time.monotonic() - self._replaced_at[index] >= REPLACEMENT_SECONDS_MIN:
+                    self.adopt(Connection(index, connection.turn + 1, credentials))
+            return self._current[index]
+
+    def candidate(self, index: int) -> Connection:
+        """Returns an additional connection to the endpoint. `release` closes it, unless it was adopted."""
+        with self._lock:
+            self._turns[index] += 1
+            connection = Connection(index, self._turns[index], self._options.target(index)[1])
+            connection.users, connection.is_retired = 1, True
+            return connection
+
+    def spare(self, connection: Connection) -> Connection:
+        """Like `candidate`, but concurrent callers get the same one, or the connection's successor."""
+        with self._lock:
+            current = self._current[connection.index]
+            spare = connection.spare if current is connection else current
+            if spare is not None and (spare.users or spare is current):
+                spare.users += 1
+            else:
+                spare = connection.spare = self.candidate(connection.index)
+            return spare
+
+    def adopt(self, connection: Connection) -> None:
+        """Makes this the connection of its endpoint. Calls in flight on the old one finish."""
+        with self._lock:
+            index = connection.index
+            old, self._current[index] = self._current[index], connection
+            self._turns[index] = connection.turn
+            self._replaced_at[index] = time.monotonic()
+            old.is_retired, old.spare = True, None
+            connection.is_retired = False
+            self._close_if_idle(old)
+
+    def begin_call(self, connection: Connection, kind: type[Any]) -> Any:
+        """Returns the callable for a request type; `bytes` is a health check. `release` must follow.
+
+        Raises ClientError if the client is closed.
+        """
+        with self._lock:
+            if self._is_closed:
+                raise ClientError("the client is closed")
+            method = connection.methods.get(kind)
+            if method is None:
+                # This also reopens a connection that another thread has just retired, for this call.
+                if connection.channel is None:
+                    connection.channel = self._open_channel(connection)
+                    self._open.add(connection)
+                method = connection.methods[kind] = _method(connection.channel, kind)
+            connection.users += 1
+            return method
+
+    def release(self, connection: Connection) -> None:
+        """Records the end of a call, or that the caller is done with a candidate."""
+        with self._lock:
+            connection.users -= 1
+            self._close_if_idle(connection)
+
+    def close(self) -> list[Any]:
+        """Rejects further calls, and returns the channels that the caller must close."""
+        with self._lock:
+            self._is_closed = True
+            connections, self._open = self._open, set()
+            return [connection.channel for connection in connections]
+
+    def _open_channel(self, connection: Connection) -> Any:
+        name = self.names[connection.index]
+        target = name.target(connection.turn)
+        # TLS verifies the authority, which therefore stays the name.
+        options = (*CHANNEL_OPTIONS, ("grpc.default_authority", name.authority))
+        if connection.credentials is None:
+            return self._api.insecure_channel(target, options=options)
+        return self._api.secure_channel(target, connection.credentials, options=options)
+
+    def _close_if_idle(self, connection: Connection) -> None:
+        if connection.is_retired and not connection.users and connection in self._open:
+            self._open.remove(connection)
+            channel, connection.channel, connection.methods = connection.channel, None, {}
+            self._close_channel(channel)
+
+
+def _method(channel: Any, kind: type[Any]) -> Any:
+    if kind is bytes:
+        return channel.unary_unary(HEALTH_CHECK)
+    path, response = CALLS[kind]
+    create = channel.unary_stream if kind is watch.WatchRequest else channel.unary_unary
+    return create(path, request_serializer=kind.SerializeToString, response_deserializer=response.FromString)

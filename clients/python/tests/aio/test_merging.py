@@ -1,0 +1,71 @@
+"""Read, merge, write at every kind of level, and in every kind of keyspace."""
+
+import time
+
+import pytest
+
+import quorate.aio
+from quorate._proto import kv_pb2 as kv
+
+
+def append(item):
+    return lambda values: b"".join(sorted(values)) + item
+
+
+@pytest.mark.parametrize(
+    "level", [None, "linearizable", "linearizable@5s > eventual:one", "eventual:all,strict,memory"]
+)
+async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
+    key = f"merging/{level}"
+
+    def interrupted(values):
+        assert values == []
+        other.read_modify_write(key, append(b"a"), level=level)
+        return b"b"
+
+    with quorate.connect(**mixed, timeout=30) as other:
+        async with quorate.aio.connect(**mixed, timeout=30) as client:
+            await client.read_modify_write(key, interrupted, level=level)
+            assert sorted((await client.get(key, level="eventual:all")).values) == [b"a", b"b"]
+            await client.read_modify_write(key, append(b"c"), level=level)
+            assert (await client.get(key, level="eventual:all")).values == (b"abc",)
+
+
+@pytest.mark.parametrize("level", [None, "linearizable"])
+async def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
+    key, seen = f"merging/{level}", []
+
+    def interrupted(values):
+        seen.append(values)
+        if len(seen) < 3:
+            other.put(key, str(len(seen)), ttl=600)
+        return append(b"!")(values)
+
+    with quorate.connect(**strong, timeout=30) as other:
+        async with quorate.aio.connect(**strong, timeout=30) as client:
+            written = await client.read_modify_write(key, interrupted, level=level)
+            got = await client.get(key)
+    assert seen == [[], [b"1"], [b"2"]]
+    assert (got.text, got.revision) == ("2!", written.revision)
+    assert got.expires_at.timestamp() - time.time() == pytest.approx(600, abs=60)
+
+
+async def test_conflicts_end_with_the_timeout(node):
+    def conflict(request, context):
+        if isinstance(request, kv.GetRequest):
+            return kv.GetResponse(receipt={"level": {"level": kv.LEVEL_LINEARIZABLE}})
+        return kv.CompareAndSetResponse()
+
+    async with quorate.aio.connect(node(conflict).endpoint) as client:
+        with pytest.raises(quorate.ClientError) as failure:
+            await client.read_modify_write("k", b"".join, level="linearizable", timeout=0.5)
+    # On a busy machine, the last request may time out instead.
+    assert failure.value.reason == "COMPARE_FAILED" or isinstance(failure.value, quorate.LostError)
+
+
+async def test_nothing_is_written_if_merge_raises(mixed, strong):
+    for arguments in (mixed, strong):
+        async with quorate.aio.connect(**arguments) as client:
+            with pytest.raises(IndexError):
+                await client.read_modify_write("merging/error", lambda values: values[0])
+            assert (await client.get("merging/error")).values == ()
