@@ -31,9 +31,24 @@ const (
 type sharedState struct {
 	endpoints *endpoints
 	router    router
+	detours   detours
 	identity  identity
 	// Keyspaces whose default level is an eventual one.
 	eventualKeyspaces sync.Map
+}
+
+// detour returns the endpoint for an attempt: d.index, unless that is cut off and the detour may be used.
+func (s *sharedState) detour(d destination, visited map[int]bool) int {
+	if detour, ok := s.detours.around(d.index); ok && !visited[detour] && s.router.allowsDetour(detour, d) {
+		return detour
+	}
+	return d.index
+}
+
+// markFailed avoids an endpoint temporarily, also as a detour.
+func (s *sharedState) markFailed(index int) {
+	s.endpoints.markFailed(index)
+	s.detours.failed(index)
 }
 
 // retryState is the retry policy for one request: the endpoint and timeout of each attempt, whether to retry, and which
@@ -43,13 +58,15 @@ type sharedState struct {
 // eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
 // An increment that may have been received is never retried.
 type retryState struct {
-	shared    *sharedState
-	request   proto.Message
-	isWrite   bool
-	started   time.Time
-	deadline  time.Time
-	visited   map[int]bool
-	to        destination
+	shared   *sharedState
+	request  proto.Message
+	isWrite  bool
+	started  time.Time
+	deadline time.Time
+	visited  map[int]bool
+	to       destination
+	// The endpoint that the attempt would have gone to without a detour.
+	intended  int
 	attempts  int
 	timeouts  int
 	idChanges int
@@ -91,6 +108,8 @@ func (r *retryState) begin() (int, time.Duration, error) {
 		return 0, 0, r.finalError(nil, context.DeadlineExceeded)
 	}
 	r.to = r.shared.router.pick(r.shared.endpoints, r.request, r.isEventualByDefault(), r.visited)
+	r.intended = r.to.index
+	r.to.index = r.shared.detour(r.to, r.visited)
 	r.visited[r.to.index] = true
 	r.attempts++
 	r.setRetryAge()
@@ -138,7 +157,7 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 		isFault := last.rejection == nil || isNodeFault(last.rejection)
 		r.shared.router.failed(r.to, isFault)
 		if isFault {
-			endpoints.markFailed(r.to.index)
+			r.shared.markFailed(r.to.index)
 		}
 	}
 	// An eventual request that runs out of time reports the replicas that it lacks.

@@ -248,10 +248,19 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		if err != nil {
 			return none, err
 		}
+		if index != retry.intended {
+			c.link.recheck(retry.intended)
+		}
+		connection := c.link.pools[index].acquire()
 		alternatives := c.link.shared.endpoints.others(retry.visited)
-		endpoint := liveness{c.link, index, alternatives, probeDelay(time.Until(retry.deadline))}
+		endpoint := liveness{c.link, connection, alternatives, probeDelay(time.Until(retry.deadline))}
 		response, failure := attempt(ctx, endpoint, timeout, request, call)
+		connection.release()
 		if failure == nil {
+			connection.noteResponse()
+			if isDegraded(response.GetReceipt()) {
+				c.link.startRound(request, retry.to)
+			}
 			if retry.succeeded(response.GetReceipt()) {
 				c.link.refreshRoutes(retry.to)
 			}
@@ -260,6 +269,9 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		}
 		if cause := c.link.stopped(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
 			return none, retry.stopped(failure, cause)
+		}
+		if failure.needsNewConnection() {
+			connection.markFailed()
 		}
 		pause, err := retry.failed(failure)
 		if err != nil {
@@ -284,10 +296,9 @@ func attempt[Request, Response any](
 		// Giving up leaves the effect unknown, so wait as long as for a stream.
 		endpoint.delay = probeDelayOfStreams
 	}
-	stop := endpoint.monitor(ctx, abandon)
-	defer stop()
+	defer endpoint.monitor(ctx, abandon).Stop()
 	ctx, isSent := endpoint.link.prepare(ctx)
-	connection := endpoint.link.connections[endpoint.index]
+	connection := endpoint.connection
 	response, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
 	if err != nil {
 		return response, readAttemptFailure(ctx, err, isSent.Load())

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -23,6 +24,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/stats"
 )
 
@@ -37,6 +39,7 @@ const (
 // local `quorate dev` cluster.
 type Options struct {
 	// Endpoints lists up to 64 HOST:PORT addresses of nodes. Any node accepts any request; list several for failover.
+	// A load balancer, or a name with several addresses, also fails over.
 	// Defaults to QUORATE_ENDPOINTS, then 127.0.0.1:7450.
 	Endpoints []string
 	// Keyspace defaults to QUORATE_KEYSPACE, then "default".
@@ -112,7 +115,8 @@ type link struct {
 	shared      sharedState
 	timeout     time.Duration
 	accessToken *reloaded[string]
-	connections []*grpc.ClientConn
+	// One for each endpoint.
+	pools []*pool
 	// The set of each *LiveConfig that still reports.
 	configs sync.Map
 	// Canceled when the client is closed.
@@ -129,12 +133,12 @@ func newLink(addresses []string, config credentials.TransportCredentials) (*link
 	checked := make([]string, len(addresses))
 	for i, address := range addresses {
 		checked[i] = strings.TrimSpace(address)
-		connection, err := newConnection(checked[i], config)
+		pool, err := newEndpointPool(checked[i], config)
 		if err != nil {
 			l.close()
 			return nil, err
 		}
-		l.connections = append(l.connections, connection)
+		l.pools = append(l.pools, pool)
 	}
 	l.shared.endpoints = newEndpoints(checked)
 	return l, nil
@@ -142,7 +146,7 @@ func newLink(addresses []string, config credentials.TransportCredentials) (*link
 
 var endpointPattern = regexp.MustCompile(`^(?:(https?)://)?((?:[^\s:/\[\]]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))$`)
 
-func newConnection(endpoint string, config credentials.TransportCredentials) (*grpc.ClientConn, error) {
+func newEndpointPool(endpoint string, config credentials.TransportCredentials) (*pool, error) {
 	match := endpointPattern.FindStringSubmatch(endpoint)
 	if match == nil {
 		return nil, invalid("endpoints", "`%s` is not an address; allowed: HOST:PORT", endpoint)
@@ -159,7 +163,7 @@ func newConnection(endpoint string, config credentials.TransportCredentials) (*g
 	if config != nil && match[1] != "http" {
 		security = []grpc.DialOption{grpc.WithTransportCredentials(config)}
 	}
-	return grpc.NewClient("dns:///"+match[2], append(security,
+	options := append(security,
 		// Connect to nodes directly, ignoring `http_proxy`.
 		grpc.WithNoProxy(),
 		// The client has its own retry policy, which knows what is safe to resend.
@@ -178,7 +182,10 @@ func newConnection(endpoint string, config credentials.TransportCredentials) (*g
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: time.Second, PermitWithoutStream: true,
 		}),
-	)...)
+	)
+	return newPool(func(names resolver.Builder) (*grpc.ClientConn, error) {
+		return grpc.NewClient("dns:///"+match[2], append(slices.Clip(options), grpc.WithResolvers(names))...)
+	}, resolver.Get("dns"))
 }
 
 // prepare returns the context for a call, and a flag that is set once the request is handed to a connection.
@@ -211,8 +218,8 @@ func (l *link) close() {
 		config.(*LiveConfig).withdraw()
 	}
 	l.end()
-	for _, connection := range l.connections {
-		_ = connection.Close() // Fails only if it is already closed.
+	for _, pool := range l.pools {
+		pool.close()
 	}
 }
 

@@ -13,18 +13,16 @@ const avoidDuration = time.Second
 type endpoints struct {
 	addresses []string
 
-	mu          sync.Mutex
-	avoidUntil  []time.Time
-	respondedAt []time.Time
-	turn        int
-	sticky      int
+	mu         sync.Mutex
+	avoidUntil []time.Time
+	turn       int
+	sticky     int
 }
 
 func newEndpoints(addresses []string) *endpoints {
 	return &endpoints{
-		addresses:   addresses,
-		avoidUntil:  make([]time.Time, len(addresses)),
-		respondedAt: make([]time.Time, len(addresses)),
+		addresses:  addresses,
+		avoidUntil: make([]time.Time, len(addresses)),
 	}
 }
 
@@ -62,21 +60,7 @@ func (e *endpoints) markFailed(i int) {
 func (e *endpoints) markHealthy(i int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.avoidUntil[i], e.respondedAt[i] = time.Time{}, time.Now()
-}
-
-// noteResponse records that the endpoint's process is running.
-func (e *endpoints) noteResponse(i int) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.respondedAt[i] = time.Now()
-}
-
-// respondedWithin reports whether the endpoint has responded to any request within the period before now.
-func (e *endpoints) respondedWithin(i int, period time.Duration) bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return time.Since(e.respondedAt[i]) < period
+	e.avoidUntil[i] = time.Time{}
 }
 
 // others returns the endpoints that were not visited.

@@ -173,6 +173,17 @@ func (f *failure) isNodeSpecific() bool {
 		f.rejection.Reason == "NOT_IMPLEMENTED" || f.rejection.Code == codes.Unimplemented)
 }
 
+// Errors of a node that is failing, or that may be cut off from the others.
+var reconnectReasons = []string{
+	"NODE_STOPPING", "CLOCK_OFFSET", "NO_MAJORITY", "NO_LEADER", "TIMED_OUT", "HOLDERS_MISSING", "NOT_CAUGHT_UP",
+	"STALENESS_EXCEEDED",
+}
+
+// needsNewConnection reports whether another node behind the same endpoint might succeed.
+func (f *failure) needsNewConnection() bool {
+	return f.rejection == nil || slices.Contains(reconnectReasons, f.rejection.Reason)
+}
+
 // clusterTimeMicros returns the node's time, if it rejected the attempt because the time in the request ID is off.
 func (f *failure) clusterTimeMicros() (int64, bool) {
 	if f.rejection == nil || f.rejection.Reason != "CLOCK_SKEW" || f.rejection.Effect != EffectNone {

@@ -16,8 +16,6 @@ const (
 	renewRetryDelay = 100 * time.Millisecond
 	// The interval between checks for whether this machine was suspended.
 	suspendCheckInterval = time.Second
-	// A waiter is notified when the lock is released, but also polls at this interval.
-	lockPollInterval = 2 * time.Second
 	// A holder reads its lock's key at this interval, because other clients can delete or overwrite it.
 	lockCheckInterval = time.Second
 )
@@ -102,7 +100,7 @@ func (l *Lease) remaining() time.Duration {
 
 // keepAlive renews the lease until it is lost or revoked.
 func (l *Lease) keepAlive(ctx context.Context) {
-	pause := l.TTL / renewalsPerTTL
+	pause := l.TTL/renewalsPerTTL - (l.TTL - l.remaining()) // A slow grant has used up a part of the TTL.
 	for {
 		for until := time.Now().Add(pause); ctx.Err() == nil && time.Now().Before(until) && l.remaining() > 0; {
 			wait(ctx, min(suspendCheckInterval, time.Until(until), l.remaining()))
@@ -154,14 +152,17 @@ type Lock struct {
 
 // Lock acquires the lock stored in the key name, waiting until ctx is done. value identifies the holder to readers of
 // that key. If this process dies, the lock is released after ttl.
+//
+// It keeps waiting while the cluster is unavailable, and replaces its lease if that ends. An error that is not
+// retryable, such as PERMISSION_DENIED, is returned at once.
 func (c *Client) Lock(ctx context.Context, name string, value []byte, ttl time.Duration) (*Lock, error) {
-	lease, err := c.Lease(ctx, ttl)
+	waiter := lockWaiter{client: c, name: name, value: value, ttl: ttl}
+	token, err := waiter.acquire(ctx)
+	lease := waiter.lease
 	if err != nil {
-		return nil, err
-	}
-	token, err := c.acquire(ctx, name, value, lease)
-	if err != nil {
-		lease.abandon(ctx)
+		if lease != nil {
+			lease.abandon(ctx)
+		}
 		return nil, err
 	}
 	lock := &Lock{Name: name, Token: token, Lease: lease, client: c}
@@ -189,39 +190,6 @@ func (l *Lock) checkKey() {
 		// If the cluster stays unavailable, the lease is lost instead.
 		if got, err := client.Get(l.held, l.Name, linearizable); err == nil && got.Revision != l.Token {
 			l.lose()
-		}
-	}
-}
-
-func (c *Client) acquire(ctx context.Context, name string, value []byte, lease *Lease) (uint64, error) {
-	var releases *Watch
-	for {
-		swapped, err := c.CompareAndSet(ctx, name, Absent(), value, WithLease(lease))
-		if err != nil {
-			return 0, err
-		}
-		if swapped.Succeeded {
-			return swapped.Revision, nil
-		}
-		if releases == nil {
-			// The lock may have been released before the watch started, so retry immediately.
-			if releases, err = c.Watch(ctx, name, OneKey()); err != nil {
-				return 0, err
-			}
-			defer releases.Close()
-			continue
-		}
-		waitContext, cancel := context.WithTimeout(ctx, jittered(lockPollInterval))
-		for event := (Event{}); err == nil && !event.Deleted; {
-			event, err = releases.Next(waitContext)
-		}
-		hasTimeLeft := waitContext.Err() == nil
-		cancel()
-		if ctx.Err() != nil {
-			return 0, ctx.Err()
-		}
-		if err != nil && hasTimeLeft { // The watch failed permanently.
-			return 0, err
 		}
 	}
 }

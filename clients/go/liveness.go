@@ -13,6 +13,7 @@ import (
 // A frozen endpoint accepts connections but never responds. An attempt that is merely slow must keep its whole
 // timeout, so a slow response alone proves nothing. The client sends the endpoint a health check, which a running node
 // answers at once, and gives up on the endpoint only if that stays unanswered while another endpoint answers one.
+// If the client has only one endpoint, a new connection to it takes the place of another endpoint.
 
 const (
 	// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
@@ -32,8 +33,8 @@ var errFrozen = errors.New("the endpoint did not respond to a health check")
 
 // liveness monitors the endpoint of one attempt.
 type liveness struct {
-	link  *link
-	index int
+	link       *link
+	connection *connection
 	// The endpoints that the request could go to instead.
 	alternatives []int
 	delay        time.Duration
@@ -44,30 +45,24 @@ func probeDelay(left time.Duration) time.Duration {
 	return max(probeDelayMin, min(left/probeDelaysPerTimeout, probeDelayMax))
 }
 
-// monitor calls abandon with errFrozen once the endpoint is frozen, unless stop is called first.
-func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) (stop func()) {
-	if len(l.alternatives) == 0 {
-		return func() {}
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	timer := time.AfterFunc(l.delay, func() {
-		for ctx.Err() == nil {
-			if !l.link.shared.endpoints.respondedWithin(l.index, l.delay) && l.isFrozen(ctx) {
+// monitor calls abandon with errFrozen once the endpoint is frozen, until ctx is done. Stop the timer to free it early.
+func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) *time.Timer {
+	return time.AfterFunc(l.delay, func() {
+		for l.hasAlternative() && ctx.Err() == nil {
+			if !l.connection.respondedWithin(l.delay) && l.isFrozen(ctx) {
 				abandon(errFrozen)
 				return
 			}
 			wait(ctx, l.delay)
 		}
 	})
-	return func() {
-		timer.Stop()
-		cancel()
-	}
 }
+
+func (l liveness) hasAlternative() bool { return len(l.alternatives) > 0 || len(l.link.pools) == 1 }
 
 // check reports whether a request that cannot be retried may be sent to the endpoint.
 func (l liveness) check(ctx context.Context) bool {
-	if len(l.alternatives) == 0 || l.link.shared.endpoints.respondedWithin(l.index, responseFreshness) {
+	if !l.hasAlternative() || l.connection.respondedWithin(responseFreshness) {
 		return true
 	}
 	return !l.isFrozen(ctx) && ctx.Err() == nil
@@ -76,32 +71,53 @@ func (l liveness) check(ctx context.Context) bool {
 // isFrozen reports whether another endpoint answers a health check first, despite being probed later. An endpoint whose
 // connection fails is not frozen, because attempts there fail promptly.
 func (l liveness) isFrozen(ctx context.Context) bool {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	verdicts := make(chan bool, len(l.alternatives))
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 	timer := time.AfterFunc(l.delay, func() {
 		for _, other := range l.alternatives {
 			go func() {
-				if l.probe(ctx, other) {
-					verdicts <- true
-					cancel()
+				connection := l.link.pools[other].acquire()
+				defer connection.release()
+				if l.probe(ctx, connection) {
+					cancel(errFrozen)
 				}
 			}()
 		}
+		if len(l.link.pools) == 1 && l.reconnect(ctx) {
+			cancel(errFrozen)
+		}
 	})
 	defer timer.Stop()
-	return !l.probe(ctx, l.index) && len(verdicts) > 0
+	return !l.probe(ctx, l.connection) && errors.Is(context.Cause(ctx), errFrozen)
+}
+
+// reconnect replaces the connection with one that answers a health check. It returns false if ctx is done first.
+func (l liveness) reconnect(ctx context.Context) bool {
+	for ; ctx.Err() == nil; wait(ctx, l.delay) {
+		other := l.connection.pool.acquireOther(l.connection)
+		if other == nil {
+			continue
+		}
+		isRunning := l.probe(ctx, other)
+		if isRunning {
+			other.adopt()
+		}
+		other.release()
+		if isRunning {
+			return true
+		}
+	}
+	return false
 }
 
 // probe sends a health check. Any status from the server counts as a response.
-func (l liveness) probe(ctx context.Context, index int) bool {
+func (l liveness) probe(ctx context.Context, connection *connection) bool {
 	ctx, _ = l.link.prepare(ctx) // Whether the attempt was sent must not depend on this call.
-	err := l.link.connections[index].Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})
-	switch status.Code(err) {
+	switch status.Code(connection.Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
 		return false
 	}
-	l.link.shared.endpoints.noteResponse(index)
+	connection.noteResponse()
 	return true
 }
 

@@ -257,6 +257,13 @@ func (r *router) allows(index int, d destination) bool {
 	return !d.isLocal || home.Region != "" || home.Zone == other.Zone
 }
 
+// allowsDetour reports whether the attempt may go to this endpoint instead of one that is cut off.
+func (r *router) allowsDetour(index int, d destination) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !d.isLocal || index == d.home || r.allows(index, d)
+}
+
 // route returns an empty route if the key's range is unknown.
 func (k *keyspaceRoutes) route(key []byte) *route {
 	if k == nil || len(k.ranges) == 0 {
@@ -359,24 +366,32 @@ func stableHash(key []byte) uint64 {
 // refreshRoutes fetches the keyspace's ranges and the endpoints' nodes in the background. Failures are ignored:
 // requests work without routes, and the refresh is repeated later.
 func (l *link) refreshRoutes(d destination) {
-	invoke := func(index int, method string, request, response proto.Message) error {
-		ctx, cancel := context.WithTimeout(l.lifetime, refreshTimeout)
-		defer cancel()
-		ctx, _ = l.prepare(ctx)
-		return l.connections[index].Invoke(ctx, "/quorate.v1.Admin/"+method, request, response)
-	}
-	router := &l.shared.router
 	go func() {
 		var response pb.RangesResponse
-		err := invoke(d.index, "Ranges", &pb.RangesRequest{Keyspace: d.keyspace}, &response)
-		router.recordRanges(d.keyspace, response.Ranges, err)
+		err := l.invokeAdmin(d.index, "Ranges", &pb.RangesRequest{Keyspace: d.keyspace}, &response)
+		l.shared.router.recordRanges(d.keyspace, response.Ranges, err)
 	}()
-	for index := range l.connections {
+	l.identifyEndpoints()
+}
+
+// identifyEndpoints fetches the unknown nodes of endpoints in the background.
+func (l *link) identifyEndpoints() {
+	router := &l.shared.router
+	for index := range l.pools {
 		go func() {
 			var response pb.StatusResponse
-			if !router.isIdentified(index) && invoke(index, "Status", &pb.StatusRequest{}, &response) == nil {
+			if !router.isIdentified(index) && l.invokeAdmin(index, "Status", &pb.StatusRequest{}, &response) == nil {
 				router.recordStatus(index, &response)
 			}
 		}()
 	}
+}
+
+func (l *link) invokeAdmin(index int, method string, request, response proto.Message) error {
+	ctx, cancel := context.WithTimeout(l.lifetime, refreshTimeout)
+	defer cancel()
+	ctx, _ = l.prepare(ctx)
+	connection := l.pools[index].acquire()
+	defer connection.release()
+	return connection.Invoke(ctx, "/quorate.v1.Admin/"+method, request, response)
 }

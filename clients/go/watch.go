@@ -174,11 +174,20 @@ func (w *watchState) resetRetries() {
 // run forwards messages from successive streams, and returns the error that ended the watch.
 func (w *watchState) run(ctx context.Context, messages chan<- *pb.WatchResponse) error {
 	for {
-		index := w.link.shared.endpoints.pick(w.visited)
+		intended := w.link.shared.endpoints.pick(w.visited)
+		index := w.link.shared.detour(destination{index: intended}, w.visited)
+		if index != intended {
+			w.link.recheck(intended)
+		}
 		w.visited[index] = true
-		failure := w.follow(ctx, index, messages)
+		connection := w.link.pools[index].acquire()
+		failure := w.follow(ctx, index, connection, messages)
+		connection.release()
 		if err := w.link.stopped(ctx); err != nil {
 			return err
+		}
+		if failure.needsNewConnection() {
+			connection.markFailed()
 		}
 		pause, err := w.failed(index, failure)
 		if err != nil {
@@ -189,7 +198,9 @@ func (w *watchState) run(ctx context.Context, messages chan<- *pb.WatchResponse)
 }
 
 // follow reads one stream until it fails.
-func (w *watchState) follow(ctx context.Context, index int, messages chan<- *pb.WatchResponse) *failure {
+func (w *watchState) follow(
+	ctx context.Context, index int, connection *connection, messages chan<- *pb.WatchResponse,
+) *failure {
 	request := proto.Clone(w.request).(*pb.WatchRequest)
 	for _, position := range w.positions {
 		request.Positions = append(request.Positions, &pb.WatchPosition{
@@ -201,20 +212,20 @@ func (w *watchState) follow(ctx context.Context, index int, messages chan<- *pb.
 	streamContext, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	endpoints := w.link.shared.endpoints
-	opening := liveness{w.link, index, endpoints.others(w.visited), probeDelayMax}
+	opening := liveness{w.link, connection, endpoints.others(w.visited), probeDelayMax}
 	if w.timeout > 0 {
 		opening.delay = probeDelay(w.timeout - time.Since(w.since))
 	}
-	stopOpening := opening.monitor(streamContext, cancel)
+	openingContext, stopOpening := context.WithCancel(streamContext)
 	defer stopOpening()
-	open := liveness{w.link, index, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
-	stopOpen := open.monitor(streamContext, cancel)
-	defer stopOpen()
+	defer opening.monitor(openingContext, cancel).Stop()
+	open := liveness{w.link, connection, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
+	defer open.monitor(streamContext, cancel).Stop()
 	var isIdle atomic.Bool
 	timer := time.AfterFunc(idleTimeout, func() { isIdle.Store(true); cancel(nil) })
 	defer timer.Stop()
 	callContext, isSent := w.link.prepare(streamContext)
-	stream, err := pb.NewWatchClient(w.link.connections[index]).Watch(callContext, request)
+	stream, err := pb.NewWatchClient(connection).Watch(callContext, request)
 	for err == nil {
 		var message *pb.WatchResponse
 		timer.Reset(idleTimeout)
@@ -223,6 +234,7 @@ func (w *watchState) follow(ctx context.Context, index int, messages chan<- *pb.
 		}
 		timer.Stop() // A slow reader must not time out the stream.
 		stopOpening()
+		connection.noteResponse()
 		w.recordMessage(index, message)
 		idleTimeout = idleTimeoutMax
 		select {
@@ -267,7 +279,7 @@ func (w *watchState) failed(index int, last *failure) (time.Duration, error) {
 		}
 		pause = min(max(last.retryAfter, pause), retryAfterMax)
 	}
-	endpoints.markFailed(index)
+	w.link.shared.markFailed(index)
 	if !hasUntried {
 		clear(w.visited)
 		if w.best.isNodeSpecific() {
