@@ -8,7 +8,8 @@ import signal
 import pytest
 import quorate
 
-from processes import DEADLINE_SECONDS, KEYSPACE, Cluster, Driver, concurrently, frozen
+from balancer import Balancer
+from processes import DEADLINE_SECONDS, KEYSPACE, Cluster, Driver, concurrently, frozen, running_drivers
 
 
 def pytest_collection_modifyitems(items):
@@ -37,6 +38,25 @@ def cluster(tmp_path_factory):
         shutil.rmtree(cluster.home)
 
 
+@pytest.fixture(scope="module")
+def plain_cluster(tmp_path_factory):
+    """A cluster without TLS and access control, as the guides use."""
+    cluster = Cluster(tmp_path_factory.mktemp("plain"), is_secure=False)
+    try:
+        cluster.wait_ready()
+        yield cluster
+    finally:
+        cluster.stop()
+        shutil.rmtree(cluster.home)
+
+
+@pytest.fixture
+def balance():
+    """A function that starts a load balancer for some endpoints, and returns its address."""
+    with contextlib.ExitStack() as stack:
+        yield lambda endpoints: stack.enter_context(Balancer(endpoints)).address
+
+
 @pytest.fixture(scope="session")
 def root(cluster):
     """A client that prepares and inspects keys."""
@@ -48,12 +68,7 @@ def root(cluster):
 
 @pytest.fixture(scope="session")
 def drivers(cluster):
-    with contextlib.ExitStack() as stack:
-        started = []
-        for name in Driver.NAMES:
-            started.append(Driver(name, cluster))
-            stack.callback(started[-1].stop)
-        concurrently(Driver.connect, started)
+    with running_drivers(cluster) as started:
         yield started
 
 

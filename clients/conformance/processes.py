@@ -1,4 +1,4 @@
-"""The processes of the scenario: a secure three-node cluster, and one driver per client."""
+"""The processes of the scenario: a three-node cluster, and one driver per client."""
 
 import base64
 import contextlib
@@ -46,10 +46,11 @@ def frozen(*pids):
 
 
 class Cluster:
-    """A `quorate dev --secure` cluster on free ports, with its own home directory."""
+    """A `quorate dev` cluster on free ports, with its own home directory."""
 
-    def __init__(self, home):
+    def __init__(self, home, is_secure=True):
         self.home = home
+        self._is_secure = is_secure
         self.program = os.environ["QUORATE"]
         self.environment = {
             name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")
@@ -58,7 +59,8 @@ class Cluster:
         keys = home / "secret.keys"
         keys.touch(0o600)
         keys.write_bytes(base64.b64encode(os.urandom(32)))
-        command = [self.program, "dev", "--secure", "--port", "0", "--dir", "data", "--ready-file", "ready"]
+        command = [self.program, "dev", "--port", "0", "--dir", "data", "--ready-file", "ready"]
+        command += ["--secure"] if is_secure else []
         environment = {**self.environment, "QUORATE_SECRET_KEYS": str(keys)}
         self._process = subprocess.Popen(command, cwd=home, env=environment, stdin=subprocess.DEVNULL)
 
@@ -67,6 +69,9 @@ class Cluster:
         ready = json.loads((self.home / "ready").read_text())
         self.endpoints = ready["endpoints"]
         self.pids = {node["id"]: node["pid"] for node in ready["nodes"]}
+        self.nodes = {node["id"]: node for node in ready["nodes"]}
+        if not self._is_secure:
+            return
         self.root_certs = self.home / ready["certs"]
         # Without a client certificate, only a token can authenticate a driver.
         self.ca_only = self.home / "ca"
@@ -84,6 +89,24 @@ class Cluster:
         )
         assert done.returncode == 0 or not check, f"{words}: {done.stderr}"
         return done
+
+    def endpoints_from(self, first):
+        """All endpoints, starting with that of the node `first`."""
+        return sorted(self.endpoints, key=lambda endpoint: endpoint != self.nodes[first]["endpoint"])
+
+    @contextlib.contextmanager
+    def partitioned(self, *nodes):
+        """Isolates each of these nodes from all others for a while. Clients still reach every node."""
+
+        def change_links(*words):
+            command = [self.program, "dev", *map(str, words), "--dir", self.home / "data"]
+            subprocess.run(command, env=self.environment, check=True, timeout=DEADLINE_SECONDS)
+
+        change_links("partition", *nodes)
+        try:
+            yield
+        finally:
+            change_links("heal")
 
     def stop(self):
         # After the second signal, the nodes do not wait for those that were killed.
@@ -160,3 +183,15 @@ class Driver:
             assert self.process.returncode == 0, self.log.read_text()
         finally:
             self.process.kill()
+
+
+@contextlib.contextmanager
+def running_drivers(cluster):
+    """Starts and connects one driver per client."""
+    with contextlib.ExitStack() as stack:
+        started = []
+        for name in Driver.NAMES:
+            started.append(Driver(name, cluster))
+            stack.callback(started[-1].stop)
+        concurrently(Driver.connect, started)
+        yield started
