@@ -296,7 +296,7 @@ func attempt[Request, Response any](
 		// Giving up leaves the effect unknown, so wait as long as for a stream.
 		endpoint.delay = probeDelayOfStreams
 	}
-	defer endpoint.monitor(ctx, abandon).Stop()
+	defer endpoint.monitor(ctx, abandon).cancel()
 	ctx, isSent := endpoint.link.prepare(ctx)
 	connection := endpoint.connection
 	response, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)

@@ -116,7 +116,8 @@ type link struct {
 	timeout     time.Duration
 	accessToken *reloaded[string]
 	// One for each endpoint.
-	pools []*pool
+	pools  []*pool
+	alarms alarms
 	// The set of each *LiveConfig that still reports.
 	configs sync.Map
 	// Canceled when the client is closed.

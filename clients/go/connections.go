@@ -173,8 +173,8 @@ func (c *connection) adopt() {
 	}
 }
 
-// markFailed makes the endpoint's next use open a new connection, unless this one has been replaced already. One that is
-// still being established stays, or else short timeouts could keep any from completing.
+// markFailed makes the endpoint's next use open a new connection, unless this one has been replaced already. One that
+// is still being established stays, or else short timeouts could keep any from completing.
 func (c *connection) markFailed() {
 	c.pool.mu.Lock()
 	defer c.pool.mu.Unlock()

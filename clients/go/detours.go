@@ -1,7 +1,7 @@
 package quorate
 
 // The state of detours. A node that is cut off from the majority keeps serving the later rungs of a ladder, so no
-// request fails there. Probes (probes.go) find an endpoint that serves the first rung, which then receives its requests.
+// request fails there. Probes (probes.go) find an endpoint that serves the first rung, which then gets its requests.
 
 import (
 	"sync"

@@ -45,9 +45,9 @@ func probeDelay(left time.Duration) time.Duration {
 	return max(probeDelayMin, min(left/probeDelaysPerTimeout, probeDelayMax))
 }
 
-// monitor calls abandon with errFrozen once the endpoint is frozen, until ctx is done. Stop the timer to free it early.
-func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) *time.Timer {
-	return time.AfterFunc(l.delay, func() {
+// monitor calls abandon with errFrozen once the endpoint is frozen, until ctx is done. The alarm must be canceled.
+func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) *alarm {
+	return l.link.alarms.after(l.delay, func() {
 		for l.hasAlternative() && ctx.Err() == nil {
 			if !l.connection.respondedWithin(l.delay) && l.isFrozen(ctx) {
 				abandon(errFrozen)

@@ -4,6 +4,7 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -74,4 +75,18 @@ func TestAWatchBeginsAndContinuesAlthoughAnEndpointIsFrozen(t *testing.T) {
 		_, err = watch.Next(withTimeout(t, 8*time.Second))
 		must(t, err)
 	}
+}
+
+func TestAlarmsFireOnTimeUnlessCanceled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var all alarms
+		started, fired := time.Now(), make(chan time.Duration, 4)
+		record := func() { fired <- time.Since(started) }
+		all.after(3*time.Second, record)
+		all.after(time.Second, record).cancel()
+		all.after(2*time.Second, record)
+		equal(t, words(<-fired, <-fired), "2s 3s")
+		all.after(time.Second, record)
+		equal(t, <-fired, 4*time.Second)
+	})
 }

@@ -218,9 +218,9 @@ func (w *watchState) follow(
 	}
 	openingContext, stopOpening := context.WithCancel(streamContext)
 	defer stopOpening()
-	defer opening.monitor(openingContext, cancel).Stop()
+	defer opening.monitor(openingContext, cancel).cancel()
 	open := liveness{w.link, connection, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
-	defer open.monitor(streamContext, cancel).Stop()
+	defer open.monitor(streamContext, cancel).cancel()
 	var isIdle atomic.Bool
 	timer := time.AfterFunc(idleTimeout, func() { isIdle.Store(true); cancel(nil) })
 	defer timer.Stop()
