@@ -1,8 +1,8 @@
 // Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
 // An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
 // the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if that stays
-// unanswered while another endpoint answers one. If there is only one endpoint, a new connection to it counts as another:
-// a load balancer or a DNS name may lead it to a different node.
+// unanswered while another endpoint answers one. If there is only one endpoint, a new connection to it counts
+// as another: a load balancer or a DNS name may lead it to a different node.
 import type { Connection } from "./connection.js";
 import type { Endpoints } from "./endpoints.js";
 import type { Failure } from "./failures.js";
