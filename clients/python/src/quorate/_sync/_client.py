@@ -3,10 +3,9 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import time
-from collections.abc import Iterator, Iterable
+from collections.abc import Iterable
 from typing import Any, Callable
 
 from .. import _operations as operations
@@ -23,11 +22,9 @@ from .._proto import kv_pb2 as kv
 from .._proto import watch_pb2 as wire_watch
 from .._responses import (
     Deleted,
-    Entry,
     Got,
     History,
     Outcome,
-    ScanPage,
     Swapped,
     TransactionResult,
     Updated,
@@ -41,6 +38,7 @@ from ._config import LiveConfig
 from ._elections import Election
 from ._leases import Lease, Lock
 from ._link import Link
+from ._scan import Scan
 from ._watch import Watch
 
 # The token of a new session that has not seen anything yet.
@@ -709,50 +707,6 @@ class Session(Operations):
         response = super()._run(request, timeout, request_id)
         self._token = response.receipt.session_token or self._token
         return response
-
-
-class Scan:
-    """An iterable over the entries of a scan or an index query. Use `pages` to also get the receipts."""
-
-    def __init__(
-        self,
-        operations: Operations,
-        request: kv.ScanRequest | kv.QueryRequest,
-        limit: int | None,
-        level: str | None,
-        timeout: float | None,
-    ) -> None:
-        if limit is not None and limit < 0:
-            raise InvalidError("limit", f"{limit}; allowed: 0 or more")
-        # 0 requests a full page. A page reaches its size limit long before 2^32 entries.
-        request.limit = min(limit or 0, 2**32 - 1)
-        operations._consistency(level)  # Validate the level now instead of on the first page.
-        self._operations = operations
-        self._request = request
-        self._limit = limit
-        self._level = level
-        self._timeout = timeout
-
-    def __iter__(self) -> Iterator[Entry]:
-        for page in self.pages():
-            for entry in page.entries:
-                yield entry
-
-    def pages(self) -> Iterator[ScanPage]:
-        """Iterates over the pages, fetching each on demand."""
-        left, page_token = self._limit, b""
-        while left is None or left > 0:
-            request = copy.deepcopy(self._request)
-            request.page_token = page_token
-            consistency = self._operations._consistency(self._level)
-            if consistency is not None:
-                request.consistency.CopyFrom(consistency)
-            response = self._operations._run(request, self._timeout)
-            entries = tuple(map(responses.entry, response.entries))[:left]
-            yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
-            left, page_token = None if left is None else left - len(entries), response.next_page_token
-            if not page_token:
-                return
 
 
 def _lease_id(lease: Lease | int | None) -> int:

@@ -1,0 +1,59 @@
+"""Pagination of scans and index queries."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING
+
+from .. import _responses as responses
+from .._errors import InvalidError
+from .._proto import kv_pb2 as kv
+from .._responses import Entry, ScanPage
+
+if TYPE_CHECKING:
+    from ._client import Operations
+
+
+class Scan:
+    """An iterable over the entries of a scan or an index query. Use `pages` to also get the receipts."""
+
+    def __init__(
+        self,
+        operations: Operations,
+        request: kv.ScanRequest | kv.QueryRequest,
+        limit: int | None,
+        level: str | None,
+        timeout: float | None,
+    ) -> None:
+        if limit is not None and limit < 0:
+            raise InvalidError("limit", f"{limit}; allowed: 0 or more")
+        # 0 requests a full page. A page reaches its size limit long before 2^32 entries.
+        request.limit = min(limit or 0, 2**32 - 1)
+        operations._consistency(level)  # Validate the level now instead of on the first page.
+        self._operations = operations
+        self._request = request
+        self._limit = limit
+        self._level = level
+        self._timeout = timeout
+
+    async def __aiter__(self) -> AsyncIterator[Entry]:
+        async for page in self.pages():
+            for entry in page.entries:
+                yield entry
+
+    async def pages(self) -> AsyncIterator[ScanPage]:
+        """Iterates over the pages, fetching each on demand."""
+        left, page_token = self._limit, b""
+        while left is None or left > 0:
+            request = copy.deepcopy(self._request)
+            request.page_token = page_token
+            consistency = self._operations._consistency(self._level)
+            if consistency is not None:
+                request.consistency.CopyFrom(consistency)
+            response = await self._operations._run(request, self._timeout)
+            entries = tuple(map(responses.entry, response.entries))[:left]
+            yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
+            left, page_token = None if left is None else left - len(entries), response.next_page_token
+            if not page_token:
+                return
