@@ -129,6 +129,22 @@ async fn a_snapshot_of_etcd_is_imported() {
     import_snapshot(&start_etcd(ETCD_3_4).await.endpoint).await;
 }
 
+/// Writes a zip archive with one file, reusing the Deflate stream, CRC and size from gzip's output.
+fn zip(path: &str) -> String {
+    let gzip = Command::new("gzip").args(["-n", "-c", path]).output().unwrap().stdout;
+    let (packed, trailer) = gzip[10..].split_at(gzip.len() - 18);
+    let length = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap().to_le_bytes();
+    let (start, name_length) = ([20, 0, 0, 0, 8, 0, 0, 0, 0, 0], [1, 0, 0, 0]);
+    let header = [&start[..], &trailer[..4], &length(packed), &trailer[4..], &name_length].concat();
+    let local = [&b"PK\x03\x04"[..], &header, b"s", packed].concat();
+    let central = [&b"PK\x01\x02\x14\0"[..], &header, &[0; 14], b"s"].concat();
+    let end = [&b"PK\x05\x06\0\0\0\0\x01\0\x01\0"[..], &length(&central), &length(&local), &[0; 2]]
+        .concat();
+    let archive = format!("{path}.zip");
+    std::fs::write(&archive, [local, central, end].concat()).unwrap();
+    archive
+}
+
 async fn import_snapshot(source: &str) {
     read_all(source).await;
     fill(source).await;
@@ -146,6 +162,8 @@ async fn import_snapshot(source: &str) {
     target.expect(2, &["import", &bare]).await;
     let other = ["import", &bare, "--skip-hash-check", "--keyspace", "other"];
     target.expect(0, &other).await;
+    target.expect_stderr(2, &["import", &zip(&bare)], "bare.zip lacks the checksum").await;
+    target.expect(0, &["import", &zip(&copy), "--keyspace", "zipped"]).await;
     target.expect(0, &["import", &copy]).await;
     target.expect(4, &["import", &copy]).await;
     let before = read_all(source).await;

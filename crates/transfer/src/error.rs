@@ -23,7 +23,7 @@ pub enum TransferError {
         source: io::Error,
     },
     /// The source is neither a directory nor a file of a known format.
-    #[error("{} is neither a directory nor a .jsonl, .ndjson, .csv or .tsv file", path.display())]
+    #[error("{} is neither a directory nor a file of a known format", path.display())]
     NotImportable {
         /// The path to import.
         path: PathBuf,
@@ -68,7 +68,9 @@ impl TransferError {
         let hint = match self {
             Self::NotImportable { .. } => {
                 "use a directory, or a file whose name ends in .jsonl with \
-                 {\"key\":…,\"value\":…} on each line; records in .csv, .tsv or .ndjson need --key-field"
+                 {\"key\":…,\"value\":…} on each line; records in .csv, .tsv or .ndjson need --key-field; \
+                 etcd snapshots (also in a .zip) and the output of `consul kv export` and `etcdctl get -w json` \
+                 are recognized"
             }
             Self::TargetExists { .. } => "export to a path that does not exist yet",
             Self::KeysNotExportable { .. } => "export to a .jsonl file, which supports all keys",

@@ -1,4 +1,5 @@
-//! Imports and exports keys as directory trees or JSON lines, and imports records from CSV, TSV and NDJSON.
+//! Imports and exports keys as directory trees or JSON lines, and imports records from CSV, TSV and NDJSON,
+//! and the dumps of Consul and etcd.
 //!
 //! Each file of a directory becomes one key, named by its relative path, byte for byte. Stored content is not
 //! rewritten, so an import can be stopped at any point and repeated. The command line displays progress and
@@ -21,6 +22,7 @@ mod records;
 mod rows;
 mod source;
 mod target;
+mod zip;
 
 pub use commands::{export_keyspace, import_keyspace};
 pub use content::{Content, StoredValue, Write};
@@ -36,6 +38,7 @@ pub use records::RecordOptions;
 pub use rows::{content, rows};
 pub use source::{ImportOptions, SkipKind, count_items};
 pub use target::Target;
+pub use zip::{is_zip, unzip_snapshot};
 
 /// Receives events for individual files and keys during a transfer.
 pub trait Observer {

@@ -12,7 +12,7 @@ use quorate_types::RESERVED_PREFIX;
 use quorate_types::config_keys::{CONFIG_FOLDERS, holds_history_value, overlapping_directories};
 use serde::Deserialize;
 
-use crate::records::{invalid, open_text};
+use crate::records::{has_lines, invalid, open_text};
 use crate::{ImportOptions, TransferError, read_line};
 
 /// The name of the file with a directory's marks, and the suffix of that of a document.
@@ -99,7 +99,7 @@ pub fn of_import(options: &ImportOptions) -> Result<BTreeSet<String>, TransferEr
     let (path, mut marks) = (&options.path, BTreeSet::new());
     if path.is_dir() {
         marks = read(path)?;
-    } else if path.is_file() && options.records.key_field.is_none() {
+    } else if path.is_file() && has_lines(path) && options.records.key_field.is_none() {
         let mut reader = open_text(path)?;
         // The import itself reports invalid lines, and stops at the same read error.
         while let Ok(Some(line)) = read_line(&mut reader) {

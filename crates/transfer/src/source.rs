@@ -99,12 +99,15 @@ pub(super) enum SourceEvent {
     Failed { name: String, problem: String },
 }
 
-/// Counts the files in a directory or the lines in a file, or returns `None` if that fails.
+/// Counts the files in a directory or the lines in a file, or returns `None` if that fails or is a dump.
 pub fn count_items(options: &ImportOptions) -> Option<u64> {
     if options.path.is_dir() {
         let files = walk(&options.path, options.follow_links)
             .filter(|entry| entry.as_ref().is_ok_and(|it| !it.file_type().is_dir()));
         return Some(files.count() as u64);
+    }
+    if !records::has_lines(&options.path) {
+        return None;
     }
     let mut reader = BufReader::new(TextReader::new(File::open(&options.path).ok()?));
     let mut lines = 0;
@@ -298,9 +301,9 @@ impl SourceReader {
             self.send(SourceEvent::Notice(notice))?;
         }
         let mut seen: HashSet<Bytes> = HashSet::new();
-        let path = options.path.display().to_string();
+        let (path, unit) = (options.path.display().to_string(), file.unit);
         for Record { line, parsed } in file.records {
-            let name = format!("{path} line {line}");
+            let name = format!("{path} {unit} {line}");
             match parsed {
                 Err(error) => self.fail(name, error)?,
                 Ok(parsed) => {
@@ -310,7 +313,10 @@ impl SourceReader {
                     // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
                         let key = path::display_key(&key);
-                        self.fail(name, format!("key {key:?} already appears in an earlier line"))?;
+                        self.fail(
+                            name,
+                            format!("key {key:?} already appears in an earlier {unit}"),
+                        )?;
                         continue;
                     }
                     if left_out > 0 {

@@ -1,7 +1,10 @@
-//! Reads the keys of a file: JSON lines as an export writes them, or records in CSV, TSV or NDJSON.
+//! Reads the keys of a file: JSON lines as an export writes them, records in CSV, TSV or NDJSON, or the
+//! dump of another store.
 
 mod columns;
 mod delimited;
+mod dump;
+mod json_stream;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -33,9 +36,15 @@ pub struct RecordOptions {
     pub quoting: Option<bool>,
 }
 
+impl RecordOptions {
+    fn has_table_options(&self) -> bool {
+        !self.text_fields.is_empty() || self.decimal_separator.is_some() || self.quoting.is_some()
+    }
+}
+
 /// One key of a file, or the reason why it cannot be read.
 pub(super) struct Record {
-    /// The line on which the record starts, counted from 1.
+    /// The line on which the record starts, or its number in a dump, counted from 1.
     pub line: u64,
     pub parsed: Result<ParsedLine, LineError>,
 }
@@ -45,25 +54,30 @@ pub(super) struct Records {
     pub records: Box<dyn Iterator<Item = Record> + Send>,
     /// Decisions about the file that the user should know.
     pub notices: Vec<String>,
+    /// What [`Record::line`] counts, for messages.
+    pub unit: &'static str,
 }
 
-/// Opens a file by its extension. A table is validated completely before its first record is returned.
+/// Whether a file's extension is that of a format with about one record per line.
+pub(super) fn has_lines(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    matches!(extension.to_str(), Some("csv" | "tsv" | "jsonl" | "ndjson"))
+}
+
+/// Opens a file by its extension, or else by its content. A table or dump is validated completely before its
+/// first record is returned.
 pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
     match extension.to_str() {
         Some("csv" | "tsv") => table::open(path, options),
-        Some("jsonl" | "ndjson")
-            if options.text_fields.is_empty()
-                && options.decimal_separator.is_none()
-                && options.quoting.is_none() =>
-        {
+        Some("jsonl" | "ndjson") if !options.has_table_options() => {
             json_lines(path, options.key_field.clone())
         }
         Some("jsonl" | "ndjson") => Err(invalid(
             path,
             "--text-field, --quoting and --decimal-separator apply only to CSV and TSV",
         )),
-        _ => Err(TransferError::NotImportable { path: path.to_owned() }),
+        _ => dump::open(path, options),
     }
 }
 
@@ -103,7 +117,7 @@ fn json_lines(path: &Path, key_field: Option<String>) -> Result<Records, Transfe
         });
         Record { line, parsed }
     });
-    Ok(Records { records: Box::new(records), notices: Vec::new() })
+    Ok(Records { records: Box::new(records), notices: Vec::new(), unit: "line" })
 }
 
 /// Stores a JSON object as written, under the text or the digits of one of its members.

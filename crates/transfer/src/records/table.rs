@@ -140,7 +140,7 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         remaining = parsed.is_ok().then_some(rows);
         Some(Record { line, parsed })
     });
-    Ok(Records { records: Box::new(records), notices })
+    Ok(Records { records: Box::new(records), notices, unit: "line" })
 }
 
 impl Table {

@@ -40,6 +40,7 @@ const SKIPPED_LISTED_MAX: u64 = 5;
   quorate import /etc --prefix etc/
   quorate import keys.jsonl
   quorate import users.csv --key-field id --prefix user/
+  quorate import consul-export.json
   quorate import snapshot.db
   quorate import --from-etcd 10.0.0.5:2379
 
@@ -52,9 +53,13 @@ again.
 
 With --key-field, each record of a .csv, .tsv, .ndjson or .jsonl file is stored as a JSON object.
 A table needs a header row. Without --key-field, the key is in its column `key`; if its only other
-column is `value`, that is stored as it is.")]
+column is `value`, that is stored as it is.
+
+The output of `consul kv export` and `etcdctl get -w json` is recognized by its content. Flags,
+leases and revisions are not imported. An etcd snapshot, which may be in a .zip, keeps its leases
+and revisions, and is imported into the keyspace `etcd`.")]
 pub(in crate::cli) struct ImportArgs {
-    /// Directory, etcd snapshot, or .jsonl, .ndjson, .csv or .tsv file to import
+    /// Directory, etcd snapshot, JSON from Consul or etcdctl, or .jsonl, .ndjson, .csv or .tsv file to import
     #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
     path: Option<PathBuf>,
     /// Prefix to prepend to each key
@@ -136,7 +141,7 @@ async fn keyspace_options(client: &Client) -> Result<Option<KeyspaceOptions>, Cl
 
 pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result<(), CliError> {
     let path = match args.path {
-        Some(path) if !quorate_backup::etcd::is_snapshot(&path) => path,
+        Some(path) if !quorate_backup::etcd::is_snapshot(&path) && !transfer::is_zip(&path) => path,
         _ if args.prefix.is_some() => {
             return Err(CliError::usage(
                 "keys imported from etcd cannot be prefixed",

@@ -1,12 +1,16 @@
 //! `quorate import SNAPSHOT.db` and `quorate import --from-etcd`.
 
-use std::path::PathBuf;
+use std::io::Seek;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::Observer;
 use quorate_backup::etcd::{ImportSummary, Login, Source, import_live, import_snapshot};
+use quorate_backup::{BackupError, Observer};
+use quorate_client::Admin;
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
+use quorate_transfer::{is_zip, unzip_snapshot};
 use quorate_types::parse_duration;
 use serde_json::json;
 
@@ -76,6 +80,32 @@ async fn wait_for_switch_signal(meter: &ProgressMeter) {
     signals.next().await;
 }
 
+/// Imports the snapshot in a zip archive. The extracted copy has no name, so it cannot outlive the process.
+async fn import_zip(
+    admin: &Admin,
+    path: &Path,
+    allow_no_checksum: bool,
+    keyspace: &str,
+    meter: &ProgressMeter,
+) -> Result<ImportSummary, CliError> {
+    let dir = std::env::temp_dir();
+    let failed = |error| CliError::file("extract a snapshot to", &dir, error);
+    let mut copy = tempfile::tempfile_in(&dir).map_err(failed)?;
+    unzip_snapshot(path, &mut copy, &dir)?;
+    // On macOS, opening the descriptor's path shares its offset.
+    copy.rewind().map_err(failed)?;
+    let copy_path = format!("/dev/fd/{}", copy.as_raw_fd());
+    let imported = import_snapshot(admin, copy_path.as_ref(), allow_no_checksum, keyspace, meter);
+    imported.await.map_err(|mut error| {
+        if let BackupError::Corrupt { name: text, .. }
+        | BackupError::Refused { problem: text, .. } = &mut error
+        {
+            *text = text.replace(&copy_path, &format!("the snapshot in {}", path.display()));
+        }
+        error.into()
+    })
+}
+
 pub(in crate::cli) async fn run(
     snapshot: Option<PathBuf>,
     args: EtcdArgs,
@@ -88,6 +118,9 @@ pub(in crate::cli) async fn run(
     };
     let (admin, meter) = (client.admin(), ProgressMeter::show("importing", None));
     let ImportSummary { revision, leases } = match snapshot {
+        Some(path) if is_zip(&path) => {
+            import_zip(&admin, &path, args.skip_hash_check, keyspace, &meter).await?
+        }
         Some(path) => {
             import_snapshot(&admin, &path, args.skip_hash_check, keyspace, &meter).await?
         }

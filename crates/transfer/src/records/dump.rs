@@ -1,0 +1,284 @@
+//! Reads the JSON dumps of other stores: the output of `consul kv export` and of `etcdctl get -w json`.
+//!
+//! A dump is read twice, one entry at a time, so that an invalid or truncated one imports nothing.
+
+use std::io;
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::json_stream::{JsonStream, malformed};
+use super::{Record, RecordOptions, Records, Text, invalid, open_text, read_error};
+use crate::error::TransferError;
+use crate::fields::ParsedLine;
+
+/// The members of etcd's `RangeResponse`.
+const ETCD_MEMBERS: [&str; 4] = ["header", "kvs", "more", "count"];
+
+/// The program that wrote a dump.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Consul,
+    Etcd,
+}
+
+impl Format {
+    /// Recognizes a dump by its start. `None` for any other file.
+    fn detect(path: &Path) -> Result<Option<Self>, TransferError> {
+        let mut stream = JsonStream::new(open_text(path)?);
+        if stream.expect(b'[').is_ok() {
+            return Ok(matches!(stream.peek(), Ok(Some(b'{' | b']'))).then_some(Self::Consul));
+        }
+        let first = stream.expect(b'{').and_then(|()| stream.next_member()).ok().flatten();
+        Ok(first.filter(|name| ETCD_MEMBERS.contains(&name.as_str())).map(|_| Self::Etcd))
+    }
+
+    const fn command(self) -> &'static str {
+        match self {
+            Self::Consul => "consul kv export",
+            Self::Etcd => "etcdctl get -w json",
+        }
+    }
+}
+
+/// `flags` is required: without it, this could be any list of pairs, whose values need not be base64.
+#[derive(Deserialize)]
+struct ConsulEntry {
+    key: String,
+    flags: u64,
+    value: String,
+}
+
+/// etcd omits empty values and zeros. Its JSON gateway writes numbers as strings.
+#[derive(Deserialize)]
+struct EtcdEntry {
+    key: String,
+    #[serde(default)]
+    value: String,
+    lease: Option<IgnoredAny>,
+}
+
+/// One key of a dump.
+struct Entry {
+    key: Bytes,
+    value: Bytes,
+    /// Whether it has Consul's flags or an etcd lease, which are not imported.
+    has_metadata: bool,
+}
+
+fn decode(field: &str, text: &str) -> io::Result<Bytes> {
+    let bytes = STANDARD.decode(text).map_err(|_| malformed(format!("`{field}` is not base64")))?;
+    Ok(bytes.into())
+}
+
+/// One pass over a dump.
+struct DumpReader {
+    stream: JsonStream<Text>,
+    format: Format,
+    /// Whether the stream is inside the list of entries.
+    is_in_list: bool,
+    /// The number of the current entry, counted from 1.
+    number: u64,
+    /// Whether etcd reported that the range has more keys than the dump.
+    has_more: bool,
+}
+
+impl DumpReader {
+    fn start(text: Text, format: Format) -> io::Result<Self> {
+        let stream = JsonStream::new(text);
+        let mut reader = Self { stream, format, is_in_list: false, number: 0, has_more: false };
+        reader.stream.expect(if format == Format::Consul { b'[' } else { b'{' })?;
+        reader.is_in_list = format == Format::Consul || reader.find_etcd_list()?;
+        Ok(reader)
+    }
+
+    /// Reads the members of etcd's response up to the first entry. Returns `false` at the response's end.
+    fn find_etcd_list(&mut self) -> io::Result<bool> {
+        while let Some(name) = self.stream.next_member()? {
+            match name.as_str() {
+                "kvs" => return self.stream.expect(b'[').map(|()| true),
+                "more" => self.has_more = self.stream.value()?,
+                "header" | "count" => _ = self.stream.value::<IgnoredAny>()?,
+                _ => return Err(malformed(format!("unknown field `{name:.40}`"))),
+            }
+        }
+        Ok(false)
+    }
+
+    fn next_entry(&mut self) -> io::Result<Option<Entry>> {
+        while self.is_in_list {
+            if self.stream.has_item(b']')? {
+                self.number += 1;
+                let entry = self.read_entry();
+                let number = self.number;
+                return entry.map(Some).map_err(|it| malformed(format!("entry {number}: {it}")));
+            }
+            self.is_in_list = self.format == Format::Etcd && self.find_etcd_list()?;
+        }
+        match self.stream.peek()? {
+            Some(_) => Err(malformed("text follows the end of the JSON document")),
+            None => Ok(None),
+        }
+    }
+
+    fn read_entry(&mut self) -> io::Result<Entry> {
+        let (key, value, has_metadata) = match self.format {
+            Format::Consul => {
+                let ConsulEntry { key, flags, value } = self.stream.value()?;
+                (key.into(), value, flags != 0)
+            }
+            Format::Etcd => {
+                let EtcdEntry { key, value, lease } = self.stream.value()?;
+                (decode("key", &key)?, value, lease.is_some())
+            }
+        };
+        Ok(Entry { key, value: decode("value", &value)?, has_metadata })
+    }
+}
+
+/// Reads all of a dump, and returns what the user should know about it.
+fn validate(text: Text, format: Format) -> io::Result<Vec<String>> {
+    let mut reader = DumpReader::start(text, format)?;
+    let (mut has_values, mut with_metadata) = (false, 0_u64);
+    while let Some(entry) = reader.next_entry()? {
+        has_values |= !entry.value.is_empty();
+        with_metadata += u64::from(entry.has_metadata);
+    }
+    // The import would replace the stored values with empty ones.
+    if format == Format::Etcd && reader.number > 0 && !has_values {
+        return Err(malformed("no key has a value; run etcdctl without --keys-only"));
+    }
+    let mut notices = Vec::new();
+    if with_metadata > 0 {
+        notices.push(match format {
+            Format::Consul => format!("the flags of {with_metadata} key(s) are not imported"),
+            Format::Etcd => format!("{with_metadata} key(s) with a lease become permanent keys"),
+        });
+    }
+    if reader.has_more {
+        notices.push("the file has only some keys of its range: etcdctl had a --limit".to_owned());
+    }
+    if format == Format::Etcd {
+        notices.push("etcd clients do not see these keys; for them, import a snapshot".to_owned());
+    }
+    Ok(notices)
+}
+
+/// Opens and validates a dump.
+///
+/// # Errors
+///
+/// [`TransferError::NotImportable`] if the file is not a dump, [`TransferError::InvalidRecords`] if it is invalid.
+pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
+    let format = Format::detect(path)?;
+    let format = format.ok_or_else(|| TransferError::NotImportable { path: path.to_owned() })?;
+    if options.key_field.is_some() || options.has_table_options() {
+        return Err(invalid(path, "options for records need a .jsonl, .ndjson, .csv or .tsv file"));
+    }
+    let refuse =
+        |error| invalid(path, format!("invalid output of `{}`: {error}", format.command()));
+    let notices = validate(open_text(path)?, format).map_err(refuse)?;
+    let mut remaining = Some(DumpReader::start(open_text(path)?, format).map_err(refuse)?);
+    let records = std::iter::from_fn(move || {
+        let mut reader = remaining.take()?;
+        let entry = reader.next_entry().transpose()?.map_err(read_error);
+        let parsed =
+            entry.map(|it| ParsedLine { key: it.key, content: it.value.into(), left_out: 0 });
+        let line = reader.number;
+        remaining = parsed.is_ok().then_some(reader);
+        Some(Record { line, parsed })
+    });
+    Ok(Records { records: Box::new(records), notices, unit: "entry" })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufReader, Read};
+
+    use super::*;
+
+    const CONSUL: &str = r#"[
+    {"key": "app/", "flags": 0, "value": ""},
+    {"key": "app/\"ö\\],", "flags": 42, "value": "/wA=", "namespace": "default"}
+]
+"#;
+    const ETCD: &str = r#"{"header":{"cluster_id":14841639068965178418,"revision":3},
+"kvs":[{"key":"YXBwLw==","create_revision":2,"mod_revision":2,"version":1},
+{"key":"YXBwLyLDtlxdLA==","version":1,"value":"/wA=","lease":7}],"more":true,"count":3}
+"#;
+
+    fn read(content: impl AsRef<[u8]>) -> Result<(Vec<ParsedLine>, String), String> {
+        let file = tempfile::NamedTempFile::with_suffix(".json").unwrap();
+        std::fs::write(&file, content).unwrap();
+        let opened = crate::records::open(file.path(), &RecordOptions::default());
+        let Records { records, notices, .. } = opened.map_err(|error| error.to_string())?;
+        Ok((records.map(|it| it.parsed.unwrap()).collect(), notices.join("\n")))
+    }
+
+    #[test]
+    fn saved_forms_of_both_dumps_give_the_same_keys() {
+        let expected = [("app/", &b""[..]), ("app/\"ö\\],", b"\xff\0")].map(|(key, value)| {
+            ParsedLine { key: key.into(), content: Bytes::from(value).into(), left_out: 0 }
+        });
+        for text in [CONSUL, ETCD] {
+            let sorted = serde_json::from_str::<serde_json::Value>(text).unwrap();
+            let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+            for content in [
+                text.as_bytes().to_vec(),
+                sorted.to_string().into_bytes(),
+                format!("\n{sorted:#}").into_bytes(),
+                windows.as_bytes().to_vec(),
+                windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            ] {
+                assert_eq!(read(content).unwrap().0, expected);
+            }
+        }
+        for empty in ["[]", r#"{"header":{"revision":1}}"#] {
+            assert!(read(empty).unwrap().0.is_empty());
+        }
+    }
+
+    #[test]
+    fn what_is_not_imported_is_reported() {
+        assert_eq!(read(CONSUL).unwrap().1, "the flags of 1 key(s) are not imported");
+        let notices = read(ETCD).unwrap().1;
+        assert!(notices.contains("1 key(s) with a lease") && notices.contains("--limit"));
+    }
+
+    #[test]
+    fn a_truncated_dump_imports_nothing() {
+        for text in [CONSUL, ETCD].map(|text| text.trim().as_bytes()) {
+            for length in 0..text.len() {
+                assert!(read(&text[..length]).is_err(), "{length}");
+            }
+        }
+    }
+
+    #[test]
+    fn errors_name_the_entry_and_the_cause() {
+        for (content, expected) in [
+            (r#"[{"key":"a","value":"text"}]"#, "entry 1: missing field `flags`"),
+            (&CONSUL.replace("/wA=", "plain text"), "entry 2: `value` is not base64"),
+            (&CONSUL.replace("},", "}"), "entry 1: trailing characters"),
+            (&ETCD.repeat(2), "text follows the end"),
+            (r#"{"header":{},"kvs":[{"key":"YQ=="}],"count":1}"#, "--keys-only"),
+            (r#"{"header":{},"members":[]}"#, "unknown field `members`"),
+            (r#"{"port":80}"#, "neither a directory nor"),
+            ("[section]", "neither a directory nor"),
+        ] {
+            let error = read(content).unwrap_err();
+            assert!(error.contains(expected), "{content}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_endless_entry_is_refused() {
+        let mut stream = JsonStream::new(BufReader::new(b"\"".chain(io::repeat(b'a'))));
+        assert!(stream.value::<String>().unwrap_err().to_string().contains("longer than"));
+    }
+}
