@@ -9,6 +9,7 @@ use quorate_client::{Client, Receipt};
 use serde_json::json;
 
 use super::consistency::{TOKEN_MAX_BYTES, save_state_file};
+use super::context::file_parser;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -18,8 +19,8 @@ use crate::cli::output::Output;
 #[command(after_help = "Example:
   quorate put title draft --level eventual:one --token session
   quorate await --token session
-  quorate get title --level eventual:one --context title.seen
-  quorate await title --context title.seen --timeout 10s
+  quorate get title --level eventual:one --context-file title.seen
+  quorate await title --context-file title.seen --timeout 10s
 
 Returns once all primaries have the writes and, in mixed keyspaces, their logs have committed them.
 On timeout, the error reports which nodes lack which writes. With --token, the file is updated with
@@ -33,7 +34,7 @@ pub(in crate::cli) struct AwaitArgs {
     #[arg(long, value_name = "FILE")]
     token: Option<PathBuf>,
     /// Wait for the writes covered by this causal context file
-    #[arg(long, value_name = "FILE", requires = "key")]
+    #[arg(long = "context-file", alias = "context", value_name = "FILE", value_parser = file_parser(), requires = "key")]
     context: Option<PathBuf>,
 }
 
@@ -59,8 +60,8 @@ pub(in crate::cli) async fn run(args: AwaitArgs, session: Session) -> Result<(),
         }
         (None, _, _) => {
             return Err(CliError::usage(
-                "--context requires a key",
-                "`quorate await KEY --context FILE`",
+                "--context-file requires a key",
+                "`quorate await KEY --context-file FILE`",
             ));
         }
     };

@@ -23,7 +23,7 @@ use crate::value_json::put_bytes;
   quorate delete greeting --revision 1762000000000000
   quorate delete job/state --lock job=1795357186552325
   quorate delete --prefix config/
-  quorate delete title --level eventual:quorum --context title.seen
+  quorate delete title --level eventual:quorum --context-file title.seen
 
 On a terminal, deleting all keys (--prefix '') asks for confirmation unless --yes is given.")]
 pub(in crate::cli) struct DeleteArgs {
@@ -54,7 +54,7 @@ pub(in crate::cli) async fn run(args: DeleteArgs, session: Session) -> Result<()
     }
     if args.consistency.has_context() && (args.keys.len() > 1 || args.prefix.is_some()) {
         return Err(CliError::usage(
-            "--context requires one key: a context belongs to a single key",
+            "--context-file requires one key: a context belongs to a single key",
             "delete them one by one",
         ));
     }
@@ -79,7 +79,7 @@ async fn delete_fenced(
     let ([key], None, false) = (&args.keys[..], args.revision, args.consistency.has_context())
     else {
         return Err(CliError::usage(
-            "--lock requires one key and conflicts with --revision, --prefix and --context",
+            "--lock requires one key and conflicts with --revision, --prefix and --context-file",
             "use `quorate txn` to compare several keys",
         ));
     };

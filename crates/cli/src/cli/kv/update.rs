@@ -56,7 +56,7 @@ pub(in crate::cli) struct SetAddArgs {
 #[command(after_help = "Example:
   quorate set-remove article-7 red --keyspace tags
 
-Only observed adds are removed: an add unknown to both --context and the node is kept.")]
+Only observed adds are removed: an add unknown to both --context-file and the node is kept.")]
 pub(in crate::cli) struct SetRemoveArgs {
     /// Key (used as raw bytes)
     key: OsString,
