@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_etcd::ETCD_KEYSPACE_DEFAULT;
 use tokio::sync::Mutex;
 
 use super::dev_links::{self, LinkCommand};
@@ -124,6 +125,13 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
         ),
         (None, _) => String::new(),
     };
+    let keyspaces = if etcd.is_empty() {
+        String::new()
+    } else {
+        format!(
+            "etcdctl sees another keyspace, `{ETCD_KEYSPACE_DEFAULT}`: it shares no keys with the commands above.\n"
+        )
+    };
     let scheme = if certs.is_some() { "https" } else { "http" };
     let console = topology.nodes.first().map_or(String::new(), |node| {
         format!("Console, in a browser: {scheme}://{0}/\nPartition this cluster: {scheme}://{0}/#/partitions\n\n", node.http)
@@ -142,7 +150,7 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
          Try, in another terminal:\n{first}  \
          {program} put greeting hello{flag}\n  \
          {program} get greeting{flag}\n  \
-         {program} status{flag}\n{etcd}\
+         {program} status{flag}\n{etcd}{keyspaces}\
          To fail over when a node is down: export QUORATE_ENDPOINTS={endpoints}\n\n\
          Ctrl-C stops all nodes; the data is kept.\n",
         topology.nodes.len(),
@@ -165,6 +173,7 @@ mod tests {
         assert!(text.contains(&expected), "{text}");
         let console = format!("browser: http://{}/", topology.nodes[0].http);
         assert!(text.contains(&console), "{text}");
+        assert!(text.contains("etcdctl sees another keyspace, `etcd`"), "{text}");
         assert_eq!(text.contains("debug build"), cfg!(debug_assertions), "{text}");
     }
 }

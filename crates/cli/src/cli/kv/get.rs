@@ -21,7 +21,7 @@ use crate::cli::output::{json, typed};
   quorate get logo --raw > logo.png
   quorate get greeting --level stale --output json --receipt
   quorate get greeting --at 1762000000000000
-  quorate get title --level eventual:one --context title.seen
+  quorate get title --level eventual:one --context-file title.seen
 
 Concurrent values are all printed, each under a header line; `quorate resolve` replaces them with
 one. A counter is printed as a number, a set as one element per line, and a map as a tree.")]
@@ -32,8 +32,11 @@ pub(in crate::cli) struct GetArgs {
     #[arg(long)]
     raw: bool,
     /// Read at this revision instead of the latest
-    #[arg(long, value_name = "REVISION")]
+    #[arg(long, alias = "rev", value_name = "REVISION")]
     at: Option<u64>,
+    /// As in etcdctl; has no effect, because the key is never printed
+    #[arg(long = "print-value-only", hide = true)]
+    _print_value_only: bool,
     #[command(flatten)]
     consistency: KeyArgs,
 }

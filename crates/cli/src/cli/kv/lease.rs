@@ -1,4 +1,4 @@
-//! `quorate lease`: grant, keep-alive, revoke, show.
+//! `quorate lease`: grant, keep-alive, revoke, show, list.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
+use crate::cli::output::table::table;
 use crate::cli::signal::stop_signals;
 use crate::value_json::put_bytes;
 
@@ -25,7 +26,11 @@ pub(in crate::cli) enum LeaseCommand {
     /// Revoke a lease and delete its keys
     Revoke(RevokeArgs),
     /// Show the remaining time of a lease
+    #[command(alias = "timetolive")]
     Show(ShowArgs),
+    /// List the leases of the keyspace
+    #[command(alias = "ls", after_help = "Example:\n  quorate lease list")]
+    List,
 }
 
 #[derive(Args, Debug)]
@@ -102,6 +107,7 @@ pub(in crate::cli) async fn run(command: LeaseCommand, session: Session) -> Resu
         LeaseCommand::KeepAlive(args) => keep_alive(&args, &client, &mut output).await?,
         LeaseCommand::Revoke(args) => revoke(&args, &client, &mut output).await?,
         LeaseCommand::Show(args) => show(&args, &client, &mut output).await?,
+        LeaseCommand::List => list(&client, &mut output).await?,
     }
     output.flush()
 }
@@ -216,6 +222,18 @@ async fn show(args: &ShowArgs, client: &Client, output: &mut Output) -> Result<(
     }
     output.print_receipt(&lease.receipt);
     Ok(())
+}
+
+async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
+    let leases = client.leases().await?;
+    // A lease without a TTL has ended, and only its keys remain.
+    let live = leases.iter().filter_map(|lease| Some((lease.id, lease.ttl?, lease.keys.len())));
+    if output.is_json() {
+        let object = |(id, ttl, keys): (LeaseId, Duration, usize)| json!({"id": id.to_string(), "ttl_ms": millis(ttl), "key_count": keys});
+        return output.json(&json!({"leases": live.map(object).collect::<Vec<_>>()}));
+    }
+    let rows = live.map(|(id, ttl, keys)| [id.to_string(), format_duration(ttl), keys.to_string()]);
+    output.line(table(&["lease", "ttl", "keys"], rows))
 }
 
 fn object_with_id(id: LeaseId) -> Map<String, Value> {

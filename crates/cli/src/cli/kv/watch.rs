@@ -41,6 +41,9 @@ Example:
 pub(in crate::cli) struct WatchArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
+    /// As in etcdctl; has no effect, because the argument is always a prefix
+    #[arg(long = "prefix", hide = true, requires = "prefix", conflicts_with_all = ["key", "start", "end"])]
+    _is_prefix: bool,
     /// Watch a single key
     #[arg(long, value_name = "KEY", conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<OsString>,
