@@ -117,12 +117,7 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
         None if replaced.is_empty() && later.is_empty() => WriteContext::Coordinator,
         None => {
             Context::refuse_unwritten(replaced, actor, last)?;
-            // A view without values has its retired dots only as closed incarnations, which a difference omits.
-            session = if later.is_empty() {
-                view.context().clone()
-            } else {
-                context_without(view, later)
-            };
+            session = context_without(view, later);
             session.union(replaced);
             WriteContext::Client(&session)
         }
@@ -173,8 +168,8 @@ fn make_self_contained(
 
 /// The context of `state` without the live dots in `kept`.
 fn context_without(state: &KeyState, kept: &Dots) -> Dots {
-    // The difference drops retired incarnations, whose values may still be live.
-    let mut context = state.context().without(kept);
+    // The difference drops the retired incarnation of a kept value, whose other values may still be live.
+    let mut context = state.context().without_keeping_closed(kept);
     for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
         context.insert(*dot);
     }
@@ -202,5 +197,12 @@ mod tests {
         let state = KeyState::new(dots.map(|dot| (dot, value.clone())), clock.dots().clone());
         let context = context_without(&state, &[dots[1]].into_iter().collect());
         assert_eq!(dots.map(|dot| context.contains(dot)), [true, false]);
+
+        // The view of a write at `one` may lack the values themselves.
+        let state = KeyState::new([], clock.dots().clone());
+        let newer = Dot::new(Actor { disk: 1, start: 2 }, 1);
+        for kept in [Dots::new(), [newer].into_iter().collect()] {
+            assert!(context_without(&state, &kept).contains(dots[0]));
+        }
     }
 }

@@ -26,6 +26,8 @@ pub enum AttemptKind {
 pub struct RetryTimes {
     /// The time from the first attempt to this one, by the client's clock. Zero for a delayed first attempt.
     pub age: Duration,
+    /// The first attempt has a future time, so a node that has not heard of the retry cannot tell that it is late.
+    pub is_clock_ahead: bool,
     /// A value with this timestamp or an earlier one was written before the first attempt.
     pub earliest: Timestamp,
     /// A value with a later timestamp was written after the first attempt was sent.

@@ -60,7 +60,7 @@ impl Retries {
     /// Looks for the other attempts of a write, if there may be any.
     ///
     /// # Errors
-    /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one.
+    /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one, or one may yet pass for a new write.
     pub(crate) async fn search(
         &self,
         keys: &impl KeyAccess,
@@ -95,7 +95,9 @@ impl Retries {
             return Ok(SearchResult::Denied);
         }
         let may_restore = legacy::may_restore_deleted_value(request, placement, &responses);
-        if is_retry && (request.attempt.age() > RETENTION || may_restore) {
+        if let AttemptKind::Retry(times) = request.attempt
+            && (times.age > RETENTION || times.is_clock_ahead || may_restore)
+        {
             return Err(EventualError::RetryUnknown);
         }
         Ok(unknown)

@@ -32,7 +32,13 @@ fn put_request(world: &World, first_tried: Timestamp, is_retry: bool) -> WriteRe
     let id = RequestId { client: ClientId(7), sequence: 1 };
     let timestamp = world.network.now();
     let (age, latest) = (timestamp.saturating_duration_since(first_tried), first_tried);
-    let times = RetryTimes { age, earliest: first_tried, latest, timestamp: first_tried };
+    let times = RetryTimes {
+        age,
+        is_clock_ahead: false,
+        earliest: first_tried,
+        latest,
+        timestamp: first_tried,
+    };
     WriteRequest {
         timestamp,
         request_id: Some((id, first_tried)),

@@ -28,8 +28,8 @@ impl Causality {
         Ok(())
     }
 
-    /// The clock to claim for the writes of an eventual batch. The batch is refused or late as a whole, so the time that
-    /// its own writes take must not count.
+    /// The clock to claim for the writes of an eventual batch or prefix delete. The request is refused or late as a
+    /// whole, so the time that its own writes take must not count.
     pub(crate) fn clock_of_batch(
         &self,
         id: Option<&v1::RequestId>,
@@ -37,6 +37,9 @@ impl Causality {
         let Some(id) = id else { return Ok(v1::ClientClock::Unspecified) };
         let id = self.resolve_write_id(Some(id))?;
         self.refuse_skewed(&id)?;
+        if matches!(id.stamp, Stamp::Ahead(_)) {
+            return Err(EventualError::RetryUnknown.into());
+        }
         let is_trusted = matches!(id.stamp, Stamp::Trusted(_));
         let is_late = id.retry_age.is_some() || id.is_stale(self.node.expiry_clock().now);
         Ok(if is_trusted && is_late {

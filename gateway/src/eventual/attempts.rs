@@ -35,6 +35,7 @@ impl EventualPath {
         }
         AttemptKind::Retry(RetryTimes {
             age,
+            is_clock_ahead: matches!(id.stamp, Stamp::Ahead(_)),
             earliest: first_tried.saturating_sub(bounded(may_lag)),
             latest: latest.saturating_add(bounded(may_lead)),
             timestamp: likely.saturating_sub(bounded(lags)),

@@ -100,9 +100,7 @@ impl Operations {
         request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        if let Some(id) = &request.request_id {
-            self.causality.refuse_skewed(&self.causality.resolve_write_id(Some(id))?)?;
-        }
+        self.causality.clock_of_batch(request.request_id.as_ref())?;
         let step = Step { operations: self, keyspace, plan, request, context };
         let Some(page) = step.decode_token().await? else {
             return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;

@@ -41,6 +41,8 @@ pub(crate) enum Stamp {
     Untrusted(Timestamp),
     /// It contradicts this node's clock, and the client corrects it if an eventual write is refused.
     Skewed(Timestamp),
+    /// A retry's, which is ahead of this node's clock. A first attempt that is as late would pass for a new write.
+    Ahead(Timestamp),
     /// In the cluster's time.
     Trusted(Timestamp),
 }
@@ -73,6 +75,9 @@ impl WriteId {
         let stamp = match id.clock() {
             _ if id.retry_age_us.is_none() => Stamp::Unmarked,
             v1::ClientClock::Unspecified => Stamp::Untrusted(claimed),
+            v1::ClientClock::Estimated if is_ahead && id.retry_age_us > Some(0) => {
+                Stamp::Ahead(claimed)
+            }
             v1::ClientClock::Estimated if is_ahead || is_behind => Stamp::Skewed(claimed),
             v1::ClientClock::Corrected if is_ahead => Stamp::Untrusted(claimed),
             v1::ClientClock::Estimated | v1::ClientClock::Corrected => {
@@ -151,6 +156,7 @@ pub(crate) fn forwarded_request_id(write_id: &WriteId) -> Option<v1::RequestId> 
     let id = request_id_to_wire(write_id)?;
     let (time, clock) = match write_id.stamp {
         Stamp::Trusted(time) => (time, v1::ClientClock::Corrected),
+        Stamp::Ahead(time) => (time, v1::ClientClock::Estimated),
         Stamp::Untrusted(time) | Stamp::Skewed(time) if write_id.retry_age.is_none() => {
             (time, v1::ClientClock::Unspecified)
         }

@@ -48,11 +48,6 @@ impl ClockError {
         ClockError { ahead_ms: ahead_ms * i64::from(is_wrong) }
     }
 
-    /// Whether this client's attempts may be held. A clock that is ahead makes a late attempt look new.
-    pub(crate) fn allows_holds(self) -> bool {
-        self.ahead_ms <= 0
-    }
-
     /// Runs the calls of a client with this clock. `ClientNetwork` holds their first write for `hold`.
     pub(crate) fn scope<F: Future>(
         self,

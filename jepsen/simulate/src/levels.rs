@@ -106,7 +106,7 @@ impl Harness for WorkerHarness {
     }
 
     fn client_faults(&self) -> ClientFaults {
-        let holds = self.cluster.may_hold.load(Ordering::Relaxed) && self.clock.allows_holds();
+        let holds = self.cluster.may_hold.load(Ordering::Relaxed);
         let loses = self.cluster.world.plan.settings.loses_responses;
         ClientFaults {
             loss_percent: if loses { LOSS_PERCENT } else { ClientFaults::default().loss_percent },

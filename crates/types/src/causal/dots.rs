@@ -161,6 +161,18 @@ impl Dots {
         Self { actors: actors.filter(|(_, left)| !left.is_empty()).collect(), closed: Vec::new() }
     }
 
+    /// Like [`Dots::without`], but keeps the closed incarnations of each disk below the first that `other` has dots of.
+    #[must_use]
+    pub fn without_keeping_closed(&self, other: &Self) -> Self {
+        let mut left = self.without(other);
+        for (disk, incarnation) in self.closed().filter(|(disk, _)| other.closed_below(*disk) == 0)
+        {
+            let starts = other.actors().filter(|(it, _)| it.disk == disk).map(|(it, _)| it.start);
+            left.close(disk, starts.fold(incarnation, u32::min));
+        }
+        left
+    }
+
     /// Whether this set is a subset of `other`.
     pub fn is_subset(&self, other: &Self) -> bool {
         let closed =

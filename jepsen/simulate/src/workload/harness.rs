@@ -42,7 +42,7 @@ impl Harness for SimulatedHarness {
         };
         let (settings, clock) = (&self.world.plan.settings, self.clock.filter(|_| self.retries));
         let balancer = LoadBalancer {
-            holds_attempts: settings.holds_attempts && clock.is_some_and(ClockError::allows_holds),
+            holds_attempts: settings.holds_attempts && clock.is_some(),
             loses_responses: settings.loses_responses && clock.is_some(),
             world: self.world.clone(),
             nodes: nodes.iter().map(|id| id - 1).collect(),

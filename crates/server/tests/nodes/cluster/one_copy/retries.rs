@@ -385,6 +385,33 @@ fn a_late_first_attempt_erases_nothing_on_a_node_that_is_cut_off_from_its_retry(
 }
 
 #[test]
+fn a_retry_from_a_clock_that_is_ahead_succeeds_only_if_all_nodes_hear_of_it() {
+    with_cluster(48, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let (other, at, delay) = (keyspace.followers[0], "eventual:one", Duration::from_secs(4));
+        sleep(SETTLE).await;
+        let send_retry = async |key| {
+            let mut id =
+                v1::RequestId { clock: v1::ClientClock::Estimated.into(), ..keyspace.new_id() };
+            id.first_tried += delay.as_micros() as u64;
+            let retry = v1::RequestId { retry_age_us: Some(1), ..id };
+            (id, keyspace.send(keyspace.leader, key, put("older"), at, retry).await)
+        };
+        let (first, retried) = send_retry("k").await;
+        retried.unwrap();
+        sleep(delay).await;
+        keyspace.write(other, "k", put("newer"), at).await;
+        _ = keyspace.send(other, "k", put("older"), at, first).await;
+        assert_eq!(keyspace.settled("k").await, ["newer"]);
+
+        world.isolate(other);
+        sleep(SETTLE).await;
+        let error = send_retry("cut off").await.1.unwrap_err();
+        assert_eq!(error.effect(), quorate_types::Effect::Unknown);
+    });
+}
+
+#[test]
 fn a_late_batch_or_prefix_delete_erases_nothing() {
     for clock in [v1::ClientClock::Estimated, v1::ClientClock::Corrected] {
         with_cluster(47, async |world| {
