@@ -254,8 +254,9 @@ pub trait Placements: Send + Sync {
         None
     }
 
-    /// This node's ranges that a recent split or merge created.
-    fn begun(&self) -> Vec<RangeId> {
+    /// This node's ranges whose replicas must get their data before any request opens them: those that a split or merge
+    /// created, and those that this disk did not have from the start.
+    fn eager_ranges(&self) -> Vec<RangeId> {
         Vec::new()
     }
 

@@ -267,7 +267,7 @@ fn isolation_notice(responder: u64, cluster: Remedies<'_>) -> Option<Notice> {
         return None;
     }
     let text = format!(
-        "Node {responder} reaches no majority of the nodes. They may be healthy, and this node cut off by a network \
+        "Node {responder} cannot reach a majority of the nodes. They may be healthy, and this node cut off by a network \
          partition."
     );
     let command = format!("quorate advise --endpoints {}", endpoints.join(","));
@@ -285,7 +285,7 @@ fn lost_ranges_notice(cluster: Remedies<'_>, is_visible: impl Fn(&str) -> bool) 
         keyspaces.map(|(it, _)| it.name.clone()).filter(|it| is_visible(it)).collect();
     let ranges = pluralize(names.len(), "range");
     names.dedup();
-    let text = format!("No majority is left in {ranges} of {}.", format_list(&names));
+    let text = format!("Quorum is lost in {ranges} of {}.", format_list(&names));
     let description =
         "Start the missing nodes. If their data is lost, continue from the remaining replicas:";
     (!names.is_empty())

@@ -511,8 +511,8 @@ struct PlacementCache {
     serving: HashMap<RangeId, Arc<RangePlacement>>,
     /// The placements of ranges that have ended, or that are waiting for another range to end.
     inactive: HashMap<RangeId, Arc<RangePlacement>>,
-    /// Local successor ranges whose parents are still in the catalog.
-    early_successors: Vec<RangeId>,
+    /// Local ranges whose parents are still in the catalog, or of which this disk is not an initial member.
+    eager_ranges: Vec<RangeId>,
     /// Ranges that are to be merged and have no successor yet.
     merging: Vec<RangeId>,
 }
@@ -573,8 +573,8 @@ impl Placements for CatalogPlacements {
         Some(self.raft.catalog().range_of(key)?.id)
     }
 
-    fn begun(&self) -> Vec<RangeId> {
-        self.with_cache(|cache| cache.early_successors.clone())
+    fn eager_ranges(&self) -> Vec<RangeId> {
+        self.with_cache(|cache| cache.eager_ranges.clone())
     }
 
     fn merging(&self) -> Vec<RangeId> {
@@ -647,8 +647,9 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
             };
             cache.merging.extend(range.lineage.merge.is_some().then_some(range.id));
             let serves = catalog.serves(range.id);
-            if serves && !range.lineage.parents.is_empty() && range.replicas.contains(&local_id) {
-                cache.early_successors.push(range.id);
+            let lacks_data = !range.lineage.parents.is_empty() || !is_initial_member(&local_id);
+            if serves && lacks_data && range.replicas.contains(&local_id) {
+                cache.eager_ranges.push(range.id);
             }
             let placements = if serves { &mut cache.serving } else { &mut cache.inactive };
             placements.insert(range.id, Arc::new(placement));

@@ -248,6 +248,12 @@ impl Plan {
         let bound_ms = if has_regions && seed.is_multiple_of(2) { LEASE_BOUND_MS } else { 0 };
         let settings = Settings {
             replication: settings.replication.min(nodes as u32),
+            // Any refusal fails that scenario, and the smallest budgets are meant to cause some.
+            memory_bytes: if options.family == Family::Accidents {
+                settings.memory_bytes.max(256 << 10)
+            } else {
+                settings.memory_bytes
+            },
             has_regions,
             lease_bound_ms: bound_ms,
             clock_error_ms: bound_ms,

@@ -14,6 +14,8 @@ use quorate_gateway::WatchService;
 use quorate_proto::internal::{Envelope, envelope::Body, eventual_request};
 use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_raft::Departure;
+use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::{FaultError, Operation};
 use quorate_types::{RangeId, Reason};
 use tokio::time::{Instant, sleep};
@@ -301,6 +303,47 @@ fn leaving_replica_stays_filled_after_a_restart() {
         world.kill(old);
         world.restart(old).await;
         assert!(is_leaving() && process().eventual.is_filled(range));
+    });
+}
+
+/// A replica on a new disk was opened by the first request. In an idle range, it stayed empty until a peer compared
+/// with it, while the range counted as fully replicated (`gateway/src/eventual/raft_adapter.rs`).
+#[test]
+fn idle_replica_on_a_new_disk_is_filled() {
+    script(plan(3, Workload::Siblings), async |world| {
+        world.try_put(0, 0, 1, STRICT_ONE).await.unwrap();
+        sleep(DETECTION_TIME * 2).await;
+        world.stop(2, |_| SimDisk::new());
+        world.restart(2).await;
+        sleep(DETECTION_TIME * 3).await;
+        world.kill(0);
+        world.kill(1);
+        let get = Request::Get(get_request(world.keyspace(), 0, STRICT_ONE));
+        let got = world.serve(2, TIMEOUT, get).await;
+        assert!(matches!(&got, Ok(Response::Get(it)) if it.found), "{got:?}");
+    });
+}
+
+/// A restored node waited for all ranges of its peers to be filled, one of which waited for that node's handoff
+/// (`raft/src/node/lost_ranges.rs`).
+#[test]
+fn old_copy_starts_over_while_its_replica_is_replaced() {
+    script(plan(4, Workload::Siblings), async |world| {
+        let ((range, primaries), new) = (world.locate(0), world.stand_in());
+        let old = *primaries.iter().max().unwrap();
+        let snapshot = world.disk(old).snapshot();
+        for key in 0..20 {
+            world.try_put(old, key, key, STRICT_ONE).await.unwrap();
+        }
+        sleep(DETECTION_TIME).await;
+        world.stop(old, |_| snapshot);
+        world.move_replica(old, new).await;
+        let catalog = || world.process(new).unwrap().raft.catalog();
+        world.until("the replica is leaving", || !catalog().moves(range).leaving.is_empty()).await;
+        world.restart(old).await;
+        let restored = world.process(old).unwrap().raft;
+        let departure = tokio::time::timeout(TIMEOUT * 2, restored.await_departure()).await;
+        assert_eq!(departure, Ok(Departure::Reset));
     });
 }
 

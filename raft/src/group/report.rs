@@ -52,5 +52,6 @@ pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::Re
         last: None,
         membership: Some(membership_to_wire(&metrics.membership_config)),
         quotas: group.shared.machine.lock().prefix_usage(),
+        is_filled: false,
     }
 }

@@ -95,10 +95,13 @@ impl ReplicaSurvey<'_> {
     pub(super) fn has_complete_majority(&self, range: RangeId) -> bool {
         self.has_majority(range, |replica| {
             let node = node_of(replica);
-            let report = self.replicas.get(&range).and_then(|all| all.get(&node)?.replica.as_ref());
+            let report = self.replicas.get(&range).and_then(|all| all.get(&node));
+            // Another range of the node may be unable to fill until the asking node has started over.
+            let is_filled = report.is_some_and(|it| it.is_filled)
+                || self.nodes.get(&node).is_some_and(|it| it.filling == 0);
             self.may_vote(range, replica)
-                && report.is_some_and(|it| it.role != "learner")
-                && self.nodes.get(&node).is_some_and(|it| it.filling == 0)
+                && report.and_then(|it| it.replica.as_ref()).is_some_and(|it| it.role != "learner")
+                && is_filled
         })
     }
 

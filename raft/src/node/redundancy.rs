@@ -101,7 +101,7 @@ impl RaftNode {
     }
 
     /// Counts the ranges that lack replicas. Only a range's own nodes know that a replica on a new disk does
-    /// not vote yet, so the highest count of all nodes is the most accurate.
+    /// not vote or lacks eventual data, so the highest count of all nodes is the most accurate.
     pub fn redundancy(&self) -> Redundancy {
         let view = self.catalog();
         let live = self.live_nodes(&view);
@@ -111,6 +111,7 @@ impl RaftNode {
             let mut voters = self.live_voters(&view, range, &live);
             counts.unavailable += usize::from(voters.len() * 2 <= replicas.len());
             voters.retain(|node| node.0 != moves.filling);
+            voters.retain(|node| *node != self.inner.node || self.is_store_filled(range));
             counts.under_replicated += usize::from(voters.len() < view.wanted_replicas(range));
         }
         counts

@@ -142,6 +142,7 @@ impl Inner {
                 continue;
             }
             report.last = self.last_entry(&group);
+            report.is_filled = self.eventual.get().is_none_or(|it| it.is_filled(group.range));
             if request.hash {
                 add_hash(&group, &self.hashing, &mut report).await;
                 self.add_eventual(&group, &mut report).await;
