@@ -255,9 +255,9 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         Reason::NotConverged => {
             Some("replicas catch up automatically once reachable; wait longer with `--timeout 1m`")
         }
-        Reason::ContextInvalid => {
-            Some("not a context of this key: `quorate get KEY --context FILE` writes a new one")
-        }
+        Reason::ContextInvalid => Some(
+            "not a context of this key: `quorate get KEY --context-file FILE` writes a new one",
+        ),
         Reason::PolicyMismatch => Some(
             "use `quorate incr` for counters, `set-add` and `set-remove` for sets, `map-put` for maps; \
                  `quorate keyspace show NAME` shows the conflict policy",
