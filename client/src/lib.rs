@@ -286,6 +286,7 @@ mod scans;
 pub mod secrets;
 mod session;
 mod stream;
+mod ttl;
 mod typed;
 mod unary;
 mod updates;
@@ -313,8 +314,10 @@ pub use response::{
     AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
     OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
 };
+pub use scans::Listing;
 pub use session::{SESSION_BEGIN, Session};
 pub use tonic::Code;
+pub use ttl::Touched;
 pub use typed::{Change, FieldValue, TypedValue};
 pub use watch::{
     PROGRESS_INTERVAL_DEFAULT, Watch, WatchBatch, WatchEvent, WatchKind, WatchOptions,

@@ -94,6 +94,7 @@ fn has_changed(request: &Request, response: &Response) -> bool {
         |it: &v1::Operation| !matches!(it.operation, Some(v1::operation::Operation::Get(_)));
     match (request, response) {
         (_, Response::CompareAndSet(done)) => done.succeeded,
+        (_, Response::Touch(done)) => done.found,
         (_, Response::Delete(done)) => done.deleted > 0 || !done.dot.is_empty(),
         (Request::Txn(txn), Response::Txn(done)) if done.succeeded => txn.then.iter().any(is_write),
         (Request::Txn(txn), _) => txn.otherwise.iter().any(is_write),

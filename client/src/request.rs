@@ -20,6 +20,7 @@ pub(crate) fn is_repeatable(request: &Request) -> bool {
         | Request::Aggregate(_)
         | Request::Batch(_)
         | Request::CompareAndSet(_)
+        | Request::Touch(_)
         | Request::Txn(_)
         | Request::History(_)
         | Request::Outcome(_)
@@ -65,6 +66,7 @@ pub(crate) fn payload_bytes(request: &Request) -> usize {
     let total_bytes = |operations: &[v1::Operation]| operations.iter().map(operation_bytes).sum();
     match request {
         Request::Put(put) => put.key.len() + put.value.len(),
+        Request::Touch(touch) => touch.key.len(),
         Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
         Request::Batch(batch) => total_bytes(&batch.operations),
         Request::Txn(txn) => {

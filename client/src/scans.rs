@@ -12,6 +12,16 @@ use crate::options::ScanOptions;
 use crate::request::{Request, Response};
 use crate::response::{Entry, ScanPage};
 
+/// One page of [`Client::list`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing {
+    /// The keys of the level, and the token for the next page.
+    pub page: ScanPage,
+    /// The sub-prefixes, including the delimiter, in the scan's order.
+    pub prefixes: Vec<Bytes>,
+}
+
 impl Client {
     /// Reads one page of a scan.
     ///
@@ -41,7 +51,32 @@ impl Client {
         options: ScanOptions,
         others: Vec<v1::KeyspaceInterval>,
     ) -> Result<v1::ScanResponse, ClientError> {
+        self.run_scan(options, others, Bytes::new()).await
+    }
+
+    /// Reads one page of the level below the prefix: its keys, and the sub-prefixes that end with `delimiter`, whose
+    /// keys are skipped. A page may be short although more follow.
+    ///
+    /// # Errors
+    ///
+    /// See [`ClientError`]. The delimiter has at most 16 bytes.
+    pub async fn list(
+        &self,
+        options: ScanOptions,
+        delimiter: impl Into<Bytes>,
+    ) -> Result<Listing, ClientError> {
+        let mut response = self.run_scan(options, Vec::new(), delimiter.into()).await?;
+        Ok(Listing { prefixes: std::mem::take(&mut response.prefixes), page: response.into() })
+    }
+
+    async fn run_scan(
+        &self,
+        options: ScanOptions,
+        others: Vec<v1::KeyspaceInterval>,
+        delimiter: Bytes,
+    ) -> Result<v1::ScanResponse, ClientError> {
         let request = Request::Scan(v1::ScanRequest {
+            delimiter,
             keyspace: self.keyspace.to_string(),
             prefix: options.prefix,
             start: options.start,

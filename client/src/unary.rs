@@ -52,6 +52,7 @@ async fn dispatch(
         Request::Aggregate(body) => send!(aggregate, body, Aggregate),
         Request::Batch(body) => send!(batch, body, Batch),
         Request::CompareAndSet(body) => send!(compare_and_set, body, CompareAndSet),
+        Request::Touch(body) => send!(touch, body, Touch),
         Request::Txn(body) => send!(txn, body, Txn),
         Request::History(body) => send!(history, body, History),
         Request::Outcome(body) => send!(outcome, body, Outcome),

@@ -41,15 +41,26 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<Written, ClientError> {
+        self.run_put(key.into(), value.into(), options, false).await
+    }
+
+    pub(crate) async fn run_put(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        options: WriteOptions,
+        keep_ttl: bool,
+    ) -> Result<Written, ClientError> {
         let request = Request::Put(v1::PutRequest {
             keyspace: self.keyspace.to_string(),
-            key: key.into(),
-            value: value.into(),
+            key,
+            value,
             consistency: options.consistency()?,
             ttl_ms: ttl_millis(options.ttl)?,
             request_id: None,
             context: options.context.clone(),
             lease: options.lease.map_or(0, |id| id.0),
+            keep_ttl,
         });
         match self.run(request, CallOptions::write(&options)).await? {
             Response::Put(response) => Ok(response.into()),
@@ -133,11 +144,23 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<CasOutcome, ClientError> {
+        self.run_compare_and_set(key.into(), expect, value.into(), options, false).await
+    }
+
+    pub(crate) async fn run_compare_and_set(
+        &self,
+        key: Bytes,
+        expect: Expect,
+        value: Bytes,
+        options: WriteOptions,
+        keep_ttl: bool,
+    ) -> Result<CasOutcome, ClientError> {
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: self.keyspace.to_string(),
-            key: key.into(),
+            key,
             expect: Some(expect.into_wire()),
-            value: value.into(),
+            value,
+            keep_ttl,
             ttl_ms: ttl_millis(options.ttl)?,
             consistency: options.consistency()?,
             request_id: None,

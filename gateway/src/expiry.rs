@@ -23,6 +23,7 @@ fn writes_with_ttl(request: &Request, has_default: bool) -> bool {
     match request {
         Request::Put(put) => has_ttl(put.ttl_ms, put.lease),
         Request::CompareAndSet(cas) => has_ttl(cas.ttl_ms, cas.lease),
+        Request::Touch(_) => true,
         Request::Update(update) => has_ttl(update.ttl_ms, 0),
         Request::Batch(batch) => any_has_ttl(&batch.operations),
         Request::Txn(txn) => any_has_ttl(&txn.then) || any_has_ttl(&txn.otherwise),

@@ -28,7 +28,7 @@ const LATENCY_BUCKETS_SECONDS: &[f64] = &[
 /// Interval at which pending histogram samples are folded into their buckets.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
-const OPERATIONS: [&str; 27] = [
+const OPERATIONS: [&str; 28] = [
     "get",
     "put",
     "delete",
@@ -56,6 +56,7 @@ const OPERATIONS: [&str; 27] = [
     "etcd_lease_show",
     "query",
     "aggregate",
+    "touch",
 ];
 const LEVELS: [&str; 6] = ["none", "linearizable", "bounded", "session", "stale", "eventual"];
 
@@ -182,6 +183,7 @@ impl OperationLabel {
             Request::LeaseShow(_) => 14,
             Request::Query(_) => 25,
             Request::Aggregate(_) => 26,
+            Request::Touch(_) => 27,
         })
     }
 }

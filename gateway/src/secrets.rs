@@ -147,6 +147,7 @@ impl Secrets {
                 Ok(())
             }
             Response::Put(_)
+            | Response::Touch(_)
             | Response::Delete(_)
             | Response::Update(_)
             | Response::Aggregate(_)

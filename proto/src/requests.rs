@@ -16,6 +16,7 @@ impl Request {
             | Request::Aggregate(v1::AggregateRequest { keyspace, .. })
             | Request::Batch(v1::BatchRequest { keyspace, .. })
             | Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, .. })
+            | Request::Touch(v1::TouchRequest { keyspace, .. })
             | Request::Txn(v1::TxnRequest { keyspace, .. })
             | Request::History(v1::HistoryRequest { keyspace, .. })
             | Request::Update(v1::UpdateRequest { keyspace, .. })
@@ -39,6 +40,7 @@ impl Request {
             | Request::Aggregate(v1::AggregateRequest { keyspace, .. })
             | Request::Batch(v1::BatchRequest { keyspace, .. })
             | Request::CompareAndSet(v1::CompareAndSetRequest { keyspace, .. })
+            | Request::Touch(v1::TouchRequest { keyspace, .. })
             | Request::Txn(v1::TxnRequest { keyspace, .. })
             | Request::History(v1::HistoryRequest { keyspace, .. })
             | Request::Update(v1::UpdateRequest { keyspace, .. })
@@ -62,6 +64,7 @@ impl Request {
             | Request::Aggregate(v1::AggregateRequest { consistency, .. })
             | Request::Batch(v1::BatchRequest { consistency, .. })
             | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
+            | Request::Touch(v1::TouchRequest { consistency, .. })
             | Request::Txn(v1::TxnRequest { consistency, .. })
             | Request::History(v1::HistoryRequest { consistency, .. })
             | Request::Update(v1::UpdateRequest { consistency, .. }) => consistency.as_ref(),
@@ -85,6 +88,7 @@ impl Request {
             | Request::Aggregate(v1::AggregateRequest { consistency, .. })
             | Request::Batch(v1::BatchRequest { consistency, .. })
             | Request::CompareAndSet(v1::CompareAndSetRequest { consistency, .. })
+            | Request::Touch(v1::TouchRequest { consistency, .. })
             | Request::Txn(v1::TxnRequest { consistency, .. })
             | Request::History(v1::HistoryRequest { consistency, .. })
             | Request::Update(v1::UpdateRequest { consistency, .. }) => Some(consistency),
@@ -103,6 +107,7 @@ impl Request {
             Request::Put(put) => Some(&mut put.request_id),
             Request::Delete(delete) => Some(&mut delete.request_id),
             Request::CompareAndSet(cas) => Some(&mut cas.request_id),
+            Request::Touch(touch) => Some(&mut touch.request_id),
             Request::Batch(batch) => Some(&mut batch.request_id),
             Request::Txn(txn) => Some(&mut txn.request_id),
             Request::Update(update) => Some(&mut update.request_id),
@@ -126,6 +131,7 @@ impl Request {
             Request::Get(v1::GetRequest { key, .. })
             | Request::Put(v1::PutRequest { key, .. })
             | Request::CompareAndSet(v1::CompareAndSetRequest { key, .. })
+            | Request::Touch(v1::TouchRequest { key, .. })
             | Request::Update(v1::UpdateRequest { key, .. })
             | Request::History(v1::HistoryRequest { key, .. })
             | Request::Delete(v1::DeleteRequest { key, prefix: false, .. }) => Some(&key[..]),
@@ -158,6 +164,7 @@ impl Request {
             Request::Put(_)
             | Request::Delete(_)
             | Request::CompareAndSet(_)
+            | Request::Touch(_)
             | Request::LeaseGrant(_)
             | Request::LeaseKeepAlive(_)
             | Request::LeaseRevoke(_)
@@ -180,6 +187,7 @@ impl Response {
             Response::Aggregate(aggregate) => aggregate.receipt.as_ref(),
             Response::Batch(batch) => batch.receipt.as_ref(),
             Response::CompareAndSet(cas) => cas.receipt.as_ref(),
+            Response::Touch(touch) => touch.receipt.as_ref(),
             Response::Txn(txn) => txn.receipt.as_ref(),
             Response::History(history) => history.receipt.as_ref(),
             Response::Outcome(outcome) => outcome.receipt.as_ref(),

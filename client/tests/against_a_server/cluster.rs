@@ -619,6 +619,7 @@ unary! {
     aggregate(AggregateRequest) -> AggregateResponse as Aggregate;
     batch(BatchRequest) -> BatchResponse as Batch;
     compare_and_set(CompareAndSetRequest) -> CompareAndSetResponse as CompareAndSet;
+    touch(TouchRequest) -> TouchResponse as Touch;
     txn(TxnRequest) -> TxnResponse as Txn;
     history(HistoryRequest) -> HistoryResponse as History;
     outcome(OutcomeRequest) -> OutcomeResponse as Outcome;

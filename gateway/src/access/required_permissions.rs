@@ -33,7 +33,10 @@ impl RequiresPermissions for Request {
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
         match self {
             Request::Get(get) => check_need(keys(&get.keyspace, Keys::One(get.key.clone()), Read)),
-            Request::Put(put) => check_need(keys(&put.keyspace, Keys::One(put.key.clone()), Write)),
+            Request::Put(v1::PutRequest { keyspace, key, .. })
+            | Request::Touch(v1::TouchRequest { keyspace, key, .. }) => {
+                check_need(keys(keyspace, Keys::One(key.clone()), Write))
+            }
             Request::Delete(delete) => {
                 let deleted = if delete.prefix {
                     Keys::Prefix(delete.key.clone())

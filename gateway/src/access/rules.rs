@@ -88,6 +88,7 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
         | Rpc::KvAggregate
         | Rpc::KvBatch
         | Rpc::KvCompareAndSet
+        | Rpc::KvTouch
         | Rpc::KvTxn
         | Rpc::KvUpdate
         | Rpc::KvHistory

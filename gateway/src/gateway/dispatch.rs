@@ -177,6 +177,7 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
         Request::Query(query) => query.encoded_len(),
         Request::Aggregate(aggregate) => aggregate.encoded_len(),
         Request::Batch(batch) => total_bytes(&batch.operations),
+        Request::Touch(touch) => touch.key.len(),
         Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
         Request::Txn(txn) => total_bytes(&txn.then) + total_bytes(&txn.otherwise),
         Request::History(history) => history.key.len(),

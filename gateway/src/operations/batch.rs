@@ -161,6 +161,7 @@ impl Operations {
                     request_id,
                     context: None,
                     lease: put.lease,
+                    keep_ttl: false,
                 };
                 let done: v1::PutResponse =
                     self.execute_as_request(Request::Put(put), context).await?;

@@ -5,6 +5,7 @@ use quorate_proto::v1;
 use quorate_types::{Operation, boxed_future};
 
 use crate::operations::Operations;
+use crate::operations::touch::check_ttl_change;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
@@ -44,6 +45,9 @@ impl Operations {
         let ttl =
             validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
         let consistency = request.consistency.as_ref();
+        if request.keep_ttl {
+            check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
+        }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
         self.strong.compare_and_set(keyspace, ttl, &request, value, siblings, context).await

@@ -13,6 +13,7 @@ mod put;
 mod query;
 mod retries;
 mod scan;
+mod touch;
 mod txn;
 mod update;
 
@@ -73,6 +74,7 @@ impl Operations {
             Request::Aggregate(body) => pack(self.aggregate(body.clone(), context).await),
             Request::Batch(body) => pack(self.batch(body.clone(), context).await),
             Request::CompareAndSet(body) => pack(self.compare_and_set(body.clone(), context).await),
+            Request::Touch(body) => pack(self.touch(body, context).await),
             Request::Txn(body) => pack(self.txn(body.clone(), context).await),
             Request::History(body) => pack(self.history(body.clone(), context).await),
             Request::Outcome(body) => pack(self.strong.outcome(body.clone(), context).await),
@@ -104,13 +106,13 @@ fn reject_unsupported_fence(request: &Request) -> Result<(), GatewayError> {
     let supports_fence = match request {
         Request::Get(get) => get.at_revision == 0,
         Request::Delete(delete) => !delete.prefix,
-        Request::Put(_) | Request::CompareAndSet(_) => true,
+        Request::Put(_) | Request::CompareAndSet(_) | Request::Touch(_) => true,
         _ => false,
     };
     match request.consistency() {
         Some(consistency) if consistency.fence && !supports_fence => Err(GatewayError::field(
             "consistency.fence",
-            "a fence applies only to a get, put, delete or compare-and-set of one key at the latest revision",
+            "a fence applies only to a get, put, delete, touch or compare-and-set of one key at the latest revision",
         )),
         Some(_) | None => Ok(()),
     }

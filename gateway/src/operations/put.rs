@@ -4,6 +4,7 @@ use quorate_proto::v1;
 use quorate_types::{Operation, boxed_future};
 
 use crate::operations::Operations;
+use crate::operations::touch::check_ttl_change;
 use crate::request::consistency::{self, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -37,6 +38,9 @@ impl Operations {
             .await?;
         let ttl =
             validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
+        if request.keep_ttl {
+            check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
+        }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         lease::check(keyspace, request.lease)?;
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?

@@ -15,8 +15,9 @@ use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::response::OperationResponse;
 use crate::request::validate;
+use crate::scan::delimited::{DELIMITER_MAX_BYTES, Delimiter, Listing};
 use crate::scan::page_level::EarlierPages;
-use crate::scan::{PageRows, SNAPSHOT_INTERVALS_MAX, bounds_of, merge_receipts};
+use crate::scan::{SNAPSHOT_INTERVALS_MAX, bounds_of, merge_receipts};
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 
 impl Operations {
@@ -51,6 +52,11 @@ impl Operations {
             let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
             return Err(GatewayError::field("snapshot_with", problem));
         }
+        if request.delimiter.len() > DELIMITER_MAX_BYTES {
+            let problem = format!("at most {DELIMITER_MAX_BYTES} bytes are allowed");
+            return Err(GatewayError::field("delimiter", problem));
+        }
+        let delimiter = &Delimiter { prefix: &request.prefix, delimiter: &request.delimiter };
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| {
             let keys_only = request.keys_only;
@@ -69,9 +75,18 @@ impl Operations {
                     }
                     at => at,
                 };
-                let page_rows = self.scanner.gather(&scan, bounds, at, is_resumed, limit).await?;
+                let listing = if delimiter.delimiter.is_empty() {
+                    Listing::flat(
+                        self.scanner.gather(&scan, bounds, at, is_resumed, limit).await?,
+                        bounds,
+                    )
+                } else {
+                    self.scanner
+                        .gather_level(&scan, bounds, delimiter, (at, is_resumed), limit)
+                        .await?
+                };
                 let rung = earlier.next_rung(plan, level);
-                Ok(self.build_page(&scan, bounds, fingerprint, rung, page_rows))
+                Ok(self.build_page(&scan, fingerprint, rung, listing))
             }
         })
         .await?;
@@ -109,15 +124,13 @@ impl Operations {
     fn build_page(
         &self,
         scan: &Scan<'_>,
-        bounds: &Bounds,
         fingerprint: u64,
         rung: u16,
-        mut page_rows: PageRows,
+        listing: Listing,
     ) -> v1::ScanResponse {
-        let last = page_rows.entries.last().filter(|_| page_rows.has_more);
-        let next_page_token = last.map_or_else(Bytes::new, |last| {
-            let next = bounds.after(&last.key);
-            let key = if bounds.reverse { next.end } else { next.start };
+        let Listing { rows: mut page_rows, prefixes, rest } = listing;
+        let next_page_token = rest.map_or_else(Bytes::new, |next| {
+            let key = if next.reverse { next.end } else { next.start };
             let token = PageToken { fingerprint, at: page_rows.at, bucket: rung, key };
             token.encode(Kind::Scan, self.cluster)
         });
@@ -129,6 +142,7 @@ impl Operations {
             at_revision: page_rows.at.0,
             receipt: Some(merge_receipts(scan, page_rows.receipts)),
             entries: page_rows.entries,
+            prefixes,
             ..v1::ScanResponse::default()
         }
     }
@@ -136,13 +150,15 @@ impl Operations {
 
 /// Hashes the parameters that must be the same on every page. The page size may change.
 fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
-    Fingerprint::new(keyspace.id)
+    let fingerprint = Fingerprint::new(keyspace.id)
         .bytes(&request.prefix)
         .bytes(&request.start)
         .bytes(&request.end)
         .number(u64::from(request.reverse))
         .number(u64::from(request.keys_only))
         .number(request.at_revision)
-        .levels(request.consistency.as_ref())
+        .levels(request.consistency.as_ref());
+    // Without one, the token is also valid on nodes of earlier releases.
+    if request.delimiter.is_empty() { fingerprint } else { fingerprint.bytes(&request.delimiter) }
         .finish()
 }

@@ -27,7 +27,7 @@ fn try_digest(request: &Request) -> Option<Digest> {
         Request::Put(put) => {
             put.request_id?;
             digest.number(1).bytes(&put.keyspace).bytes(&put.key);
-            digest.value(&put.value).number(put.ttl_ms).number(put.lease);
+            digest.value(&put.value).number(put.ttl_ms).number(put.lease).flag(put.keep_ttl);
         }
         Request::Delete(delete) => {
             delete.request_id?;
@@ -38,7 +38,11 @@ fn try_digest(request: &Request) -> Option<Digest> {
             cas.request_id?;
             digest.number(3).bytes(&cas.keyspace).bytes(&cas.key);
             digest.value(&cas.value).number(cas.ttl_ms).number(cas.lease);
-            digest.expectation(cas.expect.as_ref());
+            digest.expectation(cas.expect.as_ref()).flag(cas.keep_ttl);
+        }
+        Request::Touch(touch) => {
+            touch.request_id?;
+            digest.number(9).bytes(&touch.keyspace).bytes(&touch.key).number(touch.ttl_ms);
         }
         Request::Batch(batch) => {
             batch.request_id?;
@@ -94,6 +98,11 @@ impl Digest {
     fn number(&mut self, number: u64) -> &mut Self {
         self.0.update(&number.to_be_bytes());
         self
+    }
+
+    /// Adds a last field that earlier releases lack. Unset, it leaves their digest unchanged.
+    fn flag(&mut self, is_set: bool) -> &mut Self {
+        if is_set { self.number(1) } else { self }
     }
 
     fn count(&mut self, count: usize) -> &mut Self {

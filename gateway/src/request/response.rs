@@ -62,6 +62,7 @@ impl_operation_response! {
     AggregateResponse = Aggregate,
     BatchResponse = Batch,
     CompareAndSetResponse = CompareAndSet,
+    TouchResponse = Touch,
     TxnResponse = Txn,
     HistoryResponse = History,
     OutcomeResponse = Outcome,
@@ -87,7 +88,9 @@ pub fn payload_bytes(response: &Response) -> usize {
             let lease_keys = show.held.iter().flat_map(|lease| &lease.keys);
             show.keys.iter().chain(lease_keys).map(Bytes::len).sum()
         }
-        Response::Scan(scan) => scan.entries.iter().map(entry_bytes).sum(),
+        Response::Scan(scan) => {
+            scan.entries.iter().map(entry_bytes).chain(scan.prefixes.iter().map(Bytes::len)).sum()
+        }
         Response::Query(query) => {
             let terms = query.terms.iter().map(Message::encoded_len);
             query.entries.iter().map(entry_bytes).chain(terms).sum()
@@ -100,6 +103,7 @@ pub fn payload_bytes(response: &Response) -> usize {
             history.entries.iter().map(|entry| bytes_of(&entry.version)).sum()
         }
         Response::Put(_)
+        | Response::Touch(_)
         | Response::Delete(_)
         | Response::Outcome(_)
         | Response::AwaitConverged(_)
@@ -144,6 +148,7 @@ pub fn attach_guard<G: Send + Sync + 'static>(response: &mut Response, guard: G)
             history.entries.iter_mut().find_map(|entry| entry.version.as_mut())
         }
         Response::Put(_)
+        | Response::Touch(_)
         | Response::Delete(_)
         | Response::Aggregate(_)
         | Response::Outcome(_)
@@ -220,6 +225,7 @@ pub(crate) fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect
         Response::Batch(batch) => effect_of_batch(&batch.results, is_read_only_batch),
         Response::Txn(txn) if txn.results.iter().all(|result| result.revision == 0) => Effect::None,
         Response::CompareAndSet(_)
+        | Response::Touch(_)
         | Response::Txn(_)
         | Response::Put(_)
         | Response::Update(_)

@@ -9,6 +9,7 @@
 //! If ranges without a majority leave no revision that all can read, a weak scan reads the
 //! newest state of each range, and reports revision 0.
 
+pub(crate) mod delimited;
 pub(crate) mod merge;
 pub(crate) mod page_level;
 pub(crate) mod private_position;

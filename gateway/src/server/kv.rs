@@ -89,6 +89,13 @@ impl Kv for KvService {
         unary(&self.gateway, request, Request::CompareAndSet).await
     }
 
+    async fn touch(
+        &self,
+        request: tonic::Request<v1::TouchRequest>,
+    ) -> Result<Response<v1::TouchResponse>, Status> {
+        unary(&self.gateway, request, Request::Touch).await
+    }
+
     async fn txn(
         &self,
         request: tonic::Request<v1::TxnRequest>,

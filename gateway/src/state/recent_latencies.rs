@@ -56,6 +56,7 @@ impl RecentLatencies {
             | Response::Aggregate(_)
             | Response::Batch(_)
             | Response::CompareAndSet(_)
+            | Response::Touch(_)
             | Response::Txn(_)
             | Response::History(_)
             | Response::Outcome(_)

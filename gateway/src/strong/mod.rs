@@ -12,6 +12,7 @@ pub(crate) mod read;
 pub(crate) mod read_point;
 mod shared_quota;
 pub(crate) mod step;
+mod touch;
 pub(crate) mod txn;
 pub(crate) mod unique;
 mod update;

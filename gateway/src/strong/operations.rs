@@ -86,6 +86,7 @@ impl EncodedOperation {
                     lease: self.attach.lease,
                     lease_granted: self.attach.granted,
                     keeps_unseen: false,
+                    keeps_ttl: false,
                 }))
             }
             Some(Op::Delete(_)) => Some(Operation::Delete(key)),

@@ -293,6 +293,7 @@ impl StrongPath {
                 lease: attach.lease,
                 lease_granted: attach.granted,
                 keeps_unseen,
+                keeps_ttl: request.keep_ttl,
             })
         };
         let resend = || {
@@ -305,6 +306,7 @@ impl StrongPath {
                 request_id: write.request_id(),
                 context: request.context.clone(),
                 lease: request.lease,
+                keep_ttl: request.keep_ttl,
             })
         };
         let respond = |mut committed: CommittedWrite<'_>| {
@@ -390,6 +392,7 @@ impl StrongPath {
                     lease: attach.lease,
                     lease_granted: attach.granted,
                     keeps_unseen: false,
+                    keeps_ttl: request.keep_ttl,
                 }),
                 expect: request.expect.clone(),
                 delete: false,
@@ -406,6 +409,7 @@ impl StrongPath {
                 consistency: write.consistency(),
                 request_id: write.request_id(),
                 lease: request.lease,
+                keep_ttl: request.keep_ttl,
             })
         };
         let respond = |committed: CommittedWrite<'_>| {

@@ -225,6 +225,7 @@ pub(crate) fn is_throttled(operation: Option<&Operation>) -> bool {
             Operation::Put(_)
             | Operation::Delete(_)
             | Operation::Conditional(_)
+            | Operation::Touch(_)
             | Operation::Transaction(_)
             | Operation::Batch(_)
             | Operation::DeleteInterval(_)

@@ -159,6 +159,7 @@ impl Load {
         match operation {
             Some(Operation::Put(write) | Operation::Delete(write)) => count(write),
             Some(Operation::Conditional(conditional)) => conditional.write.iter().for_each(count),
+            Some(Operation::Touch(touch)) => self.count_key(|| copy_key(&touch.key)),
             Some(Operation::Batch(batch)) => self.count_operations(&batch.operations),
             Some(Operation::Transaction(part)) => self.count_transaction(part),
             Some(Operation::Prepare(prepare)) => {

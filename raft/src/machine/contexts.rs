@@ -9,6 +9,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Author, ConflictPolicy, Revision, Timestamp};
 
+use super::ttl::inherit_ttl;
 use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
 
 /// A key's values before a write, and those that the write's client has not seen.
@@ -34,12 +35,13 @@ impl Machine {
     pub(super) fn apply_put(
         &mut self,
         revision: Revision,
-        write: Write,
+        mut write: Write,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         if let Some(refusal) = self.leases.check_write(&write) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
+        inherit_ttl(revision, &mut write, store)?;
         let (mut live, now) = (unseen(&write, store)?.values, Timestamp::from(revision));
         if !write.keeps_unseen || live.is_empty() {
             let unseen = live.iter().filter(|(_, value)| value.is_visible(now)).count() as u64;

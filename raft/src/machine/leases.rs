@@ -151,10 +151,10 @@ impl Leases {
         self.resolve(write).err()
     }
 
-    /// Attaches a written key to the write's lease, and detaches it from any other.
+    /// Attaches a written key to the write's lease, and detaches it from any other unless the write keeps the TTL.
     pub(super) fn record_write(&mut self, write: &Write) {
         let name = self.resolve(write).unwrap_or_default();
-        if name.is_some() && self.attached.get(&write.key) == name.as_ref() {
+        if name.map_or(write.keeps_ttl, |name| self.attached.get(&write.key) == Some(&name)) {
             return;
         }
         self.detach(&write.key);

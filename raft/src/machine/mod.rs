@@ -24,6 +24,7 @@ pub(crate) mod shared_quota;
 mod store;
 mod successors;
 pub mod transactions;
+mod ttl;
 mod unique;
 mod update;
 

@@ -13,6 +13,7 @@ use quorate_types::{Author, KeyInterval, Revision, Timestamp};
 
 use super::dedup::bounding_interval;
 use super::transactions::claims;
+use super::ttl::inherit_ttl;
 use super::{
     Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult, live_values,
 };
@@ -27,6 +28,7 @@ pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
         | Operation::Delete(_)
         | Operation::Conditional(_)
         | Operation::Update(_)
+        | Operation::Touch(_)
         | Operation::Batch(_) => {
             bounding_interval(claims(operation).into_iter().map(|(key, _)| key))
         }
@@ -91,6 +93,11 @@ impl Machine {
                 if has_siblings {
                     revision = self.last_revision;
                 }
+                outcome
+            }
+            Operation::Touch(touch) => {
+                let outcome = self.touch(revision, touch, store)?;
+                revision = revision.max(self.last_revision);
                 outcome
             }
             Operation::Transaction(transaction) => {
@@ -242,7 +249,7 @@ impl Machine {
         conditional: Conditional,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let write = conditional.write.unwrap_or_default();
+        let mut write = conditional.write.unwrap_or_default();
         let current = store.get(&write.key)?;
         if !holds(conditional.expect.as_ref(), current.as_ref()) {
             return Ok(ApplyOutcome::Compared { succeeded: false, current });
@@ -257,6 +264,7 @@ impl Machine {
                 store.delete(write.key, revision);
             }
         } else if conditional.siblings.is_empty() {
+            inherit_ttl(revision, &mut write, store)?;
             self.put(revision, revision, write, store);
         } else {
             // Each value needs a log dot of its own, which raises the entry's revision, as for an update.

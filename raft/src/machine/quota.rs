@@ -152,7 +152,8 @@ impl Machine {
             }
             Operation::Absorb(absorb) => absorb.items.iter().map(|item| item.key.clone()).collect(),
             Operation::Tentative(tentative) => vec![tentative.key.clone()],
-Operation::Update(update) => vec![update.key.clone()],
+            Operation::Update(update) => vec![update.key.clone()],
+            Operation::Touch(touch) => vec![touch.key.clone()],
             Operation::LeaseRevoke(revoke) => self.keys_of_leases([revoke.id]),
             Operation::LeaseExpire(expire) => {
                 self.keys_of_leases(expire.items.iter().map(|item| item.id))

@@ -331,6 +331,7 @@ pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
         Operation::Absorb(absorb) => absorb.items.iter().map(|item| (&item.key, true)).collect(),
         Operation::Tentative(tentative) => vec![(&tentative.key, true)],
         Operation::Update(update) => vec![(&update.key, true)],
+        Operation::Touch(touch) => vec![(&touch.key, true)],
         _ => Vec::new(),
     }
 }

@@ -2,16 +2,16 @@
 //! here from the subcommands' own descriptions.
 
 use std::fmt::Write;
-use std::sync::LazyLock;
 
 use clap::Command;
-use quorate_cluster::version::CLUSTER_VERSION;
+
+use super::version::VERSION;
 
 /// Headings and their commands, in display order. Every top-level command is in exactly one group.
 #[rustfmt::skip]
 const GROUPS: [(&str, &[&str]); 10] = [
     ("Run", &["dev", "server"]),
-    ("Keys", &["put", "get", "delete", "scan", "cas", "txn", "history", "watch", "outcome"]),
+    ("Keys", &["put", "get", "delete", "scan", "ls", "cas", "touch", "txn", "history", "watch", "outcome"]),
     ("Conflicts and CRDTs", &["incr", "set-add", "set-remove", "map-put", "map-remove", "resolve", "await"]),
     ("Keyspaces and queries", &["keyspace", "index", "query", "sql"]),
     ("Configuration and coordination", &["config", "exec", "render", "flag", "lease", "lock", "elect"]),
@@ -19,19 +19,8 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Cluster status", &["status", "explain", "advise", "top", "ranges", "ring", "metrics"]),
     ("Cluster maintenance", &["node", "range", "upgrade", "repair", "storage"]),
     ("Security", &["cert", "auth", "user", "role", "token", "login", "context", "audit"]),
-    ("Testing and tools", &["bench", "jepsen", "simulate", "completions"]),
+    ("Testing and tools", &["bench", "jepsen", "simulate", "completions", "version"]),
 ];
-
-/// For example `0.5.0 (commit 1a2b3c4, cluster version 11)`. `build.rs` supplies the commit.
-static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let source = option_env!("QUORATE_COMMIT").map(|commit| format!("commit {commit}, "));
-    format!(
-        "{} ({}cluster version {})",
-        env!("CARGO_PKG_VERSION"),
-        source.unwrap_or_default(),
-        CLUSTER_VERSION.0
-    )
-});
 
 /// Adds the version and the grouped list of subcommands to the top-level command.
 pub(super) fn with_help_and_version(command: Command) -> Command {
@@ -53,6 +42,7 @@ pub(super) fn with_help_and_version(command: Command) -> Command {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use quorate_cluster::version::CLUSTER_VERSION;
 
     use super::*;
     use crate::cli::Cli;

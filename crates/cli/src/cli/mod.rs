@@ -15,6 +15,7 @@ mod error;
 pub mod exit;
 mod global;
 mod guard;
+mod habits;
 mod help;
 mod input;
 mod job;
@@ -25,6 +26,7 @@ mod signal;
 mod size;
 mod usage;
 mod verify;
+mod version;
 
 use std::process::ExitCode;
 
@@ -42,7 +44,7 @@ use exit::Exit;
 use global::GlobalArgs;
 use kv::{
     cas, converge, delete, feed, get, history, index, lease, lock, outcome, put, query, resolve,
-    scan, sql, transfer, txn, update, watch,
+    scan, sql, touch, transfer, txn, update, watch,
 };
 use verify::{bench, jepsen, simulate};
 
@@ -79,14 +81,17 @@ enum Command {
     #[command(after_help = server::EXAMPLE)]
     Server(Box<server::ServerArgs>),
     /// Write a key
+    #[command(alias = "set")]
     Put(put::PutArgs),
     /// Read a key
     Get(get::GetArgs),
     /// Delete keys, or all keys with a prefix
-    #[command(alias = "del")]
+    #[command(aliases = ["del", "rm"])]
     Delete(delete::DeleteArgs),
     /// List keys and values with a prefix, in key order
     Scan(scan::ScanArgs),
+    /// List the keys and sub-prefixes one level below a prefix
+    Ls(scan::LsArgs),
     /// Look up keys by a secondary index
     Query(query::QueryArgs),
     /// Run a SQL query, open a SQL shell, or serve PostgreSQL clients
@@ -99,6 +104,8 @@ enum Command {
     Feed(feed::FeedArgs),
     /// Write a key if its current state matches (compare-and-set)
     Cas(cas::CasArgs),
+    /// Set a key's time to live, and keep its value
+    Touch(touch::TouchArgs),
     /// Run an atomic transaction: compare, then write
     Txn(txn::TxnArgs),
     /// Increment or decrement a counter
@@ -141,7 +148,7 @@ enum Command {
     /// Set and evaluate feature flags
     #[command(subcommand)]
     Flag(flag::FlagCommand),
-    /// Import keys from a directory or a JSON Lines file
+    /// Import keys from a directory, a file, or etcd
     Import(transfer::ImportArgs),
     /// Export keys to a directory or a JSON Lines file
     Export(transfer::ExportArgs),
@@ -151,6 +158,7 @@ enum Command {
     /// Rebuild a cluster from its data directories after permanent loss of quorum
     Salvage(backup::salvage::SalvageArgs),
     /// Show the status of all nodes
+    #[command(alias = "members")]
     Status(status::StatusArgs),
     /// Recommend adding or removing nodes, and other maintenance
     Advise(advise::AdviseArgs),
@@ -212,6 +220,9 @@ enum Command {
     Simulate(simulate::SimulateArgs),
     /// Generate shell completions
     Completions(completions::CompletionsArgs),
+    /// Print this program's version
+    #[command(after_help = "Example:\n  quorate version")]
+    Version,
 }
 
 /// Parses this process's arguments and runs the command.
@@ -221,11 +232,12 @@ pub fn main() -> ExitCode {
     }
     // On a usage error, clap prints the message and exits with code 2.
     let mut command = help::with_help_and_version(Cli::command());
-    let cli = (command.try_get_matches_from_mut(std::env::args_os()))
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let cli = (command.try_get_matches_from_mut(&arguments))
         .and_then(|mut matches| {
             Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
         })
-        .unwrap_or_else(|error| usage::with_tip(error).exit());
+        .unwrap_or_else(|error| usage::with_tip(error, &command, &arguments).exit());
     match run(cli) {
         Ok(()) => Exit::Done.into(),
         Err(error) => {
@@ -329,6 +341,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         | Command::Jepsen(_)
         | Command::Simulate(_)
         | Command::Completions(_)
+        | Command::Version
         | Command::Context(_) => cli.global,
         Command::Login(_) => cli.global.with_saved_context(true)?,
         _ => cli.global.with_saved_context(false)?,
@@ -355,17 +368,20 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Jepsen(command) => jepsen::run(command, global.output()).await,
         Command::Simulate(args) => simulate::run(&args, global.output()).await,
         Command::Completions(args) => completions::run(&args, global.output()),
+        Command::Version => version::run(global.output()),
         Command::Put(args) => put::run(args, global.session()?).await,
         Command::Get(args) => get::run(args, global.session()?).await,
         Command::Delete(args) => delete::run(args, global.session()?).await,
         Command::Query(args) => query::run(args, global.session()?).await,
         Command::Index(command) => index::run(command, global.session()?).await,
         Command::Scan(args) => scan::run(args, global.session()?).await,
+        Command::Ls(args) => scan::run(args.into(), global.session()?).await,
         Command::Sql(args) => sql::run(args, global.connection()?, global.output()).await,
         Command::History(args) => history::run(args, global.session()?).await,
         Command::Watch(args) => watch::run(args, global.session()?).await,
         Command::Feed(args) => feed::run(args, global.session()?).await,
         Command::Cas(args) => cas::run(args, global.session()?).await,
+        Command::Touch(args) => touch::run(args, global.session()?).await,
         Command::Txn(args) => txn::run(args, global.session()?).await,
         Command::Incr(args) => update::incr(args, global.session()?).await,
         Command::SetAdd(args) => update::set_add(args, global.session()?).await,
@@ -543,6 +559,8 @@ mod tests {
             "quorate put k v --level eventual:one --await committed",
             "quorate await --token f --timeout 5s",
             "quorate await k --context f",
+            "quorate await k --context-file f",
+            "quorate put k v --context-file f",
             "quorate get k --level session --token f --best-available",
             "quorate ring --ranges",
             "quorate ring --ranges --of ks",

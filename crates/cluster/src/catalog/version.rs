@@ -122,6 +122,9 @@ pub const HISTORY_PAGES_VERSION: ClusterVersion = ClusterVersion(10);
 /// From this version, a linearizable put or delete keeps the values that its causal context does not cover.
 pub const LOG_CONTEXTS_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version, the log can change a key's TTL without its value, and its value without its TTL.
+pub const TOUCH_VERSION: ClusterVersion = ClusterVersion(11);
+
 /// From this version, the losers of a last-write-wins register are removed when its winner expires.
 pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
 

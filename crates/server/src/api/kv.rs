@@ -2,13 +2,14 @@
 
 use axum::Json;
 use axum::body::Body;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use quorate_client::value_json::put_bytes;
 use quorate_proto::options::millis;
 use quorate_proto::v1::{self, expect::State, pipeline_request::Request};
 use quorate_types::Reason;
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
-use serde_json::json;
+use serde_json::{Map, json};
 
 use super::error::ApiError;
 use super::request::{ApiRequest, CONTEXT_HEADER, decode_token, encode_token};
@@ -42,8 +43,7 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         set_header(&mut headers, "quorate-partial", true);
     }
     if !got.found {
-        let error = ApiError::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "key not found");
-        return Ok((headers, error).into_response());
+        return Ok(not_found(headers));
     }
     if is_json || got.typed.is_some() {
         let body = Json(key_json(&entry, &got.siblings, got.typed));
@@ -61,7 +61,8 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
 /// Stores the body as a key's value. With a precondition, this is a compare-and-set.
 pub(super) async fn put(request: ApiRequest, body: Body) -> Result<Response, ApiError> {
-    request.allow_parameters(&["keyspace", "level", "timeout", "ttl"])?;
+    request.allow_parameters(&["keyspace", "level", "timeout", "ttl", "keep_ttl"])?;
+    let keep_ttl = request.parameter("keep_ttl")?.unwrap_or(false);
     let (keyspace, key) = (request.keyspace()?, request.path_after(ROUTE));
     let consistency = Some(request.consistency()?);
     let ttl_ms = request.duration("ttl")?.map_or(0, millis);
@@ -74,6 +75,7 @@ pub(super) async fn put(request: ApiRequest, body: Body) -> Result<Response, Api
             value,
             consistency,
             ttl_ms,
+            keep_ttl,
             context: request.token_header(CONTEXT_HEADER)?,
             ..v1::PutRequest::default()
         });
@@ -87,6 +89,7 @@ pub(super) async fn put(request: ApiRequest, body: Body) -> Result<Response, Api
         value,
         consistency,
         ttl_ms,
+        keep_ttl,
         expect: Some(v1::Expect { state }),
         ..v1::CompareAndSetRequest::default()
     });
@@ -101,6 +104,38 @@ pub(super) async fn put(request: ApiRequest, body: Body) -> Result<Response, Api
     };
     let error = ApiError::new(StatusCode::PRECONDITION_FAILED, Reason::CompareFailed, message);
     Ok((receipt_headers(done.receipt.as_ref()), error).into_response())
+}
+
+/// Sets a key's TTL, and keeps its value.
+pub(super) async fn touch(request: ApiRequest, body: Body) -> Result<Response, ApiError> {
+    request.allow_parameters(&["keyspace", "level", "timeout", "ttl"])?;
+    if precondition(&request)?.is_some()
+        || !request.read_body(body, VALUE_MAX_BYTES_CAP).await?.is_empty()
+    {
+        return Err(ApiError::invalid(
+            "method",
+            "PATCH only sets the TTL; send a value or a condition with PUT",
+        ));
+    }
+    let touch = Request::Touch(v1::TouchRequest {
+        keyspace: request.keyspace()?,
+        key: request.path_after(ROUTE),
+        ttl_ms: request.duration("ttl")?.map_or(0, millis),
+        consistency: Some(request.consistency()?),
+        request_id: None,
+    });
+    let done: v1::TouchResponse = request.serve(touch, request.context()?).await?;
+    let headers = key_headers(done.receipt.as_ref(), done.revision);
+    Ok(if done.found {
+        (StatusCode::NO_CONTENT, headers).into_response()
+    } else {
+        not_found(headers)
+    })
+}
+
+fn not_found(headers: HeaderMap) -> Response {
+    let error = ApiError::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "key not found");
+    (headers, error).into_response()
 }
 
 /// Deletes one key. Deleting a key that does not exist succeeds.
@@ -141,11 +176,13 @@ pub(super) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
         "limit",
         "page",
         "keys_only",
+        "delimiter",
     ])?;
     let keys_only = request.parameter("keys_only")?.unwrap_or(false);
     let scan = Request::Scan(v1::ScanRequest {
         keyspace: request.keyspace()?,
         prefix: request.query.bytes("prefix"),
+        delimiter: request.query.bytes("delimiter"),
         keys_only,
         limit: request.parameter("limit")?.unwrap_or(LIST_ROWS_DEFAULT),
         at_revision: request.parameter("revision")?.unwrap_or(0),
@@ -160,6 +197,14 @@ pub(super) async fn list(request: ApiRequest) -> Result<Response, ApiError> {
     }
     let mut body = json!({"revision": page.at_revision});
     body["entries"] = entries.into();
+    if !request.query.bytes("delimiter").is_empty() {
+        let to_json = |prefix: &bytes::Bytes| {
+            let mut object = Map::new();
+            put_bytes(&mut object, "prefix", prefix);
+            object
+        };
+        body["prefixes"] = page.prefixes.iter().map(to_json).collect();
+    }
     if !page.next_page_token.is_empty() {
         body["next_page"] = encode_token(&page.next_page_token).into();
     }

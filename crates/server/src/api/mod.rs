@@ -42,7 +42,7 @@ pub(crate) fn is_api_path(path: &str) -> bool {
 
 /// Returns the API's routes.
 pub(crate) fn router(gateway: Gateway) -> Router {
-    let key = get(kv::get).put(kv::put).delete(kv::delete);
+    let key = get(kv::get).put(kv::put).patch(kv::touch).delete(kv::delete);
     let routes = Router::new()
         .route("/v1/openapi.yaml", get(describe))
         .route("/v1/kv", get(kv::list))

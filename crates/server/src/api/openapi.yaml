@@ -47,6 +47,7 @@ paths:
       summary: Write a key
       parameters:
         - {name: ttl, in: query, schema: {type: string}, example: 30s}
+        - {name: keep_ttl, in: query, schema: {type: boolean}, description: An existing key keeps its expiry and lease. Linearizable only.}
         - {name: If-Match, in: header, schema: {type: string}, description: "The key's ETag, or * if it must exist."}
         - {name: If-None-Match, in: header, schema: {type: string, enum: ["*"]}, description: The key must not exist.}
         - $ref: "#/components/parameters/context"
@@ -55,6 +56,14 @@ paths:
           application/octet-stream: {schema: {type: string, format: binary}}
       responses:
         "204": {description: Written., headers: *receipt}
+        default: {$ref: "#/components/responses/Error"}
+    patch:
+      operationId: touch
+      summary: Set a key's TTL, and keep its value
+      parameters:
+        - {name: ttl, in: query, schema: {type: string}, example: 30s, description: By default the keyspace's TTL.}
+      responses:
+        "204": {description: The key has the new TTL., headers: *receipt}
         default: {$ref: "#/components/responses/Error"}
     delete:
       operationId: delete
@@ -79,6 +88,7 @@ paths:
         - {name: limit, in: query, schema: {type: integer, maximum: 10000, default: 1000}}
         - {name: page, in: query, schema: {type: string}, description: The previous response's next_page.}
         - {name: keys_only, in: query, schema: {type: boolean}}
+        - {name: delimiter, in: query, schema: {type: string}, example: /, description: Lists one level below the prefix.}
       responses:
         "200":
           description: Entries in key order.
@@ -90,6 +100,10 @@ paths:
                 required: [entries, revision]
                 properties:
                   entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
+                  prefixes:
+                    type: array
+                    description: With a delimiter, the sub-prefixes whose keys were skipped.
+                    items: {type: object, properties: {prefix: {type: string}, prefix_base64: {type: string}}}
                   revision: {type: integer, format: int64, description: The snapshot; 0 if there is none.}
                   next_page: {type: string, description: Absent on the last page.}
         default: {$ref: "#/components/responses/Error"}

@@ -23,7 +23,7 @@ const FLAG_DISPLAY_MAX_BYTES: usize = 256 << 10;
 
 /// Lists one page of the flags under a prefix.
 pub(super) async fn flags(request: ConsoleRequest) -> Response {
-    json_or_inline_error(scan(&request).await.map(|page| {
+    json_or_inline_error(scan(&request, "").await.map(|page| {
         json!({
             "flags": page.entries.iter().map(flag_to_json).collect::<Vec<_>>(),
             "next": next_page_token(&page),

@@ -168,11 +168,15 @@ pub(super) async fn resolve(console_request: ConsoleRequest) -> Response {
     json_response(console_request.resolve().await)
 }
 
-/// Scans one page of the keys under the requested prefix.
-pub(super) async fn scan(console_request: &ConsoleRequest) -> Result<v1::ScanResponse, Status> {
+/// Scans one page of the keys under the requested prefix: all of them, or one level if `delimiter` is not empty.
+pub(super) async fn scan(
+    console_request: &ConsoleRequest,
+    delimiter: &'static str,
+) -> Result<v1::ScanResponse, Status> {
     let request = Asked::Scan(v1::ScanRequest {
         keyspace: console_request.keyspace.clone(),
         prefix: console_request.query.bytes("prefix"),
+        delimiter: delimiter.into(),
         limit: KEYS_MAX,
         page_token: console_request.query.bytes("page"),
         consistency: Some(console_request.consistency(false)?),
@@ -195,12 +199,15 @@ pub(super) fn next_page_token(page: &v1::ScanResponse) -> String {
 }
 
 async fn list(console_request: &ConsoleRequest) -> Result<Value, Status> {
-    let page = scan(console_request).await?;
+    let is_level = console_request.query.text("delimiter") == "/";
+    let page = scan(console_request, if is_level { "/" } else { "" }).await?;
+    let prefixes = page.prefixes.iter().map(|it| bytes_to_json(it, it.len()));
     let rows = page.entries.iter();
     let rows = rows.map(|entry| entry_to_json(entry, PREVIEW_BYTES));
     Ok(json!({
         "keyspace": console_request.keyspace,
         "entries": rows.collect::<Vec<_>>(),
+        "prefixes": prefixes.collect::<Vec<_>>(),
         "next": next_page_token(&page),
         "receipt": page.receipt.as_ref().map(receipt_to_json),
     }))

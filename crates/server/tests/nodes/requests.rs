@@ -59,6 +59,7 @@ calls! {
     Batch: BatchRequest -> BatchResponse,
     CompareAndSet: CompareAndSetRequest -> CompareAndSetResponse,
     Delete: DeleteRequest -> DeleteResponse,
+    Touch: TouchRequest -> TouchResponse,
     Get: GetRequest -> GetResponse,
     History: HistoryRequest -> HistoryResponse,
     LeaseGrant: LeaseGrantRequest -> LeaseGrantResponse,
@@ -114,7 +115,7 @@ pub trait Leveled: Sized {
 field! {
     Leveled::consistency_mut -> consistency: v1::Consistency;
     AggregateRequest BatchRequest CompareAndSetRequest DeleteRequest GetRequest HistoryRequest
-    PutRequest QueryRequest ScanRequest TxnRequest UpdateRequest
+    PutRequest QueryRequest ScanRequest TouchRequest TxnRequest UpdateRequest
 }
 
 /// A write that a request ID makes safe to retry.

@@ -35,6 +35,9 @@ pub(in crate::cli) struct CasArgs {
     /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
+    /// Keep the expiry and lease of an existing key; --ttl then applies only to a new key (linearizable only)
+    #[arg(long)]
+    keep_ttl: bool,
     /// Attach the key to this lease [default: no lease]
     #[arg(long, value_name = "ID")]
     lease: Option<LeaseId>,
@@ -75,9 +78,12 @@ pub(in crate::cli) async fn run(args: CasArgs, session: Session) -> Result<(), C
     let key = input::argument(&args.key);
     let options =
         WriteOptions { ttl: args.ttl, lease: args.lease, fence: args.fence, ..args.level.write()? };
-    let outcome = client
-        .compare_and_set(key.clone(), args.expected.state(), args.value.read()?, options)
-        .await?;
+    let (expected, value) = (args.expected.state(), args.value.read()?);
+    let outcome = if args.keep_ttl {
+        client.compare_and_set_keeping_ttl(key.clone(), expected, value, options).await?
+    } else {
+        client.compare_and_set(key.clone(), expected, value, options).await?
+    };
     match outcome {
         CasOutcome::Done(written) => {
             args.level.save_token(&written.receipt)?;

@@ -19,6 +19,7 @@ pub(super) mod query;
 pub(super) mod resolve;
 pub(super) mod scan;
 pub(super) mod sql;
+pub(super) mod touch;
 pub(super) mod transfer;
 pub(super) mod txn;
 pub(super) mod update;

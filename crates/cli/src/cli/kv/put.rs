@@ -30,7 +30,7 @@ use crate::value_json::put_bytes;
   quorate put session open --ttl 30s
   quorate put workers/7 here --lease 00000000000000c7
   quorate put job/state done --lock job=1795357186552325
-  quorate put title draft --level eventual:one --context title.seen
+  quorate put title draft --level eventual:one --context-file title.seen
   quorate put title draft --level eventual:one --await committed
 
 Prints the revision, or the dot (the write's unique ID) at eventual levels.")]
@@ -42,6 +42,9 @@ pub(in crate::cli) struct PutArgs {
     /// Time to live of the key [default: the keyspace's TTL]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
+    /// Keep the expiry and lease of an existing key; --ttl then applies only to a new key (linearizable only)
+    #[arg(long, conflicts_with = "demanded")]
+    keep_ttl: bool,
     /// Attach the key to this lease [default: no lease]
     #[arg(long, value_name = "ID")]
     lease: Option<LeaseId>,
@@ -94,7 +97,12 @@ pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), C
         args.consistency.save_state(&written.receipt, &output)?;
         return print(&mut output, &key, &written);
     }
-    let written = client.put_with(key.clone(), args.value.read()?, options).await?;
+    let value = args.value.read()?;
+    let written = if args.keep_ttl {
+        client.put_keeping_ttl(key.clone(), value, options).await?
+    } else {
+        client.put_with(key.clone(), value, options).await?
+    };
     args.consistency.save_state(&written.receipt, &output)?;
     if let Some(AwaitLevel::Committed) = args.await_level {
         converge::wait(&client, &written.receipt.session_token).await?;
@@ -106,7 +114,7 @@ pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), C
 fn check_fence_options(args: &PutArgs) -> Result<(), CliError> {
     if args.await_level.is_some() || args.consistency.has_context() {
         return Err(CliError::usage(
-            "--lock cannot be used with --await or --context: locks exist only in the log",
+            "--lock cannot be used with --await or --context-file: locks exist only in the log",
             "omit them, and use a keyspace of mode strong",
         ));
     }

@@ -1,13 +1,12 @@
-//! `quorate scan`.
+//! `quorate scan` and `quorate ls`.
 
 use std::ffi::OsString;
-use std::pin::pin;
 
 use clap::Args;
-use futures::TryStreamExt;
-use quorate_client::{Entry, ReadOptions, Receipt, ScanOptions};
+use quorate_client::{Entry, Listing, ReadOptions, Receipt, ScanOptions};
 use quorate_types::Revision;
 use quorate_types::limits::SCAN_ROWS_MAX;
+use serde_json::Map;
 
 use super::consistency::LevelArgs;
 use crate::cli::error::CliError;
@@ -15,8 +14,9 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
+use crate::value_json::put_bytes;
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(after_help = "Example:
   quorate scan config/ --limit 10
   quorate scan --keys-only
@@ -36,6 +36,9 @@ pub(in crate::cli) struct ScanArgs {
     /// Print keys only, without values
     #[arg(long)]
     keys_only: bool,
+    /// List one level: print keys that contain this text after the prefix as one sub-prefix
+    #[arg(long, value_name = "TEXT")]
+    delimiter: Option<OsString>,
     /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
@@ -46,11 +49,30 @@ pub(in crate::cli) struct ScanArgs {
     level: LevelArgs,
 }
 
+#[derive(Args, Debug)]
+#[command(after_help = "Example:
+  quorate ls
+  quorate ls config/
+
+Sub-prefixes end with a slash. For all keys below them, use `quorate scan --keys-only`.")]
+pub(in crate::cli) struct LsArgs {
+    /// Key prefix [default: all keys]
+    prefix: Option<OsString>,
+    #[command(flatten)]
+    level: LevelArgs,
+}
+
+impl From<LsArgs> for ScanArgs {
+    fn from(LsArgs { prefix, level }: LsArgs) -> Self {
+        Self { prefix, level, keys_only: true, delimiter: Some("/".into()), ..Self::default() }
+    }
+}
+
 pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
     let mut remaining = args.limit.unwrap_or(u64::MAX);
-    let options = ScanOptions {
+    let mut options = ScanOptions {
         prefix: bytes(&args.prefix),
         start: bytes(&args.start),
         end: bytes(&args.end),
@@ -60,14 +82,23 @@ pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), 
         read: ReadOptions { at: args.at.map(Revision), ..args.level.read()? },
         ..ScanOptions::default()
     };
-    let mut pages = pin!(client.scan_pages(options));
-    while remaining > 0
-        && let Some(mut page) = pages.try_next().await?
-    {
+    while remaining > 0 {
+        let Listing { mut page, prefixes, .. } =
+            client.list(options.clone(), bytes(&args.delimiter)).await?;
         args.level.save_token(&page.receipt)?;
-        page.entries.truncate(remaining.try_into().unwrap_or(usize::MAX));
-        remaining -= page.entries.len() as u64;
+        remaining = remaining.saturating_sub((page.entries.len() + prefixes.len()) as u64);
+        for prefix in prefixes {
+            let preceding = page.entries.partition_point(|it| (it.key < prefix) != args.reverse);
+            for entry in page.entries.drain(..preceding) {
+                print_entry(&mut output, &entry, &page.receipt, args.keys_only)?;
+            }
+            print_prefix(&mut output, &prefix, &page.receipt)?;
+        }
         print(&mut output, &page.entries, &page.receipt, args.keys_only)?;
+        if page.next_page_token.is_empty() {
+            break;
+        }
+        (options.page_token, options.limit) = (page.next_page_token, page_rows(remaining));
         if output.is_terminal() {
             output.flush()?;
         }
@@ -88,24 +119,42 @@ pub(in crate::cli) fn print<'a>(
     keys_only: bool,
 ) -> Result<(), CliError> {
     for entry in entries {
-        if output.is_json() {
-            output.object(json::entry(entry, keys_only), receipt)?;
-            continue;
-        }
-        output.bytes(&entry.key)?;
-        if !keys_only {
-            output.bytes(b"\t")?;
-            output.bytes(&entry.value)?;
-        }
-        // A scan of committed state, whose rows have no dot, prints no extra column: scripts parse it.
-        if entry.siblings > 0 && !entry.dot.is_empty() {
-            let siblings_note = format!("\t(+{} concurrent, see `get`)", entry.siblings);
-            output.bytes(siblings_note.as_bytes())?;
-        }
-        output.bytes(b"\n")?;
+        print_entry(output, entry, receipt, keys_only)?;
     }
     if !output.is_json() {
         output.print_receipt(receipt);
     }
     Ok(())
+}
+
+fn print_entry(
+    output: &mut Output,
+    entry: &Entry,
+    receipt: &Receipt,
+    keys_only: bool,
+) -> Result<(), CliError> {
+    if output.is_json() {
+        return output.object(json::entry(entry, keys_only), receipt);
+    }
+    output.bytes(&entry.key)?;
+    if !keys_only {
+        output.bytes(b"\t")?;
+        output.bytes(&entry.value)?;
+    }
+    // A scan of committed state, whose rows have no dot, prints no extra column: scripts parse it.
+    if entry.siblings > 0 && !entry.dot.is_empty() {
+        let siblings_note = format!("\t(+{} concurrent, see `get`)", entry.siblings);
+        output.bytes(siblings_note.as_bytes())?;
+    }
+    output.bytes(b"\n")
+}
+
+fn print_prefix(output: &mut Output, prefix: &[u8], receipt: &Receipt) -> Result<(), CliError> {
+    if output.is_json() {
+        let mut object = Map::new();
+        put_bytes(&mut object, "prefix", prefix);
+        return output.object(object, receipt);
+    }
+    output.bytes(prefix)?;
+    output.bytes(b"\n")
 }

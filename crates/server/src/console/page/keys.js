@@ -12,16 +12,16 @@ export async function keys([keyspace = "", prefix = "", page = ""], signal) {
   const { here, head } = await chooser("keys", "Keys", keyspace, prefix, signal);
   if (!here) return REFRESH_MS;
   head.push(crumbs(here, prefix));
-  const found = await fetchDataOrError("keys", `keyspace=${here}&prefix=${prefix}&page=${page}`, signal);
+  const found = await fetchDataOrError("keys", `keyspace=${here}&prefix=${prefix}&page=${page}&delimiter=%2F`, signal);
   if (found.error) {
     show(head, errorMessage(found.error));
     return REFRESH_MS;
   }
   show(
     head,
-    folders(here, prefix, found.entries),
+    folders(here, found.prefixes),
     receiptLine(found.receipt),
-    list(here, found.entries),
+    (found.entries.length > 0 || found.prefixes.length === 0) && list(here, found.entries),
     found.next && el("p", { class: "more" }, el("a", { href: `#/keys/${here}/${prefix}/${found.next}` }, "Next keys")),
   );
   return REFRESH_MS;
@@ -67,13 +67,10 @@ function crumbs(keyspace, prefix) {
   return el("nav", { class: "crumbs", "aria-label": "Prefix" }, el("a", { href: `#/keys/${keyspace}` }, keyspace), links);
 }
 
-/** Renders links to the sub-prefixes of the listed keys, up to the next slash. */
-function folders(keyspace, prefix, entries) {
-  const prefixText = readable(prefix);
-  const names = entries.map((entry) => entry.key.text?.slice(prefixText.length).match(/^[^/]*\//)?.[0]).filter(Boolean);
-  const known = [...new Set(names)];
-  return known.length > 0 && el("p", { class: "folders" }, known.map((name) =>
-    el("a", { href: `#/keys/${keyspace}/${encodeURIComponent(prefixText + name)}` }, name)));
+/** Renders links to the sub-prefixes, each named by its last part. */
+function folders(keyspace, prefixes) {
+  const link = (prefix) => el("a", { href: `#/keys/${keyspace}/${address(prefix)}` }, prefix.text?.match(/[^/]*\/$/)[0] ?? text(prefix));
+  return prefixes.length > 0 && el("p", { class: "folders" }, prefixes.map(link));
 }
 
 function list(keyspace, entries) {

@@ -59,6 +59,7 @@ mod split_quotas;
 mod splits;
 mod stream_limits;
 mod tentative;
+mod touch;
 mod transactions;
 mod typed_keys;
 mod unique;

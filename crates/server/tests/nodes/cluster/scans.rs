@@ -7,7 +7,7 @@ use quorate_types::Reason;
 use crate::cluster::eventual_prefixes::delete_prefix;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    LINEARIZABLE, Leveled, delete, get, hashed, history, op_put, scan, text, txn,
+    LINEARIZABLE, Leveled, delete, get, hashed, history, in_mode, op_put, scan, text, txn,
 };
 
 /// All rows of a scan, page by page, each page through another node.
@@ -73,6 +73,57 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
             assert_eq!(keys(&scan_all(&world, reverse).await.0), expected);
             assert_eq!(scan_all(&world, scan(keyspace, "")).await.0.len(), 41);
             assert!(scan_all(&world, scan(keyspace, "zz")).await.0.is_empty());
+        }
+    });
+}
+
+#[test]
+fn a_delimiter_lists_each_sub_prefix_once() {
+    with_cluster(14, |world| async move {
+        world.create("spread", hashed(8)).await;
+        world.create("eventual", in_mode("eventual")).await;
+        let levels = [
+            ("default", LINEARIZABLE),
+            ("default", "stale"),
+            ("spread", LINEARIZABLE),
+            ("default", "eventual:all"),
+            ("eventual", "eventual:all"),
+        ];
+        for (keyspace, at) in levels {
+            for key in ["a", "p/", "p/a", "p/b", "p/b/", "p/b/c/d", "p/b0", "p/d/1", "p/e", "q/x"] {
+                world.put(0, keyspace, key, "v").await;
+            }
+            for number in 0..30 {
+                world.put(0, keyspace, &format!("p/c/{number}"), "v").await;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            for (limit, reverse) in [(1, false), (1, true), (3, false), (3, true), (0, false)] {
+                let mut request = v1::ScanRequest {
+                    limit,
+                    reverse,
+                    delimiter: "/".into(),
+                    ..scan(keyspace, "p/").at(at)
+                };
+                let (mut rows, mut prefixes) = (Vec::new(), Vec::new());
+                for node in (0..4).cycle().take(20) {
+                    let page = world.call(node, request.clone()).await;
+                    assert!(
+                        limit == 0 || page.entries.len() + page.prefixes.len() <= limit as usize
+                    );
+                    rows.extend(keys(&page.entries));
+                    prefixes.extend(page.prefixes.iter().map(|it| text(it)));
+                    request.page_token = page.next_page_token;
+                    if request.page_token.is_empty() {
+                        break;
+                    }
+                }
+                if reverse {
+                    rows.reverse();
+                    prefixes.reverse();
+                }
+                assert_eq!(rows, ["p/", "p/a", "p/b", "p/b0", "p/e"], "{keyspace} {at} {limit}");
+                assert_eq!(prefixes, ["p/b/", "p/c/", "p/d/"], "{keyspace} {at} {limit}");
+            }
         }
     });
 }

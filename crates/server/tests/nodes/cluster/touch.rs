@@ -1,0 +1,133 @@
+//! Touch, and writes that keep a key's TTL.
+
+use std::time::Duration;
+
+use quorate_cluster::version::ClusterVersion;
+use quorate_proto::v1::{self, expect::State};
+use quorate_types::Effect;
+use tokio::time::sleep;
+
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Leveled, ONE, expect, get, in_mode, lease_grant, lease_revoke, mixed, put, sorted_values,
+};
+
+fn touch(keyspace: &str, key: &str, ttl_ms: u64) -> v1::TouchRequest {
+    let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
+    v1::TouchRequest { keyspace, key, ttl_ms, ..v1::TouchRequest::default() }
+}
+
+fn keeping(keyspace: &str, key: &str, value: &str) -> v1::PutRequest {
+    v1::PutRequest { keep_ttl: true, ..put(keyspace, key, value) }
+}
+
+async fn expiry(world: &TestCluster, keyspace: &str, key: &str) -> u64 {
+    world.call(0, get(keyspace, key)).await.entry.unwrap().expires_at
+}
+
+#[test]
+fn touch_extends_a_ttl_once_and_creates_no_key() {
+    with_cluster(1, async |world| {
+        world.create("strong", in_mode("strong")).await;
+        for keyspace in ["default", "strong"] {
+            world.call(0, v1::PutRequest { ttl_ms: 5_000, ..put(keyspace, "k", "v") }).await;
+            let request_id = Some(world.request_id(7, 1));
+            let request = v1::TouchRequest { request_id, ..touch(keyspace, "k", 20_000) };
+            let first = world.call(1, request.clone()).await;
+            sleep(Duration::from_secs(10)).await;
+            for node in 0..4 {
+                let again = world.call(node, request.clone()).await;
+                assert_eq!((again.found, again.revision), (true, first.revision));
+                assert_eq!(world.value(node, keyspace, "k").await.unwrap(), "v");
+            }
+            assert_eq!(expiry(&world, keyspace, "k").await, first.revision + 20_000_000);
+            sleep(Duration::from_secs(15)).await;
+            assert!(!world.call(2, touch(keyspace, "k", 20_000)).await.found);
+            assert_eq!(world.value(0, keyspace, "k").await, None);
+        }
+    });
+}
+
+#[test]
+fn touch_keeps_siblings_and_the_winner_at_every_level() {
+    for (conflict, expected) in [("siblings", &["a", "b"][..]), ("last-write-wins", &["a"])] {
+        with_cluster(2, async |world| {
+            world.create("ks", mixed(conflict)).await;
+            world.await_filled("ks").await;
+            for (node, value) in ["b", "a"].into_iter().enumerate() {
+                let context = Some(Default::default());
+                let write = v1::PutRequest { context, ttl_ms: 8_000, ..put("ks", "k", value) };
+                world.call(node, write.at(ONE)).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+            assert!(world.call(0, touch("ks", "k", 30_000)).await.found);
+            for (wait_secs, expected) in [(15, expected), (20, &[])] {
+                sleep(Duration::from_secs(wait_secs)).await;
+                for at in ["linearizable", ONE, "eventual:all"] {
+                    let got = world.call(1, get("ks", "k").at(at)).await;
+                    assert_eq!(sorted_values(&got), expected, "{conflict} at {at}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn a_put_or_compare_and_set_keeps_the_exact_expiry() {
+    with_cluster(3, async |world| {
+        // The TTL is that of a new key.
+        let write = |value| v1::PutRequest { ttl_ms: 10_000, ..keeping("default", "k", value) };
+        let created = world.call(0, write("1")).await.revision;
+        sleep(Duration::from_secs(3)).await;
+        world.call(1, write("2")).await;
+        let swap = v1::CompareAndSetRequest {
+            key: "k".into(),
+            value: "3".into(),
+            expect: expect(State::Value("2".into())),
+            keyspace: "default".to_owned(),
+            keep_ttl: true,
+            ..v1::CompareAndSetRequest::default()
+        };
+        assert!(world.call(2, swap).await.succeeded);
+        assert_eq!(expiry(&world, "default", "k").await, created + 10_000_000);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.value(0, "default", "k").await, None);
+
+        world.put(0, "default", "k", "permanent").await;
+        world.call(3, write("4")).await;
+        assert_eq!(expiry(&world, "default", "k").await, 0);
+    });
+}
+
+#[test]
+fn a_key_stays_attached_to_its_lease() {
+    with_cluster(4, async |world| {
+        world.call(0, lease_grant("default", 9, 60_000)).await;
+        world.call(0, v1::PutRequest { lease: 9, ..put("default", "k", "1") }).await;
+        world.call(1, keeping("default", "k", "2")).await;
+        world.call(2, touch("default", "k", 600_000)).await;
+        world.call(0, lease_revoke("default", 9)).await;
+        assert_eq!(world.value(0, "default", "k").await, None);
+    });
+}
+
+#[test]
+fn what_the_log_cannot_serve_is_refused_without_effect() {
+    with_cluster(5, async |world| {
+        world.create("eventual", in_mode("eventual")).await;
+        world.create("counters", mixed("counter")).await;
+        let check = async |request: v1::TouchRequest, hint: &str| {
+            let error = world.request(0, request).await.unwrap_err();
+            assert!(error.to_string().contains(hint) && error.effect() == Effect::None, "{error}");
+        };
+        check(touch("default", "k", 0), "specify a TTL").await;
+        check(touch("default", "k", 1).at(ONE), "linearizable").await;
+        check(touch("eventual", "k", 1), "linearizable").await;
+        check(touch("counters", "k", 1), "update").await;
+        let ladder = keeping("default", "k", "v").at("linearizable@1s > eventual:one");
+        assert!(world.request(0, ladder).await.unwrap_err().to_string().contains("keep_ttl"));
+        set_cluster_version(&world, ClusterVersion(10)).await;
+        check(touch("default", "k", 1), "upgrade finish").await;
+    });
+}
