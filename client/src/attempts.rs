@@ -19,7 +19,7 @@ use crate::liveness::Liveness;
 use crate::options::{WriteOptions, check_timeout};
 use crate::request::{self, Request, Response};
 use crate::request_ids::{RequestIdGuard, request_id};
-use crate::retry::{RetryDecision, RetryState, is_reused_id};
+use crate::retry::{RetryDecision, RetryState, is_reused_id, needs_new_connection};
 use crate::stream::CallResult;
 use crate::{batch_retry, unary};
 
@@ -292,7 +292,8 @@ impl PendingRequest<'_> {
     /// One attempt, which ends early or is not sent if its endpoint is frozen.
     async fn monitored_attempt(&self, index: usize, timeout: Duration) -> CallResult {
         let remaining = || self.timeout.saturating_sub(self.started.elapsed());
-        let liveness = Liveness::new(&self.client.shared, index, self.visited, remaining());
+        let liveness = Liveness::new(&self.client.shared, index, self.visited, remaining())
+            .with_new_connections(self.timeouts == 0);
         if request::is_repeatable(&self.request) {
             return liveness.monitor(pin!(self.attempt(index, timeout))).await;
         }
@@ -304,9 +305,7 @@ impl PendingRequest<'_> {
     async fn attempt(&self, index: usize, timeout: Duration) -> CallResult {
         let endpoint = self.client.shared.endpoints.get(index);
         match &self.client.streams {
-            Some(lanes) => {
-                lanes.get_or_open(index, || endpoint.kv()).call(&self.request, timeout).await
-            }
+            Some(lanes) => lanes.get_or_open(index, endpoint).call(&self.request, timeout).await,
             // Boxed: a unary call's future is large and would bloat every pipelined request.
             None => unary::call(endpoint, self.request.clone(), timeout).await.map(Box::new),
         }
@@ -356,6 +355,9 @@ impl PendingRequest<'_> {
                 }
                 None => {}
             }
+        }
+        if needs_new_connection(&failure, shared.retries && !untried) {
+            shared.endpoints.get(sent.index).connections.replace(sent.generation);
         }
         self.timeouts += u32::from(needs_more_time(&failure));
         self.best_failure.record(&failure);

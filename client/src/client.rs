@@ -12,6 +12,7 @@ use quorate_types::{ClientId, RangeId, Revision, validate_keyspace_name};
 use crate::admin::Admin;
 use crate::auth_channel::{InProcess, Transport};
 use crate::bearer::Bearer;
+use crate::connections::Generation;
 use crate::endpoints::{Endpoints, Visited};
 use crate::environment;
 use crate::error::ClientError;
@@ -19,6 +20,7 @@ use crate::leader_cache::Routes;
 use crate::observer::Observer;
 use crate::options::{ClientOptions, TlsOptions};
 use crate::pipeline::{Pipeline, PipelineStreams};
+use crate::probe_rounds::is_degraded;
 use crate::request::{self, Request, Response};
 use crate::request_ids::Identity;
 use crate::route_refresh::{refresh_keyspace, refresh_leaders, refresh_locations};
@@ -43,8 +45,9 @@ quorate_types::send_and_sync!(Client: shared, identity, observer, keyspace, stre
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Destination {
     pub(crate) index: usize,
+    pub(crate) generation: Generation,
     pub(crate) preference: Preference,
-    home: usize,
+    pub(crate) home: usize,
     /// The range's route at that time.
     route: RangeRoute,
 }
@@ -269,7 +272,10 @@ impl Client {
                 _ => home,
             },
         };
-        Destination { index, preference, home, route }
+        let index =
+            self.bypass_cut_off(index, |detour| !visited.has(detour) && view.allows_detour(detour));
+        let generation = endpoints.get(index).connections.generation();
+        Destination { index, generation, preference, home, route }
     }
 
     /// Updates the routing cache and the endpoint's health from a response.
@@ -285,6 +291,9 @@ impl Client {
         let Some(receipt) = response.receipt() else {
             return;
         };
+        if is_degraded(receipt) {
+            self.start_probe_round(request, receipt, sent);
+        }
         self.identity.observe(Revision(receipt.revision));
         let range = RangeId(receipt.range);
         let eventual = receipt.level.as_ref().is_some_and(is_eventual);

@@ -1,8 +1,8 @@
-//! A client's endpoints and connections: which endpoint to try next, and which to avoid after a
-//! failure. Connections are opened on first use and reopened when they break.
+//! A client's endpoints: which one to try next, and which to avoid after a failure.
 //!
-//! Requests are sent by `attempts`; `routing` finds the node that serves a range.
+//! Requests are sent by `attempts`, over `connections`; `routing` finds the node that serves a range.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -13,18 +13,15 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
-use quorate_tls::{CertificateOwner, CoalescingConnector, Connector, Credentials, tcp_connector};
 use quorate_types::FieldError;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use tokio::time::Instant;
-use tonic::transport::Endpoint as Dialer;
 
 use crate::auth_channel::{AuthChannel, Transport};
 use crate::bearer::Bearer;
-use crate::environment;
-use crate::limits::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,
-};
+use crate::connections::{Connections, tls_connector};
+use crate::detours::Detours;
+use crate::limits::ENDPOINT_REST;
 use crate::options::{ClientOptions, TlsOptions};
 use crate::routing::Location;
 
@@ -37,6 +34,7 @@ pub(crate) struct Endpoints {
     sticky_index: AtomicUsize,
     /// The node at each address, if known.
     locations: RwLock<Vec<Option<Location>>>,
+    pub(crate) detours: Detours,
     /// Times are stored as milliseconds since this instant.
     created_at: Instant,
 }
@@ -45,9 +43,8 @@ pub(crate) struct Endpoints {
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     address: String,
-    channels: Vec<Transport>,
+    pub(crate) connections: Arc<Connections>,
     bearer: Option<Bearer>,
-    next_index: AtomicUsize,
     /// The endpoint is avoided until this time if others are healthy. 0 if it is healthy.
     avoid_until_millis: AtomicU64,
     /// When it last responded; 0: never.
@@ -85,9 +82,12 @@ impl Endpoints {
     ) -> Result<Self, FieldError> {
         let tls_connector = tls.map(tls_connector).transpose()?;
         let count = options.connections_per_endpoint;
-        let open = |address: &String| Endpoint::prepare(address, tls_connector.as_ref(), count);
+        let open = |address: &String| {
+            let connections = Connections::prepare(address, tls_connector.as_ref(), count)?;
+            Ok(Endpoint::new(address, connections, None))
+        };
         let all = options.endpoints.iter().map(open);
-        Ok(Self::from_list(all.collect::<Result<_, _>>()?))
+        Ok(Self::from_list(all.collect::<Result<_, FieldError>>()?))
     }
 
     /// The same endpoints and connections, sending a token with each call.
@@ -97,7 +97,7 @@ impl Endpoints {
 
     /// A single endpoint without an address.
     pub(crate) fn from_transport(transport: Transport) -> Self {
-        Self::from_list(vec![Endpoint::new("this node", vec![transport], None)])
+        Self::from_list(vec![Endpoint::new("this node", Connections::fixed(transport), None)])
     }
 
     fn from_list(all: Vec<Endpoint>) -> Self {
@@ -106,6 +106,7 @@ impl Endpoints {
             all,
             next_index: AtomicUsize::new(0),
             sticky_index: AtomicUsize::new(0),
+            detours: Detours::default(),
             created_at: Instant::now(),
         }
     }
@@ -168,6 +169,7 @@ impl Endpoints {
         endpoint.avoid_until_millis.store(until, Ordering::Relaxed);
         endpoint.responded_at_millis.store(0, Ordering::Relaxed);
         self.set_location(index, None);
+        self.detours.drop_detour(index);
     }
 
     /// Marks the endpoint as healthy after a response.
@@ -225,53 +227,16 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    fn prepare(
-        address: &str,
-        tls_connector: Option<&Connector>,
-        connections: usize,
-    ) -> Result<Self, FieldError> {
-        let dialer = dialer(address)?;
-        if let Some(simulation) = environment::simulation() {
-            let services = Transport::Process(simulation.connect(address));
-            return Ok(Self::new(address, vec![services], None));
-        }
-        let tls_connector = match address.split_once("://") {
-            Some(("https", _)) if tls_connector.is_none() => {
-                let problem = format!(
-                    "`{address}` needs certificates: `Client::connect_with_tls` takes their directory"
-                );
-                return Err(FieldError::new("endpoints", problem));
-            }
-            Some(("http", _)) => None,
-            Some(_) | None => tls_connector,
-        };
-        let origin = dialer.uri().to_string().replacen("http://", "https://", 1);
-        let origin = origin.parse().map_err(|_| invalid_address(address, "is not an address"))?;
-        let secure_dialer = dialer.clone().origin(origin);
-        let connect = || match tls_connector {
-            // The connector has its own timeouts for TCP and for the handshake.
-            Some(tls_connector) => secure_dialer
-                .connect_with_connector_lazy(CoalescingConnector(tls_connector.clone())),
-            None => dialer
-                .clone()
-                .connect_timeout(CONNECT_TIMEOUT)
-                .connect_with_connector_lazy(CoalescingConnector(tcp_connector(CONNECT_TIMEOUT))),
-        };
-        let channels = (0..connections).map(|_| Transport::Network(connect()));
-        Ok(Self::new(address, channels.collect(), None))
-    }
-
     /// The same connections, with another token.
     fn with_bearer(&self, bearer: &Bearer) -> Self {
-        Self::new(&self.address, self.channels.clone(), Some(bearer.clone()))
+        Self::new(&self.address, self.connections.clone(), Some(bearer.clone()))
     }
 
-    fn new(address: &str, channels: Vec<Transport>, bearer: Option<Bearer>) -> Self {
+    fn new(address: &str, connections: Arc<Connections>, bearer: Option<Bearer>) -> Self {
         Self {
             address: address.to_owned(),
-            channels,
+            connections,
             bearer,
-            next_index: AtomicUsize::new(0),
             avoid_until_millis: AtomicU64::new(0),
             responded_at_millis: AtomicU64::new(0),
         }
@@ -325,45 +290,13 @@ impl Endpoint {
 
     /// The next of this endpoint's connections.
     pub(crate) fn channel(&self) -> AuthChannel {
-        let next_index = match self.channels.len() {
-            1 => 0,
-            count => self.next_index.fetch_add(1, Ordering::Relaxed) % count,
-        };
-        AuthChannel { channel: self.channels[next_index].clone(), bearer: self.bearer.clone() }
+        self.channel_over(self.connections.next())
     }
-}
 
-/// Builds the TLS connector.
-fn tls_connector(options: &TlsOptions) -> Result<Connector, FieldError> {
-    let holder = options.user.clone().map_or(CertificateOwner::AnyUser, CertificateOwner::User);
-    let credentials = Credentials::open(&options.certs_dir, holder).map_err(|error| {
-        let problem = format!("{error}; {}", error.hint());
-        FieldError::new("certs_dir", problem)
-    })?;
-    Ok(Connector::to_servers(credentials, CONNECT_TIMEOUT))
-}
-
-fn invalid_address(address: &str, problem: &str) -> FieldError {
-    let problem = format!("`{address}` {problem}; allowed: HOST:PORT");
-    FieldError::new("endpoints", problem)
-}
-
-/// Parses an address and sets all connection parameters explicitly.
-fn dialer(address: &str) -> Result<Dialer, FieldError> {
-    let authority = address.strip_prefix("http://");
-    let authority = authority.or_else(|| address.strip_prefix("https://"));
-    let authority = authority.unwrap_or(address);
-    let dialer = Dialer::from_shared(format!("http://{authority}"))
-        .map_err(|_| invalid_address(address, "is not an address"))?;
-    if dialer.uri().port_u16().is_none() {
-        return Err(invalid_address(address, "has no port"));
+    /// A channel that sends this endpoint's token over `transport`.
+    pub(crate) fn channel_over(&self, transport: Transport) -> AuthChannel {
+        AuthChannel { channel: transport, bearer: self.bearer.clone() }
     }
-    Ok(dialer
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -433,16 +366,5 @@ mod tests {
         let mut visited = Visited::default();
         visited.add(1);
         assert_eq!(endpoints.pick_sticky(visited), 2);
-    }
-
-    #[tokio::test]
-    async fn addresses_are_checked_before_anything_is_sent() {
-        for address in ["", "no spaces:1", "host", "127.0.0.1:99999", "a b"] {
-            let invalid_address = dialer(address).err();
-            assert!(invalid_address.is_some(), "{address:?}");
-        }
-        for address in ["localhost:7450", "[::1]:7450", "http://10.0.0.1:1", "https://a:1"] {
-            assert!(dialer(address).is_ok(), "{address:?}");
-        }
     }
 }

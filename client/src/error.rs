@@ -161,15 +161,25 @@ impl ClientError {
 
     /// A response of the wrong type: the server is not Quorate, or runs another version.
     pub(crate) fn malformed(expected: &'static str) -> Self {
+        let message = format!("invalid response from the server: expected {expected}");
+        // The server returned no error, so the request may have been executed.
+        Self::derived(Code::Internal, Reason::Internal, message, Effect::Unknown)
+    }
+
+    /// A refusal that follows from successful responses.
+    pub(crate) fn refused(code: Code, reason: Reason, message: &str) -> Self {
+        Self::derived(code, reason, message.to_owned(), Effect::None)
+    }
+
+    fn derived(code: Code, reason: Reason, message: String, effect: Effect) -> Self {
         Self::Server(Box::new(ServerError {
-            code: Code::Internal,
-            message: format!("invalid response from the server: expected {expected}"),
-            reason: Some(Reason::Internal),
+            code,
+            message,
+            reason: Some(reason),
             retry_after: None,
             metadata: BTreeMap::new(),
             violations: Vec::new(),
-            // The server returned no error, so the request may have been executed.
-            fate: Fate { effect: Effect::Unknown, ..Fate::UNTOUCHED },
+            fate: Fate { effect, ..Fate::UNTOUCHED },
         }))
     }
 }

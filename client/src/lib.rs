@@ -88,6 +88,12 @@
 //! If an attempt gets no response for an eighth of the remaining timeout (250 ms at most), the client
 //! sends the endpoint a health check. If another endpoint answers one first, the request moves on.
 //!
+//! After a failure that may be specific to a node, the client opens a new connection, starting at the next
+//! address of the endpoint's name. One name or load balancer can therefore stand for the whole cluster.
+//!
+//! If a response comes from a later rung of a ladder, the client searches in the background for a node that
+//! serves the first rung, and uses that node until the original one recovers. Local levels stay in their region.
+//!
 //! # Siblings, counters, sets, maps
 //!
 //! ```no_run
@@ -252,6 +258,8 @@ mod client;
 pub mod config;
 #[doc(hidden)]
 pub mod connection;
+mod connections;
+mod detours;
 mod endpoints;
 mod environment;
 mod error;
@@ -266,7 +274,9 @@ mod level;
 pub mod limits;
 mod links;
 mod liveness;
+mod lock_waiter;
 mod locks;
+mod merges;
 #[doc(hidden)]
 pub mod observer;
 mod operation;
@@ -274,6 +284,7 @@ mod options;
 mod pipeline;
 #[doc(hidden)]
 pub mod private_files;
+mod probe_rounds;
 mod queries;
 mod reads;
 mod request;

@@ -54,6 +54,23 @@ pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// How long a failed endpoint is avoided while others are healthy.
 pub const ENDPOINT_REST: Duration = Duration::from_secs(1);
 
+/// Minimum interval at which failures replace an endpoint's connections.
+pub const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Minimum interval between the starts of two searches for a node that serves a ladder's first rung.
+pub const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum time that a node has to serve the first rung in such a search, unless the rung's budget is
+/// shorter. A new connection gets [`CONNECT_TIMEOUT`] more.
+pub const RUNG_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Number of new connections that such a search tries if the client has only one endpoint. With several
+/// endpoints, it tries one.
+pub const PROBE_CONNECTIONS: usize = 3;
+
+/// Minimum interval between two probes of an endpoint that the client has left because it fell back.
+pub const CUT_OFF_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Maximum span of sequence numbers from a client's oldest unfinished write to its newest. Must not
 /// exceed the number of results that a range remembers per client (1024).
 pub const SEQUENCE_SPREAD_MAX: usize = 1024;

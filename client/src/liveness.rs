@@ -3,7 +3,8 @@
 //!
 //! An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing.
 //! The client sends the endpoint a health check, which a running node answers at once, and gives up on the
-//! endpoint only if that stays unanswered while another endpoint answers one.
+//! endpoint only if that stays unanswered while another endpoint answers one. If there is only one
+//! endpoint, a new connection to it takes the place of the others.
 
 use std::future::{pending, poll_fn};
 use std::time::Duration;
@@ -14,10 +15,14 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 
+use crate::auth_channel::AuthChannel;
 use crate::client::Shared;
+use crate::connections::Generation;
 use crate::endpoints::Visited;
 use crate::failure::Failure;
-use crate::limits::{PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS};
+use crate::limits::{
+    CONNECT_TIMEOUT, PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS,
+};
 
 const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
 /// The gRPC frame of an empty message.
@@ -33,6 +38,8 @@ pub(crate) struct Liveness<'a> {
     visited: Visited,
     /// Time before a health check is sent, and time that the endpoint has to answer it.
     delay: Duration,
+    /// Whether a new connection to this endpoint is an alternative.
+    may_reconnect: bool,
 }
 
 impl<'a> Liveness<'a> {
@@ -47,7 +54,15 @@ impl<'a> Liveness<'a> {
         let delay = (remaining / PROBES_PER_DEADLINE)
             .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
             .max(PROBE_DELAY_MIN);
-        Self { shared, index, visited, delay }
+        Self { shared, index, visited, delay, may_reconnect: false }
+    }
+
+    /// Lets a client with one endpoint try a new connection. Do not allow this for every attempt: a large
+    /// request on a slow link delays the health check too, and would never finish.
+    pub(crate) fn with_new_connections(self, is_allowed: bool) -> Self {
+        let endpoints = &self.shared.endpoints;
+        let is_possible = endpoints.len() == 1 && endpoints.get(0).connections.is_replaceable();
+        Self { may_reconnect: is_allowed && is_possible, ..self }
     }
 
     /// Runs an attempt that is safe to resend, and cancels it if the endpoint is frozen.
@@ -82,7 +97,8 @@ impl<'a> Liveness<'a> {
     }
 
     fn has_alternative(self) -> bool {
-        self.shared.retries && self.visited.has_unvisited(self.shared.endpoints.len())
+        self.shared.retries
+            && (self.may_reconnect || self.visited.has_unvisited(self.shared.endpoints.len()))
     }
 
     async fn until_frozen(self) {
@@ -101,8 +117,12 @@ impl<'a> Liveness<'a> {
     /// Whether another endpoint answers a health check first, although it is asked later. An endpoint
     /// whose connection fails is not frozen: an attempt there fails by itself.
     async fn is_frozen(self) -> bool {
+        let generation = self.shared.endpoints.get(self.index).connections.generation();
         let another_responds = async {
             tokio::time::sleep(self.delay).await;
+            if self.may_reconnect {
+                return self.until_reconnected(generation).await;
+            }
             let mut probes = FuturesUnordered::new();
             for other in 0..self.shared.endpoints.len() {
                 if !self.visited.has(other) {
@@ -123,20 +143,43 @@ impl<'a> Liveness<'a> {
         }
     }
 
-    /// Sends a health check. Any response counts, whatever its status; false: the connection failed.
+    /// Waits until a later connection than `suspect` answers a health check, and makes the endpoint use it.
+    async fn until_reconnected(self, suspect: Generation) {
+        let endpoint = self.shared.endpoints.get(self.index);
+        let connections = &endpoint.connections;
+        let responds =
+            |channel| tokio::time::timeout(CONNECT_TIMEOUT + self.delay, health_check(channel));
+        loop {
+            if connections.generation() != suspect {
+                if responds(endpoint.channel()).await == Ok(true) {
+                    return;
+                }
+            } else if let Some(set) = connections.dial_if_due()
+                && responds(endpoint.channel_over(set.first())).await == Ok(true)
+            {
+                return connections.adopt(set);
+            }
+            tokio::time::sleep(self.delay).await;
+        }
+    }
+
+    /// Sends a health check to an endpoint, and records its response.
     async fn probe(self, index: usize) -> bool {
         let endpoints = &self.shared.endpoints;
-        let mut channel = endpoints.get(index).channel();
-        let request = Request::post(HEALTH_CHECK_PATH)
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(Body::new(EMPTY_MESSAGE.to_owned()))
-            .expect("the path and the headers are valid constants");
-        let has_responded = poll_fn(|task| channel.poll_ready(task)).await.is_ok()
-            && channel.call(request).await.is_ok();
+        let has_responded = health_check(endpoints.get(index).channel()).await;
         if has_responded {
             endpoints.record_response(index);
         }
         has_responded
     }
+}
+
+/// Sends a health check. Any response counts, whatever its status; false: the connection failed.
+async fn health_check(mut channel: AuthChannel) -> bool {
+    let request = Request::post(HEALTH_CHECK_PATH)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Body::new(EMPTY_MESSAGE.to_owned()))
+        .expect("the path and the headers are valid constants");
+    poll_fn(|task| channel.poll_ready(task)).await.is_ok() && channel.call(request).await.is_ok()
 }

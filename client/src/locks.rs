@@ -12,23 +12,16 @@ use bytes::Bytes;
 use quorate_types::{Level, Revision};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::leases::{Granted, LeaseKeeper, LeaseLost};
+use crate::lock_waiter::{Acquired, LockWaiter, POLL_INTERVAL_WITH_WATCH};
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, WriteOptions};
-use crate::response::{CasOutcome, Receipt, Written};
-use crate::watch::{Watch, WatchOptions};
-
-/// Polling interval of a waiter that has no watch to notify it when the lock is released.
-const POLL_INTERVAL_WITHOUT_WATCH: Duration = Duration::from_millis(200);
-/// Polling interval of a waiter with a watch, in case the watch's node is partitioned.
-const POLL_INTERVAL_WITH_WATCH: Duration = Duration::from_secs(2);
-/// Timeout for starting the watch on a lock.
-const WATCH_START_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::response::Receipt;
+use crate::watch::WatchOptions;
 
 /// Identifies one acquisition of a lock. Fenced writes are conditional on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,13 +64,17 @@ pub enum Fenced {
 }
 
 impl Client {
-    /// Acquires a lock, waiting up to `wait`. Returns `None` if other clients held it throughout.
-    /// The lock is the key `name`; `value` identifies the holder to readers of that key.
+    /// Acquires a lock, waiting up to `wait`, which may be [`Duration::MAX`]. Returns `None` if other
+    /// clients held it throughout. The lock is the key `name`; `value` identifies the holder to readers of
+    /// that key.
+    ///
+    /// While it waits, the client retries [transient errors](ClientError::is_retryable), and replaces its
+    /// lease if that ends.
     ///
     /// # Errors
     ///
-    /// See [`ClientError`]. If the lock was acquired despite the error, it is released when its
-    /// lease ends.
+    /// See [`ClientError`]; a transient error only once `wait` has passed. If the lock was acquired despite
+    /// the error, it is released when its lease ends.
     pub async fn lock(
         &self,
         name: impl Into<Bytes>,
@@ -85,47 +82,14 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<HeldLock>, ClientError> {
-        let (name, value) = (name.into(), value.into());
-        let deadline = Instant::now() + wait;
-        let lease = self.grant_lease(ttl, None).await?;
-        let keeper = self.keep_lease(&lease);
-        let acquired = self.acquire(&name, &value, &lease, deadline).await;
-        if let Ok(Some(written)) = acquired {
-            let token = written.revision;
-            let fence = Fence { name, token };
-            return Ok(Some(HeldLock {
-                key: KeyWatcher::follow(self, &fence),
-                fence,
-                lease,
-                client: self.clone(),
-                keeper,
-            }));
-        }
-        // If revocation fails, the lease expires anyway.
-        let _ = self.revoke_lease(lease.id).await;
-        acquired.map(|_| None)
-    }
-
-    async fn acquire(
-        &self,
-        name: &Bytes,
-        value: &Bytes,
-        lease: &Granted,
-        deadline: Instant,
-    ) -> Result<Option<Written>, ClientError> {
-        let mut waiter = ReleaseWaiter::default();
-        loop {
-            let options = WriteOptions { lease: Some(lease.id), ..WriteOptions::default() };
-            let acquired =
-                self.compare_and_set(name.clone(), Expect::Absent, value.clone(), options);
-            if let CasOutcome::Done(written) = acquired.await? {
-                return Ok(Some(written));
-            }
-            if Instant::now() >= deadline {
-                return Ok(None);
-            }
-            waiter.wait(self, name, deadline).await;
-        }
+        let name = name.into();
+        let waiter = LockWaiter::new(self, name.clone(), value.into(), ttl);
+        let Some(Acquired { token, lease, keeper }) = waiter.acquire(wait).await? else {
+            return Ok(None);
+        };
+        let fence = Fence { name, token };
+        let key = KeyWatcher::follow(self, &fence);
+        Ok(Some(HeldLock { fence, lease, client: self.clone(), keeper, key }))
     }
 
     /// Writes a key if the lock is still held. The lock and the key may be in different ranges.
@@ -182,40 +146,6 @@ impl Client {
         let current = done.results.into_iter().find_map(|result| result.entry);
         let token = current.map(|entry| entry.revision);
         Ok(Fenced::MovedOn { token, receipt })
-    }
-}
-
-/// Notifies a waiter that a lock may be free.
-#[derive(Debug, Default)]
-struct ReleaseWaiter {
-    /// Watches for deletes of the lock's key.
-    watch: Option<Watch>,
-}
-
-impl ReleaseWaiter {
-    /// Waits until it is worth trying to acquire the lock again.
-    async fn wait(&mut self, client: &Client, name: &Bytes, deadline: Instant) {
-        let now = Instant::now();
-        if let Some(watch) = &mut self.watch {
-            let retry_at = now + environment::jittered(POLL_INTERVAL_WITH_WATCH);
-            let event = tokio::time::timeout_at(retry_at.min(deadline), watch.next()).await;
-            if let Ok(Err(_)) = event {
-                self.watch = None;
-            }
-            return;
-        }
-        let options = WatchOptions { no_puts: true, ..WatchOptions::key(name.clone()) };
-        let started =
-            tokio::time::timeout_at(deadline.min(now + WATCH_START_TIMEOUT), client.watch(options))
-                .await;
-        match started {
-            // The lock may have been released before the watch started, so retry immediately.
-            Ok(Ok(watch)) => self.watch = Some(watch),
-            Ok(Err(_)) | Err(_) => {
-                let retry_at = now + environment::jittered(POLL_INTERVAL_WITHOUT_WATCH);
-                tokio::time::sleep_until(retry_at.min(deadline)).await;
-            }
-        }
     }
 }
 

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_proto::v1::kv_client::KvClient;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::attempts::CallOptions;
-use crate::auth_channel::AuthChannel;
 use crate::client::Client;
+use crate::connections::Generation;
+use crate::endpoints::Endpoint;
 use crate::error::ClientError;
 use crate::limits::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_IN_FLIGHT_MAX_KIB};
 use crate::request::{Request, Response, payload_bytes};
@@ -55,9 +55,16 @@ impl Deref for Pipeline {
 /// The streams of one pipeline, by endpoint.
 #[derive(Debug)]
 pub(crate) struct PipelineStreams {
-    streams: Vec<Mutex<Option<Arc<PipelineStream>>>>,
+    streams: Vec<Mutex<Option<Lane>>>,
     requests: Semaphore,
     kib: Semaphore,
+}
+
+/// A stream, and the connections on which it was opened.
+#[derive(Debug)]
+struct Lane {
+    stream: Arc<PipelineStream>,
+    generation: Generation,
 }
 
 /// A request's share of the in-flight limits, released on drop.
@@ -97,16 +104,18 @@ impl PipelineStreams {
         tokio::time::timeout(timeout, permits).await.ok().flatten()
     }
 
-    /// The endpoint's stream; a new one if there is none, or the last one has ended.
-    pub(crate) fn get_or_open(
-        &self,
-        index: usize,
-        kv: impl FnOnce() -> KvClient<AuthChannel>,
-    ) -> Arc<PipelineStream> {
+    /// The endpoint's stream; a new one if there is none, or the last one has ended or is on a replaced
+    /// connection. That one ends with its last call.
+    pub(crate) fn get_or_open(&self, index: usize, endpoint: &Endpoint) -> Arc<PipelineStream> {
         let mut slot = self.streams[index].lock();
-        match &*slot {
-            Some(lane) if !lane.has_ended() => Arc::clone(lane),
-            _ => Arc::clone(slot.insert(Arc::new(PipelineStream::open(kv())))),
-        }
+        let generation = endpoint.connections.generation();
+        let lane = match &mut *slot {
+            Some(lane) if lane.generation == generation && !lane.stream.has_ended() => lane,
+            slot => {
+                let stream = Arc::new(PipelineStream::open(endpoint.kv()));
+                slot.insert(Lane { stream, generation })
+            }
+        };
+        Arc::clone(&lane.stream)
     }
 }

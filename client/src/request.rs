@@ -46,6 +46,20 @@ pub(crate) fn routing(request: &Request) -> Option<(&str, &[u8])> {
     request.keyspace().zip(request.single_key())
 }
 
+/// A key at or near which the request starts. Empty if it has none.
+pub(crate) fn first_key(request: &Request) -> &[u8] {
+    match request {
+        Request::Delete(delete) => &delete.key,
+        Request::Scan(v1::ScanRequest { prefix, start, .. })
+        | Request::Query(v1::QueryRequest { prefix, start, .. })
+        | Request::Aggregate(v1::AggregateRequest { prefix, start, .. }) => prefix.max(start),
+        Request::Batch(batch) => {
+            batch.operations.iter().find_map(operation_key).map_or(&[], |it| it)
+        }
+        other => routing(other).map_or(&[], |(_, key)| key),
+    }
+}
+
 /// The range of a transaction's greatest key decides its outcome.
 fn txn_key(txn: &v1::TxnRequest) -> Option<&Bytes> {
     let compared = txn.compare.iter().map(|compare| &compare.key);

@@ -215,6 +215,26 @@ fn is_final_rejection(failure: &Failure) -> bool {
     }
 }
 
+/// Whether to replace the connection after `failure`, because a new one may reach a node that succeeds.
+/// `is_last_resort`: the request will be retried, and has tried all endpoints.
+pub(crate) fn needs_new_connection(failure: &Failure, is_last_resort: bool) -> bool {
+    let Failure::Refused(error) = failure else {
+        return true;
+    };
+    match error.reason {
+        Some(Reason::NoMajority) => true,
+        // A node reports these while it is cut off, but so do healthy nodes.
+        Some(
+            Reason::NoLeader
+            | Reason::TimedOut
+            | Reason::HoldersMissing
+            | Reason::NotCaughtUp
+            | Reason::StalenessExceeded,
+        ) => is_last_resort,
+        _ => is_node_specific(error),
+    }
+}
+
 /// Whether the error is specific to this node, so that another node may succeed.
 fn is_node_specific(error: &ServerError) -> bool {
     matches!(error.reason, Some(Reason::NodeStopping | Reason::ClockOffset))

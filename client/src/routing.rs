@@ -93,6 +93,11 @@ impl View<'_> {
         home.region == other.region && (!is_zonal || home.zone == other.zone)
     }
 
+    /// Whether the request may go to this endpoint instead of one that is cut off.
+    pub(crate) fn allows_detour(&self, index: usize) -> bool {
+        !self.preference.is_local || index == self.home || self.allows(index)
+    }
+
     /// The node's endpoint, if the request may go there.
     fn endpoint_of(&self, node: NodeId) -> Option<usize> {
         let mut indexes = std::iter::once(self.home).chain(0..self.locations.len());

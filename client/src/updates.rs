@@ -1,19 +1,17 @@
-//! Operations of the eventual store: updates of counters, sets and maps (CRDTs), and merging of
-//! concurrent values.
+//! Operations of the eventual store: updates of counters, sets and maps (CRDTs).
 //!
-//! Plain puts and deletes are in `writes`; retries are in `attempts`.
+//! Plain puts and deletes are in `writes`, merging is in `merges`, and retries are in `attempts`.
 
 use bytes::Bytes;
 use quorate_proto::{changes, v1};
-use quorate_types::{Ack, FieldError, Ladder, Level, Rung};
 
 use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::operation::ttl_millis;
-use crate::options::{ReadOptions, WriteOptions};
+use crate::options::WriteOptions;
 use crate::request::{Request, Response};
-use crate::response::{Entry, Updated, Written};
+use crate::response::Updated;
 use crate::typed::Change;
 
 impl Client {
@@ -127,84 +125,4 @@ impl Client {
         let fields = fields.into_iter().map(|name| (name.into(), Change::Delete));
         self.update(key, Change::Fields(fields.collect()), options).await
     }
-
-    /// Reads all values of a key and replaces them with the result of `merge`. `merge` receives no
-    /// entries if the key does not exist, and several if writes were concurrent. The put carries
-    /// the causal context of that read (not that of `options`), so a value written meanwhile is
-    /// kept as a sibling for the next merge. Unless `options` has a TTL, the result expires with the
-    /// last of the merged values.
-    ///
-    /// For eventual levels only. In a `strong` keyspace, use
-    /// [`compare_and_set`](Self::compare_and_set).
-    ///
-    /// ```no_run
-    /// use quorate_client::{Client, WriteOptions};
-    ///
-    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let options = WriteOptions {
-    ///     ladder: Some("eventual:quorum".parse()?),
-    ///     ..WriteOptions::default()
-    /// };
-    /// // A shopping cart, one article per line: take the union of all carts and add an article.
-    /// client
-    ///     .read_modify_write("cart", options, |siblings| {
-    ///         let mut articles: Vec<&[u8]> = siblings
-    ///             .iter()
-    ///             .flat_map(|sibling| sibling.value.split(|byte| *byte == b'\n'))
-    ///             .chain([&b"apples"[..]])
-    ///             .collect();
-    ///         articles.sort();
-    ///         articles.dedup();
-    ///         articles.join(&b'\n')
-    ///     })
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// As [`get_with`](Self::get_with) and [`put_with`](Self::put_with); a level that is not
-    /// eventual is refused before anything is written.
-    pub async fn read_modify_write<V: Into<Bytes>>(
-        &self,
-        key: impl Into<Bytes>,
-        options: WriteOptions,
-        merge: impl FnOnce(&[Entry]) -> V,
-    ) -> Result<Written, ClientError> {
-        let key = key.into();
-        let read = ReadOptions {
-            ladder: options.ladder.as_ref().map(read_ladder),
-            token: options.token.clone(),
-            timeout: options.timeout,
-            ..ReadOptions::default()
-        };
-        let got = self.get_with(key.clone(), read).await?;
-        if !matches!(got.receipt.level, Some(Level::Eventual { .. })) {
-            let problem =
-                "merging requires an eventual level; at linearizable, use compare_and_set";
-            return Err(FieldError::new("consistency.rungs", problem).into());
-        }
-        let context = got.receipt.context.clone();
-        let seen: Vec<Entry> = got.values_by_dot().into_iter().cloned().collect();
-        let ttl = options.ttl.or_else(|| got.remaining_ttl(&seen));
-        let options = WriteOptions { context: Some(context), ttl, ..options };
-        self.put_with(key, merge(&seen), options).await
-    }
-}
-
-/// The same levels for a read, without the write-only settings `strict` and `ack`.
-fn read_ladder(write: &Ladder) -> Ladder {
-    let rungs = write.rungs().iter().map(|rung| Rung {
-        level: match rung.level {
-            Level::Eventual { copies, .. } => {
-                Level::Eventual { copies, strict: false, ack: Ack::Disk }
-            }
-            level @ (Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale) => {
-                level
-            }
-        },
-        budget: rung.budget,
-    });
-    Ladder(rungs.collect())
 }

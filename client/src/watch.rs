@@ -17,6 +17,7 @@ use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
 use crate::client::Client;
+use crate::connections::Generation;
 use crate::endpoints::Visited;
 use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
@@ -174,6 +175,7 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The endpoint of the stream.
     index: usize,
+    generation: Generation,
     buffered: VecDeque<WatchEvent>,
     complete: Revision,
     reconnect: Reconnect,
@@ -267,6 +269,7 @@ impl Client {
             interruption: None,
             stream: None,
             index: 0,
+            generation: Generation::default(),
             buffered: VecDeque::new(),
             complete: Revision::ZERO,
             reconnect: Reconnect::begin(),
@@ -374,6 +377,7 @@ impl Watch {
             };
             if !pause.is_zero() {
                 endpoints.mark_unhealthy(self.index);
+                endpoints.get(self.index).connections.replace(self.generation);
             }
             if !untried {
                 self.reconnect.visited = Visited::default();
@@ -405,9 +409,11 @@ impl Watch {
         let shared = self.client.shared.clone();
         let is_opening = self.stream.is_none();
         if is_opening {
-            self.index = shared.endpoints.pick(None, self.reconnect.visited);
+            self.index = self.client.pick_any(self.reconnect.visited);
+            self.generation = shared.endpoints.get(self.index).connections.generation();
         }
-        let liveness = Liveness::new(&shared, self.index, self.reconnect.visited, wait_max);
+        let liveness = Liveness::new(&shared, self.index, self.reconnect.visited, wait_max)
+            .with_new_connections(true);
         let next = async {
             let stream = match &mut self.stream {
                 Some(stream) => stream,

@@ -1,12 +1,13 @@
 //! The commands that read and write keys.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::{
-    Change, Client, Compare, Expect, FieldValue, Operation, QueryOptions, Txn, TypedValue,
-    WriteOptions,
+    Change, Client, ClientError, Compare, Entry, Expect, FieldValue, Operation, QueryOptions,
+    ReadOptions, Txn, TypedValue, WriteOptions,
 };
 use quorate_types::Revision;
 use quorate_types::query::{Term, TermSpan};
@@ -15,10 +16,28 @@ use serde_json::{Value, json};
 use crate::{Command, Outcome, text};
 
 pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
-    let (key, options) = (command.key, WriteOptions::default());
+    let (key, value) = (command.key, command.value.clone().unwrap_or_default());
+    let ladder = command.level.filter(|it| !it.is_empty()).map(|it| it.parse()).transpose()?;
+    let read = ReadOptions { ladder: ladder.clone(), ..ReadOptions::default() };
+    let options = WriteOptions { ladder, ..WriteOptions::default() };
     Ok(match &*command.op {
-        "put" => json!(client.put(key, command.value).await?.revision.0),
-        "get" | "leader" => json!(client.get(key).await?.entry.map(|entry| text(&entry.value))),
+        "put" => json!(client.put_with(key, value, options).await?.revision.0),
+        "get" | "leader" => {
+            json!(client.get_with(key, read).await?.entry.map(|entry| text(&entry.value)))
+        }
+        "served" => match command.value {
+            Some(value) => json!(client.put_with(key, value, options).await?.receipt.rung),
+            None => json!(client.get_with(key, read).await?.receipt.rung),
+        },
+        "merge" => {
+            let mut written = String::new();
+            let merge = |values: &[Entry]| {
+                written = union(values, &value);
+                Ok::<_, ClientError>(written.clone())
+            };
+            client.try_read_modify_write(key, options, merge).await?;
+            json!(written)
+        }
         "typed" => typed(client.get(key).await?.typed),
         "update" => typed(client.update(key, change(&command.change), options).await?.typed),
         "transaction" => {
@@ -42,6 +61,14 @@ pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
         }
         other => return Err(format!("unknown command {other}").into()),
     })
+}
+
+/// The sorted union of comma-separated lists.
+fn union(values: &[Entry], added: &str) -> String {
+    let lists: Vec<String> = values.iter().map(|entry| text(&entry.value)).collect();
+    let items = lists.iter().map(String::as_str).chain([added]).flat_map(|list| list.split(','));
+    let items: BTreeSet<&str> = items.filter(|item| !item.is_empty()).collect();
+    Vec::from_iter(items).join(",")
 }
 
 fn bytes(value: &Value) -> Bytes {

@@ -27,7 +27,9 @@ struct Command {
     op: String,
     keyspace: String,
     key: String,
-    value: String,
+    value: Option<String>,
+    level: Option<String>,
+    ttl_ms: Option<u64>,
     endpoints: Vec<String>,
     certs_dir: String,
     token: String,
@@ -104,12 +106,13 @@ impl Driver {
             return Ok(Value::Null);
         }
         let client = self.client.as_ref().ok_or("not connected")?.keyspace(&command.keyspace)?;
-        let (key, value) = (command.key.clone(), command.value.clone());
+        let (key, value) = (command.key.clone(), command.value.clone().unwrap_or_default());
         let lock = self.lock.as_mut().ok_or("no lock");
         let config = self.config.as_ref().ok_or("no configuration");
         match &*command.op {
             "campaign" => {
-                let lock = client.lock(key, value, LOCK_TTL, LOCK_TTL).await?.ok_or("timed out")?;
+                let ttl = command.ttl_ms.map_or(LOCK_TTL, Duration::from_millis);
+                let lock = client.lock(key, value, ttl, Duration::MAX).await?.ok_or("timed out")?;
                 return Ok(json!(self.lock.insert(lock).fence.token.0));
             }
             "is_lost" => return Ok(json!(lock?.lost().now_or_never().is_some())),

@@ -16,7 +16,7 @@ use crate::error_priority::BestFailure;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
 use crate::liveness::Liveness;
-use crate::retry::{RetryDecision, RetryState};
+use crate::retry::{RetryDecision, RetryState, needs_new_connection};
 
 /// Whether a request may be retried after its response was lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,9 +61,12 @@ impl Admin {
         let mut best_failure = BestFailure::default();
         loop {
             let remaining = shared.timeout.saturating_sub(started.elapsed());
-            let index = shared.endpoints.pick(None, visited);
+            let index = self.client.pick_any(visited);
+            let connections = &shared.endpoints.get(index).connections;
+            let generation = connections.generation();
             visited.add(index);
-            let liveness = Liveness::new(shared, index, visited, remaining);
+            let liveness = Liveness::new(shared, index, visited, remaining)
+                .with_new_connections(retry_state.failures == 0);
             let checked = match policy {
                 RetryPolicy::Always | RetryPolicy::IdempotentChange => Ok(()),
                 RetryPolicy::IfNotApplied => liveness.check(remaining).await,
@@ -92,6 +95,9 @@ impl Admin {
                 Err(failure) => failure,
             };
             let untried = visited.has_unvisited(shared.endpoints.len());
+            if needs_new_connection(&failure, shared.retries && !untried) {
+                connections.replace(generation);
+            }
             best_failure.record(&failure);
             let is_node_local = best_failure.is_node_local_error();
             let next = match retry_state.on_failure(&failure, untried, false) {

@@ -20,6 +20,8 @@ use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
 mod admin_service;
+mod conditions;
+mod partitions;
 
 /// The range of every key, and the node that leads it.
 pub const RANGE: u64 = 7;
@@ -27,6 +29,9 @@ pub const LEADER: u64 = 2;
 
 /// The causal context of every key.
 pub const CONTEXT: &[u8] = b"seen";
+
+/// The keyspace that has no contexts and no eventual levels.
+pub const STRONG_KEYSPACE: &str = "strong";
 
 fn eventual_one() -> v1::Rung {
     v1::Rung {
@@ -62,6 +67,10 @@ pub enum Fault {
     RefuseOne(usize, &'static str, &'static str),
     /// The request is served after this delay.
     Delay(Duration),
+    /// Another client writes this key just before the request is served.
+    Overwrite(&'static str),
+    /// All leases end just before the request is served.
+    EndLeases,
     /// Served after a notification.
     Hold(Arc<tokio::sync::Notify>),
 }
@@ -96,8 +105,13 @@ struct State {
     admin_calls: Vec<&'static str>,
     admin_faults: VecDeque<Fault>,
     revision: u64,
-    /// All leases have expired.
-    leases_expired: bool,
+    /// Leases are numbered from 1.
+    last_lease: u64,
+    last_ended_lease: u64,
+    leased_keys: Vec<Bytes>,
+    isolated: Vec<usize>,
+    regions: Vec<&'static str>,
+    denies_gets: bool,
     /// The node that serves eventual requests, instead of node 1.
     replica: Option<u64>,
 }
@@ -208,6 +222,11 @@ impl Cluster {
         self.shared.state.lock().received.clone()
     }
 
+    /// The server that received the latest request.
+    pub fn last_server(&self) -> usize {
+        self.shared.state.lock().received.last().unwrap().server
+    }
+
     /// The number of key-value requests that reached a hung server.
     pub fn hung_requests(&self) -> usize {
         self.shared.state.lock().hung_requests
@@ -224,7 +243,7 @@ impl Cluster {
 
     /// Ends all leases.
     pub fn end_leases(&self) {
-        self.shared.state.lock().leases_expired = true;
+        self.shared.state.lock().end_leases();
     }
 
     /// How often writes of this key took effect.
@@ -345,10 +364,12 @@ impl SharedState {
             Request::Get(get) => {
                 let entry = state.values.get(&get.key).cloned();
                 let token = get.consistency.unwrap_or_default().session_token;
+                let context = if get.keyspace == STRONG_KEYSPACE { b"" } else { CONTEXT }.into();
+                let receipt = self.receipt(state.revision, false, &token);
                 Response::Get(v1::GetResponse {
                     found: entry.is_some(),
                     entry,
-                    receipt: self.receipt(state.revision, false, &token),
+                    receipt: receipt.map(|receipt| v1::Receipt { context, ..receipt }),
                     ..v1::GetResponse::default()
                 })
             }
@@ -419,34 +440,30 @@ impl SharedState {
                     .collect(),
                 receipt: self.receipt(state.revision, false, &Bytes::new()),
             }),
-            // Supports only the condition that the key is absent.
+            Request::CompareAndSet(set) if state.lacks_lease(&set) => {
+                Response::Error(refusal("LEASE_NOT_FOUND", "none"))
+            }
             Request::CompareAndSet(set) => {
-                let is_absent = !state.values.contains_key(&set.key);
-                if is_absent {
-                    state.revision += 1;
-                    let entry = v1::KeyValue {
-                        key: set.key.clone(),
-                        value: set.value,
-                        revision: state.revision,
-                        ..v1::KeyValue::default()
-                    };
-                    state.values.insert(set.key, entry);
-                }
+                let (revision, replayed) = state.compare_and_set(set);
                 Response::CompareAndSet(v1::CompareAndSetResponse {
-                    succeeded: is_absent,
-                    revision: state.revision,
-                    receipt: self.receipt(state.revision, false, &Bytes::new()),
+                    succeeded: revision.is_some(),
+                    revision: revision.unwrap_or(0),
+                    receipt: self.receipt(state.revision, replayed, &Bytes::new()),
                     ..v1::CompareAndSetResponse::default()
                 })
             }
-            Request::LeaseGrant(grant) => Response::LeaseGrant(v1::LeaseGrantResponse {
-                id: 7,
-                ttl_ms: grant.ttl_ms,
-                ..v1::LeaseGrantResponse::default()
-            }),
+            Request::LeaseGrant(grant) => {
+                state.last_lease += 1;
+                Response::LeaseGrant(v1::LeaseGrantResponse {
+                    id: state.last_lease,
+                    ttl_ms: grant.ttl_ms,
+                    ..v1::LeaseGrantResponse::default()
+                })
+            }
+            Request::LeaseRevoke(_) => Response::LeaseRevoke(v1::LeaseRevokeResponse::default()),
             Request::LeaseKeepAlive(keep) => {
-                let ttl_ms = if state.leases_expired { 0 } else { LEASE_TTL_MILLISECONDS };
-                let kept = |id| v1::LeaseKept { id, ttl_ms };
+                let ttl_ms = |id| if state.has_ended(id) { 0 } else { LEASE_TTL_MILLISECONDS };
+                let kept = |id| v1::LeaseKept { id, ttl_ms: ttl_ms(id) };
                 Response::LeaseKeepAlive(v1::LeaseKeepAliveResponse {
                     kept: keep.ids.into_iter().map(kept).collect(),
                     receipt: None,
@@ -489,7 +506,15 @@ impl Server {
             state.faults.pop_front().unwrap_or(Fault::None)
         };
         match fault {
-            Fault::None => Reply::Response(Box::new(self.shared.apply(request))),
+            Fault::None => self.serve(request),
+            Fault::Overwrite(key) => {
+                self.shared.state.lock().write(key.into(), "of others".into());
+                self.serve(request)
+            }
+            Fault::EndLeases => {
+                self.shared.state.lock().end_leases();
+                self.serve(request)
+            }
             Fault::LoseRequest => Reply::Broken,
             Fault::LoseResponse => {
                 self.shared.apply(request);

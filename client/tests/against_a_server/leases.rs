@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, Fault, LEASE_TTL_MILLISECONDS};
 const TTL: Duration = Duration::from_millis(LEASE_TTL_MILLISECONDS);
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn count(cluster: &Cluster, predicate: impl Fn(&Request) -> bool) -> usize {
+pub fn count(cluster: &Cluster, predicate: impl Fn(&Request) -> bool) -> usize {
     let seen = cluster.received();
     seen.iter().filter(|seen| predicate(&seen.request)).count()
 }
@@ -20,7 +20,7 @@ fn renewals(cluster: &Cluster) -> usize {
     count(cluster, |request| matches!(request, Request::LeaseKeepAlive(_)))
 }
 
-async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for: {description}");

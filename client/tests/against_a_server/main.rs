@@ -3,13 +3,18 @@
 #![allow(clippy::unwrap_used)]
 
 mod admin;
+mod balancer;
 mod clock_skew;
 mod cluster;
+mod connections;
+mod detours;
 mod frozen;
 mod leases;
+mod merges;
 mod operations;
 mod pipelines;
 mod retries;
 mod routing;
+mod standby;
 mod updates;
 mod watches;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, WriteOptions};
-use tokio::net::{TcpListener, TcpStream};
 
+use crate::balancer::Balancer;
 use crate::cluster::{Cluster, LEADER};
 
 /// More requests than a client needs to learn its routes.
@@ -14,7 +14,7 @@ const REQUESTS: usize = 100;
 async fn put(cluster: &Cluster, client: &Client, level: &str) -> u64 {
     let options = WriteOptions { ladder: Some(level.parse().unwrap()), ..WriteOptions::default() };
     client.put_with("k", "v", options).await.unwrap();
-    cluster.received().last().unwrap().server as u64 + 1
+    cluster.last_server() as u64 + 1
 }
 
 async fn put_until_routed_to(node: u64, cluster: &Cluster, client: &Client, level: &str) {
@@ -78,30 +78,11 @@ async fn a_client_without_retries_stays_with_its_first_endpoint() {
     }
 }
 
-/// Forwards each connection to the next of `backends`.
-async fn balance(listener: TcpListener, backends: Vec<String>) {
-    for backend in backends.iter().cycle() {
-        let (mut client, _) = listener.accept().await.unwrap();
-        if let Ok(mut server) = TcpStream::connect(backend).await {
-            client.set_nodelay(true).unwrap();
-            server.set_nodelay(true).unwrap();
-            tokio::spawn(
-                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
-            );
-        }
-    }
-}
-
 #[tokio::test]
 async fn a_load_balancer_may_change_the_node_behind_an_endpoint() {
     let mut cluster = Cluster::start(3);
     cluster.set_replica(3);
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = cluster.client_with(|options| {
-        let address = listener.local_addr().unwrap().to_string();
-        let backends = std::mem::replace(&mut options.endpoints, vec![address]);
-        tokio::spawn(balance(listener, backends[..2].to_vec()));
-    });
+    let client = Balancer::over(&cluster.addresses[..2]).await.client();
     for _ in 0..REQUESTS {
         assert_ne!(put(&cluster, &client, "eventual:one").await, 3);
     }

@@ -1,9 +1,9 @@
-//! The eventual store: which requests are retried, routing, and merging.
+//! The eventual store: which requests are retried, and routing.
 
-use quorate_client::{Change, Client, ClientError, Request, TypedValue, WriteOptions};
-use quorate_types::{Effect, Reason};
+use quorate_client::{Change, Client, ClientError, TypedValue, WriteOptions};
+use quorate_types::Effect;
 
-use crate::cluster::{CONTEXT, Cluster, Fault};
+use crate::cluster::{Cluster, Fault};
 
 fn eventual() -> WriteOptions {
     WriteOptions { ladder: Some("eventual:one".parse().unwrap()), ..WriteOptions::default() }
@@ -117,33 +117,4 @@ async fn eventual_requests_use_a_sticky_endpoint() {
         client.put_with("k", "v", eventual()).await.unwrap();
     }
     assert_eq!(servers(), [0, 1], "one failure causes one endpoint change");
-}
-
-#[tokio::test]
-async fn a_merge_sees_all_values_and_puts_with_their_context() {
-    let cluster = Cluster::start(1);
-    let client = cluster.client();
-    let merge = |siblings: &[quorate_client::Entry]| {
-        let values = siblings.iter().map(|one| one.value.clone());
-        values.collect::<Vec<_>>().join(&b'+')
-    };
-    client.read_modify_write("k", eventual(), merge).await.unwrap();
-    match &cluster.received().last().unwrap().request {
-        Request::Put(put) => {
-            assert_eq!(put.value, "one+two");
-            assert_eq!(put.context.as_deref(), Some(CONTEXT));
-        }
-        other => panic!("{other:?}"),
-    }
-}
-
-#[tokio::test]
-async fn a_merge_at_a_strong_level_is_refused_before_anything_is_written() {
-    let cluster = Cluster::start(1);
-    let client = cluster.client();
-    let merged = client.read_modify_write("k", WriteOptions::default(), |_| "v");
-    let error = merged.await.unwrap_err();
-    assert_eq!(error.reason(), Some(Reason::FieldInvalid));
-    assert!(error.to_string().contains("compare_and_set"), "{error}");
-    assert_eq!(cluster.applied("k"), 0);
 }

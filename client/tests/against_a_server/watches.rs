@@ -17,6 +17,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::balancer::Balancer;
 use crate::frozen::Relay;
 
 const RANGE: u64 = 7;
@@ -211,6 +212,17 @@ async fn a_watch_begins_although_the_first_endpoint_is_frozen() {
     });
     let mut watch = client.unwrap().watch(options()).await.unwrap();
     assert_eq!(watch.next().await.unwrap().entry.revision, Revision(1));
+}
+
+#[tokio::test]
+async fn a_watch_behind_a_balancer_resumes_on_a_new_connection() {
+    let (client, _) = start(2, &[StreamEnd::Refused(1, "NO_MAJORITY")]).await;
+    let balancer = Balancer::over(&[client.endpoints()[0].parse().unwrap()]).await;
+    let mut watch = balancer.client().watch(options()).await.unwrap();
+    for revision in 1..=2 {
+        assert_eq!(watch.next().await.unwrap().entry.revision.0, revision);
+    }
+    assert!(balancer.accepted() > 1);
 }
 
 #[tokio::test]

@@ -116,8 +116,11 @@ impl Admin for Server {
         _: tonic::Request<v1::StatusRequest>,
     ) -> Result<tonic::Response<v1::StatusResponse>, Status> {
         self.admin("status").await?;
+        let id = self.index as u64 + 1;
+        let region = self.shared.state.lock().regions.get(self.index).copied().unwrap_or_default();
         Ok(tonic::Response::new(v1::StatusResponse {
-            answered_by: self.index as u64 + 1,
+            answered_by: id,
+            nodes: vec![v1::NodeStatus { id, region: region.to_owned(), ..Default::default() }],
             ..v1::StatusResponse::default()
         }))
     }

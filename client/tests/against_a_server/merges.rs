@@ -1,0 +1,90 @@
+//! Read, merge, write: with a causal context, or by compare-and-set in a `strong` keyspace.
+
+use std::error::Error;
+use std::time::Duration;
+
+use quorate_client::{Client, ClientError, Entry, Request, WriteOptions};
+use quorate_proto::v1;
+use quorate_types::{Effect, Reason};
+
+use crate::cluster::{CONTEXT, Cluster, Fault, STRONG_KEYSPACE};
+
+fn at(level: &str) -> WriteOptions {
+    WriteOptions { ladder: Some(level.parse().unwrap()), ..WriteOptions::default() }
+}
+
+fn joined(values: &[Entry]) -> Vec<u8> {
+    values.iter().map(|it| it.value.clone()).collect::<Vec<_>>().join(&b'+')
+}
+
+fn last_put(cluster: &Cluster) -> v1::PutRequest {
+    match cluster.received().pop().unwrap().request {
+        Request::Put(put) => put,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn strong(cluster: &Cluster) -> Client {
+    let client = cluster.client_with(|options| options.timeout = Duration::from_secs(30));
+    client.keyspace(STRONG_KEYSPACE).unwrap()
+}
+
+#[tokio::test]
+async fn a_merge_sees_all_values_and_puts_with_their_context() {
+    let cluster = Cluster::start(1);
+    cluster.client().read_modify_write("k", WriteOptions::default(), joined).await.unwrap();
+    let put = last_put(&cluster);
+    assert_eq!((&put.value[..], put.context.as_deref()), (&b"one+two"[..], Some(CONTEXT)));
+    assert_eq!(put.consistency.unwrap().rungs[0].copies(), v1::Copies::Quorum);
+}
+
+#[tokio::test]
+async fn a_linearizable_merge_of_a_missing_key_puts_with_the_context() {
+    let cluster = Cluster::start(1);
+    let count = |values: &[Entry]| values.len().to_string();
+    cluster.client().read_modify_write("k", at("linearizable"), count).await.unwrap();
+    let put = last_put(&cluster);
+    assert_eq!((&put.value[..], put.context.as_deref()), (&b"0"[..], Some(CONTEXT)));
+}
+
+#[tokio::test]
+async fn concurrent_merges_in_a_strong_keyspace_lose_nothing() {
+    let cluster = Cluster::start(1);
+    let client = strong(&cluster);
+    let append = |values: &[Entry]| Ok::<_, ClientError>([joined(values), vec![b'x']].concat());
+    let merges = (0..8).map(|_| client.try_read_modify_write("k", WriteOptions::default(), append));
+    futures::future::try_join_all(merges).await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().entry.unwrap().value, "xxxxxxxx");
+}
+
+#[tokio::test]
+async fn a_merge_that_runs_once_reports_a_conflict() {
+    let cluster = Cluster::start(1);
+    let client = strong(&cluster);
+    let conflict = |_: &[Entry]| {
+        cluster.faults([Fault::Overwrite("k")]);
+        "mine"
+    };
+    let error = client.read_modify_write("k", at("linearizable"), conflict).await.unwrap_err();
+    assert_eq!((error.reason(), error.effect()), (Some(Reason::CompareFailed), Effect::None));
+}
+
+#[tokio::test]
+async fn conflicts_end_at_the_timeout() {
+    let cluster = Cluster::start(1);
+    let options = WriteOptions { timeout: Some(Duration::from_secs(1)), ..at("linearizable") };
+    cluster.faults(vec![Fault::Overwrite("k"); 1000]);
+    let client = strong(&cluster);
+    let merged = client.try_read_modify_write("k", options, |_| Ok::<_, ClientError>("mine"));
+    assert_eq!(merged.await.unwrap_err().reason(), Some(Reason::CompareFailed));
+}
+
+#[tokio::test]
+async fn an_error_of_the_merge_writes_nothing() {
+    let cluster = Cluster::start(1);
+    let fail = |_: &[Entry]| Err::<&str, Box<dyn Error>>("invalid cart".into());
+    let client = cluster.client();
+    let error = client.try_read_modify_write("k", at("eventual:one"), fail).await.unwrap_err();
+    assert_eq!(error.to_string(), "invalid cart");
+    assert_eq!(cluster.applied("k"), 0);
+}
