@@ -17,6 +17,8 @@ const HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 80;
 /// Offset of the FNV-1a checksum of a meta page's metadata.
 const CHECKSUM_OFFSET: usize = 72;
+/// Largest page with its overflow pages. A page holds a few values, which etcd limits to about 10 MiB each.
+const PAGE_MAX_BYTES: u64 = 256 << 20;
 const BRANCH: u64 = 0x01;
 const LEAF: u64 = 0x02;
 
@@ -76,6 +78,9 @@ impl Bolt {
     fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
         if offset.saturating_add(length) > self.length {
             return Err(invalid("the file is truncated"));
+        }
+        if length > PAGE_MAX_BYTES {
+            return Err(invalid("a page is larger than 256 MiB"));
         }
         let mut bytes = vec![0; length as usize];
         self.file.read_exact_at(&mut bytes, offset)?;

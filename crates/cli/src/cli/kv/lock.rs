@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::{Client, Fence, Fenced, HeldLock, LeaseLost, Written};
+use quorate_client::{
+    Client, ClientError, Fence, Fenced, HeldLock, LeaseLost, ReadOptions, Written,
+};
 use quorate_transfer::display_key;
-use quorate_types::{Revision, parse_duration};
+use quorate_types::{Level, Revision, parse_duration};
 use rustix::process::Signal;
 use serde_json::{Map, json};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -147,6 +149,11 @@ async fn acquire(
     wait: Option<Duration>,
 ) -> Result<HeldLock, CliError> {
     let wait = wait.unwrap_or(WAIT_DEFAULT);
+    // A waiter outlasts outages, but must not wait for ever at a wrong address.
+    let stale = ReadOptions { ladder: Some(Level::Stale.into()), ..ReadOptions::default() };
+    if let Err(error @ ClientError::Lost(_)) = client.get_with(name.clone(), stale).await {
+        return Err(error.into());
+    }
     let acquired = client.lock(name.clone(), value, ttl, wait).await?;
     acquired.ok_or_else(|| {
         CliError::refused(
