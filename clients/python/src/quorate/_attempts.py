@@ -40,6 +40,7 @@ _WRITES = (
     kv.PutRequest,
     kv.DeleteRequest,
     kv.CompareAndSetRequest,
+    kv.TouchRequest,
     kv.UpdateRequest,
     kv.LeaseGrantRequest,
     kv.LeaseKeepAliveRequest,

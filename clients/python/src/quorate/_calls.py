@@ -19,6 +19,7 @@ CALLS: dict[type[Any], tuple[str, type[Any]]] = {
     kv.ScanRequest: ("/quorate.v1.Kv/Scan", kv.ScanResponse),
     kv.QueryRequest: ("/quorate.v1.Kv/Query", kv.QueryResponse),
     kv.CompareAndSetRequest: ("/quorate.v1.Kv/CompareAndSet", kv.CompareAndSetResponse),
+    kv.TouchRequest: ("/quorate.v1.Kv/Touch", kv.TouchResponse),
     kv.UpdateRequest: ("/quorate.v1.Kv/Update", kv.UpdateResponse),
     kv.TxnRequest: ("/quorate.v1.Kv/Txn", kv.TxnResponse),
     kv.HistoryRequest: ("/quorate.v1.Kv/History", kv.HistoryResponse),

@@ -19,9 +19,11 @@ __all__ = [
     "FieldValue",
     "Got",
     "History",
+    "Listed",
     "Outcome",
     "Receipt",
     "ScanPage",
+    "Touched",
     "TransactionResult",
     "Updated",
     "Version",
@@ -115,6 +117,14 @@ class Entry:
 
 
 @dataclass(frozen=True)
+class Listed(Entry):
+    """A key or a sub-prefix in a listing."""
+
+    is_prefix: bool = False
+    """Whether `key` is a sub-prefix, which ends with the delimiter. The other fields are then empty."""
+
+
+@dataclass(frozen=True)
 class FieldValue:
     """The contents of a map field: one merged value for each type that was written to it."""
 
@@ -203,6 +213,19 @@ class Swapped:
 
     def __bool__(self) -> bool:
         return self.succeeded
+
+
+@dataclass(frozen=True)
+class Touched:
+    """The result of a touch. Truthy if the key exists."""
+
+    found: bool
+    revision: int
+    """The key's new revision, or 0 if it does not exist."""
+    receipt: Receipt
+
+    def __bool__(self) -> bool:
+        return self.found
 
 
 @dataclass(frozen=True)
@@ -355,6 +378,20 @@ def entry(wire: kv.KeyValue) -> Entry:
         dot=wire.dot,
         siblings=wire.siblings,
     )
+
+
+def listed(request: kv.ScanRequest, wire: kv.ScanResponse) -> list[Listed]:
+    """Merges the keys and sub-prefixes of a page in key order."""
+    keys, prefixes = [], set(wire.prefixes)
+    for item in wire.entries:
+        # Servers before 0.5.0 ignore the delimiter, and return the keys of all levels.
+        name, delimiter, _ = item.key[len(request.prefix) :].partition(request.delimiter)
+        if delimiter:
+            prefixes.add(request.prefix + name + delimiter)
+        else:
+            keys.append(Listed(**vars(entry(item))))
+    items = [*keys, *(Listed(prefix, b"", 0, is_prefix=True) for prefix in prefixes)]
+    return sorted(items, key=lambda item: item.key)
 
 
 def got(key: bytes, wire: kv.GetResponse) -> Got:

@@ -259,7 +259,7 @@ class TypedValue(_message.Message):
     def __init__(self, counter: _Optional[int] = ..., set: _Optional[_Union[TypedValue.Set, _Mapping]] = ..., map: _Optional[_Union[TypedValue.Map, _Mapping]] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "value", "consistency", "ttl_ms", "request_id", "context", "lease")
+    __slots__ = ("keyspace", "key", "value", "consistency", "ttl_ms", "request_id", "context", "lease", "keep_ttl")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -268,6 +268,7 @@ class PutRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     value: bytes
@@ -276,7 +277,8 @@ class PutRequest(_message.Message):
     request_id: RequestId
     context: bytes
     lease: int
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., context: _Optional[bytes] = ..., lease: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., context: _Optional[bytes] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("revision", "receipt", "dot")
@@ -386,7 +388,7 @@ class UpdateResponse(_message.Message):
     def __init__(self, typed: _Optional[_Union[TypedValue, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., dot: _Optional[str] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("keyspace", "prefix", "start", "end", "reverse", "keys_only", "limit", "bytes_max", "at_revision", "page_token", "consistency", "snapshot_with")
+    __slots__ = ("keyspace", "prefix", "start", "end", "reverse", "keys_only", "limit", "bytes_max", "at_revision", "page_token", "consistency", "snapshot_with", "delimiter")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -399,6 +401,7 @@ class ScanRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_WITH_FIELD_NUMBER: _ClassVar[int]
+    DELIMITER_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     prefix: bytes
     start: bytes
@@ -411,7 +414,8 @@ class ScanRequest(_message.Message):
     page_token: bytes
     consistency: Consistency
     snapshot_with: _containers.RepeatedCompositeFieldContainer[KeyspaceInterval]
-    def __init__(self, keyspace: _Optional[str] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., bytes_max: _Optional[int] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., snapshot_with: _Optional[_Iterable[_Union[KeyspaceInterval, _Mapping]]] = ...) -> None: ...
+    delimiter: bytes
+    def __init__(self, keyspace: _Optional[str] = ..., prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., bytes_max: _Optional[int] = ..., at_revision: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., snapshot_with: _Optional[_Iterable[_Union[KeyspaceInterval, _Mapping]]] = ..., delimiter: _Optional[bytes] = ...) -> None: ...
 
 class KeyspaceInterval(_message.Message):
     __slots__ = ("keyspace", "start", "end")
@@ -424,20 +428,22 @@ class KeyspaceInterval(_message.Message):
     def __init__(self, keyspace: _Optional[str] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("entries", "next_page_token", "at_revision", "receipt", "keyspace_incarnation", "is_restored")
+    __slots__ = ("entries", "next_page_token", "at_revision", "receipt", "keyspace_incarnation", "is_restored", "prefixes")
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     AT_REVISION_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_INCARNATION_FIELD_NUMBER: _ClassVar[int]
     IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
+    PREFIXES_FIELD_NUMBER: _ClassVar[int]
     entries: _containers.RepeatedCompositeFieldContainer[KeyValue]
     next_page_token: bytes
     at_revision: int
     receipt: Receipt
     keyspace_incarnation: int
     is_restored: bool
-    def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., keyspace_incarnation: _Optional[int] = ..., is_restored: bool = ...) -> None: ...
+    prefixes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, entries: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., next_page_token: _Optional[bytes] = ..., at_revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., keyspace_incarnation: _Optional[int] = ..., is_restored: bool = ..., prefixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Term(_message.Message):
     __slots__ = ("text", "number")
@@ -636,7 +642,7 @@ class Expect(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., value: _Optional[bytes] = ..., absent: bool = ..., present: bool = ...) -> None: ...
 
 class CompareAndSetRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "expect", "value", "ttl_ms", "consistency", "request_id", "lease")
+    __slots__ = ("keyspace", "key", "expect", "value", "ttl_ms", "consistency", "request_id", "lease", "keep_ttl")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     EXPECT_FIELD_NUMBER: _ClassVar[int]
@@ -645,6 +651,7 @@ class CompareAndSetRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     expect: Expect
@@ -653,7 +660,8 @@ class CompareAndSetRequest(_message.Message):
     consistency: Consistency
     request_id: RequestId
     lease: int
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., expect: _Optional[_Union[Expect, _Mapping]] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., expect: _Optional[_Union[Expect, _Mapping]] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class CompareAndSetResponse(_message.Message):
     __slots__ = ("succeeded", "revision", "current", "receipt")
@@ -666,6 +674,30 @@ class CompareAndSetResponse(_message.Message):
     current: KeyValue
     receipt: Receipt
     def __init__(self, succeeded: bool = ..., revision: _Optional[int] = ..., current: _Optional[_Union[KeyValue, _Mapping]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
+
+class TouchRequest(_message.Message):
+    __slots__ = ("keyspace", "key", "ttl_ms", "consistency", "request_id")
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    keyspace: str
+    key: bytes
+    ttl_ms: int
+    consistency: Consistency
+    request_id: RequestId
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+
+class TouchResponse(_message.Message):
+    __slots__ = ("found", "revision", "receipt")
+    FOUND_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    found: bool
+    revision: int
+    receipt: Receipt
+    def __init__(self, found: bool = ..., revision: _Optional[int] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ...) -> None: ...
 
 class Compare(_message.Message):
     __slots__ = ("key", "expect")
@@ -917,7 +949,7 @@ class LeaseShowResponse(_message.Message):
     def __init__(self, id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., granted: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., over: _Optional[_Iterable[_Union[LeaseNamed, _Mapping]]] = ..., held: _Optional[_Iterable[_Union[LeaseHeld, _Mapping]]] = ..., next: _Optional[int] = ..., all: bool = ..., owner: _Optional[int] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "timeout_ms")
+    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "touch", "timeout_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -936,6 +968,7 @@ class PipelineRequest(_message.Message):
     LEASE_SHOW_FIELD_NUMBER: _ClassVar[int]
     QUERY_FIELD_NUMBER: _ClassVar[int]
     AGGREGATE_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetRequest
@@ -955,11 +988,12 @@ class PipelineRequest(_message.Message):
     lease_show: LeaseShowRequest
     query: QueryRequest
     aggregate: AggregateRequest
+    touch: TouchRequest
     timeout_ms: int
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., batch: _Optional[_Union[BatchRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., history: _Optional[_Union[HistoryRequest, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeRequest, _Mapping]] = ..., update: _Optional[_Union[UpdateRequest, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeRequest, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowRequest, _Mapping]] = ..., query: _Optional[_Union[QueryRequest, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., batch: _Optional[_Union[BatchRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., history: _Optional[_Union[HistoryRequest, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeRequest, _Mapping]] = ..., update: _Optional[_Union[UpdateRequest, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeRequest, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowRequest, _Mapping]] = ..., query: _Optional[_Union[QueryRequest, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class PipelineResponse(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate")
+    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "touch")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -979,6 +1013,7 @@ class PipelineResponse(_message.Message):
     LEASE_SHOW_FIELD_NUMBER: _ClassVar[int]
     QUERY_FIELD_NUMBER: _ClassVar[int]
     AGGREGATE_FIELD_NUMBER: _ClassVar[int]
+    TOUCH_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -998,7 +1033,8 @@ class PipelineResponse(_message.Message):
     lease_show: LeaseShowResponse
     query: QueryResponse
     aggregate: AggregateResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ..., query: _Optional[_Union[QueryResponse, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateResponse, _Mapping]] = ...) -> None: ...
+    touch: TouchResponse
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ..., query: _Optional[_Union[QueryResponse, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "effect", "retry_after_ms", "metadata")

@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
+import builtins
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterator, Iterable
 from typing import Any, Callable
 
 from .. import _operations as operations
@@ -24,8 +25,10 @@ from .._responses import (
     Deleted,
     Got,
     History,
+    Listed,
     Outcome,
     Swapped,
+    Touched,
     TransactionResult,
     Updated,
     WatchPosition,
@@ -144,6 +147,7 @@ class Operations:
         *,
         level: str | None = None,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         lease: Lease | int | None = None,
         context: bytes | None = None,
         fence: bool = False,
@@ -153,6 +157,8 @@ class Operations:
         """Writes a key.
 
         ttl: the time to live in seconds. Defaults to the keyspace's TTL.
+        keep_ttl: an existing key keeps its expiry, and its lease unless `lease` is set. `ttl` then applies
+            only to a new key. Linearizable only. Servers before 0.5.0 ignore it.
         lease: attach the key to this lease, so that it is deleted when the lease ends.
         context: the causal context from the receipt of a get, which selects the values to replace. At every
             level, the others remain as siblings, so an empty context replaces nothing. None replaces the
@@ -164,12 +170,39 @@ class Operations:
             key=data(key, "key"),
             value=data(value),
             ttl_ms=ttl_millis(ttl),
+            keep_ttl=keep_ttl,
             lease=_lease_id(lease),
             context=context,
             consistency=self._consistency(level, fence),
         )
         response: kv.PutResponse = self._run(request, timeout, request_id)
         return Written(response.revision, response.dot, responses.receipt(response.receipt))
+
+    def touch(
+        self,
+        key: Data,
+        ttl: float | None = None,
+        *,
+        level: str | None = None,
+        fence: bool = False,
+        timeout: float | None = None,
+        request_id: RequestId | None = None,
+    ) -> Touched:
+        """Gives a key a new TTL, and keeps its values. The result is falsy if the key does not exist.
+
+        Linearizable only, so it requires a strong or mixed keyspace.
+
+        ttl: the time to live in seconds, from now. Defaults to the keyspace's TTL, which must then exist.
+        request_id: see `put`.
+        """
+        request = kv.TouchRequest(
+            keyspace=self._keyspace,
+            key=data(key, "key"),
+            ttl_ms=ttl_millis(ttl),
+            consistency=self._consistency(level, fence),
+        )
+        response: kv.TouchResponse = self._run(request, timeout, request_id)
+        return Touched(response.found, response.revision, responses.receipt(response.receipt))
 
     def delete(
         self,
@@ -253,6 +286,30 @@ class Operations:
         )
         return Scan(self, request, limit, level or self._read_level, timeout)
 
+    def list(
+        self,
+        prefix: Data = b"",
+        delimiter: Data = "/",
+        *,
+        keys_only: bool = False,
+        level: str | None = None,
+        at: int | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[Listed]:
+        """Iterates in key order over one level below `prefix`: its keys, and one sub-prefix for all keys that
+        continue up to the same `delimiter`, of 1 to 16 bytes. See `scan` for pages and the other arguments.
+        """
+        request = kv.ScanRequest(
+            keyspace=self._keyspace,
+            prefix=data(prefix, "prefix"),
+            delimiter=data(delimiter, "delimiter"),
+            keys_only=keys_only,
+            at_revision=at or 0,
+        )
+        if not request.delimiter:
+            raise InvalidError("delimiter", "empty; allowed: 1 to 16 bytes")
+        return Scan(self, request, None, level or self._read_level, timeout)._listed()
+
     def query(
         self,
         index: str,
@@ -293,6 +350,7 @@ class Operations:
         absent: bool = False,
         level: str | None = None,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         lease: Lease | int | None = None,
         fence: bool = False,
         timeout: float | None = None,
@@ -302,7 +360,7 @@ class Operations:
 
         Set exactly one of the three. If the comparison fails, the result is falsy and has the current entry.
 
-        ttl, lease, request_id: see `put`.
+        ttl, keep_ttl, lease, request_id: see `put`.
         """
         request = kv.CompareAndSetRequest(
             keyspace=self._keyspace,
@@ -310,6 +368,7 @@ class Operations:
             value=data(value),
             expect=operations.expect(value=expect, revision=revision, absent=absent),
             ttl_ms=ttl_millis(ttl),
+            keep_ttl=keep_ttl,
             lease=_lease_id(lease),
             consistency=self._consistency(level, fence),
         )
@@ -364,7 +423,7 @@ class Operations:
     def read_modify_write(
         self,
         key: Data,
-        merge: Callable[[list[bytes]], Data],
+        merge: Callable[[builtins.list[bytes]], Data],
         *,
         level: str | None = None,
         ttl: float | None = None,

@@ -1,16 +1,16 @@
 # Generated from aio/_scan.py by `generate`. Do not edit.
-"""Pagination of scans and index queries."""
+"""Pagination of scans, listings and index queries."""
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .. import _responses as responses
 from .._errors import InvalidError
 from .._proto import kv_pb2 as kv
-from .._responses import Entry, ScanPage
+from .._responses import Entry, Listed, ScanPage
 
 if TYPE_CHECKING:
     from ._client import Operations
@@ -45,16 +45,37 @@ class Scan:
 
     def pages(self) -> Iterator[ScanPage]:
         """Iterates over the pages, fetching each on demand."""
-        left, page_token = self._limit, b""
-        while left is None or left > 0:
+        left = self._limit
+        if left == 0:
+            return
+        for response in self._responses():
+            entries = tuple(map(responses.entry, response.entries))[:left]
+            yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
+            left = None if left is None else left - len(entries)
+            if left == 0:
+                return
+
+    def _listed(self) -> Iterator[Listed]:
+        """Iterates over the keys and sub-prefixes of a scan with a delimiter."""
+        assert isinstance(self._request, kv.ScanRequest)
+        last_key = b""
+        for response in self._responses():
+            for item in responses.listed(self._request, response):
+                # With servers before 0.5.0, a sub-prefix can span pages.
+                if item.key != last_key:
+                    yield item
+                last_key = item.key
+
+    def _responses(self) -> Iterator[Any]:
+        page_token = b""
+        while True:
             request = copy.deepcopy(self._request)
             request.page_token = page_token
             consistency = self._operations._consistency(self._level)
             if consistency is not None:
                 request.consistency.CopyFrom(consistency)
             response = self._operations._run(request, self._timeout)
-            entries = tuple(map(responses.entry, response.entries))[:left]
-            yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
-            left, page_token = None if left is None else left - len(entries), response.next_page_token
+            yield response
+            page_token = response.next_page_token
             if not page_token:
                 return
