@@ -337,6 +337,8 @@ func setRequestID(request proto.Message, id *pb.RequestId) bool {
 		request.RequestId = id
 	case *pb.CompareAndSetRequest:
 		request.RequestId = id
+	case *pb.TouchRequest:
+		request.RequestId = id
 	case *pb.UpdateRequest:
 		request.RequestId = id
 	case *pb.TxnRequest:

@@ -90,7 +90,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, 
 
 // Put writes a key.
 //
-// Options: Level, TTL, WithLease, Seen, Fence, As.
+// Options: Level, TTL, KeepTTL, WithLease, Seen, Fence, As.
 func (c *Client) Put(ctx context.Context, key string, value []byte, options ...Option) (*Written, error) {
 	set, err := readOptions(puts, options)
 	if err != nil {
@@ -102,13 +102,32 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...O
 func (c *Client) put(ctx context.Context, key string, value []byte, set *settings) (*Written, error) {
 	request := &pb.PutRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Value: value, TtlMs: set.ttlMillis, Context: set.seen,
-		Lease: set.lease, Consistency: c.consistency(set, false),
+		KeepTtl: set.keepTTL, Lease: set.lease, Consistency: c.consistency(set, false),
 	}
 	response, err := run(ctx, c, request, set.requestID, services.Put)
 	if err != nil {
 		return nil, err
 	}
 	return &Written{Revision: response.Revision, Dot: response.Dot, Receipt: readReceipt(response.Receipt)}, nil
+}
+
+// Touch gives a key a new TTL, and keeps its values. The default is the keyspace's TTL, which must then exist.
+// A missing key is not an error; check Touched.Found. It is linearizable only, so it needs a strong or mixed keyspace.
+//
+// Options: Level, TTL, Fence, As.
+func (c *Client) Touch(ctx context.Context, key string, options ...Option) (*Touched, error) {
+	set, err := readOptions(touches, options)
+	if err != nil {
+		return nil, err
+	}
+	request := &pb.TouchRequest{
+		Keyspace: c.keyspace, Key: []byte(key), TtlMs: set.ttlMillis, Consistency: c.consistency(set, false),
+	}
+	response, err := run(ctx, c, request, set.requestID, services.Touch)
+	if err != nil {
+		return nil, err
+	}
+	return &Touched{Found: response.Found, Revision: response.Revision, Receipt: readReceipt(response.Receipt)}, nil
 }
 
 // Delete deletes a key. Deleting a key that does not exist succeeds.
@@ -158,7 +177,7 @@ func (e Expect) state() *pb.Expect {
 
 // CompareAndSet writes a key if it is in the expected state. A mismatch is not an error; check Swapped.Succeeded.
 //
-// Options: Level, TTL, WithLease, Fence, As.
+// Options: Level, TTL, KeepTTL, WithLease, Fence, As.
 func (c *Client) CompareAndSet(
 	ctx context.Context, key string, expect Expect, value []byte, options ...Option,
 ) (*Swapped, error) {
@@ -174,7 +193,7 @@ func (c *Client) compareAndSet(
 ) (*Swapped, error) {
 	request := &pb.CompareAndSetRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Expect: expect.state(), Value: value, TtlMs: set.ttlMillis,
-		Lease: set.lease, Consistency: c.consistency(set, false),
+		KeepTtl: set.keepTTL, Lease: set.lease, Consistency: c.consistency(set, false),
 	}
 	response, err := run(ctx, c, request, set.requestID, services.CompareAndSet)
 	if err != nil {

@@ -28,12 +28,14 @@ const (
 	updates
 	queries
 	merges
+	touches
+	lists
 )
 
 var methodNames = map[methods]string{
 	gets: "Get", puts: "Put", deletes: "Delete", swaps: "CompareAndSet", scans: "Scan", watches: "Watch",
 	transactions: "Transact", transactionPuts: "OpPutWith", updates: "Update", queries: "Query",
-	merges: "ReadModifyWrite",
+	merges: "ReadModifyWrite", touches: "Touch", lists: "List",
 }
 
 // settings holds the combined options of a request.
@@ -43,10 +45,12 @@ type settings struct {
 	bestAvailable bool
 	revision      uint64
 	ttlMillis     uint64
+	keepTTL       bool
 	lease         uint64
 	seen          []byte
 	requestID     RequestID
 	prefix        string
+	delimiter     string
 	start, end    string
 	limit         int
 	reverse       bool
@@ -84,9 +88,12 @@ func Level(ladder string) Option {
 var linearizable = Level("linearizable")
 
 // Fence makes a linearizable request see all eventual writes of the key already acknowledged by a majority. For Get,
-// Put, Delete and CompareAndSet.
+// Put, Delete, CompareAndSet and Touch.
 func Fence() Option {
-	return Option{"Fence", gets | puts | deletes | swaps, func(s *settings) error { s.fence = true; return nil }}
+	return Option{"Fence", gets | puts | deletes | swaps | touches, func(s *settings) error {
+		s.fence = true
+		return nil
+	}}
 }
 
 // BestAvailable returns the best available data instead of an error if the session guarantee cannot be met. The receipt
@@ -95,21 +102,27 @@ func BestAvailable() Option {
 	return Option{"BestAvailable", gets, func(s *settings) error { s.bestAvailable = true; return nil }}
 }
 
-// At reads at the given revision. For Get, Scan and Query.
+// At reads at the given revision. For Get, Scan, List and Query.
 func At(revision uint64) Option {
-	return Option{"At", gets | scans | queries, func(s *settings) error { s.revision = revision; return nil }}
+	return Option{"At", gets | scans | lists | queries, func(s *settings) error { s.revision = revision; return nil }}
 }
 
 // TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put, CompareAndSet, Update,
-// OpPutWith and ReadModifyWrite.
+// OpPutWith, ReadModifyWrite and Touch.
 func TTL(ttl time.Duration) Option {
-	return Option{"TTL", puts | swaps | updates | transactionPuts | merges, func(s *settings) error {
+	return Option{"TTL", puts | swaps | updates | transactionPuts | merges | touches, func(s *settings) error {
 		if ttl < time.Millisecond {
 			return invalid("ttl", "%v; allowed: 1ms or more", ttl)
 		}
 		s.ttlMillis = uint64(ttl.Milliseconds())
 		return nil
 	}}
+}
+
+// KeepTTL makes an existing key keep its expiry, and its lease unless WithLease is set. TTL then applies only to a new
+// key. It is linearizable only, and servers before 0.5.0 ignore it. For Put and CompareAndSet.
+func KeepTTL() Option {
+	return Option{"KeepTTL", puts | swaps, func(s *settings) error { s.keepTTL = true; return nil }}
 }
 
 // WithLease attaches the key to a lease, so that it is deleted when the lease ends. For Put, CompareAndSet and
@@ -132,9 +145,9 @@ func Seen(context []byte) Option {
 }
 
 // As retries a write under the Request ID of an earlier error, so that it is applied at most once. For Put, Delete,
-// CompareAndSet and Transact.
+// CompareAndSet, Touch and Transact.
 func As(id RequestID) Option {
-	return Option{"As", puts | deletes | swaps | transactions, func(s *settings) error {
+	return Option{"As", puts | deletes | swaps | touches | transactions, func(s *settings) error {
 		s.requestID = id
 		return nil
 	}}
@@ -157,6 +170,17 @@ func Prefix(prefix string) Option {
 	return Option{"Prefix", queries, func(s *settings) error { s.prefix = prefix; return nil }}
 }
 
+// Delimiter sets what separates the levels of keys: 1 to 16 bytes. The default is "/". For List.
+func Delimiter(delimiter string) Option {
+	return Option{"Delimiter", lists, func(s *settings) error {
+		if delimiter == "" {
+			return invalid("delimiter", "empty; allowed: 1 to 16 bytes")
+		}
+		s.delimiter = delimiter
+		return nil
+	}}
+}
+
 // Limit sets the maximum number of entries. For scans and queries.
 func Limit(entries int) Option {
 	return Option{"Limit", scans | queries, func(s *settings) error {
@@ -173,9 +197,9 @@ func Reverse() Option {
 	return Option{"Reverse", scans, func(s *settings) error { s.reverse = true; return nil }}
 }
 
-// KeysOnly omits the values. For scans and queries.
+// KeysOnly omits the values. For scans, queries and List.
 func KeysOnly() Option {
-	return Option{"KeysOnly", scans | queries, func(s *settings) error { s.keysOnly = true; return nil }}
+	return Option{"KeysOnly", scans | lists | queries, func(s *settings) error { s.keysOnly = true; return nil }}
 }
 
 // OneKey watches a single key instead of a prefix. For Watch.

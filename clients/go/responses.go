@@ -125,6 +125,15 @@ type Swapped struct {
 	Receipt Receipt
 }
 
+// Touched is the result of Touch.
+type Touched struct {
+	// Found reports whether the key exists.
+	Found bool
+	// Revision is the key's new revision, or 0 if it does not exist.
+	Revision uint64
+	Receipt  Receipt
+}
+
 // Page is one page of a scan or an index query.
 type Page struct {
 	Entries []Entry

@@ -215,6 +215,7 @@ const (
 	ClientClock_CLIENT_CLOCK_UNSPECIFIED ClientClock = 0
 	// The client's estimate of the cluster's time. If the attempt's time is off by more than 500 ms, an eventual write
 	// fails without effect: the reason is CLOCK_SKEW, and the metadata `cluster_time` has the node's time in microseconds.
+	// A retry that is ahead is not refused, but its outcome is unknown unless it reaches all nodes.
 	ClientClock_CLIENT_CLOCK_ESTIMATED ClientClock = 1
 	// The client has corrected `first_tried` after such an error. The attempt is not refused.
 	ClientClock_CLIENT_CLOCK_CORRECTED ClientClock = 2
@@ -376,7 +377,7 @@ func (x OutcomeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutcomeResponse_State.Descriptor instead.
 func (OutcomeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42, 0}
 }
 
 // One step of a ladder (a fallback list of levels): a level and its timeout.
@@ -489,7 +490,7 @@ type Consistency struct {
 	// read at any level sees at least what the session has read and written, unless it specifies a revision. A
 	// write replaces the values of its key that the session has seen.
 	SessionToken []byte `protobuf:"bytes,2,opt,name=session_token,json=sessionToken,proto3" json:"session_token,omitempty"`
-	// For linearizable single-key gets, puts, deletes and compare-and-sets in mixed keyspaces: first commits
+	// For linearizable single-key requests in mixed keyspaces: first commits
 	// the key's state from a majority of primaries to the log, so that the request sees every write
 	// acknowledged by a majority of primaries.
 	Fence bool `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
@@ -1378,7 +1379,10 @@ type PutRequest struct {
 	// Absent: it replaces the values that its level sees. Empty: it replaces nothing. Refused in strong keyspaces.
 	Context []byte `protobuf:"bytes,7,opt,name=context,proto3,oneof" json:"context,omitempty"`
 	// The lease to attach the key to; 0: none, which also detaches the key from its current lease.
-	Lease         uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
+	Lease uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
+	// An existing key keeps its expiry, and its lease unless `lease` is set. `ttl_ms` then applies only to a new key.
+	// Linearizable only. Servers before 0.5.0 ignore it.
+	KeepTtl       bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1467,6 +1471,13 @@ func (x *PutRequest) GetLease() uint64 {
 		return x.Lease
 	}
 	return 0
+}
+
+func (x *PutRequest) GetKeepTtl() bool {
+	if x != nil {
+		return x.KeepTtl
+	}
+	return false
 }
 
 type PutResponse struct {
@@ -2082,7 +2093,10 @@ type ScanRequest struct {
 	// For the first page of a linearizable scan: other keys that the caller will read at the response's
 	// `at_revision`. All of these reads then form one consistent snapshot. At most 256; each needs read
 	// permission and a keyspace with history.
-	SnapshotWith  []*KeyspaceInterval `protobuf:"bytes,12,rep,name=snapshot_with,json=snapshotWith,proto3" json:"snapshot_with,omitempty"`
+	SnapshotWith []*KeyspaceInterval `protobuf:"bytes,12,rep,name=snapshot_with,json=snapshotWith,proto3" json:"snapshot_with,omitempty"`
+	// Lists one level: keys that contain it after `prefix` are skipped, and reported in the response's `prefixes`. Each
+	// of those counts as one row. At most 16 bytes; empty: none. Servers before 0.5.0 ignore it.
+	Delimiter     []byte `protobuf:"bytes,13,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2201,6 +2215,13 @@ func (x *ScanRequest) GetSnapshotWith() []*KeyspaceInterval {
 	return nil
 }
 
+func (x *ScanRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
+}
+
 // An interval of keys in one keyspace.
 type KeyspaceInterval struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2279,7 +2300,9 @@ type ScanResponse struct {
 	// Earlier releases send 0.
 	KeyspaceIncarnation uint64 `protobuf:"fixed64,5,opt,name=keyspace_incarnation,json=keyspaceIncarnation,proto3" json:"keyspace_incarnation,omitempty"`
 	// The keyspace was created by a completed restore that included all keys with the request's prefix.
-	IsRestored    bool `protobuf:"varint,6,opt,name=is_restored,json=isRestored,proto3" json:"is_restored,omitempty"`
+	IsRestored bool `protobuf:"varint,6,opt,name=is_restored,json=isRestored,proto3" json:"is_restored,omitempty"`
+	// With `delimiter`: the distinct beginnings of the skipped keys, up to and including it, in the scan's order.
+	Prefixes      [][]byte `protobuf:"bytes,7,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2354,6 +2377,13 @@ func (x *ScanResponse) GetIsRestored() bool {
 		return x.IsRestored
 	}
 	return false
+}
+
+func (x *ScanResponse) GetPrefixes() [][]byte {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
 }
 
 // The result of an index expression for a key and its value; unset: no result. Numbers sort before text.
@@ -3521,7 +3551,9 @@ type CompareAndSetRequest struct {
 	// As in PutRequest.
 	RequestId *RequestId `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// As in PutRequest.
-	Lease         uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
+	Lease uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
+	// As in PutRequest.
+	KeepTtl       bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3612,6 +3644,13 @@ func (x *CompareAndSetRequest) GetLease() uint64 {
 	return 0
 }
 
+func (x *CompareAndSetRequest) GetKeepTtl() bool {
+	if x != nil {
+		return x.KeepTtl
+	}
+	return false
+}
+
 type CompareAndSetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the condition held. A failed condition is not an error.
@@ -3684,6 +3723,150 @@ func (x *CompareAndSetResponse) GetReceipt() *Receipt {
 	return nil
 }
 
+type TouchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty: `default`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The key: 1 to 4,096 bytes, unless the keyspace has a lower limit.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The new TTL in milliseconds, from now; 0: the keyspace's default, which must exist.
+	TtlMs uint64 `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The level and session; absent: the keyspace's default level.
+	Consistency *Consistency `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
+	// As in PutRequest.
+	RequestId     *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TouchRequest) Reset() {
+	*x = TouchRequest{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TouchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TouchRequest) ProtoMessage() {}
+
+func (x *TouchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
+func (*TouchRequest) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *TouchRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *TouchRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *TouchRequest) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *TouchRequest) GetConsistency() *Consistency {
+	if x != nil {
+		return x.Consistency
+	}
+	return nil
+}
+
+func (x *TouchRequest) GetRequestId() *RequestId {
+	if x != nil {
+		return x.RequestId
+	}
+	return nil
+}
+
+type TouchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the key exists. A missing or expired key is not an error, and is not created.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// The key's new revision, if it exists. Watches report a put.
+	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// How the request was served.
+	Receipt       *Receipt `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TouchResponse) Reset() {
+	*x = TouchResponse{}
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TouchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TouchResponse) ProtoMessage() {}
+
+func (x *TouchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
+func (*TouchResponse) Descriptor() ([]byte, []int) {
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *TouchResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *TouchResponse) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *TouchResponse) GetReceipt() *Receipt {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
 // A condition of a transaction.
 type Compare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3697,7 +3880,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3709,7 +3892,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[34]
+	mi := &file_quorate_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3722,7 +3905,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -3759,7 +3942,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3771,7 +3954,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[35]
+	mi := &file_quorate_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3784,7 +3967,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TxnRequest) GetKeyspace() string {
@@ -3845,7 +4028,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3857,7 +4040,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[36]
+	mi := &file_quorate_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3870,7 +4053,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TxnResponse) GetSucceeded() bool {
@@ -3920,7 +4103,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +4115,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[37]
+	mi := &file_quorate_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +4128,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *HistoryRequest) GetKeyspace() string {
@@ -3999,7 +4182,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4194,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[38]
+	mi := &file_quorate_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4207,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *HistoryResponse) GetEntries() []*HistoryResponse_Entry {
@@ -4065,7 +4248,7 @@ type OutcomeRequest struct {
 
 func (x *OutcomeRequest) Reset() {
 	*x = OutcomeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4077,7 +4260,7 @@ func (x *OutcomeRequest) String() string {
 func (*OutcomeRequest) ProtoMessage() {}
 
 func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[39]
+	mi := &file_quorate_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4090,7 +4273,7 @@ func (x *OutcomeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeRequest.ProtoReflect.Descriptor instead.
 func (*OutcomeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *OutcomeRequest) GetHandle() string {
@@ -4116,7 +4299,7 @@ type OutcomeResponse struct {
 
 func (x *OutcomeResponse) Reset() {
 	*x = OutcomeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4128,7 +4311,7 @@ func (x *OutcomeResponse) String() string {
 func (*OutcomeResponse) ProtoMessage() {}
 
 func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[40]
+	mi := &file_quorate_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4141,7 +4324,7 @@ func (x *OutcomeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeResponse.ProtoReflect.Descriptor instead.
 func (*OutcomeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *OutcomeResponse) GetState() OutcomeResponse_State {
@@ -4188,7 +4371,7 @@ type AwaitConvergedRequest struct {
 
 func (x *AwaitConvergedRequest) Reset() {
 	*x = AwaitConvergedRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4200,7 +4383,7 @@ func (x *AwaitConvergedRequest) String() string {
 func (*AwaitConvergedRequest) ProtoMessage() {}
 
 func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[41]
+	mi := &file_quorate_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4213,7 +4396,7 @@ func (x *AwaitConvergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *AwaitConvergedRequest) GetKeyspace() string {
@@ -4254,7 +4437,7 @@ type AwaitConvergedResponse struct {
 
 func (x *AwaitConvergedResponse) Reset() {
 	*x = AwaitConvergedResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4266,7 +4449,7 @@ func (x *AwaitConvergedResponse) String() string {
 func (*AwaitConvergedResponse) ProtoMessage() {}
 
 func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[42]
+	mi := &file_quorate_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4279,7 +4462,7 @@ func (x *AwaitConvergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitConvergedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitConvergedResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *AwaitConvergedResponse) GetReceipt() *Receipt {
@@ -4305,7 +4488,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4317,7 +4500,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[43]
+	mi := &file_quorate_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4330,7 +4513,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseGrantRequest) GetKeyspace() string {
@@ -4377,7 +4560,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4389,7 +4572,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[44]
+	mi := &file_quorate_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4402,7 +4585,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseGrantResponse) GetId() uint64 {
@@ -4445,7 +4628,7 @@ type LeaseKeepAliveRequest struct {
 
 func (x *LeaseKeepAliveRequest) Reset() {
 	*x = LeaseKeepAliveRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4457,7 +4640,7 @@ func (x *LeaseKeepAliveRequest) String() string {
 func (*LeaseKeepAliveRequest) ProtoMessage() {}
 
 func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[45]
+	mi := &file_quorate_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +4653,7 @@ func (x *LeaseKeepAliveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseKeepAliveRequest) GetKeyspace() string {
@@ -4499,7 +4682,7 @@ type LeaseKeepAliveResponse struct {
 
 func (x *LeaseKeepAliveResponse) Reset() {
 	*x = LeaseKeepAliveResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4511,7 +4694,7 @@ func (x *LeaseKeepAliveResponse) String() string {
 func (*LeaseKeepAliveResponse) ProtoMessage() {}
 
 func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[46]
+	mi := &file_quorate_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4524,7 +4707,7 @@ func (x *LeaseKeepAliveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeepAliveResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeepAliveResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseKeepAliveResponse) GetKept() []*LeaseKept {
@@ -4554,7 +4737,7 @@ type LeaseKept struct {
 
 func (x *LeaseKept) Reset() {
 	*x = LeaseKept{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4566,7 +4749,7 @@ func (x *LeaseKept) String() string {
 func (*LeaseKept) ProtoMessage() {}
 
 func (x *LeaseKept) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[47]
+	mi := &file_quorate_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4579,7 +4762,7 @@ func (x *LeaseKept) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKept.ProtoReflect.Descriptor instead.
 func (*LeaseKept) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LeaseKept) GetId() uint64 {
@@ -4610,7 +4793,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4622,7 +4805,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[48]
+	mi := &file_quorate_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4635,7 +4818,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LeaseRevokeRequest) GetKeyspace() string {
@@ -4673,7 +4856,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4685,7 +4868,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[49]
+	mi := &file_quorate_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4698,7 +4881,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *LeaseRevokeResponse) GetDeleted() uint64 {
@@ -4745,7 +4928,7 @@ type LeaseShowRequest struct {
 
 func (x *LeaseShowRequest) Reset() {
 	*x = LeaseShowRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4757,7 +4940,7 @@ func (x *LeaseShowRequest) String() string {
 func (*LeaseShowRequest) ProtoMessage() {}
 
 func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[50]
+	mi := &file_quorate_v1_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4770,7 +4953,7 @@ func (x *LeaseShowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowRequest.ProtoReflect.Descriptor instead.
 func (*LeaseShowRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{50}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LeaseShowRequest) GetKeyspace() string {
@@ -4839,7 +5022,7 @@ type LeaseHeld struct {
 
 func (x *LeaseHeld) Reset() {
 	*x = LeaseHeld{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4851,7 +5034,7 @@ func (x *LeaseHeld) String() string {
 func (*LeaseHeld) ProtoMessage() {}
 
 func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[51]
+	mi := &file_quorate_v1_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4864,7 +5047,7 @@ func (x *LeaseHeld) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseHeld.ProtoReflect.Descriptor instead.
 func (*LeaseHeld) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{51}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LeaseHeld) GetId() uint64 {
@@ -4908,7 +5091,7 @@ type LeaseNamed struct {
 
 func (x *LeaseNamed) Reset() {
 	*x = LeaseNamed{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4920,7 +5103,7 @@ func (x *LeaseNamed) String() string {
 func (*LeaseNamed) ProtoMessage() {}
 
 func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[52]
+	mi := &file_quorate_v1_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4933,7 +5116,7 @@ func (x *LeaseNamed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseNamed.ProtoReflect.Descriptor instead.
 func (*LeaseNamed) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{52}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LeaseNamed) GetId() uint64 {
@@ -4980,7 +5163,7 @@ type LeaseShowResponse struct {
 
 func (x *LeaseShowResponse) Reset() {
 	*x = LeaseShowResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4992,7 +5175,7 @@ func (x *LeaseShowResponse) String() string {
 func (*LeaseShowResponse) ProtoMessage() {}
 
 func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[53]
+	mi := &file_quorate_v1_kv_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5005,7 +5188,7 @@ func (x *LeaseShowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseShowResponse.ProtoReflect.Descriptor instead.
 func (*LeaseShowResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{53}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LeaseShowResponse) GetId() uint64 {
@@ -5108,6 +5291,7 @@ type PipelineRequest struct {
 	//	*PipelineRequest_LeaseShow
 	//	*PipelineRequest_Query
 	//	*PipelineRequest_Aggregate
+	//	*PipelineRequest_Touch
 	Request isPipelineRequest_Request `protobuf_oneof:"request"`
 	// In milliseconds, up to one hour; 0: 5 seconds.
 	TimeoutMs     uint32 `protobuf:"varint,11,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
@@ -5117,7 +5301,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5129,7 +5313,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[54]
+	mi := &file_quorate_v1_kv_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5142,7 +5326,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{54}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PipelineRequest) GetId() uint64 {
@@ -5312,6 +5496,15 @@ func (x *PipelineRequest) GetAggregate() *AggregateRequest {
 	return nil
 }
 
+func (x *PipelineRequest) GetTouch() *TouchRequest {
+	if x != nil {
+		if x, ok := x.Request.(*PipelineRequest_Touch); ok {
+			return x.Touch
+		}
+	}
+	return nil
+}
+
 func (x *PipelineRequest) GetTimeoutMs() uint32 {
 	if x != nil {
 		return x.TimeoutMs
@@ -5408,6 +5601,11 @@ type PipelineRequest_Aggregate struct {
 	Aggregate *AggregateRequest `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
 }
 
+type PipelineRequest_Touch struct {
+	// As in Kv.Touch.
+	Touch *TouchRequest `protobuf:"bytes,26,opt,name=touch,proto3,oneof"`
+}
+
 func (*PipelineRequest_Get) isPipelineRequest_Request() {}
 
 func (*PipelineRequest_Put) isPipelineRequest_Request() {}
@@ -5442,6 +5640,8 @@ func (*PipelineRequest_Query) isPipelineRequest_Request() {}
 
 func (*PipelineRequest_Aggregate) isPipelineRequest_Request() {}
 
+func (*PipelineRequest_Touch) isPipelineRequest_Request() {}
+
 type PipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the request.
@@ -5466,6 +5666,7 @@ type PipelineResponse struct {
 	//	*PipelineResponse_LeaseShow
 	//	*PipelineResponse_Query
 	//	*PipelineResponse_Aggregate
+	//	*PipelineResponse_Touch
 	Response      isPipelineResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5473,7 +5674,7 @@ type PipelineResponse struct {
 
 func (x *PipelineResponse) Reset() {
 	*x = PipelineResponse{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5485,7 +5686,7 @@ func (x *PipelineResponse) String() string {
 func (*PipelineResponse) ProtoMessage() {}
 
 func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[55]
+	mi := &file_quorate_v1_kv_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5498,7 +5699,7 @@ func (x *PipelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineResponse.ProtoReflect.Descriptor instead.
 func (*PipelineResponse) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{55}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PipelineResponse) GetId() uint64 {
@@ -5677,6 +5878,15 @@ func (x *PipelineResponse) GetAggregate() *AggregateResponse {
 	return nil
 }
 
+func (x *PipelineResponse) GetTouch() *TouchResponse {
+	if x != nil {
+		if x, ok := x.Response.(*PipelineResponse_Touch); ok {
+			return x.Touch
+		}
+	}
+	return nil
+}
+
 type isPipelineResponse_Response interface {
 	isPipelineResponse_Response()
 }
@@ -5771,6 +5981,11 @@ type PipelineResponse_Aggregate struct {
 	Aggregate *AggregateResponse `protobuf:"bytes,25,opt,name=aggregate,proto3,oneof"`
 }
 
+type PipelineResponse_Touch struct {
+	// As in Kv.Touch.
+	Touch *TouchResponse `protobuf:"bytes,26,opt,name=touch,proto3,oneof"`
+}
+
 func (*PipelineResponse_Get) isPipelineResponse_Response() {}
 
 func (*PipelineResponse_Put) isPipelineResponse_Response() {}
@@ -5807,6 +6022,8 @@ func (*PipelineResponse_Query) isPipelineResponse_Response() {}
 
 func (*PipelineResponse_Aggregate) isPipelineResponse_Response() {}
 
+func (*PipelineResponse_Touch) isPipelineResponse_Response() {}
+
 // An error embedded in a response. Unary calls return the same information in the gRPC status.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5828,7 +6045,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5840,7 +6057,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[56]
+	mi := &file_quorate_v1_kv_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5853,7 +6070,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{56}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Error) GetCode() uint32 {
@@ -5909,7 +6126,7 @@ type TypedValue_Set struct {
 
 func (x *TypedValue_Set) Reset() {
 	*x = TypedValue_Set{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5921,7 +6138,7 @@ func (x *TypedValue_Set) String() string {
 func (*TypedValue_Set) ProtoMessage() {}
 
 func (x *TypedValue_Set) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[57]
+	mi := &file_quorate_v1_kv_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5955,7 +6172,7 @@ type TypedValue_Map struct {
 
 func (x *TypedValue_Map) Reset() {
 	*x = TypedValue_Map{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[58]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5967,7 +6184,7 @@ func (x *TypedValue_Map) String() string {
 func (*TypedValue_Map) ProtoMessage() {}
 
 func (x *TypedValue_Map) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[58]
+	mi := &file_quorate_v1_kv_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6010,7 +6227,7 @@ type TypedValue_Field struct {
 
 func (x *TypedValue_Field) Reset() {
 	*x = TypedValue_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[59]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6022,7 +6239,7 @@ func (x *TypedValue_Field) String() string {
 func (*TypedValue_Field) ProtoMessage() {}
 
 func (x *TypedValue_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[59]
+	mi := &file_quorate_v1_kv_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6084,7 +6301,7 @@ type Change_Elements struct {
 
 func (x *Change_Elements) Reset() {
 	*x = Change_Elements{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[60]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6096,7 +6313,7 @@ func (x *Change_Elements) String() string {
 func (*Change_Elements) ProtoMessage() {}
 
 func (x *Change_Elements) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[60]
+	mi := &file_quorate_v1_kv_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6132,7 +6349,7 @@ type Change_Field struct {
 
 func (x *Change_Field) Reset() {
 	*x = Change_Field{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[61]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6144,7 +6361,7 @@ func (x *Change_Field) String() string {
 func (*Change_Field) ProtoMessage() {}
 
 func (x *Change_Field) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[61]
+	mi := &file_quorate_v1_kv_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6185,7 +6402,7 @@ type Change_Fields struct {
 
 func (x *Change_Fields) Reset() {
 	*x = Change_Fields{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[62]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6197,7 +6414,7 @@ func (x *Change_Fields) String() string {
 func (*Change_Fields) ProtoMessage() {}
 
 func (x *Change_Fields) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[62]
+	mi := &file_quorate_v1_kv_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6237,7 +6454,7 @@ type Operation_Put struct {
 
 func (x *Operation_Put) Reset() {
 	*x = Operation_Put{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[63]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6249,7 +6466,7 @@ func (x *Operation_Put) String() string {
 func (*Operation_Put) ProtoMessage() {}
 
 func (x *Operation_Put) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[63]
+	mi := &file_quorate_v1_kv_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6304,7 +6521,7 @@ type Operation_Delete struct {
 
 func (x *Operation_Delete) Reset() {
 	*x = Operation_Delete{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[64]
+	mi := &file_quorate_v1_kv_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6316,7 +6533,7 @@ func (x *Operation_Delete) String() string {
 func (*Operation_Delete) ProtoMessage() {}
 
 func (x *Operation_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[64]
+	mi := &file_quorate_v1_kv_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6350,7 +6567,7 @@ type Operation_Get struct {
 
 func (x *Operation_Get) Reset() {
 	*x = Operation_Get{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[65]
+	mi := &file_quorate_v1_kv_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6362,7 +6579,7 @@ func (x *Operation_Get) String() string {
 func (*Operation_Get) ProtoMessage() {}
 
 func (x *Operation_Get) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[65]
+	mi := &file_quorate_v1_kv_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6400,7 +6617,7 @@ type HistoryResponse_Entry struct {
 
 func (x *HistoryResponse_Entry) Reset() {
 	*x = HistoryResponse_Entry{}
-	mi := &file_quorate_v1_kv_proto_msgTypes[66]
+	mi := &file_quorate_v1_kv_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6412,7 +6629,7 @@ func (x *HistoryResponse_Entry) String() string {
 func (*HistoryResponse_Entry) ProtoMessage() {}
 
 func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_quorate_v1_kv_proto_msgTypes[66]
+	mi := &file_quorate_v1_kv_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6425,7 +6642,7 @@ func (x *HistoryResponse_Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse_Entry.ProtoReflect.Descriptor instead.
 func (*HistoryResponse_Entry) Descriptor() ([]byte, []int) {
-	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{38, 0}
+	return file_quorate_v1_kv_proto_rawDescGZIP(), []int{40, 0}
 }
 
 func (x *HistoryResponse_Entry) GetVersion() *KeyValue {
@@ -6554,7 +6771,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x06fields\x18\x05 \x03(\v2\x1c.quorate.v1.TypedValue.FieldR\x06fieldsB\n" +
 	"\n" +
 	"\b_counterB\a\n" +
-	"\x05value\"\x99\x02\n" +
+	"\x05value\"\xb4\x02\n" +
 	"\n" +
 	"PutRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -6565,7 +6782,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x06 \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\x12\x1d\n" +
 	"\acontext\x18\a \x01(\fH\x00R\acontext\x88\x01\x01\x12\x14\n" +
-	"\x05lease\x18\b \x01(\x04R\x05leaseB\n" +
+	"\x05lease\x18\b \x01(\x04R\x05lease\x12\x19\n" +
+	"\bkeep_ttl\x18\t \x01(\bR\akeepTtlB\n" +
 	"\n" +
 	"\b_context\"j\n" +
 	"\vPutResponse\x12\x1a\n" +
@@ -6623,7 +6841,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x0eUpdateResponse\x12,\n" +
 	"\x05typed\x18\x01 \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12-\n" +
 	"\areceipt\x18\x02 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12\x10\n" +
-	"\x03dot\x18\x03 \x01(\tR\x03dot\"\x91\x03\n" +
+	"\x03dot\x18\x03 \x01(\tR\x03dot\"\xaf\x03\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x14\n" +
@@ -6639,11 +6857,12 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"page_token\x18\n" +
 	" \x01(\fR\tpageToken\x129\n" +
 	"\vconsistency\x18\v \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12A\n" +
-	"\rsnapshot_with\x18\f \x03(\v2\x1c.quorate.v1.KeyspaceIntervalR\fsnapshotWith\"V\n" +
+	"\rsnapshot_with\x18\f \x03(\v2\x1c.quorate.v1.KeyspaceIntervalR\fsnapshotWith\x12\x1c\n" +
+	"\tdelimiter\x18\r \x01(\fR\tdelimiter\"V\n" +
 	"\x10KeyspaceInterval\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x03 \x01(\fR\x03end\"\x8a\x02\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\"\xa6\x02\n" +
 	"\fScanResponse\x12.\n" +
 	"\aentries\x18\x01 \x03(\v2\x14.quorate.v1.KeyValueR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12\x1f\n" +
@@ -6652,7 +6871,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x121\n" +
 	"\x14keyspace_incarnation\x18\x05 \x01(\x06R\x13keyspaceIncarnation\x12\x1f\n" +
 	"\vis_restored\x18\x06 \x01(\bR\n" +
-	"isRestored\">\n" +
+	"isRestored\x12\x1a\n" +
+	"\bprefixes\x18\a \x03(\fR\bprefixes\">\n" +
 	"\x04Term\x12\x14\n" +
 	"\x04text\x18\x01 \x01(\fH\x00R\x04text\x12\x18\n" +
 	"\x06number\x18\x02 \x01(\tH\x00R\x06numberB\x06\n" +
@@ -6749,7 +6969,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fH\x00R\x05value\x12\x18\n" +
 	"\x06absent\x18\x03 \x01(\bH\x00R\x06absent\x12\x1a\n" +
 	"\apresent\x18\x04 \x01(\bH\x00R\apresentB\a\n" +
-	"\x05state\"\xa4\x02\n" +
+	"\x05state\"\xbf\x02\n" +
 	"\x14CompareAndSetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12*\n" +
@@ -6759,12 +6979,24 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\vconsistency\x18\x06 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x124\n" +
 	"\n" +
 	"request_id\x18\a \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\x12\x14\n" +
-	"\x05lease\x18\b \x01(\x04R\x05lease\"\xb0\x01\n" +
+	"\x05lease\x18\b \x01(\x04R\x05lease\x12\x19\n" +
+	"\bkeep_ttl\x18\t \x01(\bR\akeepTtl\"\xb0\x01\n" +
 	"\x15CompareAndSetResponse\x12\x1c\n" +
 	"\tsucceeded\x18\x01 \x01(\bR\tsucceeded\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12.\n" +
 	"\acurrent\x18\x03 \x01(\v2\x14.quorate.v1.KeyValueR\acurrent\x12-\n" +
-	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"G\n" +
+	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"\xc4\x01\n" +
+	"\fTouchRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x15\n" +
+	"\x06ttl_ms\x18\x03 \x01(\x04R\x05ttlMs\x129\n" +
+	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x124\n" +
+	"\n" +
+	"request_id\x18\x05 \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\"p\n" +
+	"\rTouchResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12-\n" +
+	"\areceipt\x18\x03 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\"G\n" +
 	"\aCompare\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12*\n" +
 	"\x06expect\x18\x02 \x01(\v2\x12.quorate.v1.ExpectR\x06expect\"\xa8\x02\n" +
@@ -6875,7 +7107,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x10\n" +
 	"\x03all\x18\n" +
 	" \x01(\bR\x03all\x12\x14\n" +
-	"\x05owner\x18\v \x01(\rR\x05owner\"\xa9\b\n" +
+	"\x05owner\x18\v \x01(\rR\x05owner\"\xdb\b\n" +
 	"\x0fPipelineRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x03get\x18\x02 \x01(\v2\x16.quorate.v1.GetRequestH\x00R\x03get\x12*\n" +
@@ -6897,10 +7129,11 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"lease_show\x18\x17 \x01(\v2\x1c.quorate.v1.LeaseShowRequestH\x00R\tleaseShow\x120\n" +
 	"\x05query\x18\x18 \x01(\v2\x18.quorate.v1.QueryRequestH\x00R\x05query\x12<\n" +
-	"\taggregate\x18\x19 \x01(\v2\x1c.quorate.v1.AggregateRequestH\x00R\taggregate\x12\x1d\n" +
+	"\taggregate\x18\x19 \x01(\v2\x1c.quorate.v1.AggregateRequestH\x00R\taggregate\x120\n" +
+	"\x05touch\x18\x1a \x01(\v2\x18.quorate.v1.TouchRequestH\x00R\x05touch\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\v \x01(\rR\ttimeoutMsB\t\n" +
-	"\arequest\"\xc8\b\n" +
+	"\arequest\"\xfb\b\n" +
 	"\x10PipelineResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\x03get\x18\x02 \x01(\v2\x17.quorate.v1.GetResponseH\x00R\x03get\x12+\n" +
@@ -6923,7 +7156,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"lease_show\x18\x17 \x01(\v2\x1d.quorate.v1.LeaseShowResponseH\x00R\tleaseShow\x121\n" +
 	"\x05query\x18\x18 \x01(\v2\x19.quorate.v1.QueryResponseH\x00R\x05query\x12=\n" +
-	"\taggregate\x18\x19 \x01(\v2\x1d.quorate.v1.AggregateResponseH\x00R\taggregateB\n" +
+	"\taggregate\x18\x19 \x01(\v2\x1d.quorate.v1.AggregateResponseH\x00R\taggregate\x121\n" +
+	"\x05touch\x18\x1a \x01(\v2\x19.quorate.v1.TouchResponseH\x00R\x05touchB\n" +
 	"\n" +
 	"\bresponse\"\x85\x02\n" +
 	"\x05Error\x12\x12\n" +
@@ -6966,7 +7200,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\vROLE_LEADER\x10\x01\x12\x11\n" +
 	"\rROLE_FOLLOWER\x10\x02\x12\x10\n" +
 	"\fROLE_PRIMARY\x10\x03\x12\x11\n" +
-	"\rROLE_STAND_IN\x10\x042\xb1\a\n" +
+	"\rROLE_STAND_IN\x10\x042\xef\a\n" +
 	"\x02Kv\x126\n" +
 	"\x03Get\x12\x16.quorate.v1.GetRequest\x1a\x17.quorate.v1.GetResponse\x126\n" +
 	"\x03Put\x12\x16.quorate.v1.PutRequest\x1a\x17.quorate.v1.PutResponse\x12?\n" +
@@ -6975,7 +7209,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05Query\x12\x18.quorate.v1.QueryRequest\x1a\x19.quorate.v1.QueryResponse\x12H\n" +
 	"\tAggregate\x12\x1c.quorate.v1.AggregateRequest\x1a\x1d.quorate.v1.AggregateResponse\x12<\n" +
 	"\x05Batch\x12\x18.quorate.v1.BatchRequest\x1a\x19.quorate.v1.BatchResponse\x12T\n" +
-	"\rCompareAndSet\x12 .quorate.v1.CompareAndSetRequest\x1a!.quorate.v1.CompareAndSetResponse\x12?\n" +
+	"\rCompareAndSet\x12 .quorate.v1.CompareAndSetRequest\x1a!.quorate.v1.CompareAndSetResponse\x12<\n" +
+	"\x05Touch\x12\x18.quorate.v1.TouchRequest\x1a\x19.quorate.v1.TouchResponse\x12?\n" +
 	"\x06Update\x12\x19.quorate.v1.UpdateRequest\x1a\x1a.quorate.v1.UpdateResponse\x126\n" +
 	"\x03Txn\x12\x16.quorate.v1.TxnRequest\x1a\x17.quorate.v1.TxnResponse\x12B\n" +
 	"\aHistory\x12\x1a.quorate.v1.HistoryRequest\x1a\x1b.quorate.v1.HistoryResponse\x12B\n" +
@@ -6996,7 +7231,7 @@ func file_quorate_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_quorate_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_quorate_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_quorate_v1_kv_proto_goTypes = []any{
 	(Level)(0),                     // 0: quorate.v1.Level
 	(Copies)(0),                    // 1: quorate.v1.Copies
@@ -7038,40 +7273,42 @@ var file_quorate_v1_kv_proto_goTypes = []any{
 	(*Expect)(nil),                 // 37: quorate.v1.Expect
 	(*CompareAndSetRequest)(nil),   // 38: quorate.v1.CompareAndSetRequest
 	(*CompareAndSetResponse)(nil),  // 39: quorate.v1.CompareAndSetResponse
-	(*Compare)(nil),                // 40: quorate.v1.Compare
-	(*TxnRequest)(nil),             // 41: quorate.v1.TxnRequest
-	(*TxnResponse)(nil),            // 42: quorate.v1.TxnResponse
-	(*HistoryRequest)(nil),         // 43: quorate.v1.HistoryRequest
-	(*HistoryResponse)(nil),        // 44: quorate.v1.HistoryResponse
-	(*OutcomeRequest)(nil),         // 45: quorate.v1.OutcomeRequest
-	(*OutcomeResponse)(nil),        // 46: quorate.v1.OutcomeResponse
-	(*AwaitConvergedRequest)(nil),  // 47: quorate.v1.AwaitConvergedRequest
-	(*AwaitConvergedResponse)(nil), // 48: quorate.v1.AwaitConvergedResponse
-	(*LeaseGrantRequest)(nil),      // 49: quorate.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),     // 50: quorate.v1.LeaseGrantResponse
-	(*LeaseKeepAliveRequest)(nil),  // 51: quorate.v1.LeaseKeepAliveRequest
-	(*LeaseKeepAliveResponse)(nil), // 52: quorate.v1.LeaseKeepAliveResponse
-	(*LeaseKept)(nil),              // 53: quorate.v1.LeaseKept
-	(*LeaseRevokeRequest)(nil),     // 54: quorate.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),    // 55: quorate.v1.LeaseRevokeResponse
-	(*LeaseShowRequest)(nil),       // 56: quorate.v1.LeaseShowRequest
-	(*LeaseHeld)(nil),              // 57: quorate.v1.LeaseHeld
-	(*LeaseNamed)(nil),             // 58: quorate.v1.LeaseNamed
-	(*LeaseShowResponse)(nil),      // 59: quorate.v1.LeaseShowResponse
-	(*PipelineRequest)(nil),        // 60: quorate.v1.PipelineRequest
-	(*PipelineResponse)(nil),       // 61: quorate.v1.PipelineResponse
-	(*Error)(nil),                  // 62: quorate.v1.Error
-	(*TypedValue_Set)(nil),         // 63: quorate.v1.TypedValue.Set
-	(*TypedValue_Map)(nil),         // 64: quorate.v1.TypedValue.Map
-	(*TypedValue_Field)(nil),       // 65: quorate.v1.TypedValue.Field
-	(*Change_Elements)(nil),        // 66: quorate.v1.Change.Elements
-	(*Change_Field)(nil),           // 67: quorate.v1.Change.Field
-	(*Change_Fields)(nil),          // 68: quorate.v1.Change.Fields
-	(*Operation_Put)(nil),          // 69: quorate.v1.Operation.Put
-	(*Operation_Delete)(nil),       // 70: quorate.v1.Operation.Delete
-	(*Operation_Get)(nil),          // 71: quorate.v1.Operation.Get
-	(*HistoryResponse_Entry)(nil),  // 72: quorate.v1.HistoryResponse.Entry
-	nil,                            // 73: quorate.v1.Error.MetadataEntry
+	(*TouchRequest)(nil),           // 40: quorate.v1.TouchRequest
+	(*TouchResponse)(nil),          // 41: quorate.v1.TouchResponse
+	(*Compare)(nil),                // 42: quorate.v1.Compare
+	(*TxnRequest)(nil),             // 43: quorate.v1.TxnRequest
+	(*TxnResponse)(nil),            // 44: quorate.v1.TxnResponse
+	(*HistoryRequest)(nil),         // 45: quorate.v1.HistoryRequest
+	(*HistoryResponse)(nil),        // 46: quorate.v1.HistoryResponse
+	(*OutcomeRequest)(nil),         // 47: quorate.v1.OutcomeRequest
+	(*OutcomeResponse)(nil),        // 48: quorate.v1.OutcomeResponse
+	(*AwaitConvergedRequest)(nil),  // 49: quorate.v1.AwaitConvergedRequest
+	(*AwaitConvergedResponse)(nil), // 50: quorate.v1.AwaitConvergedResponse
+	(*LeaseGrantRequest)(nil),      // 51: quorate.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),     // 52: quorate.v1.LeaseGrantResponse
+	(*LeaseKeepAliveRequest)(nil),  // 53: quorate.v1.LeaseKeepAliveRequest
+	(*LeaseKeepAliveResponse)(nil), // 54: quorate.v1.LeaseKeepAliveResponse
+	(*LeaseKept)(nil),              // 55: quorate.v1.LeaseKept
+	(*LeaseRevokeRequest)(nil),     // 56: quorate.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),    // 57: quorate.v1.LeaseRevokeResponse
+	(*LeaseShowRequest)(nil),       // 58: quorate.v1.LeaseShowRequest
+	(*LeaseHeld)(nil),              // 59: quorate.v1.LeaseHeld
+	(*LeaseNamed)(nil),             // 60: quorate.v1.LeaseNamed
+	(*LeaseShowResponse)(nil),      // 61: quorate.v1.LeaseShowResponse
+	(*PipelineRequest)(nil),        // 62: quorate.v1.PipelineRequest
+	(*PipelineResponse)(nil),       // 63: quorate.v1.PipelineResponse
+	(*Error)(nil),                  // 64: quorate.v1.Error
+	(*TypedValue_Set)(nil),         // 65: quorate.v1.TypedValue.Set
+	(*TypedValue_Map)(nil),         // 66: quorate.v1.TypedValue.Map
+	(*TypedValue_Field)(nil),       // 67: quorate.v1.TypedValue.Field
+	(*Change_Elements)(nil),        // 68: quorate.v1.Change.Elements
+	(*Change_Field)(nil),           // 69: quorate.v1.Change.Field
+	(*Change_Fields)(nil),          // 70: quorate.v1.Change.Fields
+	(*Operation_Put)(nil),          // 71: quorate.v1.Operation.Put
+	(*Operation_Delete)(nil),       // 72: quorate.v1.Operation.Delete
+	(*Operation_Get)(nil),          // 73: quorate.v1.Operation.Get
+	(*HistoryResponse_Entry)(nil),  // 74: quorate.v1.HistoryResponse.Entry
+	nil,                            // 75: quorate.v1.Error.MetadataEntry
 }
 var file_quorate_v1_kv_proto_depIdxs = []int32{
 	0,   // 0: quorate.v1.Rung.level:type_name -> quorate.v1.Level
@@ -7087,17 +7324,17 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	11,  // 10: quorate.v1.GetResponse.siblings:type_name -> quorate.v1.KeyValue
 	10,  // 11: quorate.v1.GetResponse.receipt:type_name -> quorate.v1.Receipt
 	14,  // 12: quorate.v1.GetResponse.typed:type_name -> quorate.v1.TypedValue
-	63,  // 13: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
-	64,  // 14: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
+	65,  // 13: quorate.v1.TypedValue.set:type_name -> quorate.v1.TypedValue.Set
+	66,  // 14: quorate.v1.TypedValue.map:type_name -> quorate.v1.TypedValue.Map
 	7,   // 15: quorate.v1.PutRequest.consistency:type_name -> quorate.v1.Consistency
 	8,   // 16: quorate.v1.PutRequest.request_id:type_name -> quorate.v1.RequestId
 	10,  // 17: quorate.v1.PutResponse.receipt:type_name -> quorate.v1.Receipt
 	7,   // 18: quorate.v1.DeleteRequest.consistency:type_name -> quorate.v1.Consistency
 	8,   // 19: quorate.v1.DeleteRequest.request_id:type_name -> quorate.v1.RequestId
 	10,  // 20: quorate.v1.DeleteResponse.receipt:type_name -> quorate.v1.Receipt
-	66,  // 21: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
-	66,  // 22: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
-	68,  // 23: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
+	68,  // 21: quorate.v1.Change.add:type_name -> quorate.v1.Change.Elements
+	68,  // 22: quorate.v1.Change.remove:type_name -> quorate.v1.Change.Elements
+	70,  // 23: quorate.v1.Change.fields:type_name -> quorate.v1.Change.Fields
 	19,  // 24: quorate.v1.UpdateRequest.change:type_name -> quorate.v1.Change
 	7,   // 25: quorate.v1.UpdateRequest.consistency:type_name -> quorate.v1.Consistency
 	8,   // 26: quorate.v1.UpdateRequest.request_id:type_name -> quorate.v1.RequestId
@@ -7122,11 +7359,11 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	30,  // 45: quorate.v1.Group.summaries:type_name -> quorate.v1.Summary
 	31,  // 46: quorate.v1.AggregateResponse.groups:type_name -> quorate.v1.Group
 	10,  // 47: quorate.v1.AggregateResponse.receipt:type_name -> quorate.v1.Receipt
-	69,  // 48: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
-	70,  // 49: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
-	71,  // 50: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
+	71,  // 48: quorate.v1.Operation.put:type_name -> quorate.v1.Operation.Put
+	72,  // 49: quorate.v1.Operation.delete:type_name -> quorate.v1.Operation.Delete
+	73,  // 50: quorate.v1.Operation.get:type_name -> quorate.v1.Operation.Get
 	11,  // 51: quorate.v1.OperationResult.entry:type_name -> quorate.v1.KeyValue
-	62,  // 52: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
+	64,  // 52: quorate.v1.OperationResult.error:type_name -> quorate.v1.Error
 	33,  // 53: quorate.v1.BatchRequest.operations:type_name -> quorate.v1.Operation
 	7,   // 54: quorate.v1.BatchRequest.consistency:type_name -> quorate.v1.Consistency
 	8,   // 55: quorate.v1.BatchRequest.request_id:type_name -> quorate.v1.RequestId
@@ -7137,104 +7374,111 @@ var file_quorate_v1_kv_proto_depIdxs = []int32{
 	8,   // 60: quorate.v1.CompareAndSetRequest.request_id:type_name -> quorate.v1.RequestId
 	11,  // 61: quorate.v1.CompareAndSetResponse.current:type_name -> quorate.v1.KeyValue
 	10,  // 62: quorate.v1.CompareAndSetResponse.receipt:type_name -> quorate.v1.Receipt
-	37,  // 63: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
-	40,  // 64: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
-	33,  // 65: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
-	33,  // 66: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
-	7,   // 67: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
-	8,   // 68: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
-	34,  // 69: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
-	10,  // 70: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
-	7,   // 71: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
-	72,  // 72: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
-	10,  // 73: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
-	5,   // 74: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
-	10,  // 75: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
-	10,  // 76: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
-	8,   // 77: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 78: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
-	53,  // 79: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
-	10,  // 80: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
-	8,   // 81: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
-	10,  // 82: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
-	58,  // 83: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
-	10,  // 84: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
-	58,  // 85: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
-	57,  // 86: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
-	12,  // 87: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
-	15,  // 88: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
-	17,  // 89: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
-	22,  // 90: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
-	35,  // 91: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
-	38,  // 92: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
-	41,  // 93: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
-	43,  // 94: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
-	45,  // 95: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
-	20,  // 96: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
-	47,  // 97: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
-	49,  // 98: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
-	51,  // 99: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
-	54,  // 100: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
-	56,  // 101: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
-	27,  // 102: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
-	29,  // 103: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
-	13,  // 104: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
-	16,  // 105: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
-	18,  // 106: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
-	24,  // 107: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
-	36,  // 108: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
-	39,  // 109: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
-	42,  // 110: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
-	44,  // 111: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
-	46,  // 112: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
-	62,  // 113: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
-	21,  // 114: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
-	48,  // 115: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
-	50,  // 116: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
-	52,  // 117: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
-	55,  // 118: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
-	59,  // 119: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
-	28,  // 120: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
-	32,  // 121: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
-	73,  // 122: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
-	65,  // 123: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
-	65,  // 124: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
-	19,  // 125: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
-	67,  // 126: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
-	11,  // 127: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
-	12,  // 128: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
-	15,  // 129: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
-	17,  // 130: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
-	22,  // 131: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
-	27,  // 132: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
-	29,  // 133: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
-	35,  // 134: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
-	38,  // 135: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
-	20,  // 136: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
-	41,  // 137: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
-	43,  // 138: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
-	45,  // 139: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
-	47,  // 140: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
-	60,  // 141: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
-	13,  // 142: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
-	16,  // 143: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
-	18,  // 144: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
-	24,  // 145: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
-	28,  // 146: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
-	32,  // 147: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
-	36,  // 148: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
-	39,  // 149: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
-	21,  // 150: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
-	42,  // 151: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
-	44,  // 152: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
-	46,  // 153: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
-	48,  // 154: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
-	61,  // 155: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
-	142, // [142:156] is the sub-list for method output_type
-	128, // [128:142] is the sub-list for method input_type
-	128, // [128:128] is the sub-list for extension type_name
-	128, // [128:128] is the sub-list for extension extendee
-	0,   // [0:128] is the sub-list for field type_name
+	7,   // 63: quorate.v1.TouchRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 64: quorate.v1.TouchRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 65: quorate.v1.TouchResponse.receipt:type_name -> quorate.v1.Receipt
+	37,  // 66: quorate.v1.Compare.expect:type_name -> quorate.v1.Expect
+	42,  // 67: quorate.v1.TxnRequest.compare:type_name -> quorate.v1.Compare
+	33,  // 68: quorate.v1.TxnRequest.then:type_name -> quorate.v1.Operation
+	33,  // 69: quorate.v1.TxnRequest.otherwise:type_name -> quorate.v1.Operation
+	7,   // 70: quorate.v1.TxnRequest.consistency:type_name -> quorate.v1.Consistency
+	8,   // 71: quorate.v1.TxnRequest.request_id:type_name -> quorate.v1.RequestId
+	34,  // 72: quorate.v1.TxnResponse.results:type_name -> quorate.v1.OperationResult
+	10,  // 73: quorate.v1.TxnResponse.receipt:type_name -> quorate.v1.Receipt
+	7,   // 74: quorate.v1.HistoryRequest.consistency:type_name -> quorate.v1.Consistency
+	74,  // 75: quorate.v1.HistoryResponse.entries:type_name -> quorate.v1.HistoryResponse.Entry
+	10,  // 76: quorate.v1.HistoryResponse.receipt:type_name -> quorate.v1.Receipt
+	5,   // 77: quorate.v1.OutcomeResponse.state:type_name -> quorate.v1.OutcomeResponse.State
+	10,  // 78: quorate.v1.OutcomeResponse.receipt:type_name -> quorate.v1.Receipt
+	10,  // 79: quorate.v1.AwaitConvergedResponse.receipt:type_name -> quorate.v1.Receipt
+	8,   // 80: quorate.v1.LeaseGrantRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 81: quorate.v1.LeaseGrantResponse.receipt:type_name -> quorate.v1.Receipt
+	55,  // 82: quorate.v1.LeaseKeepAliveResponse.kept:type_name -> quorate.v1.LeaseKept
+	10,  // 83: quorate.v1.LeaseKeepAliveResponse.receipt:type_name -> quorate.v1.Receipt
+	8,   // 84: quorate.v1.LeaseRevokeRequest.request_id:type_name -> quorate.v1.RequestId
+	10,  // 85: quorate.v1.LeaseRevokeResponse.receipt:type_name -> quorate.v1.Receipt
+	60,  // 86: quorate.v1.LeaseShowRequest.named:type_name -> quorate.v1.LeaseNamed
+	10,  // 87: quorate.v1.LeaseShowResponse.receipt:type_name -> quorate.v1.Receipt
+	60,  // 88: quorate.v1.LeaseShowResponse.over:type_name -> quorate.v1.LeaseNamed
+	59,  // 89: quorate.v1.LeaseShowResponse.held:type_name -> quorate.v1.LeaseHeld
+	12,  // 90: quorate.v1.PipelineRequest.get:type_name -> quorate.v1.GetRequest
+	15,  // 91: quorate.v1.PipelineRequest.put:type_name -> quorate.v1.PutRequest
+	17,  // 92: quorate.v1.PipelineRequest.delete:type_name -> quorate.v1.DeleteRequest
+	22,  // 93: quorate.v1.PipelineRequest.scan:type_name -> quorate.v1.ScanRequest
+	35,  // 94: quorate.v1.PipelineRequest.batch:type_name -> quorate.v1.BatchRequest
+	38,  // 95: quorate.v1.PipelineRequest.compare_and_set:type_name -> quorate.v1.CompareAndSetRequest
+	43,  // 96: quorate.v1.PipelineRequest.txn:type_name -> quorate.v1.TxnRequest
+	45,  // 97: quorate.v1.PipelineRequest.history:type_name -> quorate.v1.HistoryRequest
+	47,  // 98: quorate.v1.PipelineRequest.outcome:type_name -> quorate.v1.OutcomeRequest
+	20,  // 99: quorate.v1.PipelineRequest.update:type_name -> quorate.v1.UpdateRequest
+	49,  // 100: quorate.v1.PipelineRequest.await_converged:type_name -> quorate.v1.AwaitConvergedRequest
+	51,  // 101: quorate.v1.PipelineRequest.lease_grant:type_name -> quorate.v1.LeaseGrantRequest
+	53,  // 102: quorate.v1.PipelineRequest.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveRequest
+	56,  // 103: quorate.v1.PipelineRequest.lease_revoke:type_name -> quorate.v1.LeaseRevokeRequest
+	58,  // 104: quorate.v1.PipelineRequest.lease_show:type_name -> quorate.v1.LeaseShowRequest
+	27,  // 105: quorate.v1.PipelineRequest.query:type_name -> quorate.v1.QueryRequest
+	29,  // 106: quorate.v1.PipelineRequest.aggregate:type_name -> quorate.v1.AggregateRequest
+	40,  // 107: quorate.v1.PipelineRequest.touch:type_name -> quorate.v1.TouchRequest
+	13,  // 108: quorate.v1.PipelineResponse.get:type_name -> quorate.v1.GetResponse
+	16,  // 109: quorate.v1.PipelineResponse.put:type_name -> quorate.v1.PutResponse
+	18,  // 110: quorate.v1.PipelineResponse.delete:type_name -> quorate.v1.DeleteResponse
+	24,  // 111: quorate.v1.PipelineResponse.scan:type_name -> quorate.v1.ScanResponse
+	36,  // 112: quorate.v1.PipelineResponse.batch:type_name -> quorate.v1.BatchResponse
+	39,  // 113: quorate.v1.PipelineResponse.compare_and_set:type_name -> quorate.v1.CompareAndSetResponse
+	44,  // 114: quorate.v1.PipelineResponse.txn:type_name -> quorate.v1.TxnResponse
+	46,  // 115: quorate.v1.PipelineResponse.history:type_name -> quorate.v1.HistoryResponse
+	48,  // 116: quorate.v1.PipelineResponse.outcome:type_name -> quorate.v1.OutcomeResponse
+	64,  // 117: quorate.v1.PipelineResponse.error:type_name -> quorate.v1.Error
+	21,  // 118: quorate.v1.PipelineResponse.update:type_name -> quorate.v1.UpdateResponse
+	50,  // 119: quorate.v1.PipelineResponse.await_converged:type_name -> quorate.v1.AwaitConvergedResponse
+	52,  // 120: quorate.v1.PipelineResponse.lease_grant:type_name -> quorate.v1.LeaseGrantResponse
+	54,  // 121: quorate.v1.PipelineResponse.lease_keep_alive:type_name -> quorate.v1.LeaseKeepAliveResponse
+	57,  // 122: quorate.v1.PipelineResponse.lease_revoke:type_name -> quorate.v1.LeaseRevokeResponse
+	61,  // 123: quorate.v1.PipelineResponse.lease_show:type_name -> quorate.v1.LeaseShowResponse
+	28,  // 124: quorate.v1.PipelineResponse.query:type_name -> quorate.v1.QueryResponse
+	32,  // 125: quorate.v1.PipelineResponse.aggregate:type_name -> quorate.v1.AggregateResponse
+	41,  // 126: quorate.v1.PipelineResponse.touch:type_name -> quorate.v1.TouchResponse
+	75,  // 127: quorate.v1.Error.metadata:type_name -> quorate.v1.Error.MetadataEntry
+	67,  // 128: quorate.v1.TypedValue.Map.fields:type_name -> quorate.v1.TypedValue.Field
+	67,  // 129: quorate.v1.TypedValue.Field.fields:type_name -> quorate.v1.TypedValue.Field
+	19,  // 130: quorate.v1.Change.Field.change:type_name -> quorate.v1.Change
+	69,  // 131: quorate.v1.Change.Fields.fields:type_name -> quorate.v1.Change.Field
+	11,  // 132: quorate.v1.HistoryResponse.Entry.version:type_name -> quorate.v1.KeyValue
+	12,  // 133: quorate.v1.Kv.Get:input_type -> quorate.v1.GetRequest
+	15,  // 134: quorate.v1.Kv.Put:input_type -> quorate.v1.PutRequest
+	17,  // 135: quorate.v1.Kv.Delete:input_type -> quorate.v1.DeleteRequest
+	22,  // 136: quorate.v1.Kv.Scan:input_type -> quorate.v1.ScanRequest
+	27,  // 137: quorate.v1.Kv.Query:input_type -> quorate.v1.QueryRequest
+	29,  // 138: quorate.v1.Kv.Aggregate:input_type -> quorate.v1.AggregateRequest
+	35,  // 139: quorate.v1.Kv.Batch:input_type -> quorate.v1.BatchRequest
+	38,  // 140: quorate.v1.Kv.CompareAndSet:input_type -> quorate.v1.CompareAndSetRequest
+	40,  // 141: quorate.v1.Kv.Touch:input_type -> quorate.v1.TouchRequest
+	20,  // 142: quorate.v1.Kv.Update:input_type -> quorate.v1.UpdateRequest
+	43,  // 143: quorate.v1.Kv.Txn:input_type -> quorate.v1.TxnRequest
+	45,  // 144: quorate.v1.Kv.History:input_type -> quorate.v1.HistoryRequest
+	47,  // 145: quorate.v1.Kv.Outcome:input_type -> quorate.v1.OutcomeRequest
+	49,  // 146: quorate.v1.Kv.AwaitConverged:input_type -> quorate.v1.AwaitConvergedRequest
+	62,  // 147: quorate.v1.Kv.Pipeline:input_type -> quorate.v1.PipelineRequest
+	13,  // 148: quorate.v1.Kv.Get:output_type -> quorate.v1.GetResponse
+	16,  // 149: quorate.v1.Kv.Put:output_type -> quorate.v1.PutResponse
+	18,  // 150: quorate.v1.Kv.Delete:output_type -> quorate.v1.DeleteResponse
+	24,  // 151: quorate.v1.Kv.Scan:output_type -> quorate.v1.ScanResponse
+	28,  // 152: quorate.v1.Kv.Query:output_type -> quorate.v1.QueryResponse
+	32,  // 153: quorate.v1.Kv.Aggregate:output_type -> quorate.v1.AggregateResponse
+	36,  // 154: quorate.v1.Kv.Batch:output_type -> quorate.v1.BatchResponse
+	39,  // 155: quorate.v1.Kv.CompareAndSet:output_type -> quorate.v1.CompareAndSetResponse
+	41,  // 156: quorate.v1.Kv.Touch:output_type -> quorate.v1.TouchResponse
+	21,  // 157: quorate.v1.Kv.Update:output_type -> quorate.v1.UpdateResponse
+	44,  // 158: quorate.v1.Kv.Txn:output_type -> quorate.v1.TxnResponse
+	46,  // 159: quorate.v1.Kv.History:output_type -> quorate.v1.HistoryResponse
+	48,  // 160: quorate.v1.Kv.Outcome:output_type -> quorate.v1.OutcomeResponse
+	50,  // 161: quorate.v1.Kv.AwaitConverged:output_type -> quorate.v1.AwaitConvergedResponse
+	63,  // 162: quorate.v1.Kv.Pipeline:output_type -> quorate.v1.PipelineResponse
+	148, // [148:163] is the sub-list for method output_type
+	133, // [133:148] is the sub-list for method input_type
+	133, // [133:133] is the sub-list for extension type_name
+	133, // [133:133] is the sub-list for extension extendee
+	0,   // [0:133] is the sub-list for field type_name
 }
 
 func init() { file_quorate_v1_kv_proto_init() }
@@ -7276,7 +7520,7 @@ func file_quorate_v1_kv_proto_init() {
 		(*Expect_Absent)(nil),
 		(*Expect_Present)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[54].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[56].OneofWrappers = []any{
 		(*PipelineRequest_Get)(nil),
 		(*PipelineRequest_Put)(nil),
 		(*PipelineRequest_Delete)(nil),
@@ -7294,8 +7538,9 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineRequest_LeaseShow)(nil),
 		(*PipelineRequest_Query)(nil),
 		(*PipelineRequest_Aggregate)(nil),
+		(*PipelineRequest_Touch)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[55].OneofWrappers = []any{
+	file_quorate_v1_kv_proto_msgTypes[57].OneofWrappers = []any{
 		(*PipelineResponse_Get)(nil),
 		(*PipelineResponse_Put)(nil),
 		(*PipelineResponse_Delete)(nil),
@@ -7314,15 +7559,16 @@ func file_quorate_v1_kv_proto_init() {
 		(*PipelineResponse_LeaseShow)(nil),
 		(*PipelineResponse_Query)(nil),
 		(*PipelineResponse_Aggregate)(nil),
+		(*PipelineResponse_Touch)(nil),
 	}
-	file_quorate_v1_kv_proto_msgTypes[59].OneofWrappers = []any{}
+	file_quorate_v1_kv_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorate_v1_kv_proto_rawDesc), len(file_quorate_v1_kv_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   68,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
