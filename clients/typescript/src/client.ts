@@ -1,13 +1,24 @@
 // The client API. Endpoint selection and retries are in attempts.ts.
 import type { DescMessage, DescMethodUnary, MessageInitShape } from "@bufbuild/protobuf";
-import { type Deleted, Entry, Got, readReceipt, type Swapped, type Updated, type Written } from "./responses.js";
+import {
+  type Deleted,
+  Entry,
+  Got,
+  type Listed,
+  readReceipt,
+  type Swapped,
+  type Touched,
+  type Updated,
+  type Written,
+} from "./responses.js";
 import { type Change, encodeChange, readTyped, Typed } from "./changes.js";
 import { LiveConfig, type LiveConfigOptions } from "./config/live.js";
 import { Election } from "./elections.js";
-import type { RequestId } from "./errors.js";
+import { invalid, type RequestId } from "./errors.js";
 import { Lease, leaseId, Lock, type LockOptions } from "./leases.js";
 import { parseLadder } from "./levels.js";
 import { type RpcResponse, Link } from "./link.js";
+import { list } from "./list.js";
 import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
 import { type ConsistencySchema, type GetResponse, Kv } from "./proto/quorate/v1/kv_pb.js";
 import { type Merge, readModifyWrite, type ReadModifyWriteOptions } from "./read-modify-write.js";
@@ -21,7 +32,7 @@ import {
   type Transaction,
   type TransactionResult,
 } from "./transactions.js";
-import { type Data, data, ttlMillis, type TtlOptions } from "./values.js";
+import { type Data, data, refuseKeepTtl, ttlMillis, type TtlOptions } from "./values.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
 /** The token of a new session that has not seen anything yet. */
@@ -69,7 +80,15 @@ export interface PutOptions extends WriteOptions, TtlOptions {
   context?: Uint8Array;
   /** Attach the key to this lease, so that it is deleted when the lease ends. */
   lease?: Lease | bigint;
+  /**
+   * An existing key keeps its expiry, and its lease unless `lease` is set. The time to live then applies only to a new
+   * key. Linearizable only. Servers before 0.5.0 ignore it.
+   */
+  keepTtl?: boolean;
 }
+
+/** The time to live counts from now. It defaults to the keyspace's TTL, which must then exist. */
+export type TouchOptions = WriteOptions & Omit<TtlOptions, "ttl">;
 
 export interface DeleteOptions extends WriteOptions {
   /** Delete only if the key has this revision, otherwise fail with the reason `COMPARE_FAILED`. */
@@ -94,6 +113,8 @@ export interface ScanOptions extends RequestOptions {
   /** Read at this revision. */
   at?: bigint;
 }
+
+export type ListOptions = Omit<ScanOptions, "start" | "end" | "limit" | "reverse">;
 
 export interface QueryOptions extends Omit<ScanOptions, "start" | "end" | "reverse"> {
   /** Return only the keys that start with this prefix. */
@@ -137,7 +158,8 @@ abstract class Operations {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       value: data(value, "value"),
-      ttlMs: ttlMillis(options),
+      ttlMs: ttlMillis(options, { allowsKeepTtl: true }),
+      keepTtl: options.keepTtl,
       lease: leaseId(options.lease),
       context: options.context,
       requestId: options.requestId,
@@ -145,6 +167,23 @@ abstract class Operations {
     };
     const { revision, dot, receipt } = await this.run(Kv.method.put, request, options);
     return { revision, dot, receipt: readReceipt(receipt) };
+  }
+
+  /**
+   * Gives a key a new TTL, and keeps its values. A missing key is not an error; check `found`. Linearizable only, so it
+   * requires a strong or mixed keyspace.
+   */
+  async touch(key: Data, options: TouchOptions = {}): Promise<Touched> {
+    if (typeof options !== "object" || "ttl" in options) throw invalid("ttl", "pass { ttlMs } or { ttlSeconds }");
+    const request = {
+      keyspace: this.keyspaceName,
+      key: data(key, "key"),
+      ttlMs: ttlMillis(options),
+      requestId: options.requestId,
+      consistency: this.consistency(options.level, options),
+    };
+    const { found, revision, receipt } = await this.run(Kv.method.touch, request, options);
+    return { found, revision, receipt: readReceipt(receipt) };
   }
 
   /** Deletes a key. Deleting a key that does not exist succeeds. */
@@ -171,7 +210,8 @@ abstract class Operations {
       key: data(key, "key"),
       value: data(value, "value"),
       expect: encodeExpected(options),
-      ttlMs: ttlMillis(options),
+      ttlMs: ttlMillis(options, { allowsKeepTtl: true }),
+      keepTtl: options.keepTtl,
       lease: leaseId(options.lease),
       requestId: options.requestId,
       consistency: this.consistency(options.level, options),
@@ -221,6 +261,26 @@ abstract class Operations {
   }
 
   /**
+   * Iterates in key order over one level below `prefix`: its keys, and one sub-prefix for all keys that continue up to
+   * the same `delimiter`, of 1 to 16 bytes. Pages are fetched as in `scan`.
+   */
+  list(prefix: Data = "", delimiter: Data = "/", options: ListOptions = {}): AsyncGenerator<Listed, void, void> {
+    const request = {
+      keyspace: this.keyspaceName,
+      prefix: data(prefix, "prefix"),
+      delimiter: data(delimiter, "delimiter"),
+      keysOnly: options.keysOnly,
+      atRevision: options.at,
+    };
+    if (request.delimiter.length === 0) throw invalid("delimiter", "empty; allowed: 1 to 16 bytes");
+    const level = options.level ?? this.levelOfReads;
+    this.consistency(level); // Validate the level now instead of on the first page.
+    return list(request.prefix, request.delimiter, (pageToken) => {
+      return this.run(Kv.method.scan, { ...request, pageToken, consistency: this.consistency(level) }, options);
+    });
+  }
+
+  /**
    * Iterates over the keys that a secondary index finds, ordered by term and then by key. Pages are fetched as in
    * `scan`. Rejects with the reason `INDEX_NOT_FOUND` or `INDEX_BUILDING` if the index is not ready.
    */
@@ -243,6 +303,7 @@ abstract class Operations {
 
   /** Executes a transaction atomically. A failed condition is not an error; check `succeeded`. */
   async transaction(transaction: Transaction, options: TransactionOptions = {}): Promise<TransactionResult> {
+    refuseKeepTtl(options);
     const request = {
       keyspace: this.keyspaceName,
       ...encodeTransaction(transaction),

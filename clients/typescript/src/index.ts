@@ -1,5 +1,5 @@
 // Client for Quorate, a distributed key-value store with per-request consistency levels. Start with `connect`.
-export type { Deleted, Entry, Got, Receipt, ScanPage, Swapped, Updated, Written } from "./responses.js";
+export type { Deleted, Entry, Got, Listed, Receipt, ScanPage, Swapped, Touched, Updated, Written } from "./responses.js";
 export type { Change, FieldChange, Typed } from "./changes.js";
 export {
   type Client,
@@ -7,11 +7,13 @@ export {
   connect,
   type DeleteOptions,
   type GetOptions,
+  type ListOptions,
   type PutOptions,
   type QueryOptions,
   type RequestOptions,
   type ScanOptions,
   type Session,
+  type TouchOptions,
   type TransactionOptions,
   type UpdateOptions,
   type WriteOptions,

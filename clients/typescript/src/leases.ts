@@ -11,7 +11,7 @@ import type { Link } from "./link.js";
 import { LockWaiter } from "./lock-waiter.js";
 import { Lease as Service } from "./proto/quorate/v1/lease_pb.js";
 import type { Operation } from "./transactions.js";
-import { type Data, data, ttlMillis, type TtlOptions } from "./values.js";
+import { type Data, data, refuseKeepTtl, ttlMillis, type TtlOptions } from "./values.js";
 
 /** A lease is renewed this many times per TTL. */
 const RENEWALS_PER_TTL = 3;
@@ -169,7 +169,8 @@ export class Lock {
   }
 
   /** Writes a key and returns its revision. Rejects with the reason `LOCK_LOST` if the lock is no longer held. */
-  put(key: Data, value: Data): Promise<bigint> {
+  async put(key: Data, value: Data, options?: { keepTtl?: never }): Promise<bigint> {
+    refuseKeepTtl(options);
     return this.#write({ put: key, value });
   }
 

@@ -15,7 +15,7 @@ const WRITE_SUFFIXES = /,strict|,memory/g;
 export type Merge = (values: Uint8Array[]) => Data | Promise<Data>;
 
 /** The options of a put. The timeout covers the whole call. */
-export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "requestId" | "ttl">;
+export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "keepTtl" | "requestId" | "ttl">;
 
 /** The requests that the algorithm needs. */
 interface Store extends Pick<Client, "put" | "compareAndSet"> {

@@ -93,6 +93,17 @@ export class Entry {
   }
 }
 
+/** A key or a sub-prefix in a listing. */
+export class Listed extends Entry {
+  constructor(
+    wire: kv.KeyValue,
+    /** Whether `key` is a sub-prefix, which ends with the delimiter. The other fields are then empty. */
+    readonly isPrefix: boolean,
+  ) {
+    super(wire);
+  }
+}
+
 /** The result of a get. */
 export class Got {
   /** The value, or undefined if the key does not exist. */
@@ -158,6 +169,15 @@ export interface Swapped {
   readonly revision: bigint;
   /** The current entry if the comparison failed; undefined if the key does not exist or the result is `replayed`. */
   readonly current: Entry | undefined;
+  readonly receipt: Receipt;
+}
+
+/** The result of a touch. */
+export interface Touched {
+  /** Whether the key exists. */
+  readonly found: boolean;
+  /** The key's new revision, or 0 if it does not exist. */
+  readonly revision: bigint;
   readonly receipt: Receipt;
 }
 

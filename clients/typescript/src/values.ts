@@ -37,8 +37,17 @@ export interface TtlOptions {
   ttl?: number;
 }
 
+/** Throws if the options of a request that cannot keep a TTL ask for that. */
+export function refuseKeepTtl(options: object | undefined): void {
+  if ((options as { keepTtl?: unknown } | undefined)?.keepTtl) {
+    throw invalid("keepTtl", "allowed only in the put and compareAndSet of a client or session");
+  }
+}
+
 /** Validates a TTL and converts it to milliseconds for the protocol, in which 0 selects the default. */
-export function ttlMillis({ ttl, ttlMs, ttlSeconds }: TtlOptions): bigint {
+export function ttlMillis(options: TtlOptions, { allowsKeepTtl = false } = {}): bigint {
+  if (!allowsKeepTtl) refuseKeepTtl(options);
+  const { ttl, ttlMs, ttlSeconds } = options;
   if (ttl === undefined && ttlMs === undefined && ttlSeconds === undefined) return 0n;
   const given = Object.entries({ ttl, ttlMs, ttlSeconds }).filter(([, amount]) => amount !== undefined);
   const [[field]] = given;
