@@ -8,9 +8,8 @@ from quorate._proto import kv_pb2 as kv
 
 async def test_list_merges_keys_and_sub_prefixes(strong):
     async with quorate.aio.connect(**strong, timeout=30) as client:
-        await client.transaction(
-            then=[quorate.Put(f"ls/{key}", "v") for key in ("a", "a/1", "a/2/x", "b::c")]
-        )
+        puts = [quorate.Put(f"ls/{key}", "v") for key in ("a", "a/1", "a/2/x", "b::c")]
+        await client.transaction(then=puts)
         listed = [(item.key_text, item.is_prefix, item.text) async for item in client.list("ls/")]
         assert listed == [("ls/a", False, "v"), ("ls/a/", True, ""), ("ls/b::c", False, "v")]
         assert [item.key async for item in client.list("ls/b", "::")] == [b"ls/b::"]
