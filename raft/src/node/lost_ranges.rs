@@ -25,7 +25,7 @@ pub struct LostRange {
     pub range: RangeId,
     /// The nodes whose replicas are unreachable or unusable.
     pub missing: Vec<NodeId>,
-    /// The replica with the most complete log, unless none is left.
+    /// The usable replica with the most complete log, unless none is left.
     pub survivor: Option<Survivor>,
 }
 
@@ -49,9 +49,13 @@ pub(super) struct ReplicaSurvey<'a> {
 }
 
 impl ReplicaSurvey<'_> {
-    /// The replica with the most complete log.
-    fn best_replica(&self, range: RangeId) -> Option<(NodeId, &wire::ReplicaReport)> {
-        let replicas = self.replicas.get(&range)?.iter();
+    /// The replica with the most complete log, of those on the nodes for which `counts` is true.
+    fn best_replica(
+        &self,
+        range: RangeId,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> Option<(NodeId, &wire::ReplicaReport)> {
+        let replicas = self.replicas.get(&range)?.iter().filter(|(node, _)| counts(**node));
         let ends = replicas.filter_map(|(node, report)| Some((report.last?, *node, report)));
         ends.max_by_key(|(last, ..)| (last.term, last.index))
             .map(|(_, node, report)| (node, report))
@@ -60,7 +64,7 @@ impl ReplicaSurvey<'_> {
     /// The replica IDs of each set of voters that needs a majority. There are two during a membership change.
     fn voter_sets(&self, range: RangeId) -> Vec<Vec<u64>> {
         let membership =
-            self.best_replica(range).and_then(|(_, report)| report.membership.as_ref());
+            self.best_replica(range, |_| true).and_then(|(_, report)| report.membership.as_ref());
         match membership.filter(|it| !it.voters.is_empty()) {
             Some(membership) => membership.voters.iter().map(|set| set.nodes.clone()).collect(),
             None => {
@@ -112,7 +116,9 @@ impl ReplicaSurvey<'_> {
         let voters = self.voter_sets(range).into_iter().flatten();
         let missing: BTreeSet<NodeId> =
             voters.filter(|id| !self.may_vote(range, *id)).map(node_of).collect();
-        let survivor = self.best_replica(range).map(|(node, report)| Survivor {
+        // An old copy of a node may have as long a log, but never serves again.
+        let serves = |node| self.nodes.get(&node).is_some_and(|it| !it.is_barred);
+        let survivor = self.best_replica(range, serves).map(|(node, report)| Survivor {
             node,
             term: report.replica.as_ref().map_or(0, |it| it.term),
             revision: Revision(report.revision),
