@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prost::Message;
 use quorate_client::simulate_in_thread;
 use quorate_cluster::transport::{
     Class, DeliveryEvent, FaultRates, PeerTransport, SimulatedNetwork,
 };
 use quorate_gateway::WatchService;
-use quorate_proto::internal::{Envelope, envelope::Body, eventual_request};
+use quorate_proto::internal::{Command, Envelope, command, envelope::Body, eventual_request};
 use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::Departure;
@@ -324,6 +325,32 @@ fn idle_replica_on_a_new_disk_is_filled() {
     });
 }
 
+/// An old copy was chosen to continue a range, because its log was as long as the healthy replica's. It never served
+/// (`raft/src/node/lost_ranges.rs`).
+#[test]
+fn old_copy_is_not_the_survivor_of_a_range() {
+    let mut plan = plan(5, Workload::Siblings);
+    plan.settings.replication = 3;
+    script(plan, async |world| {
+        let (range, mut primaries) = world.locate(0);
+        primaries.sort_unstable();
+        let snapshots = [primaries[1], primaries[2]].map(|at| (at, world.disk(at).snapshot()));
+        for key in 0..20 {
+            world.try_put(primaries[0], 0, key, STRICT_ONE).await.unwrap();
+        }
+        sleep(DETECTION_TIME).await;
+        for (at, snapshot) in snapshots {
+            world.stop(at, |_| snapshot);
+            world.restart(at).await;
+        }
+        sleep(DETECTION_TIME).await;
+        let healthy = world.process(primaries[0]).unwrap().raft;
+        let lost = healthy.find_lost_ranges(&healthy.catalog()).await;
+        let survivor = lost.iter().find(|it| it.range == range).unwrap().survivor;
+        assert_eq!(survivor.unwrap().node, node_id(primaries[0]));
+    });
+}
+
 /// A restored node waited for all ranges of its peers to be filled, one of which waited for that node's handoff
 /// (`raft/src/node/lost_ranges.rs`).
 #[test]
@@ -344,6 +371,41 @@ fn old_copy_starts_over_while_its_replica_is_replaced() {
         let restored = world.process(old).unwrap().raft;
         let departure = tokio::time::timeout(TIMEOUT * 2, restored.await_departure()).await;
         assert_eq!(departure, Ok(Departure::Reset));
+    });
+}
+
+/// A deposed leader took its own `End` entry, which was never committed, for the one that ended the range. It neither
+/// skipped the split nor could catch up (`raft/src/node/missed_splits.rs`).
+#[test]
+fn replica_with_an_uncommitted_end_skips_the_split() {
+    let mut plan = plan(3, Workload::Registers);
+    (plan.settings.purge_entries, plan.settings.kept_entries) = (4, 1);
+    plan.settings.flush_interval = Duration::from_millis(20);
+    script(plan, async |world| {
+        world.put(0, 0, 0).await;
+        let parent = world.locate(0).0;
+        let (deposed, second) = (world.leader(parent).unwrap(), Duration::from_secs(1));
+        let has_end = |body: &Body| {
+            let Body::Append(append) = body else { return false };
+            let commands =
+                append.entries.iter().filter_map(|it| Command::decode(it.payload.get(1..)?).ok());
+            commands.into_iter().any(|it| matches!(it.operation, Some(command::Operation::End(_))))
+        };
+        for at in world.all() {
+            world.network.lose_matching(node_id(at), has_end, second);
+        }
+        let process = world.process(deposed).unwrap();
+        let request = world.request_split(process.clone(), world.keyspace(), encode_key(5));
+        _ = tokio::join!(tokio::time::timeout(second * 9 / 10, request), sleep(second * 9 / 10));
+        world.isolate(deposed);
+        let other = world.others(&[deposed])[0];
+        while !world.group(other, parent).is_none_or(|it| it.has_ended()) {
+            world.put(other, 0, 1).await;
+        }
+        world.network.heal();
+        let has_successors =
+            || world.locate(0).0 != parent && world.group(deposed, world.locate(0).0).is_some();
+        world.until("the deposed leader opens the successors", has_successors).await;
     });
 }
 

@@ -53,5 +53,6 @@ pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::Re
         membership: Some(membership_to_wire(&metrics.membership_config)),
         quotas: group.shared.machine.lock().prefix_usage(),
         is_filled: false,
+        purged: metrics.purged.as_ref().map_or(0, |id| id.index),
     }
 }

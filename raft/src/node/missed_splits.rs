@@ -7,14 +7,20 @@
 //! This is safe because a message from a successor proves that the parent's `End` entry is committed, and a
 //! replica whose log lacks that entry was not part of the majority that stores it. The decision is persisted
 //! first, so that a restart never reopens the parent without its vote.
+//!
+//! A deposed leader may have an `End` entry that was never committed. A range that has ended purges no entries, so one
+//! at an index that another replica has purged does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use openraft::EntryPayload;
+use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
+use quorate_proto::internal::StatusRequest;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::log::LogId;
 use quorate_types::{RangeId, boxed_future, chain};
@@ -75,7 +81,7 @@ impl MissedSplits {
         is_stuck
     }
 
-    /// Records that the parent's log has an `End` entry, for as long as the log does not change.
+    /// Records that the parent's log has a committed `End` entry, for as long as the log does not change.
     fn record_end_entry(&self, parent: RangeId) {
         if let Some(known) = self.progress.lock().get_mut(&parent) {
             known.search_at = None;
@@ -134,17 +140,21 @@ impl Inner {
     async fn skip_split(self: &Arc<Self>, parent: RangeId) -> Result<(), StartError> {
         // This saves the catalog that lists the successors.
         self.reconcile().await?;
+        let purged = self.purged_elsewhere(parent).await;
         let opening = self.opening.lock().await;
         let Some(group) = self.groups.get(parent) else {
             return Ok(());
         };
-        if self.has_end_entry(&group)? {
-            self.missed_splits.record_end_entry(parent);
+        if let Some(index) = self.find_end_entry(&group, purged)? {
+            let committed = group.raft.metrics().borrow_watched().local_committed;
+            if committed.is_some_and(|it| it.index >= index) {
+                self.missed_splits.record_end_entry(parent);
+            }
             return Ok(());
         }
         // A running replica could still acknowledge the entry.
         self.close_replica(&group).await;
-        if !self.has_end_entry(&group)? {
+        if self.find_end_entry(&group, purged)?.is_none() {
             tracing::info!(range = %parent, "missed a split; catching up from the successor ranges");
             let saved = self.save_skipped(parent).await;
             saved.map_err(StartError::SkippedSplits)?;
@@ -155,28 +165,41 @@ impl Inner {
         self.reconcile().await
     }
 
-    /// Whether a replica has applied an `End` entry, or has one in its log.
-    fn has_end_entry(&self, group: &Group) -> Result<bool, StartError> {
+    /// The highest index that one of the other reachable replicas of `range` has purged from its log.
+    async fn purged_elsewhere(&self, range: RangeId) -> u64 {
+        let view = self.catalog.current();
+        let keyspace = view.range(range).map(|(it, _)| it.name.clone()).unwrap_or_default();
+        let request = StatusRequest { keyspace, ..StatusRequest::default() };
+        let peers = view.replicas(range).iter().filter(|it| self.peers.is_connected_to(**it));
+        let reports =
+            join_all(peers.map(|it| self.peers.request_status(*it, request.clone()))).await;
+        let replicas = reports.into_iter().flatten().flat_map(|it| it.replicas);
+        replicas.filter(|it| it.range == range.0).map(|it| it.purged).max().unwrap_or(0)
+    }
+
+    /// The index of a replica's first `End` entry after `purged`, or its applied index if it has ended.
+    fn find_end_entry(&self, group: &Group, purged: u64) -> Result<Option<u64>, StartError> {
         let (range, log) = (group.range, self.log.group(group.range.0));
         let failed = |source| StartError::Restore { range, source };
         let applied = group.applied();
-        let mut next = log.first_index().unwrap_or(0).max(applied.index + 1);
+        let mut next = log.first_index().unwrap_or(0).max(applied.index.max(purged) + 1);
         let end = log.last().map_or(0, |id| id.index + 1);
         while next < end && !applied.has_ended {
             let entries = log.read(next..end, READ_MAX_BYTES);
             let entries = entries.map_err(|error| failed(io::Error::other(error)))?;
             next += entries.len().max(1) as u64;
             for entry in entries {
+                let index = entry.index;
                 let entry = decode_entry(entry.term, entry.index, entry.payload).map_err(failed)?;
                 if let EntryPayload::Normal(command) = entry.payload
                     && let Ok(command) = command.decode()
                     && matches!(command.operation, Some(Operation::End(_)))
                 {
-                    return Ok(true);
+                    return Ok(Some(index));
                 }
             }
         }
-        Ok(applied.has_ended)
+        Ok(applied.has_ended.then_some(applied.index))
     }
 
     /// Persists `parent` and the earlier skipped parents that the catalog still lists.

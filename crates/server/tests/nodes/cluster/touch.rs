@@ -51,7 +51,7 @@ fn touch_extends_a_ttl_once_and_creates_no_key() {
 
 #[test]
 fn touch_keeps_siblings_and_the_winner_at_every_level() {
-    for (conflict, expected) in [("siblings", &["a", "b"][..]), ("last-write-wins", &["a"])] {
+    for (conflict, expected) in [("siblings", &["a", "b"][..]), ("last_write_wins", &["a"])] {
         with_cluster(2, async |world| {
             world.create("ks", mixed(conflict)).await;
             world.await_filled("ks").await;
@@ -125,7 +125,7 @@ fn what_the_log_cannot_serve_is_refused_without_effect() {
         check(touch("default", "k", 1).at(ONE), "linearizable").await;
         check(touch("eventual", "k", 1), "linearizable").await;
         check(touch("counters", "k", 1), "update").await;
-        let ladder = keeping("default", "k", "v").at("linearizable@1s > eventual:one");
+        let ladder = keeping("default", "k", "v").at("linearizable@500 > eventual:one");
         assert!(world.request(0, ladder).await.unwrap_err().to_string().contains("keep_ttl"));
         set_cluster_version(&world, ClusterVersion(10)).await;
         check(touch("default", "k", 1), "upgrade finish").await;
