@@ -109,5 +109,5 @@ async fn openapi_description_matches_the_server() {
     let mut python = Command::new(crate::tools::python("openapi_spec_validator, requests"));
     python.args(["-c", include_str!("openapi.py"), &api.0]).env("no_proxy", "*");
     let output = run_to_completion(python, &description.body).await;
-    assert_eq!(output.text(), "8 operations", "{}", output.stderr);
+    assert_eq!(output.text(), "9 operations", "{}", output.stderr);
 }

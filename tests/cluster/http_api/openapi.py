@@ -33,7 +33,8 @@ for path, item in description["paths"].items():
     url = sys.argv[1] + path.format(key="ready", prefix="flags", name="a")
     shared = item.pop("parameters", [])
     for method, operation in item.items():
-        with requests.request(method, url, stream=True, timeout=60) as response:
+        query = {"ttl": "1m"} if operation["operationId"] == "touch" else {}
+        with requests.request(method, url, params=query, stream=True, timeout=60) as response:
             check_body(response, operation["responses"][str(response.status_code)])
         refused = requests.request(method, url + "?unknown=1", timeout=60)
         assert refused.status_code == 400, url
