@@ -60,7 +60,7 @@ impl Retries {
     /// Looks for the other attempts of a write, if there may be any.
     ///
     /// # Errors
-    /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one, or one may yet pass for a new write.
+    /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one, or a delayed one could look like a new write.
     pub(crate) async fn search(
         &self,
         keys: &impl KeyAccess,

@@ -158,7 +158,7 @@ fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
         .number(u64::from(request.keys_only))
         .number(request.at_revision)
         .levels(request.consistency.as_ref());
-    // Without one, the token is also valid on nodes of earlier releases.
+    // Tokens of scans without a delimiter stay valid on nodes of earlier releases.
     if request.delimiter.is_empty() { fingerprint } else { fingerprint.bytes(&request.delimiter) }
         .finish()
 }

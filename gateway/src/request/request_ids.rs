@@ -41,7 +41,7 @@ pub(crate) enum Stamp {
     Untrusted(Timestamp),
     /// It contradicts this node's clock, and the client corrects it if an eventual write is refused.
     Skewed(Timestamp),
-    /// A retry's, which is ahead of this node's clock. A first attempt that is as late would pass for a new write.
+    /// Sent with a retry, and ahead of this node's clock. A delayed first attempt could then look like a new write.
     Ahead(Timestamp),
     /// In the cluster's time.
     Trusted(Timestamp),

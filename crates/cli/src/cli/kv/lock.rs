@@ -149,7 +149,7 @@ async fn acquire(
     wait: Option<Duration>,
 ) -> Result<HeldLock, CliError> {
     let wait = wait.unwrap_or(WAIT_DEFAULT);
-    // A waiter outlasts outages, but must not wait for ever at a wrong address.
+    // A waiter outlasts outages, but must not wait indefinitely at a wrong address.
     let stale = ReadOptions { ladder: Some(Level::Stale.into()), ..ReadOptions::default() };
     if let Err(error @ ClientError::Lost(_)) = client.get_with(name.clone(), stale).await {
         return Err(error.into());
