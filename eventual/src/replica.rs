@@ -156,6 +156,8 @@ pub(crate) struct Replica {
     mark: AtomicU64,
     /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
     pub(crate) is_log_slow: AtomicBool,
+    /// The dots of the hints that earlier processes have stored.
+    pub(crate) hints_at_open: Dots,
     state: DiskMutex<State>,
 }
 

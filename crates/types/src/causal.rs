@@ -94,7 +94,8 @@ impl Actor {
     const LINK_DISKS: u64 = 1 << 48;
 
     /// The actor of a link that the low 48 bits of `random` select. The link, not a node, assigns its
-    /// dots. They are unique within the keyspace, and the actor is never closed.
+    /// dots. They are unique within the keyspace, and the actor is never closed. The writes that an old copy
+    /// of a disk hands off get such an actor too.
     pub const fn for_link(random: u64) -> Actor {
         Actor { disk: Self::LINK_DISKS + random % Self::LINK_DISKS, start: 1 }
     }

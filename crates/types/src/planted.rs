@@ -111,6 +111,8 @@ bugs! {
     ServeWithoutMembership = "serve-without-membership",
     /// An old copy of a data directory is set aside although a range has no majority without it.
     DiscardLastCopy = "discard-last-copy",
+    /// An old copy of a data directory hands off its writes with dots that may have been issued before.
+    OldCopyKeepsDots = "old-copy-keeps-dots",
     /// A cross-range transaction does not reserve the keys that it only compares.
     ReserveOnlyWrites,
     /// Historical reads and watches do not wait for the pending writes of a transaction.

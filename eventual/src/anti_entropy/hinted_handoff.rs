@@ -26,9 +26,9 @@ use crate::replica::log_entry::Step;
 use crate::transport::Transport;
 
 /// Most hints in one message.
-const BATCH_HINTS_MAX: usize = 256;
+pub(super) const BATCH_HINTS_MAX: usize = 256;
 /// Bytes of hints in one message; the hint that crosses it is the last.
-const BATCH_BYTES_MAX: usize = 512 << 10;
+pub(super) const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Above this size, a range keeps no best-effort hints of committed writes while a primary is unreachable.
 const COMMITTED_BYTES_MAX: usize = 64 << 10;
 /// Most such hints that one round deletes.
@@ -36,7 +36,7 @@ const COMMITTED_HINTS_MAX: usize = 8_192;
 /// Pause between handoff rounds.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a primary to store one batch.
-const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the background handoff task.
 pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
@@ -59,10 +59,10 @@ pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
 
 /// Delivers, receives and deletes one node's hints.
 pub(crate) struct HintedHandoff {
-    host: Arc<Host>,
-    transport: Arc<Transport>,
+    pub(super) host: Arc<Host>,
+    pub(super) transport: Arc<Transport>,
     held_hints: Arc<HeldHints>,
-    replicas: Arc<Replicas>,
+    pub(super) replicas: Arc<Replicas>,
     replication_stats: Arc<ReplicationStats>,
     backlog: Arc<Backlog>,
     /// Hints delivered since the node started.
@@ -159,7 +159,7 @@ impl HintedHandoff {
             if sent_dots.is_empty() {
                 return Ok(());
             }
-            let request = Request::HandOver(HandOver { items });
+            let request = Request::HandOver(HandOver { items, is_from_old_copy: false });
             match self.transport.request(node, replica.range, request, HANDOFF_TIMEOUT).await? {
                 Response::Stored(stored) if stored.primary => {}
                 _ => return Ok(()),

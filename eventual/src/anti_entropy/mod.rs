@@ -6,6 +6,7 @@ mod foreign_dots;
 pub(crate) mod hinted_handoff;
 mod inherited_dots;
 mod merging;
+mod old_copy;
 pub(crate) mod repair;
 mod repair_history;
 pub(crate) mod repair_requests;

@@ -1,7 +1,7 @@
-//! The progress of splits, merges and moves on this node, for the code that drives them.
+//! The progress of splits, merges, moves and handoffs on this node, for the code that drives them.
 
-use quorate_types::RangeId;
 use quorate_types::causal::Dots;
+use quorate_types::{NodeId, RangeId};
 
 use crate::error::EventualError;
 use crate::node::EventualNode;
@@ -69,5 +69,17 @@ impl EventualNode {
     /// Whether the current primaries of a range that moved away have all of this node's data.
     pub fn has_handed_off(&self, range: RangeId) -> bool {
         self.parts.repairer.has_handed_off(range)
+    }
+
+    /// Passes this node's hints to the other primaries, before its disk is set aside as an old copy. `former_disks`
+    /// returns how many disks the catalog records for a node before its current one.
+    ///
+    /// # Errors
+    /// [`EventualError`] if a hint has not reached a majority. The call is safe to repeat.
+    pub async fn hand_off_old_copy(
+        &self,
+        former_disks: &(dyn Fn(NodeId) -> u32 + Sync),
+    ) -> Result<(), EventualError> {
+        self.parts.handoff.hand_off_old_copy(former_disks).await
     }
 }

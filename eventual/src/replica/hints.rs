@@ -140,6 +140,11 @@ impl Hints {
         lowest
     }
 
+    /// The `max` lowest dots.
+    pub fn first(&self, max: usize) -> Vec<Dot> {
+        self.entries.keys().copied().take(max).collect()
+    }
+
     /// Up to `max` hints that a primary does not have yet, lowest dots first.
     pub fn missing_on(&self, node: NodeId, max: usize) -> Vec<Dot> {
         let missing = self.entries.iter().filter(|(_, entry)| !entry.holders.contains(&node));

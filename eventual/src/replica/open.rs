@@ -10,7 +10,7 @@ use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
 use quorate_types::causal::MARK_UNABSORBED;
-use quorate_types::causal::{Actor, Clock, Record, UnsettledKeys};
+use quorate_types::causal::{Actor, Clock, Dots, Record, UnsettledKeys};
 use quorate_types::expiry_clock::ExpirySweep;
 
 use super::append_buffer::AppendBuffer;
@@ -64,7 +64,7 @@ impl Replica {
             None => is_initial_member,
         };
         let log = log.group(id);
-        let replica = Replica {
+        let mut replica = Replica {
             range,
             actor,
             appends: AppendBuffer::new(log.clone()),
@@ -75,6 +75,7 @@ impl Replica {
             has_inherited: AtomicBool::new(false),
             attempts,
             mark: MARK_UNABSORBED.into(),
+            hints_at_open: Dots::new(),
             state: DiskMutex::new(State {
                 expiry_sweep: ExpirySweep::default(),
                 clock,
@@ -100,6 +101,7 @@ impl Replica {
         replica.load_hints()?;
         replica.replay()?;
         replica.recover_in_transit()?;
+        replica.hints_at_open = replica.with_hints(Hints::dots);
         Ok(replica)
     }
 

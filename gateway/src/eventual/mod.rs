@@ -5,6 +5,7 @@ mod attempts;
 pub(crate) mod converge;
 pub(crate) mod ladder;
 mod pages;
+mod placements;
 pub(crate) mod raft_adapter;
 mod split_retries;
 

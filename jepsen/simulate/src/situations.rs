@@ -41,6 +41,7 @@ situations! {
     LostNodeRemoved => "lost node rebuilt and removed",
     CopyRejected => "copy of a node rejected",
     OldCopyReset => "restored snapshot set aside",
+    OldCopyCutOff => "restored snapshot served while cut off",
     RemovedNodeReturned => "removed node returned",
     OtherClusterCalled => "another cluster at a reused address",
     RangeRecovered => "range recovered from one replica",

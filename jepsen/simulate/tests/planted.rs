@@ -221,6 +221,8 @@ fn bugs_in_the_switch_between_log_and_overlays_are_detected() {
         (3, Bug::OverlayMarksIgnored),
         (4, Bug::AttemptAfterFallback),
         (22, Bug::BlindStrictWrite),
+        (1, Bug::NoLeaderContext),
+        (10, Bug::ContextBeforeOwnEntry),
     ] {
         assert_levels_detect(first, "flapping=1,lost-responses=0,late-attempts=0", bug);
     }
@@ -335,9 +337,14 @@ default_sweep_controls! {
 #[test]
 #[ignore = "extended: searches for a planted bug"]
 fn misplaced_trust_in_a_process_is_detected() {
-    for bug in [Bug::TrustAnyProcess, Bug::ServeWithoutMembership, Bug::DiscardLastCopy] {
+    for (first, bug) in [
+        (0, Bug::TrustAnyProcess),
+        (1, Bug::ServeWithoutMembership),
+        (7, Bug::DiscardLastCopy),
+        (4, Bug::OldCopyKeepsDots),
+    ] {
         let options =
             Options { family: Family::Accidents, planted: bug.into(), ..Options::default() };
-        find_failing_seed(0.., &options, OnlyWithBug);
+        find_failing_seed(first.., &options, OnlyWithBug);
     }
 }

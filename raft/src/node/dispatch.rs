@@ -9,6 +9,7 @@ use quorate_cluster::replica_ids::generation_of;
 use quorate_cluster::transport::{Class, PeerHandler, PeerRequest, Rejection};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use quorate_proto::internal::eventual_request::Request;
 use quorate_storage::disk::DiskMutex;
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::mpsc;
@@ -106,6 +107,13 @@ fn is_replica_message(body: &Body) -> bool {
         )
 }
 
+/// Whether a barred peer is passing on the writes that it acknowledged before it learned that its disk is an old copy.
+fn is_handoff_of_old_copy(body: &Body, fault: DiskFault) -> bool {
+    let Body::Eventual(request) = body else { return false };
+    matches!(fault, DiskFault::OldCopy { .. } | DiskFault::Superseded)
+        && matches!(&request.request, Some(Request::HandOver(it)) if it.is_from_old_copy)
+}
+
 /// Whether the message is addressed to one specific replica, rather than to any replica of the range on the
 /// node.
 fn is_for_specific_replica(body: &Body) -> bool {
@@ -157,6 +165,7 @@ impl Inner {
         let Some(body) = envelope.body else { return };
         let range = RangeId(envelope.group);
         let barred = if is_replica_message(&body) { self.disks.peer_fault(from) } else { None };
+        let barred = barred.filter(|fault| !is_handoff_of_old_copy(&body, *fault));
         match (barred, envelope.response) {
             // A barred peer's responses count neither as votes nor as acknowledgements.
             (Some(fault), true) => {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::EventualStatus;
 use quorate_storage::engine::RangeTable;
@@ -66,6 +67,9 @@ pub trait EventualHandler: Send + Sync {
 
     /// Whether the new replicas of a range that moved away have received all of this node's data.
     fn has_handed_over(&self, range: RangeId) -> bool;
+
+    /// Passes this node's hints to the other primaries, before its disk is set aside as an old copy.
+    fn hand_off_old_copy(&self) -> BoxFuture<'_, Result<(), String>>;
 
     /// How many hints this node keeps, and their bytes.
     fn hints(&self) -> (u64, u64);

@@ -114,7 +114,7 @@ impl RaftNode {
                     return Departure::Duplicate(self.problem().unwrap_or_default());
                 }
                 MemberStatus::Barred(DiskFault::OldCopy { .. } | DiskFault::Superseded) => {
-                    match self.check_cluster_has_data().await {
+                    match self.prepare_reset().await {
                         Ok(()) => passed_checks += 1,
                         Err(obstacle) => {
                             passed_checks = 0;
@@ -132,6 +132,14 @@ impl RaftNode {
             }
             sleep(RESET_POLL_INTERVAL).await;
         }
+    }
+
+    /// Checks that this node's ranges are safe without it, and hands off the eventual writes that only it has.
+    async fn prepare_reset(&self) -> Result<(), String> {
+        self.check_cluster_has_data().await?;
+        let Some(eventual) = self.inner.eventual.get() else { return Ok(()) };
+        let handed_off = eventual.hand_off_old_copy().await;
+        handed_off.map_err(|error| format!("failed to hand off its eventual writes: {error}"))
     }
 
     /// Checks that the catalog and every range of this node have a majority without it.

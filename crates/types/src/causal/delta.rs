@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::encoding::{DecodeError, Reader, Writer};
 use super::record::{KeyState, LIVE_OVERHEAD_BYTES, Value};
-use super::{Dot, Dots};
+use super::{Actor, Dot, Dots};
 use crate::ids::Author;
 use crate::time::Timestamp;
 
@@ -64,6 +64,25 @@ impl Delta {
             author: self.author,
             attempt: self.attempt,
         })
+    }
+
+    /// The same write, with `replace` applied to the actor of every dot that it names.
+    #[must_use]
+    pub fn map_actors(self, replace: &dyn Fn(Actor) -> Actor) -> Self {
+        let map_dot = |dot: Dot| Dot::new(replace(dot.actor), dot.counter);
+        let map_dots = |dots: &Dots| {
+            let mut mapped = dots.clone();
+            for (actor, counters) in dots.actors().filter(|(actor, _)| replace(*actor) != *actor) {
+                mapped.remove_actor(actor);
+                mapped.insert_all(replace(actor), counters);
+            }
+            mapped
+        };
+        let basis = self.basis.as_ref().map(|basis| {
+            let live = basis.live().map(|(dot, value)| (map_dot(*dot), value.clone()));
+            Box::new(KeyState::new(live, map_dots(basis.context())))
+        });
+        Self { dot: map_dot(self.dot), context: map_dots(&self.context), basis, ..self }
     }
 
     /// The key's state on a node that holds only this write, such as a stand-in.

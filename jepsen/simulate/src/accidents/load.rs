@@ -72,12 +72,29 @@ impl<'a> Load<'a> {
         processes: &[Process],
         duration: Duration,
     ) -> Result<(), String> {
+        self.write_to(&TARGETS, processes, duration).await
+    }
+
+    /// As [`Load::write`], for nodes that may have no majority.
+    pub(super) async fn write_eventual(&self, processes: &[Process], duration: Duration) {
+        let mut targets = TARGETS.to_vec();
+        targets.retain(|(_, level)| *level != Level::Linearizable);
+        // Quorums may be out of reach.
+        let _ = self.write_to(&targets, processes, duration).await;
+    }
+
+    async fn write_to(
+        &self,
+        targets: &[(&'static str, Level)],
+        processes: &[Process],
+        duration: Duration,
+    ) -> Result<(), String> {
         let (until, mut result) = (Instant::now() + duration, Ok(()));
         while Instant::now() < until {
             let (mut process, (keyspace, level), key) = {
                 let rng = &mut *self.rng.lock();
                 let process = processes[rng.below(processes.len() as u64) as usize].clone();
-                (process, one_of(rng, &TARGETS), (rng.next_u64() >> 1) as i64)
+                (process, one_of(rng, targets), (rng.next_u64() >> 1) as i64)
             };
             let node = process.raft.node_id().0;
             let request = Request::Put(put_request(keyspace, key, key, level));

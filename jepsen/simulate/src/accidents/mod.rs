@@ -180,19 +180,41 @@ impl Run<'_> {
         served
     }
 
-    /// Rolls back the disks of one or two members. Each starts over only once other nodes have all its ranges.
+    /// Rolls back the disks of one or two members, which may be cut off at first. Each starts over only once other nodes
+    /// have all its ranges, and the writes that it has accepted.
     async fn restore_snapshots(&mut self) -> Result<(), String> {
         let can_lose_two = self.members.len() >= MEMBERS_FOR_TWO_LOSSES && self.rng.percent(70);
         let restored = self.choose(1 + usize::from(can_lose_two));
         self.world.trace.line(|| format!("the nodes at {restored:?} are restored from snapshots"));
         let snapshots = Vec::from_iter(restored.iter().map(|at| self.world.disk(*at).snapshot()));
+        let is_cut_off = self.rng.percent(50);
+        if is_cut_off {
+            // The snapshots then issue the dots of this incarnation again.
+            for at in &restored {
+                self.world.kill(*at);
+                self.world.restart(*at).await;
+            }
+            self.await_health().await?;
+        }
         self.must_serve(&[], LOAD_TIME * 2).await?;
         sleep(SETTLE_TIME).await;
         for (at, snapshot) in restored.iter().zip(snapshots) {
             self.world.stop(*at, |_| snapshot);
         }
+        if is_cut_off {
+            // Also from each other: together they can be a range's majority, and no node could tell that its log forks.
+            restored.iter().for_each(|at| self.world.isolate(*at));
+        }
         for at in &restored {
             self.world.restart(*at).await;
+        }
+        if is_cut_off {
+            let old_copies =
+                Vec::from_iter(restored.iter().filter_map(|at| self.world.process(*at)));
+            join_all(old_copies.iter().map(|it| it.raft.await_first_contact())).await;
+            self.load.write_eventual(&old_copies, SETTLE_TIME).await;
+            self.world.reach(Situation::OldCopyCutOff);
+            self.world.network.heal();
         }
         let mut waiting = self.reset_old_copies(&restored).await?;
         if !waiting.is_empty() {
