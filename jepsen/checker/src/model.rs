@@ -273,6 +273,11 @@ pub fn check(
         if number >= OPERATIONS_MAX as usize {
             return Err(CheckError::TooLong);
         }
+        if let Err(limit) = budget.step(0) {
+            let mut report = Report::valid(number as u64);
+            report.unknown(limit);
+            return Ok(report);
+        }
         checker.operation(&operation?)?;
     }
     Ok(checker.check(budget))

@@ -299,12 +299,30 @@ fn sets_lose_nothing() {
 }
 
 #[test]
+fn index_outranks_a_time_that_goes_back() {
+    let history = "{:index 0 :time 9000000000 :process 0 :type :invoke :f :write :value 1}
+        {:index 1 :time 9000000001 :process 0 :type :ok :f :write :value 1}
+        {:index 2 :time 1 :process 1 :type :invoke :f :read}
+        {:index 3 :time 9000000002 :process 1 :type :ok :f :read :value 1}";
+    expect("cas-register", "", &[], history);
+}
+
+#[test]
 fn counters_and_banks_add_up() {
     expect(
         "counter",
         "",
         &["out-of-bounds"],
         &sequence(&[(0, "add", ":value 2", ":value 2"), (0, "read", "", ":value 1")]),
+    );
+    let absent = (0, "read", "", ":value nil");
+    let add = (0, "add", ":value 2", ":value 2");
+    expect("counter", "", &[], &sequence(&[absent, add, (0, "read", "", ":value 2")]));
+    expect(
+        "counter",
+        "",
+        &["out-of-bounds"],
+        &sequence(&[add, (0, "read", "", ":value 2"), absent]),
     );
     let bank = |second| sequence(&[(0, "read", "", ":value {0 10 1 0}"), (0, "read", "", second)]);
     expect("bank", "", &[], &bank(":value {0 4 1 6}"));

@@ -8,8 +8,8 @@ use super::{Event, Kind, Moment, Operation, Outcome, Process};
 use crate::hash::FastMap;
 use crate::value::Value;
 
-/// How far an event's time may precede that of an earlier line. Recorders read the clock before they
-/// append to the file, so adjacent events can be slightly out of order, but not by whole seconds.
+/// How far the time of an event without an index may precede that of an earlier line. Recorders read the clock
+/// before they append to the file, so adjacent events can be slightly out of order, but not by whole seconds.
 pub const TIME_DISORDER_MAX_NANOSECONDS: i64 = 1_000_000_000;
 
 /// Operations that are still pending when the history ends.
@@ -48,7 +48,13 @@ impl Pairing {
     /// # Errors
     ///
     /// The event is inconsistent with earlier events.
-    pub fn event(&mut self, event: Event) -> Result<Option<Operation>, ReadError> {
+    pub fn event(&mut self, mut event: Event) -> Result<Option<Operation>, ReadError> {
+        // An index states the order. Old versions of Jepsen read the clock before they reconnected a client.
+        if let (Some(_), Some(time), Some((latest, _))) =
+            (event.index, &mut event.time_nanoseconds, self.latest)
+        {
+            *time = latest.max(*time);
+        }
         self.check_order(&event)?;
         let position = self.position;
         self.position += 1;

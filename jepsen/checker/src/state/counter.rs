@@ -48,7 +48,11 @@ impl Checker for Counter {
             ("read", Outcome::Ok) => self.reads.push(Read {
                 invoked: operation.invoked.position,
                 returned: operation.returned(),
-                value: parse_integer(read_result(operation)?)?,
+                value: match read_result(operation)? {
+                    // The counter does not exist yet.
+                    Value::Nil => 0,
+                    value => parse_integer(value)?,
+                },
                 location: Location::from_operation(operation),
             }),
             _ => return Err(ModelMismatch::unknown_function(operation, "add, read")),

@@ -48,6 +48,8 @@ pub(super) struct Polygraph {
     positions: Vec<usize>,
     decisions: Vec<Decision>,
     visits: usize,
+    /// The first position that has changed since [`Polygraph::take_first_moved`].
+    first_moved: Option<usize>,
 }
 
 impl Polygraph {
@@ -96,6 +98,15 @@ impl Polygraph {
     /// A node's position in the current order.
     pub(super) fn position(&self, node: u32) -> usize {
         self.positions[node as usize]
+    }
+
+    pub(super) fn node_at(&self, position: usize) -> Option<u32> {
+        self.order.get(position).copied()
+    }
+
+    /// The length of the order's prefix that has not changed since the last call.
+    pub(super) fn take_first_moved(&mut self) -> usize {
+        self.first_moved.take().unwrap_or(self.order.len())
     }
 
     /// Whether all edges agree with the current order.
@@ -155,6 +166,7 @@ impl Polygraph {
                 return Err(conflict);
             }
             self.visits += last - first;
+            self.first_moved = Some(self.first_moved.map_or(first, |moved| moved.min(first)));
             self.order[first..=last].sort_by_key(|node| !ancestors.contains_key(node));
             for position in first..=last {
                 self.positions[self.order[position] as usize] = position;

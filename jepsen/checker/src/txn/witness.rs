@@ -298,35 +298,44 @@ impl Search<'_> {
     }
 
     /// Makes choices until the order fits all adjacent versions, and by transitivity all pairs.
+    ///
+    /// It sweeps the order once, and steps back only as far as a choice has changed it. Choices that conflict are then
+    /// made at about the same time, so a backjump discards no unrelated ones.
     fn order_versions(&mut self, budget: &mut Budget<'_>) -> Result<(), NoWitness> {
-        let observations = self.observations;
-        loop {
-            let mut violated = Vec::new();
-            for (key, known) in (0..).zip(&observations.keys) {
-                for pair in
-                    self.in_current_order(&known.versions[known.last_ordered + 1..]).windows(2)
-                {
-                    let forward = self.precedence(key, pair[0], pair[1]);
-                    if !self.graph.satisfies(&forward) {
-                        violated.push([forward, self.precedence(key, pair[1], pair[0])]);
-                    }
+        let keys = &self.observations.keys;
+        let mut writes = Vec::new();
+        for (key, known) in (0..).zip(keys) {
+            let unordered = known.versions[known.last_ordered + 1..].iter();
+            writes.extend(unordered.filter_map(|it| Some((self.commit(it.writer?), key, it))));
+        }
+        writes.sort_by_key(|(node, ..)| *node);
+        let mut latest: Vec<Option<&Version>> = vec![None; keys.len()];
+        // Each change of `latest`: its position, its key, and the previous value.
+        let mut trail = Vec::new();
+        let mut position = 0;
+        'sweep: while let Some(node) = self.graph.node_at(position) {
+            let start = writes.partition_point(|(writer, ..)| *writer < node);
+            for &(_, key, version) in writes[start..].iter().take_while(|it| it.0 == node) {
+                let previous = latest[key as usize].replace(version);
+                trail.push((position, key, previous));
+                let Some(previous) = previous else { continue };
+                let forward = self.precedence(key, previous, version);
+                if self.graph.satisfies(&forward) {
+                    continue;
                 }
-            }
-            if violated.is_empty() {
-                return Ok(());
-            }
-            // Choices that are close in the order conflict most often, so this keeps backjumps short.
-            violated.sort_by_key(|[forward, _]| self.graph.position(forward[0].to));
-            for [forward, backward] in violated {
                 self.graph.check_limits(budget)?;
-                if !(self.graph.satisfies(&forward)
-                    || self.graph.satisfies(&backward)
-                    || self.graph.choose(forward, backward))
-                {
+                if !self.graph.choose(forward, self.precedence(key, version, previous)) {
                     return Err(NoWitness::Impossible);
                 }
+                position = position.min(self.graph.take_first_moved());
+                while let Some((_, key, previous)) = trail.pop_if(|it| it.0 >= position) {
+                    latest[key as usize] = previous;
+                }
+                continue 'sweep;
             }
+            position += 1;
         }
+        Ok(())
     }
 
     /// Whether the current order has G-single: a transaction depends on a write that it missed.

@@ -6,6 +6,7 @@
 
 mod isolation;
 mod levels;
+mod long_histories;
 mod objects;
 mod recording;
 mod registers;
