@@ -69,6 +69,27 @@ async fn run_without_a_failover_is_inconclusive() {
 }
 
 #[tokio::test]
+async fn partition_without_a_failover_is_inconclusive() {
+    let results =
+        run("--nemesis=halves --fault-interval=100ms --failover-timeout=500ms", "", 2).await;
+    assert!(results["doubts"].to_string().contains("caused a failover"), "{results}");
+}
+
+#[tokio::test]
+async fn node_that_exits_by_itself_fails_the_run() {
+    let lab = LabRun::new();
+    let store = adapter(lab.root.path(), "files", r#"case $call in *add*) touch added;; esac"#, "");
+    let file = lab.root.path().join("adapter.toml");
+    let script = r#"cd "$(dirname "$0")"; [ ! -e added ] || exec cat
+        until [ -e added ]; do sleep 0.1; done; exit 9"#;
+    std::fs::write(lab.root.path().join("node"), script).unwrap();
+    let node = "'sh {dir}/node'";
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap().replace("'cat'", node)).unwrap();
+    let results = lab.expect(1, &format!("{RUN} --nemesis=none"), &[&store]).await;
+    assert!(results.to_string().contains("exit status: 9"), "{results}");
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn store_that_accepts_no_write_at_the_end_fails() {
     let results = run(

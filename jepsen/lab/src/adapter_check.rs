@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use quorate_types::chain;
 use serde_json::{Value as Json, json};
 
@@ -150,6 +151,8 @@ impl Steps<'_> {
         let (cluster, store) = (self.cluster, &self.options.store);
         self.record("start the nodes, and read an unwritten key at each", self.start().await)?;
         let monitor = cluster.monitor().expect("the store is not Quorate");
+        // These clients have yet to start, and a poll for the leader would not wait for that.
+        join_all(cluster.ids().into_iter().map(|node| monitor.probe(node))).await;
         // Not every store accepts writes at its other nodes.
         let leader = monitor.leader().await;
         if leader.is_none() {

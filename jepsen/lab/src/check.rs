@@ -1,11 +1,12 @@
 //! Checks the recorded history against the workload's model.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_jepsen::history::operations;
+use quorate_jepsen::history::{Outcome, operations};
 use quorate_jepsen::{Budget, Evidence, Model, Options, Report, check};
 use quorate_types::chain;
 
@@ -20,6 +21,8 @@ pub(crate) struct CheckResult {
     pub(crate) model: Model,
     pub(crate) report: Report,
     pub(crate) evidence: Evidence,
+    /// Each kind of call in the history, and whether one of them succeeded.
+    pub(crate) kinds: BTreeMap<String, bool>,
     pub(crate) took: Duration,
 }
 
@@ -35,15 +38,17 @@ pub(crate) async fn check_history(
         let file = File::open(&path).map_err(|error| LabError::file(&path, error))?;
         let expired = || begin.elapsed() > CHECK_TIMEOUT || running.is_closed();
         let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
-        let mut evidence = Evidence::default();
+        let (mut evidence, mut kinds) = (Evidence::default(), BTreeMap::new());
         let operations = operations(BufReader::new(file), &path).inspect(|operation| {
             if let Ok(operation) = operation {
                 evidence.add(operation);
+                *kinds.entry(operation.f.to_string()).or_default() |=
+                    operation.outcome == Outcome::Ok;
             }
         });
         let report = check(operations, model, &options, &mut budget);
         let report = report.map_err(|error| LabError::Check(chain(&error)))?;
-        Ok(CheckResult { model, report, evidence, took: begin.elapsed() })
+        Ok(CheckResult { model, report, evidence, kinds, took: begin.elapsed() })
     };
     let mut work = tokio::task::spawn_blocking(work);
     let result = tokio::select! {

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::certificates;
 use crate::disk::DiskFiles;
 use crate::error::LabError;
-use crate::foreign::{ForeignStore, Monitor, NodeConfig, shell};
+use crate::foreign::{ForeignStore, Monitor, NodeConfig, PeerAddresses, shell};
 use crate::hosts::{Hosts, HostsKind, Link, LinkFaults, PeerPort};
 use crate::logs;
 use crate::nemesis::DATA_LOSS;
@@ -101,9 +101,9 @@ impl Cluster {
     pub(crate) async fn start(plan: &Plan) -> Result<Self, LabError> {
         let options = &plan.options;
         let host_count = options.nodes + plan.spares();
-        let peer_port = match options.foreign {
+        let peer_port = match &options.foreign {
             None => PeerPort::Shared,
-            Some(_) => PeerPort::Separate,
+            Some(store) => PeerPort::Separate(store.manifest.peer_ports),
         };
         let hosts = plan.hosts.open(host_count, peer_port).await?;
         let certs_dir = if options.secure {
@@ -156,7 +156,7 @@ impl Cluster {
         dir: &Path,
         store: &ForeignStore,
     ) -> Result<Self, LabError> {
-        let hosts = hosts.open(nodes, PeerPort::Separate).await?;
+        let hosts = hosts.open(nodes, PeerPort::Separate(store.manifest.peer_ports)).await?;
         Ok(Self { foreign: Some(store.clone()), ..Self::new(hosts, nodes, dir, Path::new("sh")) })
     }
 
@@ -358,17 +358,16 @@ impl Cluster {
     fn foreign_command(&self, id: usize, store: &ForeignStore) -> Result<Command, LabError> {
         let dir = self.data_dir(id);
         std::fs::create_dir_all(&dir).map_err(|error| LabError::file(&dir, error))?;
-        let peers = self.ids().into_iter().filter(|peer| *peer != id);
-        let peer_address = |peer| {
-            let relay = self.hosts.detour(id, peer);
-            relay.unwrap_or_else(|| self.hosts.http(peer)).to_string()
+        let peer_port = |index| {
+            let address_of = |to| self.hosts.peer_address(Link { from: id, to }, index).to_string();
+            let peers = self.ids().into_iter().filter(|peer| *peer != id);
+            PeerAddresses { listen: address_of(id), peers: peers.map(address_of).collect() }
         };
         let config = NodeConfig {
             node: id,
             nodes: self.nodes.len(),
             listen: self.hosts.listen(id).to_string(),
-            peer_listen: self.hosts.http(id).to_string(),
-            peers: peers.map(peer_address).collect(),
+            peer_ports: (0..store.manifest.peer_ports).map(peer_port).collect(),
             dir: dir.display().to_string(),
         };
         let mut command = self.hosts.command(id, Path::new("sh"));
@@ -546,6 +545,15 @@ impl Cluster {
     pub(crate) async fn exit_code(&self, id: usize) -> Option<i32> {
         let mut node = self.node(id).await;
         if node.is_running() { None } else { node.exit }
+    }
+
+    /// Describes each node that has exited although no fault explains it.
+    pub(crate) async fn crashes(&self) -> Vec<String> {
+        let mut crashes = Vec::new();
+        for node in &self.nodes {
+            crashes.extend(node.lock().await.crash_report());
+        }
+        crashes
     }
 
     /// Replaces the corrupted node with a spare, if it has exited with the data-loss code.

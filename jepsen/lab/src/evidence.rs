@@ -3,6 +3,7 @@
 //! The minimums are far below what a healthy run of a few seconds achieves, so that a busy machine does
 //! not make it inconclusive.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_jepsen::Evidence;
@@ -10,6 +11,7 @@ use quorate_jepsen::Evidence;
 use crate::nemesis::{Fault, Nemesis};
 use crate::plan::Plan;
 use crate::record::Counts;
+use crate::workload::WorkloadKind;
 
 /// Minimum successful calls, without the final reads.
 const CALLS_MIN: u64 = 10;
@@ -26,6 +28,20 @@ pub(crate) fn gaps(evidence: &Evidence, load: Counts, all: Counts) -> Vec<String
     ];
     let missed = minimums.into_iter().filter(|(_, count, min)| count < min);
     missed.map(|(name, count, min)| format!("{count} {name}; the minimum is {min}")).collect()
+}
+
+/// Describes the kinds of calls that never succeeded. `kinds` has those that were made.
+pub(crate) fn untested_calls(
+    kinds: &BTreeMap<String, bool>,
+    workload: WorkloadKind,
+) -> Vec<String> {
+    let mut kinds = kinds.clone();
+    // It is only tried after a read has found a value.
+    if workload == WorkloadKind::Register {
+        kinds.entry("cas".to_owned()).or_default();
+    }
+    kinds.retain(|_, has_succeeded| !*has_succeeded);
+    kinds.into_keys().map(|kind| format!("no `{kind}` call succeeded")).collect()
 }
 
 /// Describes why the run did not test `nemesis`, if it did not. `faults` are in order of their start.
@@ -50,8 +66,9 @@ pub(crate) fn failover_gap(nemesis: Nemesis, faults: &[Fault], plan: &Plan) -> O
     let longest = own.clone().map(|fault| fault.end - fault.begin).max()?;
     let flag = plan.options.timing.duration.map_or("--failover-timeout", |_| "--fault-time");
     (plan.needs_failover(nemesis) && own.all(|fault| fault.failover.is_none())).then(|| {
-  format!("no {} fault caused a failover; the longest lasted {longest:.1?}, and {flag} allows more", nemesis.name())
- })
+        let name = nemesis.name();
+        format!("no {name} fault caused a failover; the longest lasted {longest:.1?}, and {flag} allows more")
+    })
 }
 
 #[cfg(test)]
@@ -71,6 +88,13 @@ mod tests {
         assert!(check(99, 2, 97, 0).starts_with("2 acknowledged writes"));
         assert!(check(99, 99, 0, 0).starts_with("0 successful reads"));
         assert!(check(10, 3, 7, 3).starts_with("0 successful final reads"));
+    }
+
+    #[test]
+    fn each_kind_of_call_needs_a_success() {
+        let kinds = BTreeMap::from([("read".to_owned(), true), ("add".to_owned(), false)]);
+        assert_eq!(untested_calls(&kinds, WorkloadKind::Set), ["no `add` call succeeded"]);
+        assert_eq!(untested_calls(&kinds, WorkloadKind::Register)[1], "no `cas` call succeeded");
     }
 
     #[test]

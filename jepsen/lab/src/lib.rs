@@ -6,6 +6,7 @@
 //! network. The checkers are in `quorate-jepsen`, which does not depend on this crate.
 
 mod adapter_check;
+pub mod application;
 mod certificates;
 mod check;
 mod cluster;

@@ -3,6 +3,7 @@
 //! A node exits when its standard input closes, so none is left running if the lab itself is killed.
 
 use std::path::PathBuf;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -13,6 +14,8 @@ use crate::process::Process;
 
 /// Maximum time for a graceful stop, after which the node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The exit code of a Rust program after a panic.
+const PANIC_EXIT_CODE: i32 = 101;
 
 /// A node, which may or may not be running.
 pub(crate) struct Node {
@@ -24,11 +27,43 @@ pub(crate) struct Node {
     pub(crate) starts: u64,
     /// The exit code of the last process, if it exited on its own.
     pub(crate) exit: Option<i32>,
+    has_faulty_disk: bool,
+    /// Whether the current process has had a faulty disk, and so may exit with an error.
+    may_exit: bool,
+    /// The exits that no fault explains.
+    crashes: Vec<ExitStatus>,
 }
 
 impl Node {
     pub(crate) fn new(id: usize, log: PathBuf) -> Self {
-        Self { id, log, running: None, paused: false, starts: 0, exit: None }
+        Self {
+            id,
+            log,
+            running: None,
+            paused: false,
+            starts: 0,
+            exit: None,
+            has_faulty_disk: false,
+            may_exit: false,
+            crashes: Vec::new(),
+        }
+    }
+
+    /// Records whether the node's disk fails or is corrupt.
+    pub(crate) fn set_faulty_disk(&mut self, is_faulty: bool) {
+        self.has_faulty_disk = is_faulty;
+        self.may_exit |= is_faulty;
+    }
+
+    /// Describes the exits that no fault explains, if there were any. A restart does not erase them.
+    pub(crate) fn crash_report(&mut self) -> Option<String> {
+        self.is_running();
+        let (first, log) = (self.crashes.first()?, self.log.display());
+        let times = match self.crashes.len() {
+            1 => String::new(),
+            count => format!(" {count} times"),
+        };
+        Some(format!("node {} exited by itself{times} ({first}); see {log}", self.id))
     }
 
     fn process_error(&self, message: &'static str) -> impl FnOnce(std::io::Error) -> LabError {
@@ -46,12 +81,14 @@ impl Node {
         self.running = Some(started.map_err(self.process_error("failed to start"))?);
         self.paused = false;
         self.exit = None;
+        self.may_exit = self.has_faulty_disk;
         self.starts += 1;
         Ok(())
     }
 
     /// The ID of the running process.
-    pub(crate) fn process_id(&self) -> Option<u32> {
+    pub(crate) fn process_id(&mut self) -> Option<u32> {
+        self.is_running();
         self.running.as_ref()?.id()
     }
 
@@ -62,7 +99,11 @@ impl Node {
         };
         match running.try_wait() {
             Ok(None) => return true,
-            Ok(Some(status)) => self.exit = status.code(),
+            Ok(Some(status)) => {
+                self.exit = status.code();
+                let is_orderly = self.exit.is_some_and(|code| code != PANIC_EXIT_CODE);
+                self.crashes.extend((!(self.may_exit && is_orderly)).then_some(status));
+            }
             // If waiting fails, treat the process as gone.
             Err(_) => {}
         }
@@ -119,7 +160,7 @@ impl Node {
     }
 
     /// Whether the OS reports the process as stopped.
-    pub(crate) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&mut self) -> bool {
         let Some(id) = self.process_id() else {
             return false;
         };

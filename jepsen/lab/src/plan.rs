@@ -89,6 +89,8 @@ pub struct PlanOptions {
 pub struct Plan {
     pub(crate) options: PlanOptions,
     pub(crate) hosts: HostsKind,
+    /// False once a third-party store has turned out to name no leader.
+    pub(crate) has_leader: bool,
 }
 
 impl Plan {
@@ -127,7 +129,7 @@ impl Plan {
         let mut needed = options.nemeses.clone();
         needed.extend(options.regions.then_some(Nemesis::Delay));
         let hosts = HostsKind::choose(options.hosts, &needed).await?;
-        let plan = Self { options, hosts };
+        let plan = Self { options, hosts, has_leader: true };
         // Reject a level or mode that the workload does not support.
         plan.options.workload.check(&plan.options)?;
         plan.model()?;
@@ -149,12 +151,21 @@ impl Plan {
         Ok((model, options))
     }
 
-    /// Whether a nemesis must cause a failover. A single node and an eventual keyspace have none.
+    /// Whether a nemesis must cause a failover. A single node and an eventual keyspace have none, and no partition
+    /// of two replicas leaves a majority.
     pub(crate) fn needs_failover(&self, nemesis: Nemesis) -> bool {
-        nemesis.targets_leader()
+        let replicas = self.options.replication.map_or(self.options.nodes, usize::from);
+        let applies = nemesis.targets_leader()
             && nemesis != Nemesis::TransferLeader
             && self.options.nodes > 1
-            && self.options.mode != Some(Mode::Eventual)
+            || nemesis.is_random_partition() && replicas > 2;
+        applies && self.has_leader && self.options.mode != Some(Mode::Eventual)
+    }
+
+    /// The number of callers. A third-party store gets one more for each node, which only reads: the others may all
+    /// be waiting for a write while a node returns stale data.
+    pub(crate) fn callers(&self) -> usize {
+        self.options.clients + self.options.foreign.as_ref().map_or(0, |_| self.options.nodes)
     }
 
     pub(crate) fn declared_failover_time(&self) -> Duration {

@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 
 use crate::check::CheckResult;
 use crate::counterexample::Counterexample;
-use crate::evidence::{failover_gap, gaps, nemesis_gap};
+use crate::evidence::{failover_gap, gaps, nemesis_gap, untested_calls};
 use crate::logs;
 use crate::nemesis::Fault;
 use crate::plan::Plan;
@@ -60,6 +60,8 @@ pub struct Results {
     pub(crate) recovery: Option<Recovery>,
     /// Violations that were detected outside the history check.
     pub(crate) violations: Vec<String>,
+    /// How many of them are nodes that exited by themselves.
+    pub(crate) crashed_nodes: usize,
     pub(crate) interrupted: bool,
     pub(crate) took: Duration,
 }
@@ -97,6 +99,7 @@ impl Results {
         // An anomaly is evidence, however few calls it took.
         if self.verdict() != Verdict::Invalid {
             reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
+            reasons.extend(untested_calls(&self.check.kinds, self.plan.options.workload));
             reasons.extend(self.workload_gap.clone());
             if let unread @ 1.. = self.write_audit.unread {
                 reasons.push(format!("{unread} of the acknowledged writes had no final read"));
@@ -161,6 +164,11 @@ impl Results {
         if let lost @ 1.. = self.write_audit.lost {
             let s = if lost == 1 { "" } else { "s" };
             parts.insert(0, format!("at least {lost} write{s} lost"));
+        }
+        match self.crashed_nodes {
+            0 => {}
+            1 => parts.push("a node crashed".to_owned()),
+            count => parts.push(format!("{count} nodes crashed")),
         }
         if self.recovery.as_ref().is_some_and(|it| !it.is_complete()) {
             parts.push("the store did not recover".to_owned());

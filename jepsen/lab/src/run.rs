@@ -33,10 +33,12 @@ use crate::workload::{Foreign, KEYSPACE};
 
 const HISTORY: &str = "history.jsonl";
 pub(crate) const RESULTS: &str = "results.json";
-const REPORT: &str = "report.html";
+pub(crate) const REPORT: &str = "report.html";
 const DATA: &str = "data";
 /// Maximum time to create the keyspace and the workload's initial data.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A third-party store that names no leader for this long is taken to have none.
+const OPTIONAL_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long an interrupted run may still take to check its history.
@@ -49,14 +51,12 @@ const INTERRUPTED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 ///
 /// Returns [`LabError`] if the lab itself fails. No process is left running.
-pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, LabError> {
+pub async fn run(mut plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, LabError> {
     let begin = Instant::now();
     let options = &plan.options;
     let native = options.workload.create(options)?;
-    let foreign = options.foreign.clone().map(|store| {
-        let dir = options.dir.clone();
-        Arc::new(Foreign::new(store, options.workload, native.model(), dir))
-    });
+    let foreign =
+        options.foreign.clone().map(|store| Arc::new(Foreign::new(store, options, native.model())));
     let workload = foreign.clone().map_or(native, |foreign| foreign);
     let mode = match options.foreign {
         None => Some(options.workload.keyspace(options)?.mode),
@@ -67,11 +67,13 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let stop = stop.shared();
     let cluster = Arc::new(unless_stopped(Cluster::start(&plan), stop.clone()).await?);
     let data = async {
+        plan.has_leader = unless_stopped(has_leader(&plan, &cluster), stop.clone()).await?;
         let prepare = prepare(&plan, &cluster, &*workload, foreign.as_deref());
         unless_stopped(prepare, stop.clone()).await?;
         run_load(&plan, &cluster, workload.clone(), mode, &history, stop.clone()).await
     };
     let data = data.await;
+    let crashes = cluster.crashes().await;
     cluster.close().await;
     let data = data?;
     if let Some(source) = data.recorder.take_error() {
@@ -80,7 +82,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
     let fault_violations = data.faults.iter().filter_map(|fault| fault.violation.clone());
     let violations = fault_violations.chain(data.recorder.violations());
     let violations = violations.chain(data.receipts.violations.iter().cloned());
-    let violations = violations.chain(data.upgrade_error).collect();
+    let violations = violations.chain(data.upgrade_error).chain(crashes.iter().cloned()).collect();
     let stop = stop.then(|()| tokio::time::sleep(INTERRUPTED_CHECK_TIMEOUT));
     let check = check_history(history.clone(), plan.model()?, stop).await?;
     let counterexample = Counterexample::read(&history, &check.report, &data.faults);
@@ -88,6 +90,7 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
         write_audit: foreign.map(|it| it.write_audit()).unwrap_or_default(),
         workload_gap: workload.evidence_gap(),
         violations,
+        crashed_nodes: crashes.len(),
         check,
         counterexample: counterexample.map_err(|error| LabError::file(history, error))?,
         receipts: data.receipts,
@@ -215,19 +218,28 @@ async fn run_load(
     })
 }
 
+/// Whether the store has a leader, as far as the nemeses care. A third-party store must name one if a nemesis targets
+/// the leader, or if a partition meets a declared failover time.
+async fn has_leader(plan: &Plan, cluster: &Cluster) -> Result<bool, LabError> {
+    let nemeses = &plan.options.nemeses;
+    let needs_failover = nemeses.iter().any(|it| plan.needs_failover(*it));
+    let Some(monitor) = cluster.monitor() else { return Ok(true) };
+    if nemeses.iter().any(|it| it.targets_leader())
+        || needs_failover && !monitor.failover_time.is_zero()
+    {
+        return monitor.require_leader().await.map(|()| true);
+    }
+    Ok(needs_failover && monitor.await_leader(OPTIONAL_LEADER_TIMEOUT).await)
+}
+
 async fn prepare(
     plan: &Plan,
     cluster: &Cluster,
     workload: &dyn Workload,
     foreign: Option<&Foreign>,
 ) -> Result<(), LabError> {
-    if let (Some(store), Some(foreign), Some(monitor)) =
-        (&plan.options.foreign, foreign, cluster.monitor())
-    {
-        if plan.options.nemeses.iter().any(|nemesis| nemesis.targets_leader()) {
-            monitor.require_leader().await?;
-        }
-        let prepared = foreign.start(cluster.endpoints(), plan.options.clients).await;
+    if let (Some(store), Some(foreign)) = (&plan.options.foreign, foreign) {
+        let prepared = foreign.start(cluster.endpoints(), plan.callers()).await;
         return prepared.map_err(|problem| LabError::Command {
             command: store.manifest.client.clone(),
             problem: problem + &crate::logs::tail(&plan.options.dir, CLIENT_LOG),
@@ -275,7 +287,7 @@ pub(crate) async fn create_keyspace(
 }
 
 fn create_callers(plan: &Plan, harness: &LabHarness) -> Vec<Caller> {
-    let count = plan.options.clients;
+    let count = plan.callers();
     let caller = |number| {
         let random = Random::new(plan.options.seed, 1 + number as u64);
         // Reserve one process ID per node for the final reads.
@@ -287,7 +299,7 @@ fn create_callers(plan: &Plan, harness: &LabHarness) -> Vec<Caller> {
 
 /// The average pause between two calls of one caller.
 fn call_interval(plan: &Plan) -> Duration {
-    Duration::from_secs_f64(plan.options.clients as f64 / plan.options.rate_per_second)
+    Duration::from_secs_f64(plan.callers() as f64 / plan.options.rate_per_second)
 }
 
 /// Makes calls at a steady average rate until the run ends. A call in flight is allowed to finish.
@@ -310,7 +322,7 @@ async fn run_caller(
 
 /// Runs the final reads after recovery, with one new caller per node.
 async fn run_final_reads(plan: &Plan, harness: &LabHarness, workload: &dyn Workload) {
-    let (clients, nodes) = (plan.options.clients, harness.endpoints.len());
+    let (clients, nodes) = (plan.callers(), harness.endpoints.len());
     let reading = (0..nodes).map(async |index| {
         // This caller uses a reserved process ID and connects only to its own node.
         // A third-party client is always given all endpoints.

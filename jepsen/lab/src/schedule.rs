@@ -22,6 +22,9 @@ pub(crate) struct ScheduledFault {
     pub(crate) at_ms: u64,
     /// How many random numbers the nemesis had drawn.
     pub(crate) draws: u64,
+    /// Whether a partition nemesis isolated the leader, instead of random nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) isolates_leader: bool,
 }
 
 /// The faults of an earlier run, and the options that they depend on.

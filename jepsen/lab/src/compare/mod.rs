@@ -13,7 +13,8 @@ mod files;
 mod http;
 mod load;
 mod options;
-mod page;
+mod overview;
+pub(crate) mod page;
 mod probe;
 mod quorate;
 mod regions;
@@ -24,7 +25,7 @@ mod self_report;
 mod sides;
 mod staleness;
 mod statistics;
-mod table;
+pub(crate) mod table;
 mod target;
 
 pub use atlas::{Atlas, AtlasOptions, AtlasPlan, run_atlas};

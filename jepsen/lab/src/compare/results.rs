@@ -70,6 +70,9 @@ pub(crate) struct PartitionReport {
 pub(crate) struct Row {
     pub(crate) act: OperationKind,
     pub(crate) level: String,
+    /// Whether the level promises linearizability.
+    #[serde(default)]
+    pub(crate) is_linearizable: bool,
     /// The number of rungs in its ladder.
     pub(crate) rungs: usize,
     pub(crate) sides: [SideStats; 2],

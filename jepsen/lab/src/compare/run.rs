@@ -65,8 +65,12 @@ pub async fn compare(
     let mut stop = pin!(stop);
     let target = unless_stopped(target::start(&plan), &mut stop).await?;
     let data = run_phases(&plan, &target, on_stage, stop).await;
+    let mut crashes = Vec::new();
+    for node in 1..=plan.options.nodes {
+        crashes.extend(target.process(node).await.and_then(|mut process| process.crash_report()));
+    }
     target.close().await;
-    let data = data?;
+    let data = RunData { crashes, ..data? };
     let comparison = build_comparison(&plan, &*target, &data, begin.elapsed());
     let keep_data = comparison.outcome() != Outcome::Held || plan.options.keep_data;
     let json = format!("{}\n", comparison.to_json());
@@ -93,6 +97,8 @@ struct RunData {
     final_reads: Vec<FinalRead>,
     /// The errors of failed final reads.
     final_read_errors: Vec<String>,
+    /// The nodes that exited by themselves.
+    crashes: Vec<String>,
 }
 
 async fn run_phases(
@@ -124,6 +130,7 @@ async fn run_phases(
         recovered: None,
         final_reads: Vec::new(),
         final_read_errors: Vec::new(),
+        crashes: Vec::new(),
     };
     let phases = async {
         tokio::time::sleep(WARM_UP + options.before).await;
@@ -294,7 +301,7 @@ fn partition_report(data: &RunData) -> PartitionReport {
 
 /// Lists the guarantees that the store violated.
 fn violations(run: &Run<'_>, rows: &[Row], ledger: &WriteTotals, data: &RunData) -> Vec<String> {
-    let mut violations = Vec::new();
+    let mut violations = data.crashes.clone();
     let durable = rows.iter().zip(run.probes).filter(|(_, probe)| !probe.may_lose_writes);
     let lost: usize = durable.filter_map(|(row, _)| Some(row.written.as_ref()?.lost)).sum();
     if lost > 0 {

@@ -54,6 +54,7 @@ impl Run<'_> {
         let row = |(probe, config): (usize, &Probe)| Row {
             act: config.act,
             level: config.level.clone(),
+            is_linearizable: config.is_linearizable,
             rungs: self.rungs[probe],
             sides: Side::BOTH.map(|side| self.part(probe, side)),
             written: (config.act == OperationKind::Write).then(|| self.written(probe)),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer};
 /// Maximum number of read levels, and of write levels. Each needs its own client processes.
 const LEVELS_MAX: usize = 8;
 const NAME_MAX_CHARS: usize = 40;
+const PEER_PORTS_MAX: usize = 4;
 const FAILOVER_MAX: Duration = Duration::from_secs(600);
 /// The level of an adapter that declares none.
 const DEFAULT_LEVEL: &str = "default";
@@ -27,6 +28,9 @@ pub struct Manifest {
     /// The time within which the store serves again after losing its leader.
     #[serde(default, deserialize_with = "duration")]
     pub(crate) failover: Duration,
+    /// The number of ports on which a node listens for its peers.
+    #[serde(default = "one_port")]
+    pub(crate) peer_ports: usize,
     /// The levels, strongest first.
     #[serde(default = "default_levels")]
     pub(crate) reads: Vec<Level<ReadPromise>>,
@@ -83,6 +87,10 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::E
     parse_duration(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
+const fn one_port() -> usize {
+    1
+}
+
 fn default_levels<P: Default>() -> Vec<Level<P>> {
     vec![Level { name: DEFAULT_LEVEL.to_owned(), promise: P::default() }]
 }
@@ -114,6 +122,7 @@ impl Manifest {
             node,
             client,
             failover: Duration::ZERO,
+            peer_ports: one_port(),
             reads: default_levels(),
             writes: default_levels(),
         }
@@ -123,6 +132,9 @@ impl Manifest {
         check_name(&self.name)?;
         check_levels("reads", &self.reads)?;
         check_levels("writes", &self.writes)?;
+        if !(1..=PEER_PORTS_MAX).contains(&self.peer_ports) {
+            return Err(format!("`peer_ports` must be from 1 to {PEER_PORTS_MAX}"));
+        }
         if self.failover > FAILOVER_MAX {
             return Err(format!("`failover` must be at most {FAILOVER_MAX:?}"));
         }

@@ -49,25 +49,35 @@ pub(crate) struct NodeConfig {
     pub(crate) nodes: usize,
     /// The address to listen on for clients.
     pub(crate) listen: String,
-    /// The address to listen on for peers.
-    pub(crate) peer_listen: String,
-    /// The address at which this node reaches each peer.
-    pub(crate) peers: Vec<String>,
+    /// The addresses of each peer port.
+    pub(crate) peer_ports: Vec<PeerAddresses>,
     /// The node's data directory.
     pub(crate) dir: String,
 }
 
+/// One peer port, as a node sees it.
+pub(crate) struct PeerAddresses {
+    /// The address to listen on.
+    pub(crate) listen: String,
+    /// The address at which this node reaches each peer.
+    pub(crate) peers: Vec<String>,
+}
+
 impl NodeConfig {
     /// The environment of the node's command.
-    pub(crate) fn environment(self) -> [(&'static str, String); 6] {
-        [
-            ("QUORATE_LAB_NODE", self.node.to_string()),
-            ("QUORATE_LAB_NODES", self.nodes.to_string()),
-            ("QUORATE_LAB_LISTEN", self.listen),
-            ("QUORATE_LAB_PEER_LISTEN", self.peer_listen),
-            ("QUORATE_LAB_PEERS", self.peers.join(" ")),
-            ("QUORATE_LAB_DIR", self.dir),
-        ]
+    pub(crate) fn environment(self) -> Vec<(String, String)> {
+        let mut environment = vec![
+            ("QUORATE_LAB_NODE".to_owned(), self.node.to_string()),
+            ("QUORATE_LAB_NODES".to_owned(), self.nodes.to_string()),
+            ("QUORATE_LAB_LISTEN".to_owned(), self.listen),
+            ("QUORATE_LAB_DIR".to_owned(), self.dir),
+        ];
+        for (number, port) in (1..).zip(self.peer_ports) {
+            let suffix = if number == 1 { String::new() } else { format!("_{number}") };
+            environment.push((format!("QUORATE_LAB_PEER_LISTEN{suffix}"), port.listen));
+            environment.push((format!("QUORATE_LAB_PEERS{suffix}"), port.peers.join(" ")));
+        }
+        environment
     }
 }
 

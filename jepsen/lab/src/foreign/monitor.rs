@@ -77,19 +77,27 @@ impl Monitor {
         votes.iter().copied().max_by_key(count)
     }
 
-    /// Rejects a store whose client does not implement `leader`.
-    pub(crate) async fn require_leader(&self) -> Result<(), LabError> {
+    /// Whether the nodes name a leader within `timeout`.
+    pub(crate) async fn await_leader(&self, timeout: Duration) -> bool {
         let begin = Instant::now();
         while self.leader().await.is_none() {
-            if begin.elapsed() > LEADER_TIMEOUT + self.failover_time {
-                return Err(LabError::refused(
-                    "failed to find the store's leader",
-                    r#"the client must respond to {"f":"leader"} with {"type":"ok","value":NODE}, counting nodes from 1"#,
-                ));
+            if begin.elapsed() > timeout {
+                return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        true
+    }
+
+    /// Rejects a store whose client does not implement `leader`.
+    pub(crate) async fn require_leader(&self) -> Result<(), LabError> {
+        if self.await_leader(LEADER_TIMEOUT + self.failover_time).await {
+            return Ok(());
+        }
+        Err(LabError::refused(
+            "failed to find the store's leader",
+            r#"the client must respond to {"f":"leader"} with {"type":"ok","value":NODE}, counting nodes from 1"#,
+        ))
     }
 
     /// Waits until all nodes return a value that was written during this call. Until then, a deposed

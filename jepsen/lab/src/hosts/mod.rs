@@ -62,13 +62,13 @@ impl LinkFault {
 /// The degraded links. All other links are unaffected.
 pub type LinkFaults = BTreeMap<Link, LinkFault>;
 
-/// Which of a node's two ports its peers connect to.
+/// Which of a node's ports its peers connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerPort {
     /// The client port.
     Shared,
-    /// The second port, which Quorate uses for HTTP.
-    Separate,
+    /// This many other ports. The first is the one that Quorate uses for HTTP.
+    Separate(usize),
 }
 
 /// The kinds of hosts.
@@ -86,8 +86,12 @@ pub trait Hosts: Send + Sync {
     /// The address on which a node serves gRPC.
     fn listen(&self, node: usize) -> SocketAddr;
 
-    /// The address on which a node serves HTTP or, for a third-party store, its peers.
+    /// The address on which a node serves HTTP.
     fn http(&self, node: usize) -> SocketAddr;
+
+    /// The address that a third-party node dials for another's peer port `index`, counting from 0. For a link from a
+    /// node to itself, the address on which it listens.
+    fn peer_address(&self, link: Link, index: usize) -> SocketAddr;
 
     /// The address that `from` dials to reach `to`, if it differs from the listen address.
     fn detour(&self, from: usize, to: usize) -> Option<SocketAddr>;

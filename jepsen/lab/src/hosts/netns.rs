@@ -273,6 +273,11 @@ impl Hosts for Netns {
         (self.node_address(node), HTTP_PORT).into()
     }
 
+    fn peer_address(&self, link: Link, index: usize) -> SocketAddr {
+        let offset = u16::try_from(index).expect("a node has few ports");
+        (self.node_address(link.to), HTTP_PORT + offset).into()
+    }
+
     fn detour(&self, _from: usize, _to: usize) -> Option<SocketAddr> {
         None
     }

@@ -40,9 +40,10 @@ struct Relay {
 
 /// All relays of one run.
 pub(super) struct Proxies {
-    nodes: Vec<[SocketAddr; 2]>,
-    peer_port: PeerPort,
-    relays: BTreeMap<(usize, usize), Relay>,
+    /// Each node's client port, followed by its other ports.
+    nodes: Vec<Vec<SocketAddr>>,
+    /// For each pair of nodes, a relay to each peer port.
+    relays: BTreeMap<(usize, usize), Vec<Relay>>,
     gates: BTreeMap<(usize, usize), Gate>,
     link_faults: BTreeMap<(usize, usize), watch::Sender<LinkFault>>,
     blocked: Arc<AtomicU64>,
@@ -52,9 +53,13 @@ pub(super) struct Proxies {
 impl Proxies {
     /// Allocates ports for the nodes and starts the relays between them.
     pub(super) async fn open(nodes: usize, peer_port: PeerPort) -> Result<Self, LabError> {
-        let addresses = free_addresses(2 * nodes).map_err(LabError::Listen)?;
-        let nodes: Vec<[SocketAddr; 2]> =
-            addresses.chunks_exact(2).map(|pair| [pair[0], pair[1]]).collect();
+        let peer_ports = match peer_port {
+            PeerPort::Shared => 0..1,
+            PeerPort::Separate(count) => 1..1 + count,
+        };
+        let ports = peer_ports.end.max(2);
+        let addresses = free_addresses(ports * nodes).map_err(LabError::Listen)?;
+        let nodes = Vec::from_iter(addresses.chunks_exact(ports).map(<[_]>::to_vec));
         let pairs = pairs(nodes.len());
         let gates = pairs.iter().map(|pair| (*pair, watch::channel(true).0));
         let strain = |pair: &(usize, usize)| (*pair, watch::channel(LinkFault::default()).0);
@@ -64,17 +69,18 @@ impl Proxies {
             relays: BTreeMap::new(),
             blocked: Arc::default(),
             degraded: Arc::default(),
-            peer_port,
             nodes,
         };
         for pair in pairs {
-            let relay = proxies.relay(pair).await.map_err(LabError::Listen)?;
-            proxies.relays.insert(pair, relay);
+            for port in peer_ports.clone() {
+                let relay = proxies.relay(pair, port).await.map_err(LabError::Listen)?;
+                proxies.relays.entry(pair).or_default().push(relay);
+            }
         }
         Ok(proxies)
     }
 
-    async fn relay(&self, (from, to): (usize, usize)) -> io::Result<Relay> {
+    async fn relay(&self, (from, to): (usize, usize), port: usize) -> io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let direction = |pair| Direction {
@@ -83,12 +89,8 @@ impl Proxies {
             blocked: self.blocked.clone(),
             degraded: self.degraded.clone(),
         };
-        let [listen, peer_listen] = self.nodes[to - 1];
         let route = Route {
-            target: match self.peer_port {
-                PeerPort::Shared => listen,
-                PeerPort::Separate => peer_listen,
-            },
+            target: self.nodes[to - 1][port],
             outbound: direction((from, to)),
             inbound: direction((to, from)),
         };
@@ -99,7 +101,7 @@ impl Proxies {
 
 impl Drop for Proxies {
     fn drop(&mut self) {
-        for relay in self.relays.values() {
+        for relay in self.relays.values().flatten() {
             relay.accepting.abort();
         }
     }
@@ -122,7 +124,12 @@ impl Hosts for Proxies {
     }
 
     fn detour(&self, from: usize, to: usize) -> Option<SocketAddr> {
-        self.relays.get(&(from, to)).map(|relay| relay.address)
+        self.relays.get(&(from, to)).map(|relays| relays[0].address)
+    }
+
+    fn peer_address(&self, Link { from, to }: Link, index: usize) -> SocketAddr {
+        let relays = self.relays.get(&(from, to));
+        relays.map_or(self.nodes[to - 1][1 + index], |relays| relays[index].address)
     }
 
     fn command(&self, _node: usize, program: &Path) -> Command {
@@ -383,6 +390,21 @@ mod tests {
             let ended = tokio::time::timeout(TIMEOUT, end.read(&mut [0])).await.unwrap();
             let kind = ended.unwrap_err().kind();
             assert_eq!(kind, io::ErrorKind::ConnectionReset);
+        }
+    }
+
+    #[tokio::test]
+    async fn each_peer_port_has_its_own_relay() {
+        let proxies = Proxies::open(2, PeerPort::Separate(3)).await.unwrap();
+        let link = Link { from: 1, to: 2 };
+        for index in 0..3 {
+            let own = proxies.peer_address(Link { from: 2, to: 2 }, index);
+            let node = TcpListener::bind(own).await.unwrap();
+            proxies.cut(&BTreeSet::from([link])).await.unwrap();
+            let _dialled = TcpStream::connect(proxies.peer_address(link, index)).await.unwrap();
+            assert!(tokio::time::timeout(SHORT, node.accept()).await.is_err());
+            proxies.cut(&BTreeSet::new()).await.unwrap();
+            tokio::time::timeout(TIMEOUT, node.accept()).await.unwrap().unwrap();
         }
     }
 

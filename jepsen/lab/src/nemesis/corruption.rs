@@ -37,6 +37,7 @@ impl NemesisRunner {
         let begin = self.begin(&description);
         cluster.set_corrupt_node(victim).await;
         cluster.node(victim).await.stop().await?;
+        cluster.node(victim).await.set_faulty_disk(true);
         let flips = 1 + self.random.below(FLIPS_MAX);
         let dir = cluster.data_dir(victim);
         let flipped: Vec<String> =

@@ -100,6 +100,7 @@ impl NemesisRunner {
         let begin = self.begin(&description);
         let cluster = self.context.cluster.clone();
         let starts = cluster.node(id).await.starts;
+        cluster.node(id).await.set_faulty_disk(true);
         cluster.disk(id).set_faults(commands)?;
         let failures = || {
             let tally = cluster.disk(id).counters();
@@ -129,6 +130,8 @@ impl NemesisRunner {
         let failures = failures();
         let is_still_running = cluster.node(id).await.is_running() && exit_code.is_none();
         cluster.disk(id).set_faults("")?;
+        let is_corrupt = cluster.corrupt_node().await == Some(id);
+        cluster.node(id).await.set_faulty_disk(is_corrupt);
         self.hold(DOWNTIME).await;
         cluster.start_node(id).await?;
         let proof = (failures > 0).then(|| match exit_code {

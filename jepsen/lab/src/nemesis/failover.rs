@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::runner::{NemesisContext, NemesisRunner};
 use crate::cluster::POLL_INTERVAL;
 use crate::plan::Plan;
+use crate::schedule::ScheduledFault;
 
 /// How long a fault continues after a failover, so that the new leader serves calls during it.
 const TIME_AFTER_FAILOVER: Duration = Duration::from_millis(500);
@@ -61,19 +62,22 @@ impl NemesisContext {
         }
     }
 
-    /// Prolongs a run, by at most the failover timeout, until each leader nemesis has caused a failover, and the
-    /// store has had as long again to serve. Otherwise a slow failover leaves too few successful calls for a verdict.
+    /// Prolongs a run, by at most the failover timeout, until each nemesis that must cause a failover has done so, and
+    /// the store has had as long again to serve. Otherwise a slow failover leaves too few successful calls for a verdict.
     pub(crate) async fn wait_for_failovers(&self) {
         let Plan { options, .. } = &self.plan;
         let is_pending = || {
             let now = self.recorder.elapsed();
             let faults = self.faults.lock().expect("lock is not poisoned");
             options.nemeses.iter().enumerate().any(|(number, nemesis)| {
+                let hits_leader = |fault: &ScheduledFault| {
+                    fault.nemesis == number && (nemesis.targets_leader() || fault.isolates_leader)
+                };
                 self.plan.needs_failover(*nemesis)
                     && options
                         .replay
                         .as_ref()
-                        .is_none_or(|replay| replay.faults.iter().any(|it| it.nemesis == number))
+                        .is_none_or(|replay| replay.faults.iter().any(hits_leader))
                     && !faults.iter().any(|it| {
                         it.nemesis == *nemesis
                             && it.failover.is_some_and(|failover| it.end + failover.after <= now)
@@ -91,6 +95,15 @@ impl NemesisContext {
 }
 
 impl NemesisRunner {
+    /// Whether this is a partition nemesis that has yet to cause a failover. After its first fault, it isolates the
+    /// leader until it has.
+    pub(super) fn owes_failover(&self) -> bool {
+        let faults = self.context.faults.lock().expect("lock is not poisoned");
+        self.nemesis.is_random_partition()
+            && self.context.plan.needs_failover(self.nemesis)
+            && !faults.iter().any(|it| it.nemesis == self.nemesis && it.failover.is_some())
+    }
+
     /// Waits until the fault is to be healed. `usual` is its duration for a store that fails over quickly.
     pub(super) async fn hold(&mut self, usual: (Duration, Duration)) {
         let context = self.context.clone();
@@ -99,6 +112,7 @@ impl NemesisRunner {
         let (min, max) = requested.map_or(usual, |range| range.bounds());
         let (begin, drawn) = (Instant::now(), self.random.between(min, max));
         let leadership = self.leadership.take().filter(|_| plan.needs_failover(self.nemesis));
+        let may_be_extended = !self.nemesis.targets_leader() && !self.owes_failover();
         let held = async {
             let mut length = drawn;
             if let Some(old) = leadership {
@@ -108,7 +122,7 @@ impl NemesisRunner {
                     self.failover = Some(Failover { successor, after });
                     length = drawn.max(limit.min(after + TIME_AFTER_FAILOVER));
                 }
-            } else if requested.is_none() && !self.nemesis.targets_leader() {
+            } else if requested.is_none() && may_be_extended {
                 length += plan.declared_failover_time();
             }
             tokio::time::sleep(length.saturating_sub(begin.elapsed())).await;

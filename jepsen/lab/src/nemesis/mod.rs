@@ -195,6 +195,19 @@ impl Nemesis {
         )
     }
 
+    /// Whether it partitions random nodes. Such faults may never separate the leader from a majority for long enough.
+    pub(crate) const fn is_random_partition(self) -> bool {
+        matches!(
+            self,
+            Self::Halves
+                | Self::Minority
+                | Self::MajorityRing
+                | Self::Bridge
+                | Self::OneWay
+                | Self::Flapping
+        )
+    }
+
     /// The largest difference that it causes between two nodes' clocks.
     pub(crate) const fn clock_skew(self) -> Duration {
         match self {

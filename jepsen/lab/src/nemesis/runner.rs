@@ -93,8 +93,10 @@ pub(crate) async fn run_nemesis(
     if let Some(schedule) = runner.context.plan.options.replay.clone() {
         return runner.replay(&schedule).await;
     }
+    let mut isolates_leader = false;
     while runner.wait_between_faults().await {
-        runner.inject_fault().await?;
+        runner.inject_fault(isolates_leader).await?;
+        isolates_leader = runner.owes_failover();
     }
     Ok(())
 }
@@ -124,22 +126,23 @@ impl NemesisRunner {
                 break;
             }
             self.random = stream.clone().advanced_to(fault.draws);
-            self.inject_fault().await?;
+            self.inject_fault(fault.isolates_leader).await?;
         }
         Ok(())
     }
 
-    async fn inject_fault(&mut self) -> Result<(), LabError> {
+    async fn inject_fault(&mut self, isolates_leader: bool) -> Result<(), LabError> {
         let start = ScheduledFault {
             nemesis: self.number,
             at_ms: self.context.recorder.elapsed().as_millis() as u64,
             draws: self.random.draws(),
+            isolates_leader,
         };
         self.context.schedule.lock().expect("lock is not poisoned").push(start);
         self.context.recorder.announce_fault();
         self.failover = None;
         let ids = self.ids();
-        match self.nemesis {
+        match if isolates_leader { Nemesis::IsolateLeader } else { self.nemesis } {
             Nemesis::Halves => {
                 let partition = self.halves();
                 self.apply_partition(partition).await

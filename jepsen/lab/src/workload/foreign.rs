@@ -15,6 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::WorkloadKind;
 use crate::foreign::{BACKOFF, ClientPool, FINAL_READ_ATTEMPTS, ForeignStore, Response};
+use crate::plan::PlanOptions;
 
 /// The workloads that the adapter protocol covers.
 pub(super) const SUPPORTED: [WorkloadKind; 5] = [
@@ -42,6 +43,8 @@ pub(crate) struct WriteAudit {
 pub(crate) struct Foreign {
     store: ForeignStore,
     kind: WorkloadKind,
+    /// The callers from this number on only read.
+    writers: usize,
     model: (Model, Options),
     keys: Keys,
     /// The acknowledged write-once keys that have not had a final read.
@@ -57,16 +60,12 @@ pub(crate) struct Foreign {
 }
 
 impl Foreign {
-    pub(crate) fn new(
-        store: ForeignStore,
-        kind: WorkloadKind,
-        model: (Model, Options),
-        dir: PathBuf,
-    ) -> Self {
+    pub(crate) fn new(store: ForeignStore, options: &PlanOptions, model: (Model, Options)) -> Self {
         Self {
-            dir,
+            dir: options.dir.clone(),
             store,
-            kind,
+            kind: options.workload,
+            writers: options.clients,
             model,
             keys: Keys::new(4, 150),
             endpoints: OnceLock::new(),
@@ -174,6 +173,15 @@ impl Foreign {
         }
     }
 
+    async fn read_step(&self, caller: &mut Caller) {
+        let key = self.keys.key(&mut caller.random);
+        match self.kind {
+            WorkloadKind::Register => self.call(caller, "read", Some(key), Json::Null).await,
+            WorkloadKind::Append => self.call(caller, "txn", None, json!([["r", key, null]])).await,
+            _ => self.call(caller, "read", None, Json::Null).await,
+        };
+    }
+
     /// What became of the writes that have a key of their own.
     pub(crate) fn write_audit(&self) -> WriteAudit {
         WriteAudit {
@@ -210,6 +218,9 @@ impl Foreign {
 #[async_trait]
 impl Workload for Foreign {
     async fn step(&self, caller: &mut Caller) {
+        if caller.number >= self.writers {
+            return self.read_step(caller).await;
+        }
         let random = &mut caller.random;
         let (f, value) = match self.kind {
             WorkloadKind::Register => return self.register_step(caller).await,

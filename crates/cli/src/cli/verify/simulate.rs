@@ -147,6 +147,9 @@ pub(in crate::cli) async fn run(args: &SimulateArgs, output: Output) -> Result<(
             format!("`quorate simulate --seeds {seed} --trace` shows them with their numbers"),
         ));
     }
+    if cfg!(not(tokio_unstable)) {
+        output.notice("seeds may not replay exactly: build with RUSTFLAGS='--cfg tokio_unstable'");
+    }
     // The simulation runs on its own threads, and no other task needs this one.
     tokio::task::block_in_place(|| simulate(args, output))
 }

@@ -54,15 +54,13 @@ pub(super) async fn check_strace() -> Result<(), LabError> {
 }
 
 impl DiskStall {
-    fn start(node: &Node, dir: &Path) -> Result<Self, LabError> {
-        let failed = |source| LabError::Process {
-            node: node.id,
-            message: "failed to stall the disk",
-            source,
-        };
+    fn start(node: &mut Node, dir: &Path) -> Result<Self, LabError> {
+        let id = node.id;
+        let failed =
+            |source| LabError::Process { node: id, message: "failed to stall the disk", source };
         let process =
             node.process_id().ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))?;
-        let log = dir.join(format!("strace-{}.log", node.id));
+        let log = dir.join(format!("strace-{id}.log"));
         let file = std::fs::File::create(&log).map_err(|error| LabError::file(&log, error))?;
         let tracer = strace()
             .args(["-f", "-p", &process.to_string()])
@@ -116,7 +114,7 @@ impl<'a> Fault<'a> {
         }
         let mut stalls = Vec::new();
         for &role in &cell.state.stalled {
-            stalls.push(DiskStall::start(&*process(target, nodes[role]).await?, dir)?);
+            stalls.push(DiskStall::start(&mut *process(target, nodes[role]).await?, dir)?);
         }
         Ok(Self { target, cell, nodes, traffic_before, stalls })
     }

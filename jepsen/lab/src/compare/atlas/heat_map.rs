@@ -1,5 +1,5 @@
-//! Draws one metric as an SVG heat map: a column per cell, a row per store and level, and in each box a
-//! part per node. The columns share the width of the page, and wrap into bands. All dimensions are in pixels.
+//! Draws one metric as an SVG heat map: a column per group of cells with equal grades, a row per store and level, and
+//! in each box a part per node. The columns share the width of the page, and wrap into bands. All dimensions are in pixels.
 
 use quorate_jepsen::picture::escape;
 
@@ -21,8 +21,8 @@ const ROW_PITCH: usize = 17;
 const LINE_PITCH: usize = 12;
 const LEGEND_HEIGHT: usize = 40;
 const SKETCH_SIZE_MAX: usize = 72;
-/// A sketch, and a name of up to four lines.
-const HEADER_HEIGHT: usize = SKETCH_SIZE_MAX + 3 * LINE_PITCH;
+/// A sketch, a name of up to four lines, and the number of equal cells.
+const HEADER_HEIGHT: usize = SKETCH_SIZE_MAX + 4 * LINE_PITCH;
 /// An estimate, to leave space for labels.
 const CHARACTER_WIDTH: usize = 7;
 /// The style classes of the four grades, from best to worst.
@@ -83,6 +83,27 @@ pub(super) const METRICS: [Metric; 4] = [
     },
 ];
 
+/// Cells that look the same in every row. The first represents them.
+type Column = Vec<Cell>;
+
+/// Groups the cells by their grades and failed checks.
+fn columns(atlas: &Atlas, metric: &Metric, rows: &[Row<'_>]) -> Vec<Column> {
+    let mut columns: Vec<(_, Column)> = Vec::new();
+    for cell in atlas.cells() {
+        let look =
+            |it: &Stream| (it.role, (metric.grade)(it).map(|(grade, _)| grade), it.has_violation);
+        let boxes = rows
+            .iter()
+            .map(|row| Vec::from_iter(atlas.streams(*row, &cell.name).into_iter().map(look)));
+        let appearance = (cell.state.nodes, Vec::from_iter(boxes));
+        match columns.iter_mut().find(|(known, _)| *known == appearance) {
+            Some((_, column)) => column.push(cell),
+            None => columns.push((appearance, vec![cell])),
+        }
+    }
+    columns.into_iter().map(|(_, column)| column).collect()
+}
+
 /// A heat map that is being drawn.
 #[derive(Default)]
 struct Canvas {
@@ -128,7 +149,8 @@ impl Canvas {
         }
     }
 
-    fn column_header(&mut self, cell: &Cell, x: usize, y: usize) {
+    fn column_header(&mut self, column: &Column, x: usize, y: usize) {
+        let cell = &column[0];
         let (centre, size) = (x + self.box_width / 2, self.box_width.min(SKETCH_SIZE_MAX));
         self.shapes += &sketch::render(cell, centre, y + size / 2, size);
         let mut lines: Vec<String> = Vec::new();
@@ -140,6 +162,7 @@ impl Canvas {
                 _ => lines.push(word.to_owned()),
             }
         }
+        lines.extend((column.len() > 1).then(|| format!("+ {} equal", column.len() - 1)));
         self.shapes += "<g text-anchor=\"middle\">";
         for (number, line) in (1..).zip(&lines) {
             self.text(centre, y + size + number * LINE_PITCH, "small soft", line);
@@ -147,27 +170,42 @@ impl Canvas {
         self.shapes += "</g>";
     }
 
-    fn draw_box(&mut self, metric: &Metric, cell: &Cell, streams: &[&Stream], x: usize, y: usize) {
-        let width = self.box_width;
+    fn draw_box(
+        &mut self,
+        atlas: &Atlas,
+        metric: &Metric,
+        row: Row<'_>,
+        column: &Column,
+        x: usize,
+        y: usize,
+    ) {
+        let (width, cell) = (self.box_width, &column[0]);
         let edge = |role: usize| x + role * width / cell.state.nodes;
-        let mut tooltip = cell.name.clone();
-        for stream in streams {
+        let streams = atlas.streams(row, &cell.name);
+        for stream in &streams {
             let Some((grade, value)) = (metric.grade)(stream) else {
                 continue;
             };
             let (left, role) = (edge(stream.role), role_name(stream.role));
             let part = edge(stream.role + 1) - left - 1;
             self.fill(grade, left, y, part);
-            if part >= VALUE_WIDTH_MIN {
+            if part >= VALUE_WIDTH_MIN && column.len() == 1 {
                 let class = if matches!(grade, 1 | 2) { "small on-bad" } else { "small on-holder" };
                 self.text(left + 4, y + 11, class, &format!("{role}: {value}"));
             }
-            tooltip += &format!("\n{role}: {value} {}", stream.error_list());
         }
         if streams.iter().any(|stream| stream.has_violation) {
             self.outline(x, y, width);
         }
         if self.has_tooltips {
+            let describe = |cell: &Cell| {
+                let values = atlas.streams(row, &cell.name).into_iter().filter_map(|stream| {
+                    let (_, value) = (metric.grade)(stream)?;
+                    Some(format!("; {}: {value} {}", role_name(stream.role), stream.error_list()))
+                });
+                cell.name.clone() + &String::from_iter(values)
+            };
+            let tooltip = Vec::from_iter(column.iter().map(describe)).join("\n");
             self.shapes += &format!(
                 "<path d=\"M{x} {y}h{width}v{BOX_HEIGHT}H{x}\" opacity=\"0\"><title>{}</title></path>",
                 escape(&tooltip)
@@ -175,18 +213,18 @@ impl Canvas {
         }
     }
 
-    /// Draws some cells below `y`, and returns the bottom edge.
+    /// Draws some columns below `y`, and returns the bottom edge.
     fn band(
         &mut self,
         atlas: &Atlas,
         metric: &Metric,
         rows: &[Row<'_>],
-        cells: &[Cell],
+        columns: &[Column],
         mut y: usize,
     ) -> usize {
-        let columns = cells.iter().zip((LABELS_WIDTH..).step_by(self.box_width + COLUMN_GAP));
-        for (cell, x) in columns.clone() {
-            self.column_header(cell, x, y);
+        let columns = columns.iter().zip((LABELS_WIDTH..).step_by(self.box_width + COLUMN_GAP));
+        for (column, x) in columns.clone() {
+            self.column_header(column, x, y);
         }
         y += HEADER_HEIGHT;
         for group in rows.chunk_by(|one, next| one.heading() == next.heading()) {
@@ -195,8 +233,8 @@ impl Canvas {
             for row in group {
                 self.text(8, y + 12, "small soft", row.store);
                 self.text(112, y + 12, "small", row.level);
-                for (cell, x) in columns.clone() {
-                    self.draw_box(metric, cell, &atlas.streams(*row, &cell.name), x, y);
+                for (column, x) in columns.clone() {
+                    self.draw_box(atlas, metric, *row, column, x, y);
                 }
                 y += ROW_PITCH;
             }
@@ -207,20 +245,22 @@ impl Canvas {
 
 /// Renders a heat map in a scrolling container.
 pub(super) fn render(atlas: &Atlas, metric: &Metric, has_tooltips: bool) -> String {
-    let cells = atlas.cells();
     let mut rows = atlas.rows();
     rows.retain(|row| metric.operation.is_none_or(|operation| operation == row.operation));
-    let bands = cells.len().div_ceil(BAND_COLUMNS_MAX).max(1);
-    let columns = cells.len().div_ceil(bands).max(1);
+    let columns = columns(atlas, metric, &rows);
+    let bands = columns.len().div_ceil(BAND_COLUMNS_MAX).max(1);
+    let per_band = columns.len().div_ceil(bands).max(1);
     let mut canvas = Canvas {
-        box_width: (WIDTH - LABELS_WIDTH) / columns - COLUMN_GAP,
+        box_width: (WIDTH - LABELS_WIDTH) / per_band - COLUMN_GAP,
         has_tooltips,
         ..Canvas::default()
     };
     canvas.legend(metric);
-    let y = cells.chunks(columns).fold(LEGEND_HEIGHT, |y, band| {
+    let y = columns.chunks(per_band).fold(LEGEND_HEIGHT, |y, band| {
         let mut rows = rows.clone();
-        rows.retain(|row| band.iter().any(|cell| !atlas.streams(*row, &cell.name).is_empty()));
+        rows.retain(|row| {
+            band.iter().any(|column| !atlas.streams(*row, &column[0].name).is_empty())
+        });
         canvas.band(atlas, metric, &rows, band, y)
     });
     let paths = GRADE_CLASSES.iter().zip(&canvas.grades);

@@ -1,10 +1,9 @@
 //! What an atlas opens with: a sentence per store, and a table by store and level.
 
-use quorate_jepsen::picture::escape;
-
 use super::results::{Atlas, Measurement, Row, Tally};
 use super::verdict::{advantage, shorter_gap};
 use crate::compare::files::or_empty;
+use crate::compare::overview::{self, OverviewRow};
 use crate::compare::table::{percent, time, writes_lost};
 
 /// One row, summed over the running nodes of some cells.
@@ -21,14 +20,6 @@ struct Totals {
 impl Totals {
     fn share(&self) -> Option<f64> {
         (self.calls.total > 0).then(|| self.calls.ok as f64 / self.calls.total as f64)
-    }
-
-    fn bar(&self) -> String {
-        let width = self.share().unwrap_or_default() * 100.0;
-        format!(
-            "<td>{} <span class=\"bar\"><i style=\"width:{width:.0}%\"></i></span>",
-            percent(self.share())
-        )
     }
 }
 
@@ -96,34 +87,26 @@ impl Atlas {
         let mut common = cells.clone();
         common.retain(|cell| rows.iter().all(|row| !self.streams(*row, cell).is_empty()));
         let has_subset = (1..cells.len()).contains(&common.len());
-        let mut html = "<div class=\"scroll\"><table><thead><tr><th><th class=\"left\">store<th class=\"left\">level<th>share served".to_owned();
-        html.extend(
-            has_subset.then(|| format!("<th>in the {} faults that all stores ran", common.len())),
+        let mut headings = vec!["share served".to_owned()];
+        headings.extend(
+            has_subset.then(|| format!("in the {} faults that all stores ran", common.len())),
         );
-        html += "<th>longest gap<th>staleness<th>lost writes<tbody>";
-        for group in rows.chunk_by(|one, next| one.heading() == next.heading()) {
-            let mut start =
-                format!("<tr class=\"first\"><td class=\"left\"><b>{}</b>", group[0].heading());
-            for row in group {
-                let totals = self.totals(*row, &cells);
-                html += &std::mem::replace(&mut start, "<tr><td>".to_owned());
-                html += &format!(
-                    "<td class=\"left\">{}<td class=\"left mono\">{}{}",
-                    escape(row.store),
-                    escape(row.level),
-                    totals.bar()
-                );
-                html.extend(has_subset.then(|| self.totals(*row, &common).bar()));
-                let class = if totals.lost > Some(0) { "worst" } else { "" };
-                html += &format!(
-                    "<td>{}<td>{}<td class=\"{class}\">{}",
-                    optional_time(totals.gap_ms),
-                    optional_time(totals.staleness_ms),
-                    or_empty(totals.lost)
-                );
+        let rows = rows.into_iter().map(|row| {
+            let totals = self.totals(row, &cells);
+            let in_common = has_subset.then(|| self.totals(row, &common).share());
+            OverviewRow {
+                store: row.store.to_owned(),
+                operation: row.operation,
+                level: row.level,
+                is_linearizable: row.is_linearizable,
+                shares: [totals.share()].into_iter().chain(in_common).collect(),
+                gap_ms: totals.gap_ms.map(|ms| ms as f64),
+                staleness_ms: totals.staleness_ms.map(|ms| ms as f64),
+                lost: totals.lost,
             }
-        }
-        html + "</table></div><p class=\"note\">Served: successful calls at all running nodes, after the store's grace \
+        });
+        overview::html(&headings, &Vec::from_iter(rows))
+            + "<p class=\"note\">Served: successful calls at all running nodes, after the store's grace \
                 period. Gap: the longest wait at a node that then served the level. Staleness: the age of the oldest \
                 write that a read missed. It grows with the length of the fault.</p>"
     }

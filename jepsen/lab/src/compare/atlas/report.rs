@@ -9,6 +9,7 @@ use super::cells::{self, Cell, role_name};
 use super::heat_map::{METRICS, render};
 use super::results::{Atlas, SERVED_PERCENT_MIN};
 use crate::compare::files::{or_empty, quoted};
+use crate::compare::overview;
 use crate::compare::page::{head, section, standalone_svg};
 use crate::compare::table::time;
 use crate::error::LabError;
@@ -19,9 +20,7 @@ pub(super) const CSV: &str = "atlas.csv";
 /// Widens the page, for the heat maps.
 const WIDE_STYLE: &str = "body{max-width:1500px;padding-top:1em}.lead{max-width:none;margin-bottom:.7em}\
     .map{padding:.5em}.map svg{max-width:100%;min-width:1000px;height:auto}a{color:var(--done)}\
-table{width:100%;font-size:.9em}td{padding:.1em .5em}section p.note{max-width:none;margin:.6em 0 0}\
-header p{margin:.3em 0}.bar{display:inline-block;width:9em;height:.7em;background:var(--line)}\
-.bar i{display:block;height:100%;background:var(--done)}";
+section p.note{max-width:none;margin:.6em 0 0}header p{margin:.3em 0}";
 
 impl Atlas {
     /// The cells that were measured, in the order of the heat map.
@@ -69,7 +68,10 @@ impl Atlas {
     /// A self-contained page that opens with the table by store and level.
     pub fn html(&self) -> String {
         let outcome = self.outcome().name();
-        let mut page = head(&format!("Availability atlas: {outcome}"), WIDE_STYLE);
+        let mut page = head(
+            &format!("Availability atlas: {outcome}"),
+            &[WIDE_STYLE, overview::STYLE].concat(),
+        );
         let anchors = METRICS.iter().map(|metric| metric.name).chain(["findings", "method"]);
         let links: Vec<String> =
             anchors.map(|name| format!("<a href=\"#{name}\">{name}</a>")).collect();
@@ -103,8 +105,8 @@ impl Atlas {
             "<p>Every node has a replica, and gets its own stream of calls at each level, without retries. A node \
              serves a level if {SERVED_PERCENT_MIN} % of the calls succeed in the {} after the grace period. A store is \
              ahead if it serves linearizable requests at a node where the other does not. Gaps and staleness \
-             cover the whole fault; staleness is relative to acknowledged linearizable writes. Point at a box \
-             for its name, values and errors, or see <a href=\"{CSV}\">{CSV}</a>.</p><pre>{}</pre>",
+             cover the whole fault; staleness is relative to acknowledged linearizable writes. Faults with equal \
+             grades share a column. Point at a box for their names, values and errors, or see <a href=\"{CSV}\">{CSV}</a>.</p><pre>{}</pre>",
             time(self.fault_ms.saturating_sub(self.grace_ms) as f64),
             escape(&self.command)
         );

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::cells::role_name;
+use crate::compare::overview;
 use crate::compare::probe::OperationKind;
 
 /// The percentage of calls that must succeed for a level to count as served.
@@ -156,8 +157,7 @@ pub(super) struct Row<'a> {
 impl Row<'_> {
     /// The name of its group of rows.
     pub(super) fn heading(&self) -> String {
-        let promise = if self.is_linearizable { "Linearizable" } else { "Weaker" };
-        format!("{promise} {}s", self.operation)
+        overview::heading(self.is_linearizable, self.operation)
     }
 }
 

@@ -198,3 +198,14 @@ fn levels_are_compared_by_promise_and_not_by_name() {
     let page = atlas.html();
     assert!(page.find("<table").unwrap() < page.find("class=\"sketch\"").unwrap());
 }
+
+#[test]
+fn cells_with_equal_grades_share_a_column() {
+    let same = Measurement { cell: "links/AB-BA".to_owned(), ..measure(|_| {}) };
+    let mut different = same.clone();
+    different.streams[2].after_grace.ok = 0;
+    for (other, merged_maps) in [(same, 4), (different, 3)] {
+        let page = atlas(vec![measure(|_| {}), other]).html();
+        assert_eq!(page.matches("+ 1 equal").count(), merged_maps);
+    }
+}

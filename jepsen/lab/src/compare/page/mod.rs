@@ -15,6 +15,7 @@ use std::fmt::Write;
 
 use quorate_jepsen::picture::escape;
 
+use super::overview;
 use super::results::Comparison;
 use super::table::time;
 use style::STYLE;
@@ -29,7 +30,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     let outcome = worst.unwrap_or("held");
     let target = summary::store_names(&stores);
     let seconds = time(cut.end_ms - cut.begin_ms);
-    let mut page = head(&format!("{target} under a partition: {outcome}"), "");
+    let mut page = head(&format!("{target} under a partition: {outcome}"), overview::STYLE);
     page += &format!(
         "<body><header><h1>{target} under a partition <b class=\"badge \
          {outcome}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
@@ -62,6 +63,7 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
         stores.iter().map(named).collect()
     };
     page += "<main>";
+    page += &format!("<section id=\"overview\">{}</section>", overview::of_comparisons(&stores));
     page += &section("nodes", "Topology", &render_each(nodes::render));
     page += &section("said", "Summary", &render_each(summary::render));
     page += &section("grid", "Availability by level and side", &grid::render(&stores));
@@ -96,7 +98,7 @@ pub(super) fn standalone_svg(section: &str) -> String {
 }
 
 /// The start of a page, up to its body. `title` must already be escaped.
-pub(super) fn head(title: &str, extra_style: &str) -> String {
+pub(crate) fn head(title: &str, extra_style: &str) -> String {
     format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\">\
@@ -106,7 +108,7 @@ pub(super) fn head(title: &str, extra_style: &str) -> String {
     )
 }
 
-pub(super) fn section(id: &str, title: &str, content: &str) -> String {
+pub(crate) fn section(id: &str, title: &str, content: &str) -> String {
     format!("<section id=\"{id}\"><h2>{title}</h2>{content}</section>")
 }
 

@@ -51,6 +51,7 @@ fn part(served_during_partition: u64) -> SideStats {
 
 fn comparison() -> Comparison {
     let row = |act, level: &str| Row {
+        is_linearizable: false,
         act,
         level: level.to_owned(),
         rungs: 1,

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use quorate_documents::TextReader;
@@ -12,11 +12,12 @@ use quorate_jepsen::{Budget, CheckError, Evidence, Model, Options, Report, Verdi
 use quorate_types::{chain, parse_duration};
 use serde_json::json;
 
+use super::watchdog::{self, Limits};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:
   quorate jepsen check --model cas-register history.edn
   quorate jepsen check --model list-append --consistency serializable history.jsonl
@@ -45,10 +46,10 @@ pub(in crate::cli) struct CheckArgs {
     /// Number of keys per read in the long-fork model
     #[arg(long, value_name = "N", default_value_t = Options::default().group_size_keys)]
     group_size: usize,
-    /// Time limit for the search, after which the result is unknown
+    /// Time limit for the whole check, after which the result is unknown
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_deadline)]
     deadline: Duration,
-    /// Memory limit for the search, above which the result is unknown
+    /// Memory limit for the whole check, above which the result is unknown
     #[arg(long, value_name = "MIB", default_value_t = 4096)]
     memory_mib: usize,
     /// Write an HTML report with diagrams of the anomalies
@@ -63,7 +64,10 @@ fn parse_deadline(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
-    let report = check_file(args)?;
+    let limits =
+        Limits { time: args.deadline, memory_bytes: args.memory_mib.saturating_mul(1 << 20) };
+    let owned_args = args.clone();
+    let report = watchdog::run(limits, move |budget| check_file(&owned_args, budget))?;
     if let Some(path) = &args.report {
         let page = html(&report, args.model.name());
         fs::write(path, page).map_err(|error| CliError::file("write", path, error))?;
@@ -76,7 +80,7 @@ pub(super) fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     }
 }
 
-fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
+fn check_file(args: &CheckArgs, budget: &mut Budget<'_>) -> Result<Report, CliError> {
     let options = Options {
         independent: args.independent,
         consistency: args.consistency.clone(),
@@ -92,9 +96,6 @@ fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
         return Err(unreadable(problem.to_owned()));
     }
     let file = File::open(&args.file).map_err(|error| unreadable(error.to_string()))?;
-    let started = Instant::now();
-    let expired = || started.elapsed() > args.deadline;
-    let mut budget = Budget::new(&expired, args.memory_mib.saturating_mul(1 << 20));
     let mut operations = operations(TextReader::new(file), &args.file);
     let mut evidence = Evidence::default();
     let counted = operations.by_ref().inspect(|operation| {
@@ -102,7 +103,7 @@ fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
             evidence.add(operation);
         }
     });
-    let result = check(counted, args.model, &options, &mut budget);
+    let result = check(counted, args.model, &options, budget);
     let mut report = result.map_err(|error| match &error {
         CheckError::Option(problem) => CliError::usage(problem.clone(), ""),
         CheckError::Read(_) | CheckError::Misfit(_) | CheckError::TooLong => {

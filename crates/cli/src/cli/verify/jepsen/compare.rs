@@ -262,6 +262,8 @@ fn show(
         if is_one_of_several {
             output.line(format!("\n{}", comparison.name()))?;
         }
+        output.line(table(&Comparison::OVERVIEW_HEADINGS, comparison.overview()))?;
+        output.line("")?;
         output.line(table(&HEADINGS, comparison.table()))?;
         output.line(format!("\n{LEGEND}\n"))?;
         output.line(comparison.summary())?;

@@ -6,14 +6,14 @@ use crate::cli::error::CliError;
 use crate::cli::signal::{ForwardedSignals, is_termination};
 
 /// The termination signals and, unless the process runs under `nohup`, SIGHUP.
-pub(super) struct Interrupts(ForwardedSignals);
+pub(in crate::cli) struct Interrupts(ForwardedSignals);
 
 impl Interrupts {
-    pub(super) fn listen() -> Result<Self, CliError> {
+    pub(in crate::cli) fn listen() -> Result<Self, CliError> {
         ForwardedSignals::for_command().map(Self)
     }
 
-    pub(super) async fn next(&mut self) {
+    pub(in crate::cli) async fn next(&mut self) {
         loop {
             let signal = self.0.next().await;
             if signal == Signal::HUP || is_termination(signal) {

@@ -167,7 +167,7 @@ async fn run_with_retry(
 }
 
 /// Maps an outcome to an exit code.
-pub(super) fn exit_for(outcome: Outcome) -> Result<(), CliError> {
+pub(in crate::cli) fn exit_for(outcome: Outcome) -> Result<(), CliError> {
     match outcome {
         Outcome::Held => Ok(()),
         Outcome::Broken => Err(CliError::Reported(Exit::Failed)),

@@ -7,11 +7,14 @@ mod compare;
 mod interrupts;
 mod matrix;
 mod run;
+mod watchdog;
 
 use clap::Subcommand;
 
 use crate::cli::error::CliError;
 use crate::cli::output::Output;
+
+pub(in crate::cli) use self::{interrupts::Interrupts, matrix::exit_for, run::lab_error};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum JepsenCommand {

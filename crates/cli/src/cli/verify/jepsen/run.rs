@@ -290,7 +290,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
 }
 
 /// Converts a lab error, which makes the run inconclusive.
-pub(super) fn lab_error(error: LabError) -> CliError {
+pub(in crate::cli) fn lab_error(error: LabError) -> CliError {
     let hint = error.hint().to_owned();
     CliError::refused(Exit::Usage, chain(&error), hint)
 }

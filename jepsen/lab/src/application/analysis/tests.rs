@@ -1,0 +1,116 @@
+//! Short histories of one key, each with the anomalies that it must and must not show.
+
+use std::time::Duration;
+
+use super::*;
+use crate::application::call::Source;
+use crate::application::history::{Access, Value};
+
+/// Parses events of the form `BEGIN-END CLIENT ACTION VALUES [FLAG...]`, with times in milliseconds.
+fn found(events: &[&str]) -> Vec<&'static str> {
+    let mut history = History::default();
+    let mut events = Vec::from_iter(events.iter().map(|text| event(text)));
+    events.sort_by_key(|event| event.end);
+    events.into_iter().for_each(|event| history.add("default", event));
+    anomalies(&history).flat_map(|(_, anomalies)| anomalies).map(|it| it.kind.name()).collect()
+}
+
+fn event(text: &str) -> Event {
+    let [time, client, action, values, flags @ ..] = &text.split(' ').collect::<Vec<_>>()[..]
+    else {
+        panic!("{text}");
+    };
+    let (begin, end) = time.split_once('-').unwrap();
+    let [begin, end] = [begin, end].map(|ms| Duration::from_millis(ms.parse().unwrap()));
+    let (action, guard) = match *action {
+        "get" => (Action::Get, Guard::None),
+        "put" => (Action::Put, Guard::None),
+        "cas" => (Action::Put, Guard::Condition),
+        "merge" => (Action::Put, Guard::Context),
+        "delete" => (Action::Delete, Guard::None),
+        _ => (Action::DeletePrefix, Guard::None),
+    };
+    let values =
+        values.split('|').filter(|it| *it != "-").map(|it| Value::new(it.as_bytes())).collect();
+    let has = |flag| flags.contains(&flag);
+    let lifetime = has("ttl").then_some(Duration::from_millis(5));
+    Event {
+        access: Access { guard, lifetime, ..Access::new(action, b"k", values) },
+        source: Some(Source::Connection(client.as_bytes()[0].into())),
+        write_id: has("id").then_some((1, 1)),
+        node: 1,
+        begin,
+        end,
+        level: None,
+        served_level: None,
+        fell_back: false,
+        revision: 0,
+        outcome: if has("refused") { Outcome::Refused(String::new()) } else { Outcome::Done },
+        is_delivered: !has("lost"),
+        fault: None,
+        outlived_lock: has("late"),
+        is_first: true,
+    }
+}
+
+const NONE: [&str; 0] = [];
+
+#[test]
+fn a_read_is_stale_only_if_it_missed_an_acknowledged_write() {
+    assert_eq!(found(&["0-1 a put 1", "2-3 a put 2", "4-5 b get 1"]), ["stale-read"]);
+    assert_eq!(found(&["0-1 a put 1", "4-5 a get -"]), ["missed-own-write"]);
+    assert_eq!(found(&["0-1 a put 1", "2-3 a delete -", "4-5 b get 1"]), ["stale-read"]);
+    for explained in [
+        &["0-1 a put 1", "2-5 a put 2", "4-6 b get 1"][..],
+        &["0-3 a put 1", "1-2 c put 2", "4-5 b get 1"],
+        &["0-1 a put 1", "2-3 a put 2", "4-7 c put 1", "5-6 b get 1"],
+        &["0-1 a put 1 ttl", "8-9 b get -"],
+        &["0-1 a put 1", "2-3 a clear -", "4-5 b get -"],
+        &["0-1 a put 1", "4-5 b get foreign"],
+    ] {
+        assert_eq!(found(explained), NONE, "{explained:?}");
+    }
+}
+
+#[test]
+fn an_update_is_lost_only_if_an_unguarded_put_follows_a_read() {
+    let race = |last| found(&["0-1 a put 0", "2-3 a get 0", "2-4 b get 0", "5-6 a put 1", last]);
+    assert_eq!(race("7-8 b put 1"), ["lost-update"]);
+    for safe in ["7-8 b cas 1", "7-8 b merge 1", "7-8 c put 1", "7-8 a put 2"] {
+        assert_eq!(race(safe), NONE, "{safe}");
+    }
+    // Two threads share a client.
+    assert_eq!(
+        found(&["0-1 a get -", "0-2 a get -", "3-6 a put 1", "4-7 a put 1"]),
+        ["lost-update"]
+    );
+    assert_eq!(found(&["0-1 a get -", "2-3 a put 1", "4-5 b get 1", "6-7 b put 2"]), NONE);
+}
+
+#[test]
+fn siblings_count_until_a_put_follows_their_read() {
+    let mut events = vec![
+        "0-1 a get -",
+        "0-2 b get -",
+        "3-4 a put x",
+        "3-5 b put y",
+        "6-7 a get x|y",
+        "8-9 a delete -",
+    ];
+    assert_eq!(found(&events), ["unmerged-siblings"]);
+    events[5] = "8-9 a merge xy";
+    assert_eq!(found(&events), NONE);
+}
+
+#[test]
+fn an_outcome_is_unknown_unless_a_retry_resolves_it() {
+    assert_eq!(found(&["0-1 a put 1 lost id", "2-3 a put 1"]), ["unknown-outcome"]);
+    assert_eq!(found(&["0-1 a put 1 lost id", "2-3 a put 1 id"]), NONE);
+    assert_eq!(found(&["0-1 a put 1 refused"]), ["refused"]);
+}
+
+#[test]
+fn a_late_write_is_unfenced_unless_it_has_a_condition() {
+    assert_eq!(found(&["0-9 a put 1 late"]), ["unfenced-write"]);
+    assert_eq!(found(&["0-9 a cas 1 late"]), NONE);
+}

@@ -1,0 +1,197 @@
+//! A request of the application and a node's reply, in the same form for gRPC and HTTP.
+
+use std::time::Duration;
+
+use quorate_proto::v1::pipeline_request::Request;
+use quorate_proto::v1::pipeline_response::Response;
+use quorate_proto::v1::{self, expect::State, operation::Operation};
+use quorate_types::{Copies, Ladder, Level, stable_hash};
+
+/// Where a request comes from, as far as the proxy can tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Source {
+    /// A gRPC connection, by its number.
+    Connection(u64),
+    /// All HTTP requests whose `User-Agent` has this hash. HTTP libraries change connections at will.
+    UserAgent(u64),
+}
+
+/// The client ID and the sequence number that all attempts of a write share.
+pub(super) type WriteId = (u64, u64);
+
+/// A request to a key-value or lease service.
+pub(super) struct Call {
+    pub(super) source: Source,
+    pub(super) request: Request,
+    /// `None`: the keyspace's default.
+    pub(super) ladder: Option<Ladder>,
+    pub(super) write_id: Option<WriteId>,
+}
+
+/// What a node made of a call.
+pub(super) enum Reply {
+    /// It was served, at this level.
+    Served(Box<Response>, Option<Level>),
+    /// The cluster could not serve it, or did not respond.
+    Unavailable { reason: String, may_apply: bool },
+    /// It was rejected for a reason that no fault causes, or the response has no data.
+    Other,
+}
+
+/// The attempt to create a key that expires, unless it exists.
+pub(super) struct LockAttempt<'a> {
+    pub(super) key: &'a [u8],
+    /// 0: none.
+    pub(super) lease: u64,
+    /// Zero if it has a lease instead.
+    pub(super) ttl: Duration,
+}
+
+impl Reply {
+    pub(super) fn no_response() -> Self {
+        Self::Unavailable { reason: "no response".to_owned(), may_apply: true }
+    }
+
+    /// The level that was delivered.
+    pub(super) fn level(&self) -> Option<Level> {
+        if let Self::Served(_, level) = self { *level } else { None }
+    }
+
+    /// Whether the call was served and its condition, if any, held.
+    pub(super) fn has_succeeded(&self) -> bool {
+        let Self::Served(response, _) = self else { return false };
+        match &**response {
+            Response::CompareAndSet(cas) => cas.succeeded,
+            Response::Txn(txn) => txn.succeeded,
+            _ => true,
+        }
+    }
+}
+
+impl Call {
+    /// Whether it looks like the read with which a client library searches for a better node, after a fallback.
+    pub(super) fn may_be_probe(&self) -> bool {
+        let rungs = self.ladder.as_ref().map_or(&[][..], |ladder| &ladder.0);
+        matches!((&self.request, rungs), (Request::Get(_), [rung]) if rung.budget.is_some())
+    }
+
+    pub(super) fn keyspace(&self) -> &str {
+        self.request.keyspace().filter(|name| !name.is_empty()).unwrap_or("default")
+    }
+
+    /// The operations of a batch, or those that a transaction runs if its conditions hold.
+    fn operations(&self) -> impl Iterator<Item = &Operation> {
+        let operations = match &self.request {
+            Request::Batch(batch) => &batch.operations[..],
+            Request::Txn(txn) => &txn.then[..],
+            _ => &[],
+        };
+        operations.iter().filter_map(|it| it.operation.as_ref())
+    }
+
+    /// The call's key, its prefix, or the key of its first operation. Empty for a lease.
+    pub(super) fn key(&self) -> &[u8] {
+        match &self.request {
+            Request::Delete(delete) => &delete.key,
+            Request::Scan(scan) => &scan.prefix,
+            Request::Query(query) => &query.prefix,
+            Request::Aggregate(aggregate) => &aggregate.prefix,
+            request => request
+                .single_key()
+                .or_else(|| self.operations().next().map(key_of))
+                .unwrap_or_default(),
+        }
+    }
+
+    /// Identifies [`Call::key`] among the keys of all keyspaces.
+    pub(super) fn key_hash(&self) -> u64 {
+        stable_hash(self.keyspace().as_bytes()).rotate_left(1) ^ stable_hash(self.key())
+    }
+
+    pub(super) fn is_about_lease(&self) -> bool {
+        matches!(
+            self.request,
+            Request::LeaseGrant(_)
+                | Request::LeaseKeepAlive(_)
+                | Request::LeaseRevoke(_)
+                | Request::LeaseShow(_)
+        )
+    }
+
+    pub(super) fn writes_keys(&self) -> bool {
+        self.request.is_write() && !self.is_about_lease()
+    }
+
+    /// The last rung of its ladder.
+    fn weakest_level(&self) -> Option<Level> {
+        Some(self.ladder.as_ref()?.rungs().last()?.level)
+    }
+
+    /// Whether it carries a session token, and so would wait for a replica that is up to date.
+    pub(super) fn has_session(&self) -> bool {
+        self.request.consistency().is_some_and(|it| !it.session_token.is_empty())
+    }
+
+    /// Whether it is a read that one replica may serve from old data.
+    pub(super) fn accepts_stale_data(&self) -> bool {
+        let is_weak = |level| match level {
+            Level::Stale | Level::Bounded(_) => true,
+            Level::Eventual { copies, .. } => is_single_copy(copies),
+            Level::Linearizable | Level::Session => false,
+        };
+        !self.request.is_write() && !self.has_session() && self.weakest_level().is_some_and(is_weak)
+    }
+
+    /// Whether the smaller side of a partition may serve it. `default_level` is that of its keyspace, if known.
+    pub(super) fn accepts_minority(&self, default_level: Option<Level>) -> bool {
+        !self.has_session()
+            && !self.needs_all_replicas()
+            && matches!(
+                self.weakest_level().or(default_level),
+                Some(Level::Eventual { copies, strict, .. }) if !strict || is_single_copy(copies)
+            )
+    }
+
+    /// Whether it waits for every replica.
+    pub(super) fn needs_all_replicas(&self) -> bool {
+        matches!(self.request, Request::AwaitConverged(_))
+            || matches!(self.weakest_level(), Some(Level::Eventual { copies: Copies::All, .. }))
+    }
+
+    /// How the call tries to take a lock, if it does.
+    pub(super) fn lock_attempt(&self) -> Option<LockAttempt<'_>> {
+        let is_absent = |expect: &Option<v1::Expect>| {
+            matches!(expect, Some(v1::Expect { state: Some(State::Absent(true)) }))
+        };
+        let (key, lease, ttl_ms) = match &self.request {
+            Request::CompareAndSet(cas) if is_absent(&cas.expect) => {
+                (&cas.key, cas.lease, cas.ttl_ms)
+            }
+            Request::Txn(txn) => self.operations().find_map(|operation| {
+                let Operation::Put(put) = operation else { return None };
+                let is_created =
+                    txn.compare.iter().any(|it| it.key == put.key && is_absent(&it.expect));
+                is_created.then_some((&put.key, put.lease, put.ttl_ms))
+            })?,
+            _ => return None,
+        };
+        (lease != 0 || ttl_ms != 0).then(|| LockAttempt {
+            key,
+            lease,
+            ttl: Duration::from_millis(ttl_ms),
+        })
+    }
+}
+
+const fn is_single_copy(copies: Copies) -> bool {
+    matches!(copies, Copies::One | Copies::Count(1) | Copies::Local)
+}
+
+/// The key of an operation in a batch or transaction.
+pub(super) fn key_of(operation: &Operation) -> &[u8] {
+    match operation {
+        Operation::Put(put) => &put.key,
+        Operation::Delete(delete) => &delete.key,
+        Operation::Get(get) => &get.key,
+    }
+}

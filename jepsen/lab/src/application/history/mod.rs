@@ -1,0 +1,283 @@
+//! What the application did to each key in one run, in bounded memory. Values are kept as hashes and short previews.
+
+mod accesses;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::secrets::Secrets;
+use quorate_types::{Level, stable_hash};
+
+use super::call::{Call, Reply, Source, WriteId};
+use super::fault::Profile;
+use super::injectors::Route;
+
+/// Maximum number of events. Later requests are only counted.
+const EVENTS_MAX: usize = 100_000;
+/// Maximum bytes of distinct keys.
+const KEYS_MAX_BYTES: usize = 16 << 20;
+/// Maximum number of keys of one request, and of values of one key, that are recorded.
+const ITEMS_MAX: usize = 100;
+const PREVIEW_MAX_BYTES: usize = 48;
+/// Maximum number of values of one event that have a preview.
+const PREVIEWS_MAX: usize = 4;
+
+/// A key and its keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) keyspace: String,
+    pub(super) name: Bytes,
+}
+
+/// A stored value.
+#[derive(Clone, Debug)]
+pub(super) struct Value {
+    pub(super) hash: u64,
+    pub(super) preview: Box<[u8]>,
+    pub(super) is_truncated: bool,
+}
+
+impl Value {
+    pub(super) fn new(bytes: &[u8]) -> Self {
+        let preview = bytes[..bytes.len().min(PREVIEW_MAX_BYTES)].into();
+        Self { hash: stable_hash(bytes), preview, is_truncated: bytes.len() > PREVIEW_MAX_BYTES }
+    }
+}
+
+/// What a request does to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Get,
+    Put,
+    Delete,
+    /// A change of a counter, set or map. Its value is the result.
+    Update,
+    /// Deletes the keys that have this key as a prefix.
+    DeletePrefix,
+    /// Any other request, by its name. The key is its prefix, if it has one.
+    Other(&'static str),
+}
+
+/// What keeps a write from replacing a value that its client has not seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Guard {
+    None,
+    Context,
+    Condition,
+}
+
+/// One key of a request.
+#[derive(Clone, Debug)]
+pub(super) struct Access {
+    pub(super) key: Bytes,
+    pub(super) action: Action,
+    pub(super) guard: Guard,
+    /// What was written or read.
+    pub(super) values: Vec<Value>,
+    /// The number of siblings that a read did not return.
+    pub(super) hidden_values: u32,
+    /// The shortest time that a written value may last; `None` if it does not expire.
+    pub(super) lifetime: Option<Duration>,
+}
+
+/// How a request ended at the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    ConditionFailed,
+    /// It had no effect, for this reason.
+    Refused(String),
+    /// It may have had an effect.
+    Unknown(String),
+}
+
+/// An access, with the circumstances of its request. Times count from the start of the run.
+#[derive(Clone, Debug)]
+pub(super) struct Event {
+    pub(super) access: Access,
+    /// `None` for the lab's final reads.
+    pub(super) source: Option<Source>,
+    pub(super) write_id: Option<WriteId>,
+    pub(super) node: usize,
+    pub(super) begin: Duration,
+    pub(super) end: Duration,
+    /// The requested level or ladder; `None` for the default of the keyspace.
+    pub(super) level: Option<String>,
+    pub(super) served_level: Option<Level>,
+    /// Whether a lower rung of the ladder served it.
+    pub(super) fell_back: bool,
+    /// 0 if no log has ordered it.
+    pub(super) revision: u64,
+    pub(super) outcome: Outcome,
+    /// Whether the client received the node's response.
+    pub(super) is_delivered: bool,
+    pub(super) fault: Option<&'static str>,
+    pub(super) outlived_lock: bool,
+    /// Whether it is the first event of its request.
+    pub(super) is_first: bool,
+}
+
+/// A call that has ended.
+pub(super) struct Exchange<'a> {
+    pub(super) call: &'a Call,
+    pub(super) reply: &'a Reply,
+    pub(super) route: &'a Route,
+    pub(super) begin: Duration,
+    pub(super) end: Duration,
+    pub(super) is_delivered: bool,
+}
+
+/// The history of one run.
+#[derive(Default)]
+pub(super) struct History {
+    /// The events of each key, in the order in which they ended.
+    pub(super) keys: BTreeMap<Key, Vec<Event>>,
+    pub(super) profile: Profile,
+    /// The number of requests that a fault has affected.
+    pub(super) faulted_calls: usize,
+    /// The number of requests that did not fit.
+    pub(super) unrecorded_calls: usize,
+    /// For each source, its number of requests, and the client ID in its writes.
+    pub(super) sources: HashMap<Source, (usize, Option<u64>)>,
+    events: usize,
+    key_bytes: usize,
+    has_fallen_back: bool,
+    /// The level of requests that name none, in each keyspace that has served one.
+    pub(super) default_levels: HashMap<String, Level>,
+    /// All marks that each keyspace has had.
+    secrets: BTreeMap<String, Vec<Secrets>>,
+    masks_all: bool,
+}
+
+/// A client of the application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Client {
+    /// The connections whose writes had this client ID.
+    Writer(u64),
+    Other(Source),
+}
+
+impl History {
+    /// The client that made a request; `None` for the lab.
+    pub(super) fn client_of(&self, event: &Event) -> Option<Client> {
+        let source = event.source?;
+        Some(
+            self.sources
+                .get(&source)
+                .and_then(|(_, id)| *id)
+                .map_or(Client::Other(source), Client::Writer),
+        )
+    }
+
+    /// Whether a request was the only one on its connection, as those of a shell script are.
+    pub(super) fn is_one_shot(&self, event: &Event) -> bool {
+        event
+            .source
+            .and_then(|source| self.sources.get(&source))
+            .is_some_and(|(calls, _)| *calls == 1)
+    }
+
+    pub(super) fn record(&mut self, exchange: &Exchange<'_>) {
+        let Exchange { call, reply, route, .. } = exchange;
+        if self.has_fallen_back && call.may_be_probe() {
+            return;
+        }
+        self.profile.add(call, reply);
+        self.faulted_calls += usize::from(route.fault.is_some());
+        if self.events >= EVENTS_MAX || self.key_bytes >= KEYS_MAX_BYTES {
+            self.unrecorded_calls += 1;
+            return;
+        }
+        let (outcome, response) = match reply {
+            Reply::Served(response, _) if reply.has_succeeded() => {
+                (Outcome::Done, Some(&**response))
+            }
+            Reply::Served(response, _) => (Outcome::ConditionFailed, Some(&**response)),
+            Reply::Unavailable { reason, may_apply: true } if call.writes_keys() => {
+                (Outcome::Unknown(reason.clone()), None)
+            }
+            Reply::Unavailable { reason, .. } => (Outcome::Refused(reason.clone()), None),
+            Reply::Other => return,
+        };
+        let (calls, client_id) = self.sources.entry(call.source).or_default();
+        (*calls, *client_id) = (*calls + 1, client_id.or(call.write_id.map(|(client, _)| client)));
+        let receipt = response.and_then(|it| it.receipt());
+        self.has_fallen_back |= receipt.is_some_and(|it| it.rung > 0);
+        if let (None, Some(level)) = (&call.ladder, reply.level()) {
+            self.default_levels.insert(call.keyspace().to_owned(), level);
+        }
+        let level = call.ladder.as_ref().map(ToString::to_string);
+        let accesses =
+            accesses::of(call, response, |prefix| self.written_keys(call.keyspace(), prefix));
+        for (index, access) in accesses.into_iter().enumerate() {
+            // A transaction whose condition fails runs its other operations.
+            let is_applied = access.guard != Guard::Condition || access.action == Action::Get;
+            let event = Event {
+                source: Some(call.source),
+                write_id: call.write_id,
+                node: route.node,
+                begin: exchange.begin,
+                end: exchange.end,
+                level: level.clone(),
+                served_level: reply.level(),
+                fell_back: receipt.is_some_and(|it| it.rung > 0),
+                revision: receipt.map_or(0, |it| it.revision),
+                outcome: if is_applied && response.is_some() {
+                    Outcome::Done
+                } else {
+                    outcome.clone()
+                },
+                is_delivered: exchange.is_delivered,
+                fault: route.fault,
+                outlived_lock: route.outlived_lock,
+                is_first: index == 0,
+                access,
+            };
+            self.add(call.keyspace(), event);
+        }
+    }
+
+    /// Adds an event, whatever the limits.
+    pub(super) fn add(&mut self, keyspace: &str, mut event: Event) {
+        for value in event.access.values.iter_mut().skip(PREVIEWS_MAX) {
+            (value.preview, value.is_truncated) = (Box::default(), true);
+        }
+        // A slice would keep the whole message in memory.
+        let name = Bytes::copy_from_slice(&std::mem::take(&mut event.access.key));
+        let key_bytes = keyspace.len() + name.len();
+        let events = self.keys.entry(Key { keyspace: keyspace.to_owned(), name }).or_default();
+        self.key_bytes += if events.is_empty() { key_bytes } else { 0 };
+        self.events += 1 + event.access.values.len() / PREVIEWS_MAX;
+        events.push(event);
+    }
+
+    /// The first keys with a prefix that have had a put.
+    fn written_keys(&self, keyspace: &str, prefix: &Bytes) -> BTreeSet<Bytes> {
+        let keys = self.keys.range(Key { keyspace: keyspace.to_owned(), name: prefix.clone() }..);
+        let keys = keys
+            .take(ITEMS_MAX)
+            .take_while(|(key, _)| key.keyspace == keyspace && key.name.starts_with(prefix));
+        let has_put = |events: &[Event]| {
+            events.iter().take(ITEMS_MAX).any(|it| it.access.action == Action::Put)
+        };
+        keys.filter(|(_, events)| has_put(events)).map(|(key, _)| key.name.clone()).collect()
+    }
+
+    pub(super) fn add_secrets(&mut self, keyspace: String, secrets: Secrets) {
+        let known = self.secrets.entry(keyspace).or_default();
+        if !known.contains(&secrets) {
+            known.push(secrets);
+        }
+    }
+
+    pub(super) fn mask_all(&mut self) {
+        self.masks_all = true;
+    }
+
+    /// Whether a report must not show a key's values.
+    pub(super) fn is_secret(&self, key: &Key) -> bool {
+        self.masks_all
+            || self.secrets.get(&key.keyspace).into_iter().flatten().any(|it| it.covers(&key.name))
+    }
+}

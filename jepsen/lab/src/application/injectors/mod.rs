@@ -1,0 +1,111 @@
+//! Injects faults around an application's requests. Random faults would rarely hit a short test, so each injector
+//! reacts to the requests: it starts its fault just before one that is sensitive to it.
+//!
+//! An injector may delay a request, choose its node and discard its response. It never changes either.
+
+mod lag;
+mod outage;
+mod split_brain;
+mod stalled_holder;
+mod writes;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use quorate_workloads::Random;
+
+use super::call::{Call, Reply};
+use super::fault::{FaultKind, RunPlan};
+use super::testbed::Testbed;
+
+/// How long a fault lasts. Clients retry for 5 s by default, which leaves time for an election.
+const FAULT_TIME: Duration = Duration::from_secs(2);
+/// The time in which a healthy replica receives the latest writes.
+const CATCH_UP_TIME: Duration = Duration::from_millis(120);
+/// The time in which nodes reconnect and exchange their writes after a partition.
+const RECONNECT_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of keys or leases that an injector remembers.
+const REMEMBERED_MAX: usize = 100_000;
+
+/// Where a request goes, and what happens to it.
+#[derive(Debug)]
+pub(super) struct Route {
+    pub(super) node: usize,
+    /// How the fault affects it, if it does.
+    pub(super) fault: Option<&'static str>,
+    pub(super) loses_response: bool,
+    /// Whether another client took the sender's lock while the request was delayed.
+    pub(super) outlived_lock: bool,
+}
+
+impl Route {
+    const fn to(node: usize) -> Self {
+        Self { node, fault: None, loses_response: false, outlived_lock: false }
+    }
+
+    const fn affected(node: usize, fault: &'static str) -> Self {
+        Self { node, fault: Some(fault), loses_response: false, outlived_lock: false }
+    }
+}
+
+/// Injects one kind of fault.
+#[async_trait]
+pub(super) trait Injector: Send + Sync {
+    /// Chooses a call's route, and returns when the call may be sent.
+    async fn route(&self, call: &Call) -> Route;
+
+    /// Learns a call's result, before its client does.
+    async fn observe(&self, _call: &Call, _reply: &Reply) {}
+
+    /// The node for other requests, such as watches and health checks. `None`: the first leader.
+    async fn other_node(&self) -> Option<usize> {
+        None
+    }
+
+    /// The nodes that should lead no range, because the fault is not meant to cause an election.
+    fn followers_only(&self) -> Vec<usize> {
+        Vec::new()
+    }
+}
+
+struct NoFault(usize);
+
+#[async_trait]
+impl Injector for NoFault {
+    async fn route(&self, _call: &Call) -> Route {
+        Route::to(self.0)
+    }
+}
+
+/// Creates the injector of a run.
+pub(super) fn create(plan: &RunPlan, testbed: Arc<Testbed>) -> Box<dyn Injector> {
+    match plan.fault {
+        None => Box::new(NoFault(testbed.leader)),
+        Some(FaultKind::Lag) => Box::new(lag::Lag::new(plan, testbed)),
+        Some(FaultKind::SplitBrain) => Box::new(split_brain::SplitBrain::new(plan, testbed)),
+        Some(FaultKind::SlowWrites) => Box::new(writes::SlowWrites::new(plan, testbed)),
+        Some(FaultKind::StalledHolder) => {
+            Box::new(stalled_holder::StalledHolder::new(plan, testbed))
+        }
+        Some(FaultKind::LostResponses) => Box::new(writes::LostResponses::new(plan, &testbed)),
+        Some(
+            kind
+            @ (FaultKind::Minority | FaultKind::Partition | FaultKind::Kill | FaultKind::Pause),
+        ) => Box::new(outage::Outage::new(kind, plan, testbed)),
+    }
+}
+
+/// Returns true for about `wanted` of `expected` calls, which spreads a fault over a long test.
+fn is_sampled(random: &mut Random, wanted: usize, expected: usize) -> bool {
+    random.below(expected.max(1)) < wanted
+}
+
+/// Adds an entry to a map of bounded size, which forgets everything when it is full.
+fn remember<V>(map: &mut HashMap<u64, V>, key: u64, value: V) {
+    if map.len() >= REMEMBERED_MAX {
+        map.clear();
+    }
+    map.insert(key, value);
+}

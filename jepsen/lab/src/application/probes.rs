@@ -1,0 +1,175 @@
+//! Measures what other levels would have served. When a fault affects a request, the same node gets one probe at each
+//! level at the same moment, in a keyspace of their own.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::{Client, ClientError, ClientOptions, ReadOptions, WriteOptions};
+use quorate_types::{Copies, KeyspaceOptions, Level};
+use serde::Serialize;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::testbed::Testbed;
+use crate::certificates::connect;
+use crate::error::LabError;
+use crate::run::create_keyspace;
+
+const KEYSPACE: &str = "quorate-probes";
+/// A probe that takes longer counts as not served.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A disruption lasts at least this long after a sample, so that an available level can be served.
+const RESPONSE_TIME: Duration = Duration::from_millis(300);
+/// Minimum time between the samples of one node.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of samples in a run, which bounds the time that they add.
+const SAMPLES_MAX: u32 = 16;
+
+/// A request at one level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Probe {
+    LinearizableRead,
+    /// A read in a session that has just written at the first leader.
+    SessionRead,
+    StaleRead,
+    LinearizableWrite,
+    QuorumWrite,
+    EventualWrite,
+}
+
+impl Probe {
+    pub(super) const ALL: [Self; 6] = [
+        Self::LinearizableRead,
+        Self::SessionRead,
+        Self::StaleRead,
+        Self::LinearizableWrite,
+        Self::QuorumWrite,
+        Self::EventualWrite,
+    ];
+
+    pub(super) const fn operation(self) -> &'static str {
+        match self {
+            Self::LinearizableRead | Self::SessionRead | Self::StaleRead => "read",
+            Self::LinearizableWrite | Self::QuorumWrite | Self::EventualWrite => "write",
+        }
+    }
+
+    pub(super) const fn level(self) -> Level {
+        match self {
+            Self::LinearizableRead | Self::LinearizableWrite => Level::Linearizable,
+            Self::SessionRead => Level::Session,
+            Self::StaleRead => Level::Stale,
+            Self::QuorumWrite => Level::eventual(Copies::Quorum),
+            Self::EventualWrite => Level::eventual(Copies::One),
+        }
+    }
+}
+
+/// How many probes of one level were served.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Tally {
+    pub(super) served: usize,
+    pub(super) sent: usize,
+}
+
+pub(super) type Tallies = BTreeMap<Probe, Tally>;
+
+/// The probes of one run.
+pub(super) struct Probes {
+    testbed: Arc<Testbed>,
+    /// One for each node, without retries.
+    clients: Vec<Client>,
+    /// The node and the time of each sample.
+    samples: Mutex<Vec<(usize, Instant)>>,
+    tallies: Mutex<Tallies>,
+    in_flight: Arc<Semaphore>,
+}
+
+impl Probes {
+    /// Creates the keyspace. Every node has a replica, so the smaller side of a partition is its minority too.
+    pub(super) async fn prepare(testbed: Arc<Testbed>) -> Result<Arc<Self>, LabError> {
+        let endpoints = testbed.cluster.endpoints();
+        let options =
+            KeyspaceOptions { replication: endpoints.len() as u8, ..KeyspaceOptions::default() };
+        create_keyspace(&testbed.cluster, KEYSPACE, &options, None).await?;
+        let client = |endpoint| {
+            let (endpoints, keyspace) = (vec![endpoint], KEYSPACE.to_owned());
+            let defaults = ClientOptions::default();
+            connect(
+                ClientOptions {
+                    endpoints,
+                    keyspace,
+                    timeout: PROBE_TIMEOUT,
+                    retries: false,
+                    ..defaults
+                },
+                None,
+            )
+        };
+        Ok(Arc::new(Self {
+            clients: endpoints.into_iter().map(client).collect::<Result<_, _>>()?,
+            testbed,
+            samples: Mutex::default(),
+            tallies: Mutex::default(),
+            in_flight: Arc::new(Semaphore::new(SAMPLES_MAX as usize)),
+        }))
+    }
+
+    /// Probes a node at all levels in the background, unless that was done a moment ago.
+    pub(super) fn sample(self: &Arc<Self>, node: usize) {
+        let mut samples = self.samples.lock().expect("lock is not poisoned");
+        let is_recent = |it: &(usize, Instant)| it.0 == node && it.1.elapsed() < SAMPLE_INTERVAL;
+        if samples.len() >= SAMPLES_MAX as usize || samples.iter().any(is_recent) {
+            return;
+        }
+        let Ok(permit) = self.in_flight.clone().try_acquire_owned() else { return };
+        samples.push((node, Instant::now()));
+        self.testbed.delay_healing(RESPONSE_TIME);
+        let probes = self.clone();
+        self.testbed.spawn(async move {
+            let results = join_all(Probe::ALL.map(|probe| probes.is_served(probe, node))).await;
+            let mut tallies = probes.tallies.lock().expect("lock is not poisoned");
+            for (probe, is_served) in Probe::ALL.into_iter().zip(results) {
+                let tally = tallies.entry(probe).or_default();
+                (tally.served, tally.sent) =
+                    (tally.served + usize::from(is_served), tally.sent + 1);
+            }
+            drop(permit);
+        });
+    }
+
+    /// A probe that waited for the end of the fault does not count as served.
+    async fn is_served(&self, probe: Probe, node: usize) -> bool {
+        let begin = Instant::now();
+        self.send(probe, node).await.is_ok() && !self.testbed.has_healed_since(begin).await
+    }
+
+    async fn send(&self, probe: Probe, node: usize) -> Result<(), ClientError> {
+        let (client, key) = (&self.clients[node - 1], format!("{probe:?}"));
+        let write_at =
+            |level: Level| WriteOptions { ladder: Some(level.into()), ..WriteOptions::default() };
+        if probe.operation() == "write" {
+            return client.put_with(key, "", write_at(probe.level())).await.map(drop);
+        }
+        let mut options =
+            ReadOptions { ladder: Some(probe.level().into()), ..ReadOptions::default() };
+        if probe == Probe::SessionRead {
+            let begin = WriteOptions {
+                token: quorate_client::SESSION_BEGIN,
+                ..write_at(Level::eventual(Copies::One))
+            };
+            let written =
+                self.clients[self.testbed.leader - 1].put_with(key.clone(), "", begin).await?;
+            options.token = written.receipt.session_token;
+        }
+        client.get_with(key, options).await.map(drop)
+    }
+
+    /// Waits for the probes in flight, and returns all results.
+    pub(super) async fn finish(&self) -> Tallies {
+        let _all = self.in_flight.acquire_many(SAMPLES_MAX).await;
+        self.tallies.lock().expect("lock is not poisoned").clone()
+    }
+}
