@@ -1,4 +1,4 @@
-//! Partitions of `quorate dev`, from the command line and from the console.
+//! Faults of `quorate dev`, from the command line and from the console.
 
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,41 @@ async fn commands_partition_delay_and_heal() {
     one.expect(0, "dev heal").await;
     dev.stop().await;
     one.expect(1, "dev heal").await;
+}
+
+#[tokio::test]
+async fn commands_stop_nodes_and_fail_their_clients() {
+    let mut dev = Dev::start("").await;
+    let [one, two] = [1, 2].map(|node| dev.at(node));
+    let http = dev.ready["nodes"][0]["http"].as_str().unwrap().to_owned();
+    one.expect(2, "dev kill 4").await;
+
+    one.expect(0, "dev unreachable 1").await;
+    assert_ne!(one.run("put refused x --timeout=300ms").await.code, 0);
+    expect(503, &http, "GET /v1/kv/refused", &["host: localhost"]).await;
+    two.expect(3, "get refused").await;
+
+    one.expect(0, "dev lose-responses 1").await;
+    one.expect(6, "put applied x --timeout=1s").await;
+    expect(504, &http, "GET /v1/kv/applied", &["host: localhost"]).await;
+    wait_until("the write", READY_TIMEOUT, async || two.run("get applied").await.text() == "x")
+        .await;
+
+    one.expect(0, "dev pause 2").await;
+    assert_ne!(two.run("get applied --level=stale --timeout=300ms").await.code, 0);
+    let faults = one.expect(0, "dev kill 1,3").await.text();
+    assert!(
+        faults.ends_with("node 1: killed\nnode 2: paused\nnode 3: killed\nnode 1: loses responses"),
+        "{faults}"
+    );
+    one.expect(0, "dev kill 2").await;
+    one.expect(0, "dev restart 2").await;
+    one.expect(0, "dev pause 2").await;
+    assert_eq!(one.expect(0, "dev heal").await.text(), "all links are healthy");
+    wait_until("a majority", READY_TIMEOUT, async || one.run("get applied").await.text() == "x")
+        .await;
+    one.expect(0, "dev pause 3").await;
+    dev.stop().await;
 }
 
 #[tokio::test]

@@ -43,6 +43,7 @@ mod configuration;
 mod console;
 mod crashes;
 mod dev_partitions;
+mod dev_test;
 mod disks;
 mod divergence;
 mod doc_examples;

@@ -41,7 +41,7 @@ use crate::address::HostPort;
 use crate::allowlist::Allowlist;
 use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
-use crate::dev_network::DevTransport;
+use crate::dev_network::{self, DevTransport};
 use crate::jwt_keys::{self, JwtSource};
 use crate::memory::MemoryBudgets;
 use crate::node_load;
@@ -350,17 +350,20 @@ async fn serve(
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
     let (open, opened) = watch::channel(false);
-    let handler = peers.with_fallback(held_until(opened, crate::grpc_handler(&node.gateway)?));
+    let mut handler = crate::grpc_handler(&node.gateway)?;
+    let mut routes = crate::router(node.gateway.clone(), metrics.clone());
+    if let Some(transport) = &node.dev_transport {
+        handler = dev_network::clients::on_grpc(handler, transport.clone());
+        routes = dev_network::clients::on_http(routes, transport.clone());
+        routes = crate::console::with_partitions(routes, node.gateway.clone(), transport.clone());
+    }
+    let handler = peers.with_fallback(held_until(opened, handler));
     let handler = audit_peer_refusals(node.gateway.authorizer(), handler);
     let mut serving =
         tokio::spawn(quorate_gateway::serve_grpc(handler, listeners.grpc, until(stopped.clone())));
     // Meanwhile, the other ports queue their connections.
     node.raft.await_first_contact().await;
     open.send_replace(true);
-    let mut routes = crate::router(node.gateway.clone(), metrics.clone());
-    if let Some(transport) = node.dev_transport.clone() {
-        routes = crate::console::with_partitions(routes, node.gateway.clone(), transport);
-    }
     let pages = crate::http::serve_routes(
         routes,
         &node.gateway,

@@ -27,7 +27,7 @@ pub(super) const TIPS: &[(&str, &str)] = &[
     ("put nx, setnx, mk", "`quorate cas KEY VALUE --absent` writes a key only if it does not exist"),
     ("put xx, put -c, put -m", "`quorate cas KEY VALUE --revision REVISION` writes a key only if it is unchanged"),
     ("put --prev-kv, delete --prev-kv, getset, getdel", "`quorate txn` reads and changes a key atomically, and `quorate history KEY` shows earlier values"),
-    ("put --ignore-lease, put --ignore-value", "a put replaces both value and lease: `quorate put KEY VALUE --lease ID`"),
+    ("put --ignore-lease, put --ignore-value", "a put replaces both value and lease: `quorate put KEY VALUE --lease ID`. For a key with a TTL, see `put --keep-ttl` and `touch`"),
     ("expire, pexpire, touch _", "`quorate touch KEY --ttl 60s` sets the time to live of a key"),
     ("persist", "`quorate put KEY VALUE` without `--ttl` writes a key with the keyspace's TTL, by default none"),
     ("mset, multi, txn -i, txn --interactive, txn <file>", "`quorate txn FILE` runs a transaction from JSON, and `-` reads standard input; its `--help` has an example"),

@@ -1,5 +1,6 @@
 //! The lifecycle of a local cluster: starting the nodes, waiting for readiness, and shutting down.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{self, PathBuf};
 use std::pin::pin;
@@ -7,13 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_server::dev_network::{DevNetwork, NETWORK_FILE};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, interval_at, sleep_until};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
 use super::child::{self, Node, NodeExit, Stop};
 use super::cluster_dir::ClusterDir;
 use super::error::DevError;
+use super::processes::{self, Action, PROCESSES_FILE, ProcessFault, Processes};
 use super::ready;
 use super::secure;
 use super::topology::Topology;
@@ -71,8 +74,12 @@ pub async fn run<F: Future<Output = ()>>(
         certs_dir: certs_dir.clone(),
         user: secure::DEV_USER.to_owned(),
         links: Vec::new(),
+        clients: BTreeMap::new(),
     };
     network.write(&dir).map_err(|error| DevError::file("write", dir.join(NETWORK_FILE), error))?;
+    Processes::default()
+        .write(&dir)
+        .map_err(|error| DevError::file("write", dir.join(PROCESSES_FILE), error))?;
     topology.network_dir = Some(dir.clone());
     topology.certs_dir = certs_dir;
     for node in topology.nodes.iter().filter(|node| node.etcd.is_none()) {
@@ -104,32 +111,102 @@ fn remove_ready_file(options: &DevOptions) {
 struct Cluster<C> {
     topology: Topology,
     console: Arc<C>,
+    /// The latest process of each node, in node order.
     pids: Vec<u32>,
     running: JoinSet<NodeExit>,
+    /// The nodes in `running`, each with the task that follows its log.
+    alive: BTreeMap<u64, AbortHandle>,
+    faults: BTreeMap<u64, ProcessFault>,
     stop: watch::Sender<Stop>,
     /// Aborted when dropped.
-    _followers: JoinSet<()>,
+    followers: JoinSet<()>,
 }
 
 impl<C: Console> Cluster<C> {
     fn start(topology: Topology, console: Arc<C>) -> Result<Self, DevError> {
-        let nodes = topology
-            .nodes
-            .iter()
-            .map(|plan| Node::start(&topology, plan))
-            .collect::<Result<Vec<_>, _>>()?;
-        let (stop, stopped) = watch::channel(Stop::No);
-        let pids = nodes.iter().map(|node| node.pid).collect();
-        let (mut running, mut followers) = (JoinSet::new(), JoinSet::new());
-        for node in nodes {
-            let console = Arc::clone(&console);
-            let dir = node.plan.dir.clone();
-            followers.spawn(child::follow_log(node.plan.id, dir, move |id, line| {
-                console.warn(&format!("node {id}: {line}"));
-            }));
-            running.spawn(node.watch(stopped.clone()));
+        let mut cluster = Self {
+            pids: vec![0; topology.nodes.len()],
+            topology,
+            console,
+            running: JoinSet::new(),
+            alive: BTreeMap::new(),
+            faults: BTreeMap::new(),
+            stop: watch::Sender::new(Stop::No),
+            followers: JoinSet::new(),
+        };
+        (1..=cluster.pids.len() as u64).try_for_each(|id| cluster.start_node(id))?;
+        Ok(cluster)
+    }
+
+    fn start_node(&mut self, id: u64) -> Result<(), DevError> {
+        let index = id as usize - 1;
+        let node = Node::start(&self.topology, &self.topology.nodes[index])?;
+        self.pids[index] = node.pid;
+        let console = Arc::clone(&self.console);
+        let follower = child::follow_log(id, node.plan.dir.clone(), move |id, line| {
+            console.warn(&format!("node {id}: {line}"));
+        });
+        while self.followers.try_join_next().is_some() {}
+        self.alive.insert(id, self.followers.spawn(follower));
+        self.running.spawn(node.watch(self.stop.subscribe()));
+        Ok(())
+    }
+
+    fn signal(&self, id: u64, signal: Signal) {
+        let pid = Pid::from_raw(self.pids[id as usize - 1].cast_signed());
+        if let Some(pid) = pid.filter(|_| self.alive.contains_key(&id)) {
+            // The process may have just exited, which `running` reports.
+            let _ = kill_process(pid, signal);
         }
-        Ok(Self { topology, console, pids, running, stop, _followers: followers })
+    }
+
+    /// Carries out the request of another command, if there is one.
+    async fn serve_request(&mut self, options: &DevOptions) -> Result<(), DevError> {
+        // The requester reports a file that cannot be read.
+        let Some((action, nodes)) = Processes::read(&options.dir).ok().and_then(|it| it.request)
+        else {
+            return Ok(());
+        };
+        for id in (1..=self.pids.len() as u64).filter(|id| nodes.contains(id)) {
+            self.apply(action, id).await?;
+        }
+        if let Some(path) = &options.ready_file {
+            ready::write_file(path, &self.topology, &self.pids)?;
+        }
+        let written = Processes { faults: self.faults.clone(), request: None }.write(&options.dir);
+        written.map_err(|error| DevError::file("write", options.dir.join(PROCESSES_FILE), error))
+    }
+
+    async fn apply(&mut self, action: Action, id: u64) -> Result<(), DevError> {
+        match (action, self.faults.get(&id)) {
+            (Action::Kill, _) => self.kill(id).await,
+            (Action::Restart, _) | (Action::Heal, Some(ProcessFault::Killed)) => {
+                self.kill(id).await;
+                self.faults.remove(&id);
+                self.start_node(id)?;
+            }
+            (Action::Pause, None) => {
+                self.signal(id, Signal::STOP);
+                self.faults.insert(id, ProcessFault::Paused);
+            }
+            (Action::Resume | Action::Heal, Some(ProcessFault::Paused)) => {
+                self.signal(id, Signal::CONT);
+                self.faults.remove(&id);
+            }
+            (Action::Pause | Action::Resume | Action::Heal, _) => {}
+        }
+        Ok(())
+    }
+
+    /// Kills a node, and waits for its exit.
+    async fn kill(&mut self, id: u64) {
+        self.faults.insert(id, ProcessFault::Killed);
+        self.signal(id, Signal::KILL);
+        while self.alive.contains_key(&id)
+            && let Some(exited) = self.running.join_next().await
+        {
+            self.on_exit(&exited.expect("watch tasks neither panic nor get aborted"));
+        }
     }
 
     /// Runs until asked to stop or until all nodes have exited. `needed` nodes must stay up until it is
@@ -152,9 +229,9 @@ impl<C: Console> Cluster<C> {
                 () = &mut stop_signal => return Ok(()),
                 Some(node) = self.running.join_next() => {
                     let node = node.expect("watch tasks neither panic nor get aborted");
-                    self.report_exit(&node);
+                    self.on_exit(&node);
                     exited.push(node.id);
-                    if self.running.is_empty() {
+                    if self.running.is_empty() && self.faults.is_empty() {
                         return Err(DevError::AllStopped);
                     }
                     if !is_ready && self.running.len() < needed {
@@ -165,6 +242,7 @@ impl<C: Console> Cluster<C> {
                     is_ready = true;
                     self.announce(options, &unresponsive, &exited)?;
                 }
+                () = sleep(processes::POLL_INTERVAL), if is_ready => self.serve_request(options).await?,
                 _ = waiting.tick(), if !is_ready => {
                     self.console.warn("still waiting for the cluster to serve a put");
                 }
@@ -189,8 +267,11 @@ impl<C: Console> Cluster<C> {
     }
 
     /// Reports an unexpected node exit, with its cause and the command to restart it.
-    fn report_exit(&self, exited: &NodeExit) {
-        if exited.stop_requested {
+    fn on_exit(&mut self, exited: &NodeExit) {
+        if let Some(follower) = self.alive.remove(&exited.id) {
+            follower.abort();
+        }
+        if exited.stop_requested || self.faults.get(&exited.id) == Some(&ProcessFault::Killed) {
             return;
         }
         let plan = self.topology.nodes.iter().find(|plan| plan.id == exited.id);
@@ -217,6 +298,7 @@ impl<C: Console> Cluster<C> {
 
     /// Stops all nodes gracefully, and kills them after a timeout or on a second signal.
     async fn stop(&mut self, second_signal: impl Future<Output = ()>) {
+        self.faults.keys().for_each(|id| self.signal(*id, Signal::CONT));
         self.stop.send_replace(Stop::Gracefully);
         let deadline = Instant::now() + STOP_TIMEOUT;
         let mut kill_trigger = pin!(async {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::error::DevError;
+use super::processes::PROCESSES_FILE;
 
 const LOCK_NAME: &str = "dev.lock";
 const DESCRIPTION_NAME: &str = "dev.json";
@@ -54,7 +55,8 @@ impl ClusterDir {
         let is_own = |name: &str| {
             let is_node = name.strip_prefix("node-").is_some_and(|id| id.parse::<u64>().is_ok());
             is_node
-                || [LOCK_NAME, DESCRIPTION_NAME, NETWORK_FILE, super::secure::DIR].contains(&name)
+                || [LOCK_NAME, DESCRIPTION_NAME, NETWORK_FILE, PROCESSES_FILE, super::secure::DIR]
+                    .contains(&name)
         };
         // Best effort: each node logs a warning if it cannot make its own data private.
         let _ = private_files::restrict_entries(dir, is_own);

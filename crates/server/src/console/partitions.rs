@@ -103,7 +103,7 @@ async fn change_links(
         let network =
             tokio::task::spawn_blocking(move || DevNetwork::change(&transport.dir, &change))
                 .await??;
-        io::Result::Ok(network.reload_nodes().await)
+        io::Result::Ok(network.reload_nodes(&[]).await)
     });
     let problems = changed.await.unwrap_or_else(|error| Err(error.into())).map_err(refusal)?;
     Ok(Json(json!({"problems": problems})))

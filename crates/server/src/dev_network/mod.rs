@@ -1,12 +1,13 @@
-//! Partitions and delays between the nodes of `quorate dev`.
+//! Partitions and delays between the nodes of `quorate dev`, and faults between them and their `clients`.
 //!
 //! A file in the cluster's directory lists the nodes and the faulty links. A change rewrites it, and then asks
 //! each node to reload it. Nodes apply the faults to the messages that they send (`transport`), so a healthy
 //! cluster needs neither proxies nor polling.
 
+pub(crate) mod clients;
 mod transport;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use quorate_client::atomic_file;
 use quorate_tls::{CertificateOwner, Credentials};
 use serde::{Deserialize, Serialize};
 
+pub use self::clients::ClientFault;
 pub(crate) use self::transport::DevTransport;
 use crate::http_client;
 
@@ -38,6 +40,9 @@ pub struct DevNetwork {
     pub user: String,
     /// The links that are not healthy.
     pub links: Vec<LinkFault>,
+    /// The nodes that do not serve their clients normally.
+    #[serde(default)]
+    pub clients: BTreeMap<u64, ClientFault>,
 }
 
 /// The state of a link, in both directions.
@@ -63,13 +68,22 @@ pub struct LinkChange {
     pub delay_ms: Option<u64>,
 }
 
+fn check_node(node: u64, nodes: u64) -> Result<(), String> {
+    if !(1..=nodes).contains(&node) {
+        return Err(format!("invalid node {node}: the cluster has the nodes 1 to {nodes}"));
+    }
+    Ok(())
+}
+
+fn invalid_input(problem: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, problem)
+}
+
 impl LinkChange {
     fn validate(&self, nodes: u64) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         for node in self.groups.iter().flatten() {
-            if !(1..=nodes).contains(node) {
-                return Err(format!("invalid node {node}: the cluster has the nodes 1 to {nodes}"));
-            }
+            check_node(*node, nodes)?;
             if !seen.insert(node) {
                 return Err(format!("invalid groups: node {node} appears twice"));
             }
@@ -95,7 +109,12 @@ impl LinkChange {
 }
 
 impl DevNetwork {
-    pub(crate) fn read(dir: &Path) -> io::Result<Self> {
+    /// Reads the file in a cluster's directory.
+    ///
+    /// # Errors
+    ///
+    /// The file is missing or invalid.
+    pub fn read(dir: &Path) -> io::Result<Self> {
         Ok(serde_json::from_slice(&std::fs::read(dir.join(NETWORK_FILE))?)?)
     }
 
@@ -114,24 +133,60 @@ impl DevNetwork {
     ///
     /// [`io::ErrorKind::InvalidInput`] describes an invalid change. Other errors are those of the file.
     pub fn change(dir: &Path, change: &LinkChange) -> io::Result<Self> {
+        Self::update(dir, |network| {
+            let count = network.nodes.len() as u64;
+            change.validate(count).map_err(invalid_input)?;
+            let mut links = Vec::new();
+            for nodes in (1..count).flat_map(|one| (one + 1..=count).map(move |other| [one, other]))
+            {
+                let mut link = network.link(nodes);
+                if change.selects(nodes) {
+                    link.blocked = change.blocked.unwrap_or(link.blocked);
+                    link.delay_ms = change.delay_ms.unwrap_or(link.delay_ms);
+                }
+                links.extend((link.blocked || link.delay_ms > 0).then_some(link));
+            }
+            network.links = links;
+            Ok(())
+        })
+    }
+
+    /// Sets or removes the fault of some nodes' clients in the file.
+    ///
+    /// # Errors
+    ///
+    /// As for [`DevNetwork::change`].
+    pub fn change_clients(
+        dir: &Path,
+        nodes: &[u64],
+        fault: Option<ClientFault>,
+    ) -> io::Result<Self> {
+        Self::update(dir, |network| {
+            for node in network.select(nodes)? {
+                network.clients.remove(&node);
+                network.clients.extend(fault.map(|fault| (node, fault)));
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns `nodes`, or all nodes if there are none.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::InvalidInput`] for a node that the cluster does not have.
+    pub fn select(&self, nodes: &[u64]) -> io::Result<Vec<u64>> {
+        let count = self.nodes.len() as u64;
+        nodes.iter().try_for_each(|node| check_node(*node, count)).map_err(invalid_input)?;
+        Ok((1..=count).filter(|node| nodes.is_empty() || nodes.contains(node)).collect())
+    }
+
+    fn update(dir: &Path, change: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<Self> {
         // The file itself is replaced, so concurrent changes lock its directory.
         let lock = File::open(dir)?;
         lock.lock()?;
         let mut network = Self::read(dir)?;
-        let count = network.nodes.len() as u64;
-        change
-            .validate(count)
-            .map_err(|problem| io::Error::new(io::ErrorKind::InvalidInput, problem))?;
-        let mut links = Vec::new();
-        for nodes in (1..count).flat_map(|one| (one + 1..=count).map(move |other| [one, other])) {
-            let mut link = network.link(nodes);
-            if change.selects(nodes) {
-                link.blocked = change.blocked.unwrap_or(link.blocked);
-                link.delay_ms = change.delay_ms.unwrap_or(link.delay_ms);
-            }
-            links.extend((link.blocked || link.delay_ms > 0).then_some(link));
-        }
-        network.links = links;
+        change(&mut network)?;
         network.write(dir).map(|()| network)
     }
 
@@ -141,9 +196,10 @@ impl DevNetwork {
         found.copied().unwrap_or(LinkFault { nodes, ..LinkFault::default() })
     }
 
-    /// Makes all nodes apply the file. Returns a problem for each node that did not confirm it.
-    pub async fn reload_nodes(&self) -> Vec<String> {
-        let reloads = (1..=self.nodes.len()).map(|node| async move {
+    /// Makes all nodes but the `skipped` ones apply the file. Returns a problem for each that did not confirm it.
+    pub async fn reload_nodes(&self, skipped: &[u64]) -> Vec<String> {
+        let nodes = (1..=self.nodes.len()).filter(|node| !skipped.contains(&(*node as u64)));
+        let reloads = nodes.map(|node| async move {
             let problem = match self.request(node, Method::POST, RELOAD_PATH, String::new()).await {
                 Ok(response) if response.status().is_success() => return None,
                 Ok(response) => format!("{} {}", response.status(), response.body().trim()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use quorate_cluster::transport::{Class, PeerHandler, PeerTransport, SendError, SharedTransport};
@@ -13,7 +13,7 @@ use quorate_types::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{DevNetwork, LinkFault};
+use super::{ClientFault, DevNetwork, LinkFault};
 
 /// Replaces the address of a blocked peer. It is invalid, so the connections close and dialing sends no packet.
 const BLOCKED_ADDRESS: &str = "blocked by quorate dev";
@@ -31,6 +31,7 @@ pub(crate) struct DevTransport {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// Whether any link has ever been delayed. Until then, sending takes no additional lock.
     has_queues: AtomicBool,
+    client_fault: RwLock<Option<ClientFault>>,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +60,7 @@ impl DevTransport {
             handler: Arc::default(),
             peers: Mutex::default(),
             has_queues: AtomicBool::new(false),
+            client_fault: RwLock::default(),
         };
         transport.reload().map(|()| Arc::new(transport))
     }
@@ -67,6 +69,8 @@ impl DevTransport {
         // Read under the lock, so that concurrent reloads end with the newest file.
         let mut peers = self.peers();
         let network = DevNetwork::read(&self.dir)?;
+        *self.client_fault.write().unwrap_or_else(PoisonError::into_inner) =
+            network.clients.get(&self.node).copied();
         for id in (1..=network.nodes.len() as u64).map(NodeId) {
             let peer = peers.entry(id).or_default();
             peer.fault = network.link([self.node, id.0]);
@@ -76,6 +80,10 @@ impl DevTransport {
             self.dial(id, peer);
         }
         Ok(())
+    }
+
+    pub(super) fn client_fault(&self) -> Option<ClientFault> {
+        *self.client_fault.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Peer>> {

@@ -4,11 +4,12 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use quorate_etcd::ETCD_KEYSPACE_DEFAULT;
 use tokio::sync::Mutex;
 
-use super::dev_links::{self, LinkCommand};
+use super::dev_faults::{self, FaultCommand};
+use super::dev_test::{self, TestArgs};
 use crate::cli::error::CliError;
 use crate::cli::global::ENDPOINT_DEFAULT;
 use crate::cli::output::Output;
@@ -25,18 +26,19 @@ const ETCD_PORT_DEFAULT: u16 = 2379;
   quorate dev --secure --dir /tmp/secure
   quorate dev --nodes 5 --dir /tmp/cluster --port 0 --ready-file ready.json
   quorate dev partition 1 2,3   # in another terminal; `quorate dev heal` undoes it
+  quorate dev test -- pytest    # run your own tests under faults
 
 Node N listens on PORT+2(N-1) for gRPC and on the next port for HTTP. Ctrl-C stops all nodes. The
 data in DIR is kept, and the same command restarts the cluster.")]
 pub(in crate::cli) struct DevArgs {
     #[command(subcommand)]
-    command: Option<LinkCommand>,
+    command: Option<DevCommand>,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value = "3")]
     nodes: u16,
-    /// Data directory for all nodes
-    #[arg(long, value_name = "DIR", default_value = "quorate-dev", global = true)]
-    dir: PathBuf,
+    /// Data directory for all nodes [default: quorate-dev; quorate-test for `test`]
+    #[arg(long, value_name = "DIR", global = true)]
+    dir: Option<PathBuf>,
     /// First port; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value = "7450")]
     port: u16,
@@ -52,16 +54,29 @@ pub(in crate::cli) struct DevArgs {
     ready_file: Option<PathBuf>,
 }
 
+#[derive(Debug, Subcommand)]
+enum DevCommand {
+    /// Run a command repeatedly against throwaway clusters with faults, and report what its requests met
+    Test(TestArgs),
+    #[command(flatten)]
+    Fault(FaultCommand),
+}
+
 pub(in crate::cli) async fn run(args: DevArgs, output: Output) -> Result<(), CliError> {
-    if let Some(command) = args.command {
-        return dev_links::run(command, &args.dir, output).await;
+    let is_test = matches!(args.command, Some(DevCommand::Test(_)));
+    let dir =
+        args.dir.unwrap_or_else(|| if is_test { "quorate-test" } else { "quorate-dev" }.into());
+    match args.command {
+        Some(DevCommand::Test(test)) => return dev_test::run(test, &dir, output).await,
+        Some(DevCommand::Fault(command)) => return dev_faults::run(command, &dir, output).await,
+        None => {}
     }
 
     // Shared between the waits for the first and the second signal.
     let signals = Arc::new(Mutex::new(stop_signals()?));
     let options = DevOptions {
         nodes: args.nodes,
-        dir: args.dir,
+        dir,
         port: args.port,
         etcd_port: args.etcd_port.unwrap_or(match args.port {
             0 => 0,

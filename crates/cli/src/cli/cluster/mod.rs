@@ -3,7 +3,8 @@
 pub(super) mod advise;
 pub(super) mod backup;
 pub(super) mod dev;
-mod dev_links;
+mod dev_faults;
+mod dev_test;
 pub(super) mod explain;
 pub(super) mod keyspace;
 pub(super) mod link;
