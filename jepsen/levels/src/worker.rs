@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use quorate_client::observer::{Exchange, Observer};
 use quorate_client::{Client, ClientError, Code, Receipt, SESSION_BEGIN};
 use quorate_jepsen::levels::{Call, Failure, Level, Period};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::rng::SeededRng;
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
@@ -174,6 +175,8 @@ fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
     let is_transient = match reason {
         // A watch starts up to half the history in the past.
         Some(Reason::RevisionCollected) => elapsed > HISTORY / 2,
+        // To a node, an attempt that was delayed on its way looks like one with a wrong time.
+        Some(Reason::ClockSkew) => elapsed > CLOCK_OFFSET_MAX,
         // A node that has restarted since the request was sent cannot rule out a duplicate.
         Some(Reason::BelowWindow) => {
             call.operation == "increment" || call.retried && call.ladder != "linearizable"
