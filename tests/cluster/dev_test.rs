@@ -8,7 +8,9 @@ use crate::cli::{BINARY, Cli};
 /// Tests a script in which `$Q` is the CLI, and asserts the exit code. Returns the results and the HTML page.
 async fn test(code: i32, flags: &str, script: &str) -> (Value, String) {
     let dir = TempDir::new().unwrap();
-    let cli = Cli::default().in_dir(dir.path()).env("Q", BINARY);
+    let keys = dir.path().join("secret-keys");
+    std::fs::write(&keys, "a2tra2tra2tra2tra2tra2tra2tra2tra2tra2tra2s=\n").unwrap();
+    let cli = Cli::default().in_dir(dir.path()).env("Q", BINARY).env("QUORATE_SECRET_KEYS", keys);
     let mut arguments = vec!["dev", "test", "--output=json"];
     arguments.extend(flags.split_whitespace().chain(["--", "sh", "-ec", script]));
     let results = cli.expect(code, &arguments[..]).await.json();
