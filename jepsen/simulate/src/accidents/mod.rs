@@ -202,8 +202,7 @@ impl Run<'_> {
             self.world.stop(*at, |_| snapshot);
         }
         if is_cut_off {
-            // Also from each other: together they can be a range's majority, and no node could tell that its log forks.
-            restored.iter().for_each(|at| self.world.isolate(*at));
+            self.world.partition(&restored, &self.world.others(&restored));
         }
         for at in &restored {
             self.world.restart(*at).await;
