@@ -58,7 +58,14 @@ impl PeerHandler for Inner {
                 (_, Some(admission)) => admission,
             };
             match *known.insert(admission) {
-                Admission::Accept => self.accept_envelope(from, envelope),
+                Admission::AwaitHeartbeat
+                    if envelope.body.as_ref().is_some_and(is_replica_message) =>
+                {
+                    self.ignore_envelope(from, &envelope);
+                }
+                Admission::Accept | Admission::AwaitHeartbeat => {
+                    self.accept_envelope(from, envelope);
+                }
                 Admission::Ignore => self.ignore_envelope(from, &envelope),
                 Admission::Reject(rejection) => return Err(rejection),
             }

@@ -47,7 +47,12 @@ struct Run<'a> {
 
 /// Runs the scenario. Returns the number of acknowledged writes.
 pub(crate) async fn run(world: &SharedWorld) -> u64 {
-    episodes(world).await.unwrap_or_else(|problem| {
+    let result = episodes(world).await;
+    // This reports a panic in a Raft core, which may be the cause of the problem.
+    for at in world.all().filter(|at| world.has_failed(*at)) {
+        world.report_violation(format!("node {} has failed on a healthy disk", node_id(at)));
+    }
+    result.unwrap_or_else(|problem| {
         world.report_violation(problem);
         0
     })
@@ -202,7 +207,8 @@ impl Run<'_> {
             self.world.stop(*at, |_| snapshot);
         }
         if is_cut_off {
-            self.world.partition(&restored, &self.world.others(&restored));
+            // Old copies that reach only each other can form a majority, which no node can detect.
+            restored.iter().for_each(|at| self.world.isolate(*at));
         }
         for at in &restored {
             self.world.restart(*at).await;

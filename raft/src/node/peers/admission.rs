@@ -23,6 +23,7 @@ impl Peers {
             return Admission::Accept;
         }
         let evidence = heartbeat.map_or_else(Evidence::default, |heartbeat| Evidence {
+            is_heartbeat: true,
             echoed: self.echoed_uptime(heartbeat),
             is_foreign: is_other_cluster(self.catalog.borrow().cluster_id(), heartbeat.cluster),
         });

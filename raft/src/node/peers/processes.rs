@@ -23,6 +23,8 @@ const CONTENDERS_MAX: usize = 8;
 /// What a heartbeat shows about its sender.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Evidence {
+    /// The message is a heartbeat, which reports the sender's disk.
+    pub(super) is_heartbeat: bool,
     /// When this node sent the heartbeat that it echoes.
     pub(super) echoed: Option<Duration>,
     /// It belongs to another cluster.
@@ -33,17 +35,20 @@ pub(super) struct Evidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Accept,
+    /// Drop those of its replicas: it has not reported its disk yet, which may be an old copy.
+    AwaitHeartbeat,
     /// Drop them: it is not known yet whether the previous process has ended.
     Ignore,
     Reject(Rejection),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Holder {
     incarnation: u64,
     since: Duration,
     heard_at: Duration,
     responds: bool,
+    has_reported_disk: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,11 +86,8 @@ impl Processes {
         }
         let responds = evidence.echoed > self.echoed;
         self.echoed = self.echoed.max(evidence.echoed);
-        match &mut self.holder {
-            Some(holder) if holder.incarnation == incarnation => {
-                holder.heard_at = now;
-                holder.responds |= responds;
-            }
+        let holder = match &mut self.holder {
+            Some(holder) if holder.incarnation == incarnation => holder,
             Some(holder) if holder.responds && !responds && now < holder.heard_at + HOLD_TIME => {
                 let since = self.contender(incarnation, now).since;
                 let are_both_running = self.echoed > Some(since);
@@ -97,10 +99,13 @@ impl Processes {
             }
             _ => {
                 self.contenders.retain(|_, contender| contender.is_foreign);
-                self.holder = Some(Holder { incarnation, since: now, heard_at: now, responds });
+                self.holder.insert(Holder { incarnation, since: now, ..Holder::default() })
             }
-        }
-        Admission::Accept
+        };
+        holder.heard_at = now;
+        holder.responds |= responds;
+        holder.has_reported_disk |= evidence.is_heartbeat;
+        if holder.has_reported_disk { Admission::Accept } else { Admission::AwaitHeartbeat }
     }
 
     fn contender(&mut self, incarnation: u64, now: Duration) -> &mut Contender {
@@ -140,7 +145,8 @@ mod tests {
 
     /// Admits a heartbeat. Times are in milliseconds.
     fn hear(processes: &mut Processes, from: u64, echoed: Option<u64>, now: u64) -> Admission {
-        let evidence = Evidence { echoed: echoed.map(Duration::from_millis), is_foreign: false };
+        let echoed = echoed.map(Duration::from_millis);
+        let evidence = Evidence { is_heartbeat: true, echoed, is_foreign: false };
         processes.admit(from, evidence, Duration::from_millis(now))
     }
 
@@ -170,6 +176,17 @@ mod tests {
     }
 
     #[test]
+    fn replicas_of_a_new_process_are_heard_only_after_its_first_heartbeat() {
+        let processes = &mut with_original();
+        let other_message = |processes: &mut Processes| {
+            processes.admit(OTHER, Evidence::default(), Duration::from_secs(2))
+        };
+        assert_eq!(other_message(processes), Admission::AwaitHeartbeat);
+        assert_eq!(hear(processes, OTHER, None, 2_000), Admission::Accept);
+        assert_eq!(other_message(processes), Admission::Accept);
+    }
+
+    #[test]
     fn moved_process_takes_over_from_a_silent_one_after_a_delay() {
         let processes = &mut with_original();
         assert_eq!(hear(processes, OTHER, None, 1_200), Admission::Accept);
@@ -183,7 +200,7 @@ mod tests {
     fn process_of_another_cluster_never_gets_the_id() {
         let processes = &mut Processes::default();
         let rejected = Admission::Reject(Rejection::OtherCluster);
-        let evidence = Evidence { echoed: None, is_foreign: true };
+        let evidence = Evidence { is_heartbeat: true, echoed: None, is_foreign: true };
         assert_eq!(processes.admit(OTHER, evidence, Duration::ZERO), rejected);
         assert_eq!(hear(processes, OTHER, None, 10), rejected);
         assert_eq!(hear(processes, ORIGINAL, None, 20), Admission::Accept);
