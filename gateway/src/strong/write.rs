@@ -146,7 +146,12 @@ impl StrongPath {
             };
             let command = || write.command(planted_bugs::compare_before_log(&group, operation()));
             let mut proposed = None;
-            if !self.needs_check(&group) {
+            if write.write_id.retry_age.is_some() {
+                // Boxed, so that this rare path does not enlarge every write's future.
+                let earlier = async { group.await_earlier_attempt(&command(), until).await };
+                proposed = Box::pin(earlier).await?;
+            }
+            if proposed.is_none() && !self.needs_check(&group) {
                 proposed = match group.propose(command(), until).await {
                     Err(ProposeError::Unknown) if is_planted(Bug::UnknownAsFailed) => {
                         let failed = planted_bugs::report_unknown_as_refused(write.range.id);

@@ -6,6 +6,7 @@ pub(crate) mod claims;
 mod closed_timestamp;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
+mod earlier_attempts;
 pub(crate) mod expired_values;
 mod faulty_leases;
 mod filling;

@@ -227,6 +227,19 @@ impl Machine {
         }
     }
 
+    /// The result that [`Machine::apply`] would return for a command, if it is a duplicate of an applied one.
+    pub(crate) fn recorded_result(&self, command: &Command) -> Option<Applied> {
+        let Command { client, sequence, first_tried: first_attempt, digest, .. } = *command;
+        let write = DedupLookup { client: ClientId(client), sequence, first_attempt, digest };
+        let keys = || command.operation.as_ref().and_then(operations::partial_write_span);
+        match self.windows.verdict(write, keys) {
+            DedupVerdict::Committed(result) if self.ended.is_none() => {
+                Some(Applied::replayed(result))
+            }
+            _ => None,
+        }
+    }
+
     /// The revision of the last entry.
     pub fn last_revision(&self) -> Revision {
         self.last_revision

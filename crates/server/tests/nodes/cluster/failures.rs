@@ -79,6 +79,38 @@ fn a_write_is_not_resent_to_a_slow_leader() {
 }
 
 #[test]
+fn retries_at_a_slow_leader_add_no_log_entries() {
+    const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+    with_cluster(37, |world| async move {
+        world.put(0, "default", "k", "first").await;
+        let (leader, [follower, _]) = world.followers("default", "k").await;
+        let group = world.nodes[leader].group(world.range_of("default", "k")).unwrap();
+        let entries = || group.applied().index - group.applied().closing_entries;
+        let before = entries();
+        let paused = group.clone();
+        tokio::spawn(async move { pause_apply(&paused, ATTEMPT_TIMEOUT * 5 / 2).await });
+        tokio::time::sleep(Duration::from_millis(10)).await;
+
+        let (id, started) = (world.request_id(77, 1), Instant::now());
+        let attempt = async |node| {
+            let id =
+                v1::RequestId { retry_age_us: Some(started.elapsed().as_micros() as u64), ..id };
+            let request = put("default", "k", "slow").with_id(id);
+            world.request_with_timeout(node, ATTEMPT_TIMEOUT, request).await
+        };
+        for node in [leader, follower] {
+            assert_eq!(attempt(node).await.unwrap_err().effect(), Effect::Unknown);
+        }
+        // The first of these waits for the entry, and the second finds it applied.
+        for node in [follower, leader] {
+            let receipt = attempt(node).await.unwrap().receipt.unwrap();
+            assert!(receipt.replayed && receipt.replicas.len() >= 2, "{receipt:?}");
+        }
+        assert_eq!(entries(), before + 1);
+    });
+}
+
+#[test]
 fn writes_without_a_majority_report_their_effect_accurately() {
     with_cluster(32, |world| async move {
         world.put(0, "default", "k", "kept").await;
