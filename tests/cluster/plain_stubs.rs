@@ -116,8 +116,16 @@ async fn slow_requests_are_logged_with_their_trace_at_a_limited_rate() {
     let path = cluster.dir().join("slow.log");
     cluster.node(1).log_to(&path);
     cluster.node(1).start();
-    // Node 1 must catch up before it can serve stale reads alone.
     cluster.ready().await;
+    // Node 1 forwards even stale reads until its replica has caught up.
+    let kv = KvClient::new(channel(&cluster).await);
+    let stale = v1::Rung { level: v1::Level::Stale.into(), ..Default::default() };
+    wait_until("a stale read that node 1 serves", READY_TIMEOUT, async || {
+        let get =
+            v1::GetRequest { key: "k".into(), consistency: Some(at(stale)), ..Default::default() };
+        kv.clone().get(get).await.is_ok_and(|it| it.into_inner().receipt.unwrap().node == 1)
+    })
+    .await;
     for id in [2, 3] {
         cluster.node(id).kill();
     }
@@ -132,9 +140,8 @@ async fn slow_requests_are_logged_with_their_trace_at_a_limited_rate() {
     wait_until("the line of a failure", READY_TIMEOUT, async || lines(&trace(1)).len() == 1).await;
     assert!(lines(&trace(1))[0].contains("range="), "{:?}", lines(&trace(1)));
 
-    let kv = KvClient::new(channel(&cluster).await);
     let mut ladder = at(v1::Rung { budget_ms: 400, ..Default::default() });
-    ladder.rungs.push(v1::Rung { level: v1::Level::Stale.into(), ..Default::default() });
+    ladder.rungs.push(stale);
     let get = async || {
         let mut call = tonic::Request::new(v1::GetRequest {
             key: "k".into(),
