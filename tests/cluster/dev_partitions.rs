@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_storage::disk::RealDisk;
 use serde_json::Value;
 
 use crate::browser::{Browser, PHONE_WIDTH};
@@ -72,6 +73,15 @@ async fn commands_stop_nodes_and_fail_their_clients() {
     assert_eq!(one.expect(0, "dev heal").await.text(), "all links are healthy");
     wait_until("a majority", READY_TIMEOUT, async || one.run("get applied").await.text() == "x")
         .await;
+
+    // A process that holds the node's directory stands for a node that was started by hand.
+    one.expect(0, "dev kill 3").await;
+    let node_dir = std::path::Path::new(dev.ready["nodes"][2]["dir"].as_str().unwrap());
+    let lock = RealDisk::shared().lock_dir(node_dir).unwrap();
+    let refused = one.expect(2, "dev pause 3").await;
+    assert!(format!("{refused:?}").contains("was not started by"), "{refused:?}");
+    drop(lock);
+    one.expect(0, "dev restart 3").await;
     one.expect(0, "dev pause 3").await;
     dev.stop().await;
 }

@@ -42,7 +42,7 @@ pub use foreign::{ForeignStore, Manifest};
 pub use hosts::HostsKind;
 pub use matrix::{Cell, Matrix};
 pub use nemesis::{FaultTiming, Nemesis, TimeRange};
-pub use plan::{Plan, PlanOptions};
+pub use plan::{Plan, PlanOptions, shell_argument};
 pub use results::{Outcome, Results};
 pub use run::run;
 pub use schedule::Schedule;

@@ -264,6 +264,12 @@ pub(crate) fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// Quotes text as one argument for a POSIX shell, unless it needs no quotes.
+pub fn shell_argument(text: &str) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_=./:,".contains(it);
+    if !text.is_empty() && text.chars().all(is_plain) { text.to_owned() } else { shell_quote(text) }
+}
+
 fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
     if options.nemeses.contains(&Nemesis::IsolateRegion) && !options.regions {
         return Err(LabError::refused("the nemesis isolate-region needs regions", "add --regions"));
@@ -310,4 +316,16 @@ fn check_range(flag: &str, number: usize, min: usize, max: usize) -> Result<(), 
     }
     let message = format!("{flag} {number} must be from {min} to {max}");
     Err(LabError::refused(message, ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_quoted_where_a_shell_needs_it() {
+        assert_eq!(shell_argument("--dir=/tmp/a-b"), "--dir=/tmp/a-b");
+        assert_eq!(shell_argument("--dir=/tmp/my data"), "'--dir=/tmp/my data'");
+        assert_eq!(shell_argument("it's"), r"'it'\''s'");
+    }
 }

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_lab::shell_argument;
 use quorate_server::dev_network::{DevNetwork, NETWORK_FILE};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
@@ -14,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, interval_at, sleep, sleep_until};
 
 use super::child::{self, Node, NodeExit, Stop};
-use super::cluster_dir::ClusterDir;
+use super::cluster_dir::{ClusterDir, is_in_use, node_dir};
 use super::error::DevError;
 use super::processes::{self, Action, PROCESSES_FILE, ProcessFault, Processes};
 use super::ready;
@@ -167,13 +168,20 @@ impl<C: Console> Cluster<C> {
         else {
             return Ok(());
         };
+        let mut started_by_hand = Vec::new();
         for id in (1..=self.pids.len() as u64).filter(|id| nodes.contains(id)) {
-            self.apply(action, id).await?;
+            if self.alive.contains_key(&id) || !is_in_use(&node_dir(&options.dir, id))? {
+                self.apply(action, id).await?;
+            } else {
+                self.faults.remove(&id);
+                started_by_hand.push(id);
+            }
         }
         if let Some(path) = &options.ready_file {
             ready::write_file(path, &self.topology, &self.pids)?;
         }
-        let written = Processes { faults: self.faults.clone(), request: None }.write(&options.dir);
+        let processes = Processes { faults: self.faults.clone(), request: None, started_by_hand };
+        let written = processes.write(&options.dir);
         written.map_err(|error| DevError::file("write", options.dir.join(PROCESSES_FILE), error))
     }
 
@@ -285,13 +293,12 @@ impl<C: Console> Cluster<C> {
             text.push_str(&format!("\n  | {line}"));
         }
         let program = std::env::args().next().unwrap_or_default();
-        let command: Vec<String> = std::iter::once(program)
-            .chain(self.topology.arguments(plan))
-            .map(|argument| quoted(&argument))
-            .collect();
+        let dir = plan.dir.parent().unwrap_or(&plan.dir).to_string_lossy();
         text.push_str(&format!(
-            "\nthe other nodes are still running; to restart this one:\n  {}",
-            command.join(" ")
+            "\nthe other nodes are still running; to restart this one:\n  {} dev restart {} --dir {}",
+            shell_argument(&program),
+            exited.id,
+            shell_argument(&dir)
         ));
         self.console.warn(&text);
     }
@@ -319,26 +326,5 @@ impl<C: Console> Cluster<C> {
                 }
             }
         }
-    }
-}
-
-/// Quotes an argument for the shell, if necessary.
-pub fn quoted(argument: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:,".contains(c);
-    if !argument.is_empty() && argument.chars().all(plain) {
-        return argument.to_owned();
-    }
-    format!("'{}'", argument.replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn arguments_are_quoted_where_a_shell_needs_it() {
-        assert_eq!(quoted("--dir=/tmp/a-b"), "--dir=/tmp/a-b");
-        assert_eq!(quoted("--dir=/tmp/my data"), "'--dir=/tmp/my data'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
     }
 }

@@ -142,7 +142,7 @@ pub(super) fn node_dir(dir: &Path, id: u64) -> PathBuf {
 }
 
 /// Whether a process has locked a node's data directory.
-fn is_in_use(dir: &Path) -> Result<bool, DevError> {
+pub(super) fn is_in_use(dir: &Path) -> Result<bool, DevError> {
     if !dir.exists() {
         return Ok(false);
     }

@@ -12,7 +12,7 @@ mod ready;
 mod secure;
 mod topology;
 
-pub use cluster::{Console, DevOptions, quoted, run};
+pub use cluster::{Console, DevOptions, run};
 pub use cluster_dir::is_running;
 pub use error::DevError;
 pub use processes::{Action, PROCESSES_FILE, ProcessFault, Processes};

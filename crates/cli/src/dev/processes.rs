@@ -50,6 +50,9 @@ pub struct Processes {
     pub faults: BTreeMap<u64, ProcessFault>,
     /// An action that has not been carried out, and its nodes.
     pub(super) request: Option<(Action, Vec<u64>)>,
+    /// The nodes that the last action skipped, because their processes are not children of `quorate dev`.
+    #[serde(default)]
+    pub(super) started_by_hand: Vec<u64>,
 }
 
 impl Processes {
@@ -73,7 +76,8 @@ impl Processes {
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::TimedOut`] if it stops or does not respond. Other errors are those of the file.
+    /// [`io::ErrorKind::TimedOut`] if it stops or does not respond. [`io::ErrorKind::InvalidInput`] if a node was started
+    /// by hand, unless the action is [`Action::Heal`]. Other errors are those of the file.
     pub async fn request(dir: &Path, action: Action, nodes: Vec<u64>) -> io::Result<()> {
         let lock = File::open(dir)?;
         lock.lock()?;
@@ -88,6 +92,14 @@ impl Processes {
             }
             sleep(POLL_INTERVAL / 5).await;
         }
-        Ok(())
+        match Self::read(dir)?.started_by_hand.first() {
+            Some(node) if action != Action::Heal => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!(
+                    "node {node} was not started by `quorate dev`; stop its process, then run `quorate dev restart {node}`"
+                ),
+            )),
+            _ => Ok(()),
+        }
     }
 }

@@ -15,7 +15,7 @@ use crate::cli::global::ENDPOINT_DEFAULT;
 use crate::cli::output::Output;
 use crate::cli::saved_context::SavedContexts;
 use crate::cli::signal::stop_signals;
-use crate::dev::{self, Console, DEV_USER, DevOptions, Topology, quoted};
+use crate::dev::{self, Console, DEV_USER, DevOptions, Topology};
 
 /// The default port of etcd clients.
 const ETCD_PORT_DEFAULT: u16 = 2379;
@@ -131,7 +131,7 @@ fn welcome(topology: &Topology, pids: &[u32], program: &str, has_context: bool) 
         _ => format!(" --endpoints {endpoints}"),
     };
     let certs = topology.certs_dir.as_ref();
-    let certs = certs.map(|dir| quoted(&dir.display().to_string()));
+    let certs = certs.map(|dir| quorate_lab::shell_argument(&dir.to_string_lossy()));
     let etcd = match (topology.etcd_endpoints().first(), &certs) {
         (Some(first), None) => format!("  etcdctl --endpoints {first} put greeting hello\n"),
         (Some(first), Some(dir)) => format!(

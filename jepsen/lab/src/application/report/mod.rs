@@ -18,7 +18,7 @@ use super::history::{Action, Event, History, Key};
 use super::probes::{Probe, Tallies};
 use super::run::RunResult;
 use super::timeline::{self, Step, printable};
-use crate::plan::shell_quote;
+use crate::plan::shell_argument;
 use crate::results::Outcome;
 
 /// Maximum number of groups. The keys of further ones count as one more group for each level.
@@ -280,13 +280,8 @@ impl Report {
     }
 
     pub(super) fn command(&self) -> String {
-        let quote = |argument: &std::ffi::OsString| {
-            let text = argument.to_string_lossy();
-            let is_plain = !text.is_empty()
-                && text.chars().all(|it| it.is_alphanumeric() || "-_=./:,".contains(it));
-            if is_plain { text.into_owned() } else { shell_quote(&text) }
-        };
-        Vec::from_iter(self.options.command.iter().map(quote)).join(" ")
+        let arguments = self.options.command.iter().map(|it| shell_argument(&it.to_string_lossy()));
+        Vec::from_iter(arguments).join(" ")
     }
 
     /// A remark on the requests that were not analyzed, if there were any.
