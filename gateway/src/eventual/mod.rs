@@ -8,6 +8,7 @@ mod pages;
 mod placements;
 pub(crate) mod raft_adapter;
 mod split_retries;
+mod write_limiter;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,12 +23,13 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
-use quorate_types::{Mode, NodeId, ReadLevel, Revision, Timestamp};
+use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision, Timestamp};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
 use crate::causality::session::{Session, Views, describe_missing};
 use crate::causality::write_context::WrittenKey;
+use crate::eventual::write_limiter::WriteLimiter;
 use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -54,6 +56,12 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) request_id: WriteId,
     /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
     pub(crate) is_at_most_once: bool,
+}
+
+impl EventualWrite<'_> {
+    fn waits_for_other_nodes(&self) -> bool {
+        !self.plan.strong.is_empty() || self.plan.rungs.iter().any(|it| it.copies != Copies::One)
+    }
 }
 
 /// The result of an eventual write.
@@ -98,6 +106,7 @@ pub(crate) struct EventualPath {
     eventual_store: EventualNode,
     router: Arc<Router>,
     causality: Arc<Causality>,
+    limiter: Arc<WriteLimiter>,
 }
 
 impl EventualPath {
@@ -107,7 +116,7 @@ impl EventualPath {
         router: Arc<Router>,
         causality: Arc<Causality>,
     ) -> EventualPath {
-        EventualPath { node, eventual_store, router, causality }
+        EventualPath { node, eventual_store, router, causality, limiter: WriteLimiter::new() }
     }
 
     fn eventual_receipt(
@@ -158,6 +167,10 @@ impl EventualPath {
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
         self.causality.refuse_skewed(&write.request_id)?;
+        // The sender of a forwarded write has admitted it, and would take a wait for a lost response.
+        let is_limited = context.forwarded.is_none() && write.waits_for_other_nodes();
+        let permit =
+            if is_limited { Some(self.limiter.admit(context.deadline).await?) } else { None };
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
         let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {
@@ -191,7 +204,8 @@ impl EventualPath {
         self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
-        let mut deadline = context.arrived;
+        // A rung whose budget was spent in the queue would fall back, and add to the overload.
+        let mut deadline = context.arrived + permit.as_ref().map_or(Duration::ZERO, |it| it.waited);
         let mut until = |budget: Option<Duration>| {
             let next = budget.map_or(context.deadline, |budget| deadline + budget);
             deadline = next.min(context.deadline);
