@@ -123,17 +123,19 @@ async fn page_leads_from_a_partition_to_resolved_siblings() {
         browser.click(&format!("Write at eventual:one on node {node}"));
         browser.wait_for_text(&format!("Node {node} acknowledged"));
     }
-    browser.wait_for_text(&row("eventual:one", ["from node 1", "from node 2", "from node 2"]));
-    browser.wait_for_text(&row("linearizable", ["no majority", "from node 2", "from node 2"]));
+    browser.wait_for_text(&row("eventual:one", ["open", "locked", "locked"]));
+    browser.wait_for_text(&row("linearizable", ["no majority", "locked", "locked"]));
+    let tints = "new Set([...document.querySelectorAll('.tint')].map((it) => getComputedStyle(it).backgroundColor)).size";
+    assert_eq!(browser.evaluate(tints), 3, "closed, open and locked");
     browser.screenshot("partitioned");
 
     browser.press("Heal all");
-    browser.wait_for_text(&row("linearizable", ["from node 1 | from node 2"; 3]));
+    browser.wait_for_text(&row("linearizable", ["open | locked"; 3]));
     browser.wait_for_text("Hints waiting\t0 B\t0 B\t0 B");
     browser.screenshot("siblings");
-    browser.press("Keep from node 2");
+    browser.press("Keep locked");
     for level in ["linearizable", "eventual:one"] {
-        browser.wait_for_text(&row(level, ["from node 2"; 3]));
+        browser.wait_for_text(&row(level, ["locked"; 3]));
     }
     assert_eq!(browser.errors(), [] as [Value; 0]);
     drop(browser);

@@ -21,7 +21,7 @@ export async function cluster(_, signal) {
   const { reasons, remedies, verdict } = advice;
   const capacity = { urgency: verdict === "add" ? "soon" : "note", text: reasons.join(" "), remedies };
   show(headline(advice), notices(isSettled ? advice.notices : [capacity, ...advice.notices]),
-    levels(status, served), nodes(status, isSettled && capacity.text, certificates));
+    nodes(status, isSettled && capacity.text, certificates), levels(status, served));
 }
 
 function expiryText(seconds) {

@@ -7,6 +7,10 @@ const READS = ["linearizable", "bounded:5s", "stale", "eventual:quorum", "eventu
 const WRITES = ["linearizable", "eventual:quorum", "eventual:one"];
 const DELAYS_MS = [0, 20, 100, 500];
 const VALUE_MAX_CHARS = 60;
+/** The value that each node's form suggests, for the default key. */
+const VALUES = ["open", "locked", "ajar"];
+/** The number of `tint-N` classes in the style sheet. */
+const TINTS = 6;
 /** Short enough for one line, so that the buttons below do not move. */
 const REASONS = { STALENESS_EXCEEDED: "too stale", HOLDERS_MISSING: "too few nodes" };
 /** Each row's label, metric and format. */
@@ -24,6 +28,8 @@ let key;
 let network;
 /** For each node, its latest responses. */
 let observed = [];
+/** The tint of each value that is shown. A value keeps it for as long as any node returns that value. */
+const tints = new Map();
 /** The outcome of the user's last action. */
 let outcome = "";
 
@@ -55,8 +61,21 @@ async function partitions([name], signal) {
     const [metrics, { json: { got, levels } }, ...reads] = responses.splice(0, paths.length);
     return { metrics, got, explained: levels, reads };
   });
+  assignTints(new Set(observed.flatMap(({ reads }) => reads.flatMap(valuesOf))));
   render();
   return REFRESH_MS;
+}
+
+const valuesOf = ({ json, problem }) => (problem ? [] : [json, ...json.siblings ?? []].map((entry) => entry.value ?? "(not text)"));
+
+function assignTints(values) {
+  [...tints.keys()].filter((value) => !values.has(value)).forEach((value) => tints.delete(value));
+  for (const value of values) {
+    const used = [...tints.values()];
+    let free = 0;
+    while (used.includes(free)) free += 1;
+    if (!tints.has(value)) tints.set(value, free);
+  }
 }
 
 function render() {
@@ -132,8 +151,8 @@ function readResult(read) {
   const { json, problem } = read;
   if (!isServed(read)) return signed("none", REASONS[json.reason] ?? json.reason?.toLowerCase().replaceAll("_", " ") ?? "no response", problem);
   if (problem) return signed("all", "not found");
-  const values = [json, ...json.siblings ?? []].map((entry) => shortened(entry.value ?? "(not text)"));
-  return signed("all", el("strong", { class: "stored" }, values.join(" | ")));
+  const values = valuesOf(read).map((value) => el("strong", { class: `stored tint tint-${tints.get(value) % TINTS}` }, shortened(value)));
+  return signed("all", el("span", {}, values.flatMap((value) => [" | ", value]).slice(1)));
 }
 
 function writeButton(node, level, explained) {
@@ -155,7 +174,7 @@ function rows() {
     READS.map((level, index) => row(level, ({ reads }) => readResult(reads[index]))),
     group("Writes, and whether the node expects to serve them"),
     row("Value", (_, node) => el("form", { id: `write-${node}`, "data-dev": "write", "data-node": node },
-      el("input", { name: "value", value: `from node ${node}`, "aria-label": `Value for node ${node}` }))),
+      el("input", { name: "value", value: VALUES[node - 1] ?? `value ${node}`, "aria-label": `Value for node ${node}` }))),
     WRITES.map((level) => row(level, ({ explained }, node) => writeButton(node, level, explained))),
     group("Repair of all keys. A hint is a write kept for an unreachable node"),
     REPAIR.map(([label, name, format]) => row(label, ({ metrics }) => (metrics.problem ? "" : format(total(metrics, name))))),
