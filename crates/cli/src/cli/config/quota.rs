@@ -44,9 +44,8 @@ counts keys and current values, not old versions. Eventual writes are never reje
 counted once they are committed to the log. The prefix's configuration history is limited
 separately, to 16 times the quota plus 10,000 keys and 4 MiB.
 
-Quotas require an ordered keyspace in strong or mixed mode, with a single range. A keyspace with
---split auto is merged first, and is not split while it has a quota. Do not set one during an
-upgrade: a node without support for prefix quotas would apply writes differently.")]
+Quotas require an ordered keyspace in strong or mixed mode. Do not set one during an upgrade: a
+node without support for prefix quotas would apply writes differently.")]
 pub(in crate::cli) struct SetArgs {
     /// Key prefix
     prefix: OsString,

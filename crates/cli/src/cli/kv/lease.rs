@@ -77,8 +77,7 @@ pub(in crate::cli) struct KeepAliveArgs {
 #[command(after_help = "Example:
   quorate lease revoke 00000000000000c7
 
-Prints the number of keys deleted. Keys outside the lease's own range are deleted within a second
-or two.")]
+Prints the number of keys deleted.")]
 pub(in crate::cli) struct RevokeArgs {
     /// Lease ID, as printed by `quorate lease grant`
     id: LeaseId,
