@@ -47,6 +47,8 @@ _LISTS = [
 ]
 LISTS = _LISTS + [replace(load, title=f"{load.title}, with writes", has_writer=True) for load in _LISTS]
 OTHERS = [
+    # First, so that the other loads meet a store that holds large values.
+    Load("puts of 100 KB", "put --key-space-size=1000 --val-size=100000 --total={}"),
     Load("`lease-keepalive`", "lease-keepalive --total={}"),
     Load(
         "watch events",
@@ -54,7 +56,7 @@ OTHERS = [
         units=WATCHES,
     ),
     Load("`txn-put` of 16", "txn-put --txn-ops=16 --key-space-size=10000 --val-size=256 --total={}"),
-    Load("puts of 100 KB", "put --key-space-size=1000 --val-size=100000 --total={}"),
+    Load("`stm`, serializable", "stm --isolation=s --keys=10000 --total={}"),
 ]
 
 
@@ -71,9 +73,8 @@ def rows(title: str, loads: Sequence[Load]) -> Iterator[Row]:
 def steps(loads: Sequence[Load], keys: int, store: str, server: str, settings: Settings) -> Iterator[Steps]:
     """Starts a cluster with `keys` values of 4 KB."""
     with etcd.local_etcd(server) if store == ETCD else settings.etcd_api(server) as servers:
-        if keys:
-            fill = ["put", LIST_VALUE, "--sequential-keys", f"--key-space-size={keys}", f"--total={keys}"]
-            etcd.parse_rate(output_of(etcd.tool_command(settings.etcd_benchmark, servers.endpoints, fill)))
+        fill = ["put", LIST_VALUE, "--sequential-keys", f"--key-space-size={keys}", f"--total={keys}"]
+        etcd.parse_rate(output_of(etcd.tool_command(settings.etcd_benchmark, servers.endpoints, fill)))
         runner = _Runner(servers, keys, settings)
         yield {load.title: partial(runner.measure, load) for load in loads}
 
@@ -95,7 +96,7 @@ class _Runner:
                 break
         with ExitStack() as stack:
             writer = stack.enter_context(background(self._writer())) if load.has_writer else None
-            figures = self._run(load, self.settings.seconds / 2)
+            figures = self._run(load, self.settings.seconds)
             if writer and writer.poll() is not None:
                 raise BenchmarkError(f"the concurrent puts ended with exit code {writer.returncode}")
         return figures

@@ -73,7 +73,9 @@ def _standalone(measure: Callable[[str, Settings], Figures], rows: Sequence[Row]
 
 
 def _etcd_benchmark(
-    title: str, loads: Sequence[etcd_loads.Load], keys: Callable[[Settings], int] = lambda _: 0
+    title: str,
+    loads: Sequence[etcd_loads.Load],
+    keys: Callable[[Settings], int] = lambda settings: settings.list_keys,
 ) -> Group:
     return Group(
         lambda store, server, settings: etcd_loads.steps(loads, keys(settings), store, server, settings),
@@ -167,9 +169,7 @@ HEADLINE = {
     ),
 }
 WORKLOADS = {
-    "lists": _etcd_benchmark(
-        "`Range` over {list_keys:,} values of 4 KB", etcd_loads.LISTS, lambda settings: settings.list_keys
-    ),
+    "lists": _etcd_benchmark("`Range` over {list_keys:,} values of 4 KB", etcd_loads.LISTS),
     "lists-large": _etcd_benchmark(
         "`Range` over {large_list_keys:,} values of 4 KB",
         etcd_loads.LISTS,
