@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::cluster::world::{TestCluster, deadline, run_simulated, with_cluster};
-use crate::requests::{Leveled, ONE, get, put};
+use crate::requests::{Leveled, ONE, Retryable, get, put};
 use crate::tasks::retry;
 
 #[test]
@@ -85,17 +85,16 @@ fn retries_at_a_slow_leader_add_no_log_entries() {
         world.put(0, "default", "k", "first").await;
         let (leader, [follower, _]) = world.followers("default", "k").await;
         let group = world.nodes[leader].group(world.range_of("default", "k")).unwrap();
-        let entries = || group.applied().index - group.applied().closing_entries;
-        let before = entries();
-        let paused = group.clone();
-        tokio::spawn(async move { pause_apply(&paused, ATTEMPT_TIMEOUT * 5 / 2).await });
+        let wal_bytes = || world.nodes[leader].log().stats().bytes_written;
+        let (before, value) = (wal_bytes(), "v".repeat(100_000));
+        tokio::spawn(async move { pause_apply(&group, ATTEMPT_TIMEOUT * 5 / 2).await });
         tokio::time::sleep(Duration::from_millis(10)).await;
 
         let (id, started) = (world.request_id(77, 1), Instant::now());
         let attempt = async |node| {
             let id =
                 v1::RequestId { retry_age_us: Some(started.elapsed().as_micros() as u64), ..id };
-            let request = put("default", "k", "slow").with_id(id);
+            let request = put("default", "k", &value).with_id(id);
             world.request_with_timeout(node, ATTEMPT_TIMEOUT, request).await
         };
         for node in [leader, follower] {
@@ -106,7 +105,11 @@ fn retries_at_a_slow_leader_add_no_log_entries() {
             let receipt = attempt(node).await.unwrap().receipt.unwrap();
             assert!(receipt.replayed && receipt.replicas.len() >= 2, "{receipt:?}");
         }
-        assert_eq!(entries(), before + 1);
+        assert_eq!(
+            (wal_bytes() - before) / value.len() as u64,
+            1,
+            "copies of the value in the WAL"
+        );
     });
 }
 
