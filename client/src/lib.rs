@@ -41,6 +41,10 @@
 //! # }
 //! ```
 //!
+//! This crate enables the `ring` feature of rustls. If your program also enables its default provider, `aws-lc-rs`, rustls
+//! can no longer choose one, and `ClientConfig::builder()` panics. Call
+//! `rustls::crypto::aws_lc_rs::default_provider().install_default()` at the start of `main`. This client is not affected.
+//!
 //! If access control is on, a program can authenticate with an access token
 //! (`quorate token create`) instead of its certificate:
 //!
