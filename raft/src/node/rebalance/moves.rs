@@ -69,7 +69,8 @@ impl Rebalancer {
         }
         let new_member = view.replica_id(range, to);
         let mut desired = voters.clone();
-        desired.retain(|id| node_of(*id) != from);
+        // An only voter first adds the new one, so that it has a target for the transfer.
+        desired.retain(|id| node_of(*id) != from || from == self.node);
         if to != NO_NODE {
             desired.insert(new_member);
         }

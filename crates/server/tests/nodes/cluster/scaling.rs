@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, run_simulated};
+use crate::requests::in_mode;
 
 /// Long enough for failures to be detected and gauges to be updated.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -142,6 +143,32 @@ fn unreachable_spare_is_not_chosen() {
         world.isolate(2);
         assert_eq!(replace().await, Ok(NodeId(4)));
         world.put(0, "default", "key", "value").await;
+    });
+}
+
+#[test]
+fn the_only_replica_of_a_range_moves_without_an_election_timeout() {
+    run_simulated(async {
+        let world = start(425, 5).await;
+        for mode in ["strong", "mixed"] {
+            world.create(mode, v1::KeyspaceOptions { replication: 1, ..in_mode(mode) }).await;
+            world.put(0, mode, "k", "v").await;
+            let holder = world.nodes[world.leader(mode, "k").await].node_id().0;
+            let write = async {
+                loop {
+                    let started = Instant::now();
+                    world.put(0, mode, "k", "v").await;
+                    let took = started.elapsed();
+                    assert!(took < Duration::from_millis(250), "{mode}: {took:?}");
+                    sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::select! {
+                () = write => {}
+                () = async { drain(&world, holder).await; sleep(SETTLE).await } => {}
+            }
+            request_drain(&world, holder, true).await.unwrap();
+        }
     });
 }
 
