@@ -4,11 +4,14 @@
 use std::time::Duration;
 
 use quorate_gateway::GatewayError;
+use quorate_proto::internal::{Command, LeaseRevoke, command::Operation};
 use quorate_proto::v1;
 use quorate_types::planted::Bug;
 use quorate_types::{Effect, LeaseId, Reason};
 use tokio::time::Instant;
 
+use crate::cluster::merges::merge;
+use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
 use crate::requests::{
@@ -212,6 +215,36 @@ fn revoking_a_lease_deletes_keys_in_other_ranges() {
         tokio::time::sleep(GONE_WITHIN).await;
         assert_eq!(world.value(2, "wide", "k05").await.unwrap(), "free");
         assert!(world.value(2, "wide", "k07").await.is_some());
+    });
+}
+
+#[test]
+fn a_revocation_that_a_merge_interrupts_deletes_all_keys() {
+    with_cluster(44, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        for _ in 0..4 {
+            split(&world, KEYSPACE, "m").await;
+            let id = grant(&world, KEYSPACE, 0, 60_000).await.unwrap().id;
+            for key in ["a", "z"] {
+                put_with_lease(&world, 0, KEYSPACE, key, id).await.unwrap();
+            }
+            // Only the first step of a revocation: the lease ends in its own range.
+            for key in ["a", "z"] {
+                let leader = &world.nodes[world.leader(KEYSPACE, key).await];
+                let group = leader.group(world.range_of(KEYSPACE, key)).unwrap();
+                if group.lease(LeaseId(id)).is_some() {
+                    let operation = Some(Operation::LeaseRevoke(LeaseRevoke { id }));
+                    let command = Command { operation, ..Command::default() };
+                    group.propose(command, Instant::now() + TIMEOUT).await.unwrap();
+                }
+            }
+            merge(&world, "m").await;
+            let retried = revoke(&world, KEYSPACE, id).await;
+            assert_eq!(retried.unwrap_err().reason(), Some(Reason::LeaseNotFound));
+            for key in ["a", "z"] {
+                assert_eq!(world.value(0, KEYSPACE, key).await, None, "{key}");
+            }
+        }
     });
 }
 
