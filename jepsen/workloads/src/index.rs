@@ -72,17 +72,19 @@ async fn query(
     client: &Client,
     mut options: QueryOptions,
 ) -> Result<(Vec<Entry>, Revision), ClientError> {
-    let (mut rows, mut page_tokens) = (Vec::new(), BTreeSet::new());
+    let (mut rows, mut page_tokens, mut snapshot) = (Vec::new(), BTreeSet::new(), None);
     loop {
         let page = client.query(options.clone()).await?;
         rows.extend(page.rows.into_iter().map(|(_, row)| row));
+        // If the first page has no snapshot, that of a later page does not cover its rows.
+        let at = *snapshot.get_or_insert(page.at);
         options.scan.page_token = page.next_page_token;
         let is_repeated = !page_tokens.insert(options.scan.page_token.clone());
         if is_repeated {
             harness.report_violation("a query returned to an earlier page".to_owned());
         }
         if is_repeated || options.scan.page_token.is_empty() {
-            return Ok((rows, page.at));
+            return Ok((rows, at));
         }
     }
 }
