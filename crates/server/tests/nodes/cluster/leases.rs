@@ -228,19 +228,27 @@ fn a_revocation_that_a_merge_interrupts_deletes_all_keys() {
             for key in ["a", "z"] {
                 put_with_lease(&world, 0, KEYSPACE, key, id).await.unwrap();
             }
-            // Only the first step of a revocation: the lease ends in its own range.
-            for key in ["a", "z"] {
-                let leader = &world.nodes[world.leader(KEYSPACE, key).await];
-                let group = leader.group(world.range_of(KEYSPACE, key)).unwrap();
-                if group.lease(LeaseId(id)).is_some() {
-                    let operation = Some(Operation::LeaseRevoke(LeaseRevoke { id }));
-                    let command = Command { operation, ..Command::default() };
-                    group.propose(command, Instant::now() + TIMEOUT).await.unwrap();
-                }
+            let catalog = world.nodes[0].catalog();
+            let home = catalog.keyspace(KEYSPACE).unwrap().route(&LeaseId(id).home_key()).0.id;
+            let mut groups = world.nodes.iter().filter_map(|node| node.group(home));
+            let leader = groups.find(|group| group.is_leader()).unwrap();
+            // Only the first step of a revocation, and so late that no background task does the rest.
+            let interrupted = async {
+                let deadline = Instant::now() + TIMEOUT;
+                let is_ending = async || {
+                    let catalog = world.nodes[0].catalog();
+                    catalog.range(home).is_none_or(|(_, it)| !it.lineage.successors.is_empty())
+                };
+                assert!(holds_by(deadline, 1, is_ending).await);
+                let operation = Some(Operation::LeaseRevoke(LeaseRevoke { id }));
+                let command = Command { operation, ..Command::default() };
+                // If the range has already ended, the next revocation does all the work.
+                let _ = leader.propose(command, deadline).await;
+            };
+            tokio::join!(merge(&world, "m"), interrupted);
+            if let Err(error) = revoke(&world, KEYSPACE, id).await {
+                assert_eq!(error.reason(), Some(Reason::LeaseNotFound));
             }
-            merge(&world, "m").await;
-            let retried = revoke(&world, KEYSPACE, id).await;
-            assert_eq!(retried.unwrap_err().reason(), Some(Reason::LeaseNotFound));
             for key in ["a", "z"] {
                 assert_eq!(world.value(0, KEYSPACE, key).await, None, "{key}");
             }
