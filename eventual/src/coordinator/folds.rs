@@ -24,7 +24,7 @@ pub(super) struct Folds {
     is_disk_slow: AtomicBool,
     /// By key, the amounts of ladders that the local replica of the log does not know yet.
     undecided: Mutex<BTreeMap<Bytes, Dots>>,
-    /// By range, the highest counter of the amounts that have left `undecided`.
+    /// By range, the highest counter of the amounts that have left `undecided`, or that this node has issued as a primary.
     decided: Mutex<BTreeMap<RangeId, u64>>,
 }
 
@@ -45,6 +45,14 @@ impl Folds {
         self.undecided.lock().entry(Bytes::copy_from_slice(key)).or_default().union(amounts);
     }
 
+    /// Records that the amounts up to `counter` may be folded where a stand-in does not see it: in the log, or in this
+    /// node's view as a primary.
+    pub(super) fn record_decided(&self, range: RangeId, counter: u64) {
+        let mut decided = self.decided.lock();
+        let last = decided.entry(range).or_default();
+        *last = counter.max(*last);
+    }
+
     /// The view without the amounts that must not be folded. Call it under the replica's lock.
     pub(super) fn without_undecided<'a>(
         &self,
@@ -59,7 +67,7 @@ impl Folds {
     }
 
     /// For a view without the log, such as the hints of a former primary: removes the amounts of `actor` that the log
-    /// may have added to its sum.
+    /// may have added to its sum, or that it may have folded as a primary.
     pub(super) fn without_decided<'a>(
         &self,
         range: RangeId,
@@ -110,9 +118,7 @@ impl Writer {
                 let amounts = undecided.remove(&key).unwrap_or_default();
                 let left = amounts.without(committed.context());
                 for (_, counters) in amounts.without(&left).actors() {
-                    let mut decided = self.folds.decided.lock();
-                    let last = decided.entry(range).or_default();
-                    *last = counters.top().max(*last);
+                    self.folds.record_decided(range, counters.top());
                 }
                 if !left.is_empty() {
                     undecided.insert(key, left);

@@ -243,6 +243,9 @@ impl LocalWriter<'_> {
             SearchResult::Found(found) => repeat_state(&found.state),
             _ => plan_write(&input, || self.committed_key())?,
         };
+        if early.has_amounts && early.sees_log {
+            writer.folds.record_decided(request.range, last + plan.deltas.len() as u64);
+        }
         if let Some(hold) = hold {
             let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
             hold.add(dots.clone().map(|(dot, _)| dot));

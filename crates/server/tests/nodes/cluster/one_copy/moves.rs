@@ -57,20 +57,35 @@ fn a_write_at_one_at_the_new_primary_replaces_a_write_at_all() {
 
 #[test]
 fn a_former_primary_does_not_count_a_ladder_again() {
+    increment_after_leaving(LADDER, 0);
+}
+
+#[test]
+fn a_former_primary_does_not_fold_an_amount_again() {
+    increment_after_leaving("eventual:quorum", 1);
+}
+
+/// A node that has left a range has the hint of its first increment, but not of the `later` ones.
+fn increment_after_leaving(level: &'static str, later: usize) {
     with_cluster(43, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "counter").await;
         let [leaving, down] = keyspace.followers;
         let (range, _, free) = holders(&world, &keyspace.name);
-        // Without a stand-in, the coordinator keeps the ladder's amount as a hint for the node that is down.
+        // Without a stand-in, the coordinator keeps the amount as a hint for the node that is down.
         world
             .network
             .partition(&[node_id(leaving), node_id(keyspace.leader)], &[node_id(down), free]);
         sleep(SETTLE).await;
-        assert!(keyspace.write(leaving, "k", Update::Increment(1), LADDER).await.is_linearizable());
+        let first = keyspace.write(leaving, "k", Update::Increment(1), level).await;
+        assert_eq!(first.is_linearizable(), level == LADDER);
         sleep(SETTLE).await;
         world.network.heal();
         world.isolate(down);
         sleep(SETTLE).await;
+        for _ in 0..later {
+            keyspace.write(leaving, "k", Update::Increment(100), level).await;
+            sleep(SETTLE).await;
+        }
         let has_left = eventually("the replica has moved", || {
             !world.nodes[leaving].catalog().replicas(range).contains(&node_id(leaving))
         });
@@ -81,7 +96,7 @@ fn a_former_primary_does_not_count_a_ladder_again() {
         keyspace.write(leaving, "k", Update::Increment(10), "eventual:one").await;
         world.network.heal();
         sleep(SETTLE).await;
-        assert_eq!(keyspace.settled("k").await, ["11"]);
+        assert_eq!(keyspace.settled("k").await, [(11 + 100 * later).to_string()]);
     });
 }
 
