@@ -36,7 +36,9 @@ async fn many_watch_one_prefix() -> Result<(), BoxError> {
     for stalled in [0, 1] {
         let stalled = start_watches(connect, stalled).await?;
         let watches = start_watches(connect, watchers).await?;
-        let writer = cluster.client();
+        // The puts keep their rate, so they queue up on a busy machine.
+        let writer =
+            cluster.client_with(ClientOptions { timeout: TIMEOUT / 2, ..ClientOptions::default() });
         let measured = measure(&writer, watches, (rate, events));
         let time_limit = TIMEOUT + Duration::from_secs(u64::from(events / rate));
         let delays = tokio::time::timeout(time_limit, measured).await??;
