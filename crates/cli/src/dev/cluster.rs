@@ -252,7 +252,7 @@ impl<C: Console> Cluster<C> {
                 }
                 () = sleep(processes::POLL_INTERVAL), if is_ready => self.serve_request(options).await?,
                 _ = waiting.tick(), if !is_ready => {
-                    self.console.warn("still waiting for the cluster to serve a put");
+                    self.console.warn("still waiting for the cluster to serve a write");
                 }
             }
         }

@@ -18,7 +18,7 @@ use super::error::DevError;
 use super::secure::{self, DEV_USER};
 use super::topology::Topology;
 
-/// Timeout of one attempt of the put, which is retried until it succeeds.
+/// Timeout of one attempt of the write, which is retried until it succeeds.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -26,12 +26,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The keyspace that always exists.
 const KEYSPACE: &str = "default";
-/// The probe key, which is written and then deleted. Its name avoids collisions with user keys.
+/// The probe key, which is only deleted: a put that timed out could arrive after its delete, and leave the key behind.
+/// Its name avoids collisions with user keys.
 const PROBE_KEY: &str = "\u{0}quorate-dev-ready";
 
 /// Waits until the cluster is serving. Returns the nodes that do not respond on their own port.
 pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
-    while put_once(topology).await.is_err() {
+    while write_once(topology).await.is_err() {
         sleep(RETRY_DELAY).await;
     }
     // Needed for data from an older version. The timeout keeps nodes that are down from blocking the rest.
@@ -85,11 +86,10 @@ async fn enable_auth(topology: &Topology) -> Result<(), ClientError> {
     secure::enable_auth(&client(topology, topology.endpoints())?).await
 }
 
-async fn put_once(topology: &Topology) -> Result<(), ClientError> {
+async fn write_once(topology: &Topology) -> Result<(), ClientError> {
     let client = client(topology, topology.endpoints())?;
     let options =
         WriteOptions { ladder: Some(Ladder::from(Level::Linearizable)), ..WriteOptions::default() };
-    client.put_with(PROBE_KEY, "", options.clone()).await?;
     client.delete_with(PROBE_KEY, options).await?;
     Ok(())
 }
