@@ -1,6 +1,6 @@
 //! Detects that a local cluster is ready, and writes the ready file.
 //!
-//! A cluster is ready once a linearizable put has succeeded and the nodes serve reads on their own ports.
+//! A cluster is ready once a linearizable write has succeeded and the nodes serve reads on their own ports.
 
 use std::path::Path;
 use std::time::Duration;
