@@ -44,10 +44,7 @@ impl StrongPath {
         loop {
             let catalog = self.node.catalog();
             let ranges = &any_keyspace(&catalog, keyspace)?.ranges;
-            // A merge after the lease has ended brings the other range's keys along.
-            let has_no_other_keys =
-                matches!(&ranges[..], [only] if only.lineage.ancestors.is_empty());
-            if has_no_other_keys || catalog.cluster_version() < ONE_COPY_VERSION {
+            if catalog.cluster_version() < ONE_COPY_VERSION {
                 return Ok(deleted);
             }
             let mut steps = Vec::with_capacity(ranges.len());
