@@ -74,7 +74,7 @@ async fn commands_stop_nodes_and_fail_their_clients() {
     wait_until("a majority", READY_TIMEOUT, async || one.run("get applied").await.text() == "x")
         .await;
 
-    // A process that holds the node's directory stands for a node that was started by hand.
+    // A process that holds the node's directory stands for a node that was started manually.
     one.expect(0, "dev kill 3").await;
     let node_dir = std::path::Path::new(dev.ready["nodes"][2]["dir"].as_str().unwrap());
     let lock = RealDisk::shared().lock_dir(node_dir).unwrap();

@@ -77,7 +77,7 @@ impl Processes {
     /// # Errors
     ///
     /// [`io::ErrorKind::TimedOut`] if it stops or does not respond. [`io::ErrorKind::InvalidInput`] if a node was started
-    /// by hand, unless the action is [`Action::Heal`]. Other errors are those of the file.
+    /// manually, unless the action is [`Action::Heal`]. Other errors are those of the file.
     pub async fn request(dir: &Path, action: Action, nodes: Vec<u64>) -> io::Result<()> {
         let lock = File::open(dir)?;
         lock.lock()?;
