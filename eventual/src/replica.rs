@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use crate::attempts::Attempts;
 use crate::dependencies::CommittedState;
 use crate::error::EventualError;
+use crate::replica::fold_floors::FoldFloors;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::{Hint, Step, fragments};
 use crate::replica::rows::RowKeys;
@@ -34,6 +35,7 @@ mod clock_growth;
 mod dot_counter;
 mod drain;
 mod duplicates;
+mod fold_floors;
 pub mod hints;
 mod in_transit;
 mod inheritance;
@@ -58,7 +60,7 @@ use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
 pub(crate) use self::in_transit::{OutgoingWrite, Stage};
-pub(crate) use self::local_write::{LocalWrite, WriteMetadata};
+pub(crate) use self::local_write::{Issuer, LocalWrite, WriteMetadata};
 pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
@@ -68,6 +70,7 @@ use self::transfer::Transfer;
 pub(crate) use self::transfer::{PageOutcome, TransferTerms};
 use self::visible::VisibleWindow;
 pub use self::visible::{VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
+pub(crate) use fold_floors::NO_FOLDS;
 
 /// Key of the clock in the table's metadata.
 const META_CLOCK: &[u8] = b"clock";
@@ -167,6 +170,7 @@ struct State {
     expiry_sweep: ExpirySweep<Bytes>,
     clock: Clock,
     count: DotCounter,
+    fold_floors: FoldFloors,
     /// The index of the last WAL entry.
     index: u64,
     filled: bool,
@@ -343,6 +347,10 @@ impl Replica {
                 self.record_hints_delivered(state, *node, dots, index, changes)
             }
             Step::DeleteHints { dots } => {
+                // The amounts that such a hint has folded can remain, as hints or on other replicas.
+                for own in dots.iter().filter(|dot| dot.actor == self.actor) {
+                    state.fold_floors.raise_hints(own.counter);
+                }
                 let known = dots.iter().filter(|dot| state.hints.remove(**dot));
                 changes.extend(known.map(|dot| self.remove(self.rows.hint(*dot), index)));
                 Ok(!changes.is_empty())
@@ -377,6 +385,7 @@ impl Replica {
             }
             Step::Left => {
                 self.raise_mark_locked(state);
+                state.fold_floors.reset_view();
                 Ok(std::mem::replace(&mut state.filled, false))
             }
             Step::Expire { deadline, keys, rule } => {

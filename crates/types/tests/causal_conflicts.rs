@@ -132,8 +132,10 @@ impl Script {
         let store = self.replicas.get_mut(name).ok_or("unknown replica")?;
         let seen = seen.as_ref().map_or(WriteContext::Coordinator, WriteContext::Client);
         let (actor, now) = (store.actor(), Timestamp(timestamp));
-        let (view, source) =
-            (store.state(&KEY), WriteSource { seen, actor, lead: std::time::Duration::ZERO, now });
+        let (view, source) = (
+            store.state(&KEY),
+            WriteSource { seen, actor, fold_floor: 0, lead: std::time::Duration::ZERO, now },
+        );
         let expiry = self.ttl.map(|ttl| Timestamp(timestamp + ttl));
         let planned = plan(self.policy, &Limits::default(), &view, source, &update)
             .map_err(|error| error.to_string())?;

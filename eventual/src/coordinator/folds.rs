@@ -3,14 +3,15 @@
 //! A fold must be on the coordinator's disk before it is replicated, so it is deferred while that disk is slow.
 //! The amount of a ladder is not folded until the log knows its dot: the log may have added it to its own sum,
 //! and the fold would count it again. After that, only a view that includes the log shows whether it is still live.
+//!
+//! Not here: the amounts that a view or the hints may hold although they are folded (`replica::fold_floors`).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use quorate_types::RangeId;
-use quorate_types::causal::{Actor, Dots, KeyState, Part};
+use quorate_types::causal::{Actor, Dots, KeyState};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::Writer;
@@ -24,8 +25,6 @@ pub(super) struct Folds {
     is_disk_slow: AtomicBool,
     /// By key, the amounts of ladders that the local replica of the log does not know yet.
     undecided: Mutex<BTreeMap<Bytes, Dots>>,
-    /// By range, the highest counter of the amounts that have left `undecided`, or that this node has issued as a primary.
-    decided: Mutex<BTreeMap<RangeId, u64>>,
 }
 
 impl Folds {
@@ -45,14 +44,6 @@ impl Folds {
         self.undecided.lock().entry(Bytes::copy_from_slice(key)).or_default().union(amounts);
     }
 
-    /// Records that the amounts up to `counter` may be folded where a stand-in does not see it: in the log, or in this
-    /// node's view as a primary.
-    pub(super) fn record_decided(&self, range: RangeId, counter: u64) {
-        let mut decided = self.decided.lock();
-        let last = decided.entry(range).or_default();
-        *last = counter.max(*last);
-    }
-
     /// The view without the amounts that must not be folded. Call it under the replica's lock.
     pub(super) fn without_undecided<'a>(
         &self,
@@ -64,26 +55,6 @@ impl Folds {
             Some(hidden) => hide(&view, hidden),
             None => view,
         }
-    }
-
-    /// For a view without the log, such as the hints of a former primary: removes the amounts of `actor` that the log
-    /// may have added to its sum, or that it may have folded as a primary.
-    pub(super) fn without_decided<'a>(
-        &self,
-        range: RangeId,
-        ancestors: &[RangeId],
-        actor: Actor,
-        view: Cow<'a, KeyState>,
-    ) -> Cow<'a, KeyState> {
-        let decided = self.decided.lock();
-        let lineage = ancestors.iter().chain([&range]);
-        let Some(&last) = lineage.filter_map(|range| decided.get(range)).max() else {
-            return view;
-        };
-        let amounts = view.live().filter(|(dot, value)| {
-            dot.actor == actor && dot.counter <= last && Part::is_amount(&value.payload)
-        });
-        hide(&view, &amounts.map(|(dot, _)| *dot).collect())
     }
 }
 
@@ -112,17 +83,16 @@ impl Writer {
             let Ok(replica) = self.replicas.get(range) else {
                 continue;
             };
-            // Under the replica's lock, so that no write is being planned from an older committed state.
-            replica.with_hints(|_| {
+            // No write is being planned from an older committed state.
+            replica.record_logged_amounts(|| {
                 let mut undecided = self.folds.undecided.lock();
                 let amounts = undecided.remove(&key).unwrap_or_default();
                 let left = amounts.without(committed.context());
-                for (_, counters) in amounts.without(&left).actors() {
-                    self.folds.record_decided(range, counters.top());
-                }
+                let decided = amounts.without(&left);
                 if !left.is_empty() {
                     undecided.insert(key, left);
                 }
+                decided.actors().map(|(_, counters)| counters.top()).max().unwrap_or(0)
             });
         }
     }

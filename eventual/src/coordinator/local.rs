@@ -21,7 +21,9 @@ use crate::error::EventualError;
 use crate::held_hints::Hold;
 use crate::legacy::PlannedAttempt;
 use crate::replica::log_entry::Step;
-use crate::replica::{LocalWrite, PendingFlush, Replica, SyncHandle, WriteMetadata};
+use crate::replica::{
+    Issuer, LocalWrite, NO_FOLDS, PendingFlush, Replica, SyncHandle, WriteMetadata,
+};
 use crate::request::{AppliedRecord, AppliedWrite, AttemptKind, Fallback, Removal, WriteRequest};
 use crate::retries::SearchResult;
 use quorate_types::Timestamp;
@@ -59,8 +61,6 @@ struct EarlyReads {
     committed: KeyState,
     /// The view of a primary that stores the write as a hint.
     own_view: Option<KeyState>,
-    /// Whether the view includes the amounts that the log has decided.
-    sees_log: bool,
     /// See [`PlanInput::lead`].
     lead: Duration,
 }
@@ -75,9 +75,9 @@ struct PlanNotes {
     legacy_attempt: Option<Box<WriteAttempt>>,
 }
 
-/// Plans deltas from a key's state, for an actor and its last counter.
+/// Plans deltas from a key's state.
 pub(super) type Planner<'a> =
-    &'a mut dyn FnMut(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>;
+    &'a mut dyn FnMut(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>;
 
 /// The result of storing a write.
 pub(super) type Stored = Result<(AppliedWrite, Durability), EventualError>;
@@ -122,9 +122,9 @@ impl LocalWriter<'_> {
         let is_ladder = hold.is_some();
         let early = self.read_early(is_ladder)?;
         let mut notes = PlanNotes::default();
-        let mut plan = |stored: &KeyState, actor, last| {
+        let mut plan = |stored: &KeyState, issuer| {
             let deltas;
-            (deltas, notes) = self.plan_locked(&early, stored, actor, last, hold.take())?;
+            (deltas, notes) = self.plan_locked(&early, stored, issuer, hold.take())?;
             Ok(deltas)
         };
         let mut written = write(&mut plan, self.stamp())?;
@@ -204,38 +204,35 @@ impl LocalWriter<'_> {
         // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
         let own_view =
             (self.is_primary && is_ladder).then(|| replica.key_state(&request.key)).transpose()?;
-        let sees_log = !has_amounts || self.is_primary && replica.is_filled();
         // Only increments and deletes depend on which values have expired.
         let lead = if has_amounts || request.update == Update::Delete {
             writer.host.peers.expiry_clock().lead
         } else {
             Duration::ZERO
         };
-        Ok(EarlyReads { has_amounts, committed, own_view, sees_log, lead })
+        Ok(EarlyReads { has_amounts, committed, own_view, lead })
     }
 
     /// Plans the deltas under the replica's lock, and registers their dots before any reader can see them.
-    /// `last` is the last counter that `actor` has issued.
     fn plan_locked(
         &self,
         early: &EarlyReads,
         stored: &KeyState,
-        actor: Actor,
-        last: u64,
+        issuer: Issuer,
         hold: Option<&mut Hold<'_>>,
     ) -> Result<(Vec<PlannedDelta>, PlanNotes), EventualError> {
         let LocalWriter { writer, request, placement, required_copies, .. } = *self;
         let is_ladder = hold.is_some();
-        let view = self.planning_view(early, stored, actor);
+        let Issuer { actor, last, .. } = issuer;
+        let view = self.planning_view(early, stored);
+        let may_fold = early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor);
         let input = PlanInput {
             request,
             placement,
             view: &view,
             committed: &early.committed,
             cutoff: self.cutoff,
-            actor,
-            last,
-            may_fold: early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor),
+            issuer: if may_fold { issuer } else { Issuer { fold_floor: NO_FOLDS, ..issuer } },
             lead: early.lead,
             required_copies,
         };
@@ -243,9 +240,6 @@ impl LocalWriter<'_> {
             SearchResult::Found(found) => repeat_state(&found.state),
             _ => plan_write(&input, || self.committed_key())?,
         };
-        if early.has_amounts && early.sees_log {
-            writer.folds.record_decided(request.range, last + plan.deltas.len() as u64);
-        }
         if let Some(hold) = hold {
             let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
             hold.add(dots.clone().map(|(dot, _)| dot));
@@ -266,23 +260,14 @@ impl LocalWriter<'_> {
     }
 
     /// The local state joined with that of other replicas, without the amounts that must not be folded.
-    fn planning_view<'a>(
-        &self,
-        early: &'a EarlyReads,
-        stored: &'a KeyState,
-        actor: Actor,
-    ) -> Cow<'a, KeyState> {
-        let LocalWriter { writer, request, placement, known, .. } = *self;
+    fn planning_view<'a>(&self, early: &'a EarlyReads, stored: &'a KeyState) -> Cow<'a, KeyState> {
+        let LocalWriter { writer, request, known, .. } = *self;
         let mut view = Cow::Borrowed(early.own_view.as_ref().unwrap_or(stored));
         if !known.context().is_empty() {
             view.to_mut().join(known);
         }
         if early.has_amounts {
             view = writer.folds.without_undecided(&request.key, view);
-            if !early.sees_log {
-                view =
-                    writer.folds.without_decided(request.range, &placement.ancestors, actor, view);
-            }
         }
         view
     }

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use quorate_types::ExpiryClock;
 use quorate_types::causal::{
-    Actor, Context, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext, WriteSource,
+    Context, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext, WriteSource,
     narrow_contexts, plan,
 };
 
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
+use crate::replica::Issuer;
 use crate::request::{Removal, WriteRequest};
 use crate::retries::{later_values, unordered_values};
 use quorate_types::{ConflictPolicy, Timestamp, causal};
@@ -32,12 +33,7 @@ pub(super) struct PlanInput<'a> {
     pub(super) committed: &'a KeyState,
     /// Without a context, the write keeps the values that were written after this time.
     pub(super) cutoff: Option<Timestamp>,
-    /// The actor that issues the dots.
-    pub(super) actor: Actor,
-    /// The last counter that it has issued.
-    pub(super) last: u64,
-    /// Whether an increment folds the earlier amounts of `actor`.
-    pub(super) may_fold: bool,
+    pub(super) issuer: Issuer,
     /// The lead of timestamps over the wall clock.
     pub(super) lead: Duration,
     pub(super) required_copies: u8,
@@ -110,7 +106,8 @@ fn check_effect(input: &PlanInput<'_>, later: &Dots) -> Result<(), EventualError
 
 /// Plans the deltas of a write. Without a causal context, it keeps the values in `later`.
 fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>, EventualError> {
-    let PlanInput { request, placement, view, actor, last, .. } = *input;
+    let PlanInput { request, placement, view, .. } = *input;
+    let Issuer { actor, last, fold_floor } = input.issuer;
     let (mut session, with_copies);
     let replaced = &request.session.replaced;
     let seen = match &request.seen {
@@ -127,13 +124,7 @@ fn plan_deltas(input: &PlanInput<'_>, later: &Dots) -> Result<Vec<PlannedDelta>,
             WriteContext::Client(&with_copies)
         }
     };
-    let source = WriteSource {
-        seen,
-        // An increment folds the amounts of its actor, and the second one never has any.
-        actor: if input.may_fold { actor } else { Actor::MERGE },
-        now: request.timestamp,
-        lead: input.lead,
-    };
+    let source = WriteSource { seen, actor, fold_floor, now: request.timestamp, lead: input.lead };
     Ok(plan(placement.policy, &Limits::default(), view, source, &request.update)?)
 }
 
@@ -182,7 +173,7 @@ fn context_without(state: &KeyState, kept: &Dots) -> Dots {
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::causal::{Clock, Delta, Dot};
+    use quorate_types::causal::{Actor, Clock, Delta, Dot};
 
     use super::*;
 

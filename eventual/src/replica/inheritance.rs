@@ -93,6 +93,7 @@ impl Replica {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         state.count.skip_to(parent.count.last());
+        state.fold_floors.inherit(parent.fold_floors);
         let mut steps =
             Vec::from_iter(inherits_clock.then(|| Step::Inherit { clock: parent.clock.encode() }));
         if state.is_copy {

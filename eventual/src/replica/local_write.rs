@@ -6,6 +6,7 @@ use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Timestamp};
 
+use super::fold_floors::NO_FOLDS;
 use super::overlay::Row;
 use super::{PendingFlush, Replica, State, SyncHandle, hints_of};
 use crate::error::EventualError;
@@ -21,6 +22,16 @@ pub(crate) struct WriteMetadata {
     pub(crate) author: Author,
     /// The attempt of the first delta.
     pub(crate) attempt: Option<Attempt>,
+}
+
+/// The incarnation that plans a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Issuer {
+    pub(crate) actor: Actor,
+    /// The last counter that it has issued.
+    pub(crate) last: u64,
+    /// It may fold its amounts above this counter.
+    pub(crate) fold_floor: u64,
 }
 
 /// A write that its coordinator has assigned dots to and applied.
@@ -46,7 +57,7 @@ impl Replica {
     pub(crate) fn write(
         &self,
         key: &Bytes,
-        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        plan_deltas: impl FnOnce(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
@@ -55,8 +66,13 @@ impl Replica {
         let (before, committed) = self.load_row(state, key)?;
         let mut view = self.view_of(state, &before, committed.clone());
         state.in_transit.join_into(key, &mut view);
+        let last = state.count.last();
+        let fold_floor = if state.filled { state.fold_floors.of_view(last) } else { NO_FOLDS };
         let (deltas, folds) =
-            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
+            self.assign_dots(state, fold_floor, |issuer| plan_deltas(&view, issuer), stamp)?;
+        if folds {
+            state.fold_floors.reset_hints();
+        }
         let mut entries = Vec::new();
         let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
         let after = self.accept(state, key, &before, &deltas, index, &mut changes);
@@ -86,15 +102,23 @@ impl Replica {
         key: &Bytes,
         required_copies: u8,
         is_visible: impl Fn(Dot) -> bool,
-        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        plan_deltas: impl FnOnce(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         self.check_not_ended(state)?;
         let mut hinted_state = self.join_hints(state, key, is_visible)?.unwrap_or_default();
-        let (deltas, folds) =
-            self.assign_dots(state, |last| plan_deltas(&hinted_state, self.actor, last), stamp)?;
+        let fold_floor = state.fold_floors.of_hints(state.count.last());
+        let (deltas, folds) = self.assign_dots(
+            state,
+            fold_floor,
+            |issuer| plan_deltas(&hinted_state, issuer),
+            stamp,
+        )?;
+        if folds {
+            state.fold_floors.reset_view();
+        }
         let encoded: Vec<(Dot, Bytes)> =
             deltas.iter().map(|delta| (delta.dot, delta.encode())).collect();
         let mut hints = hints_of(key, &encoded, required_copies);
@@ -123,7 +147,7 @@ impl Replica {
         key: &Bytes,
         needs_values: bool,
         stage: Stage,
-        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        plan_deltas: impl FnOnce(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<(LocalWrite, Delta, bool), EventualError> {
         let state = &mut *self.state.lock();
@@ -137,7 +161,7 @@ impl Replica {
             Some(_) | None => self.read_key(state, key, &Dots::new())?.state,
         };
         let (mut deltas, _) =
-            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
+            self.assign_dots(state, NO_FOLDS, |issuer| plan_deltas(&view, issuer), stamp)?;
         view.join_deltas(&deltas);
         let delta = deltas.pop().ok_or(WriteError::Empty("a put or delete"))?;
         debug_assert!(deltas.is_empty(), "a put or delete has one delta");
@@ -158,16 +182,23 @@ impl Replica {
         ))
     }
 
-    /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
-    /// folds.
+    /// Calls `decide` under the lock, so that no write is being planned. It returns the highest counter of the amounts
+    /// that the log may have added to its own sum, which the hints do not show.
+    pub(crate) fn record_logged_amounts(&self, decide: impl FnOnce() -> u64) {
+        let mut state = self.state.lock();
+        state.fold_floors.raise_hints(decide());
+    }
+
+    /// Plans deltas, and assigns their dots and timestamps. Also returns whether any folds.
     fn assign_dots(
         &self,
         state: &mut State,
-        plan: impl FnOnce(u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        fold_floor: u64,
+        plan: impl FnOnce(Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
     ) -> Result<(Vec<Delta>, bool), EventualError> {
         state.count.issue(|last| {
-            let planned = plan(*last)?;
+            let planned = plan(Issuer { actor: self.actor, last: *last, fold_floor })?;
             let folds = planned.iter().any(|planned| planned.folds);
             let deltas = planned.into_iter().enumerate().map(|(index, planned)| {
                 *last += 1;

@@ -80,6 +80,7 @@ impl Replica {
                 expiry_sweep: ExpirySweep::default(),
                 clock,
                 count: DotCounter::new(counter),
+                fold_floors: super::FoldFloors::new(counter),
                 index: table.durable().map_or(0, |position| position.index),
                 filled,
                 has_ended: false,

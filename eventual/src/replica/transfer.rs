@@ -27,7 +27,7 @@ use crate::replica::log_entry::{Hint, Step};
 use crate::replica::rows::RowKeys;
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 /// What a transfer passes on besides rows and hints. Fixed when the transfer begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -81,7 +81,8 @@ impl Machine {
         }
         // The limits are those of an eventual put that replaces nothing.
         let seen = WriteContext::Client(&Dots::new());
-        let source = WriteSource { seen, actor: Actor::LOG, now, lead: Default::default() };
+        let source =
+            WriteSource { seen, actor: Actor::LOG, fold_floor: 0, now, lead: Default::default() };
         let (state, put) =
             (KeyState::new(kept.to_vec(), Dots::new()), Update::Put(write.value.clone()));
         plan(ConflictPolicy::Siblings, &Limits::default(), &state, source, &put).map(drop)

@@ -322,8 +322,13 @@ mod tests {
             update: &Update,
             timestamp: Timestamp,
         ) -> Dot {
-            let by =
-                WriteSource { seen, actor: ACTOR, now: timestamp, lead: std::time::Duration::ZERO };
+            let by = WriteSource {
+                seen,
+                actor: ACTOR,
+                fold_floor: 0,
+                now: timestamp,
+                lead: std::time::Duration::ZERO,
+            };
             let planned =
                 plan(self.policy, &Limits::default(), &self.states[side], by, update).unwrap();
             self.counters[side] += 1;

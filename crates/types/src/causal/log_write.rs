@@ -85,6 +85,7 @@ impl CommittedState {
         let source = WriteSource {
             seen: seen.as_ref().map_or(WriteContext::Coordinator, WriteContext::Client),
             actor: Actor::LOG,
+            fold_floor: 0,
             now,
             lead,
         };

@@ -144,6 +144,8 @@ pub struct WriteSource<'a> {
     pub seen: WriteContext<'a>,
     /// The actor whose dots the deltas get.
     pub actor: Actor,
+    /// An increment folds only the amounts of `actor` whose counters are above this one.
+    pub fold_floor: u64,
     /// The coordinator's time, which decides whether a counter has expired.
     pub now: Timestamp,
     /// How far `now` is ahead of the wall clock; see [`ExpiryClock`].
@@ -473,7 +475,7 @@ impl Plan<'_> {
     ///
     /// The new amount inherits the counter's expiry, and replaces all amounts that have expired.
     fn increment(&mut self, path: &[Bytes], amount: i64) -> Result<(), WriteError> {
-        let WriteSource { actor, now, lead, .. } = self.source;
+        let WriteSource { actor, fold_floor, now, lead, .. } = self.source;
         let now = ExpiryClock { now, lead };
         let amounts = self.parts.at(path).iter().filter_map(|part| {
             let Part::Amount(amount) = part.leaf else {
@@ -491,7 +493,9 @@ impl Plan<'_> {
         }
         let current = open.last().into_iter().flat_map(|window| &window.members);
         let own = current.filter(|at| {
-            amounts[**at].0.actor == actor
+            let (dot, _) = amounts[**at];
+            dot.actor == actor
+                && dot.counter > fold_floor
                 && Origin::split_payload(&values[**at].payload).0.is_none()
         });
         let sum = i128::from(amount) + own.clone().map(|at| amounts[*at].1).sum::<i128>();

@@ -22,7 +22,13 @@ const CASES_DEFAULT: u64 = 1_000;
 const STEPS: usize = 60;
 
 fn source<'a>(store: &RangeStore, seen: WriteContext<'a>) -> WriteSource<'a> {
-    WriteSource { seen, actor: store.actor(), now: NOW, lead: std::time::Duration::ZERO }
+    WriteSource {
+        seen,
+        actor: store.actor(),
+        fold_floor: 0,
+        now: NOW,
+        lead: std::time::Duration::ZERO,
+    }
 }
 
 /// Three replicas, and the deltas in flight to each of them.

@@ -19,6 +19,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
     let source = WriteSource {
         seen: WriteContext::Coordinator,
         actor: store.actor(),
+        fold_floor: 0,
         now: Timestamp(now),
         lead: std::time::Duration::ZERO,
     };

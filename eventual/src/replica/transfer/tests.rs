@@ -13,12 +13,12 @@ use crate::dependencies::{CommittedState, NoLogs};
 use crate::replica::OpenParams;
 
 const WRITER: Actor = Actor { disk: 2, start: 1 };
-const COPY: TransferTerms =
+pub(crate) const COPY: TransferTerms =
     TransferTerms { copies: true, passes_clock: true, continues: true, hands_off: false };
 const JOIN: TransferTerms = TransferTerms { copies: false, continues: false, ..COPY };
 
 /// A filled parent and a blank successor.
-fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
+pub(crate) fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
     let disk = Arc::new(SimDisk::new());
     let identity = LogIdentity { cluster: [7; 16], node: 1 };
     let options = LogOptions::small(1 << 20);
@@ -57,7 +57,7 @@ fn write(replica: &Replica, key: &'static str, counter: u64, value: Option<&'sta
     replica.receive(&steps).unwrap();
 }
 
-fn begin(parent: &Replica, successor: &Arc<Replica>, terms: TransferTerms) {
+pub(crate) fn begin(parent: &Replica, successor: &Arc<Replica>, terms: TransferTerms) {
     let keys = KeyInterval::new(Bytes::from("b"), Bytes::from("y"));
     let begun = parent.begin_transfer(successor.clone(), keys, terms);
     begun.unwrap();
@@ -67,7 +67,7 @@ fn next_page(parent: &Replica) -> PageOutcome {
     parent.transfer_page(1, usize::MAX).unwrap()
 }
 
-fn complete(parent: &Replica) {
+pub(crate) fn complete(parent: &Replica) {
     while next_page(parent) != PageOutcome::Idle {}
     parent.end();
     parent.complete_transfers(true).unwrap();

@@ -106,6 +106,7 @@ impl Simulation {
         let seen = quorate_types::causal::WriteSource {
             seen: PlanSeen::Coordinator,
             actor,
+            fold_floor: 0,
             now: quorate_types::Timestamp(0),
             lead: std::time::Duration::ZERO,
         };
