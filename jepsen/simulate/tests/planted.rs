@@ -330,7 +330,6 @@ default_sweep_controls! {
     estimate_ignores_losses: EstimateIgnoresLosses from 37 causes Text("estimate of"),
     no_check_quorum: NoCheckQuorum from 1 causes OnlyWithBug,
     ignore_stalled_disk: IgnoreStalledDisk from 0 causes OnlyWithBug,
-    forward_to_any_process: ForwardToAnyProcess from 8 causes OnlyWithBug,
     quiesced_after_restart: QuiescedAfterRestart from 27 causes OnlyWithBug,
 }
 
