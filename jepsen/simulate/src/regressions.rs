@@ -257,6 +257,21 @@ fn joining_node_owes_no_service() {
     });
 }
 
+/// A joining node sent every request to its first peer (`raft/src/node/catalog_updater`).
+#[test]
+fn node_joins_while_its_first_peer_is_silent() {
+    let mut plan = plan(4, Workload::Registers);
+    let (at, duration) = (Duration::ZERO, Duration::ZERO);
+    plan.faults = vec![ScheduledFault { number: 0, at, duration, fault: Fault::Join }];
+    script(plan, async |world| {
+        world.network.lose_matching(node_id(0), |_| true, 6 * TIMEOUT);
+        sleep(DETECTION_TIME).await;
+        world.join();
+        sleep(TIMEOUT).await;
+        assert!(world.process(3).unwrap().raft.catalog().node(node_id(3)).is_some());
+    });
+}
+
 /// A replica that was still being filled measured another replica of a cache, and then did not check again
 /// until its own data changed (`gateway/src/background/eviction.rs`).
 #[test]

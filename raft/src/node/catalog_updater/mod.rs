@@ -3,6 +3,7 @@
 mod version;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +62,8 @@ pub(crate) struct CatalogUpdater {
     groups: Arc<Groups>,
     catalog: Arc<CatalogStore>,
     peers: Arc<Peers>,
+    /// The number of attempts at nodes that were not connected, over all updates.
+    blind_attempts: AtomicUsize,
 }
 
 impl CatalogUpdater {
@@ -80,6 +83,7 @@ impl CatalogUpdater {
             groups,
             catalog,
             peers,
+            blind_attempts: AtomicUsize::new(0),
         }
     }
 
@@ -166,9 +170,14 @@ impl CatalogUpdater {
         known.extend(self.options.join.iter().map(|(id, _)| *id));
         known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
         known.retain(|id| *id != self.node || self.groups.get(RangeId::META).is_some());
-        // Try reachable nodes first: a partitioned one would use up the timeout of every new update.
-        known.sort_by_key(|id| !self.peers.is_connected_to(*id));
-        (!known.is_empty()).then(|| known[attempt % known.len()])
+        // A silent node uses up an update's timeout. So connected nodes come first, and the others take turns across
+        // updates: a joining node is connected to none.
+        let index = attempt.checked_rem(known.len())?;
+        let (connected, others): (Vec<_>, Vec<_>) =
+            known.into_iter().partition(|id| self.peers.is_connected_to(*id));
+        let next_other =
+            || others[self.blind_attempts.fetch_add(1, Ordering::Relaxed) % others.len()];
+        Some(connected.get(index).copied().unwrap_or_else(next_other))
     }
 
     async fn try_update(
