@@ -116,6 +116,8 @@ async fn refused(cluster: &Cluster) {
     ] {
         jobs.expect_stderr(2, &["lease", "grant", "--ttl", ttl], expected).await;
     }
+    jobs.expect_stderr(2, "lease grant 31d", "between 1s and 30d").await;
+    jobs.expect_stderr(2, "lease grant 1minute", "as in 200ms or 5m").await;
     jobs.expect(2, "lease grant --ttl 5s --id 0").await;
     jobs.expect(0, "lease grant --ttl 30s --id c7").await;
     let again = "lease grant --ttl 30s --id c7";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_client::{Client, Granted, LeaseLost};
 use quorate_transfer::display_key;
-use quorate_types::{LeaseId, Revision, format_duration, parse_duration};
+use quorate_types::{LeaseId, ParseError, Revision, format_duration, parse_duration};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
@@ -47,9 +47,10 @@ lease detaches the key.
 Leases require a strong or mixed keyspace. In mixed keyspaces, only a linearizable put can attach a
 lease, and concurrent values written at an eventual level are not deleted.")]
 pub(in crate::cli) struct GrantArgs {
-    /// Time to live after each keep-alive, in seconds
+    /// Time to live after each keep-alive, in seconds or with a unit
     #[arg(value_name = "SECONDS", conflicts_with = "ttl", required_unless_present = "ttl")]
-    seconds: Option<u64>,
+    #[arg(value_parser = parse_seconds)]
+    seconds: Option<Duration>,
     /// Time to live as a duration, from 1s to 30d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
@@ -111,9 +112,13 @@ pub(in crate::cli) async fn run(command: LeaseCommand, session: Session) -> Resu
     output.flush()
 }
 
+/// Parses a number of seconds, as etcdctl does, or a duration with a unit.
+fn parse_seconds(text: &str) -> Result<Duration, ParseError> {
+    text.parse().map(Duration::from_secs).or_else(|_| parse_duration(text))
+}
+
 async fn grant(args: &GrantArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let seconds = args.seconds.map(Duration::from_secs);
-    let ttl = args.ttl.or(seconds).unwrap_or_default();
+    let ttl = args.ttl.or(args.seconds).unwrap_or_default();
     let granted = client.grant_lease(ttl, args.id).await?;
     if output.is_json() {
         let mut object = object_with_id(granted.id);
