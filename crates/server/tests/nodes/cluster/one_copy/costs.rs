@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use quorate_cluster::transport::DeliveryEvent;
 
 use super::*;
-use crate::cluster::world::with_cluster;
 use crate::requests::Causal;
 
 const REQUESTS: usize = 1_536;

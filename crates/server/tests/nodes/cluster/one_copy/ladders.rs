@@ -4,7 +4,6 @@ use futures::future::join_all;
 use quorate_types::Effect;
 
 use super::*;
-use crate::cluster::world::with_cluster;
 
 #[test]
 fn concurrent_linearizable_increments_return_distinct_sums() {

@@ -1,25 +1,10 @@
 //! Eventual requests that the log serves alone still overlap those that fall back to the overlays, in both directions.
 //! Each scenario also runs with the planted bug that it must find.
 
-use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-
 use super::*;
-use crate::cluster::world::with_cluster;
 
 const QUORUM: &str = "eventual:quorum";
 const STRICT: &str = "eventual:quorum,strict";
-
-/// Checks that a scenario returns `expected`, and something else with `bug`.
-fn check(bug: Bug, expected: &[&str], scenario: impl AsyncFn(&Keyspace<'_>) -> Vec<String>) {
-    for bugs in [Bugs::default(), bug.into()] {
-        plant_in_thread(bugs);
-        with_cluster(51, async |world| {
-            let found = scenario(&Keyspace::create(&world, "mixed", "siblings").await).await;
-            assert_eq!(found == expected, !bugs.has(bug), "{found:?}");
-        });
-    }
-    plant_in_thread(Bugs::default());
-}
 
 /// The leader acknowledges a write and fails, and the followers cannot elect another yet.
 async fn read_after_leader_failure(keyspace: &Keyspace<'_>) -> Vec<String> {

@@ -15,9 +15,10 @@ use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_response::Response, typed_value::Value};
 use quorate_simulate::node_id;
 use quorate_types::causal::Update;
+use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use tokio::time::sleep;
 
-use crate::cluster::world::{TestCluster, eventually};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
 use crate::requests;
 use crate::requests::{Call, LINEARIZABLE, Leveled, Retryable, get, text, with_policy};
 
@@ -45,6 +46,18 @@ impl Written {
     fn is_linearizable(&self) -> bool {
         self.receipt.level.unwrap().level() == v1::Level::Linearizable
     }
+}
+
+/// Checks that a scenario returns `expected`, and something else with `bug`.
+fn check(bug: Bug, expected: &[&str], scenario: impl AsyncFn(&Keyspace<'_>) -> Vec<String>) {
+    for bugs in [Bugs::default(), bug.into()] {
+        plant_in_thread(bugs);
+        with_cluster(51, async |world| {
+            let found = scenario(&Keyspace::create(&world, "mixed", "siblings").await).await;
+            assert_eq!(found == expected, !bugs.has(bug), "{found:?}");
+        });
+    }
+    plant_in_thread(Bugs::default());
 }
 
 fn put(value: &str) -> Update {

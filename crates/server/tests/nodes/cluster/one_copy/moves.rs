@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use super::*;
 use crate::cluster::moves::{holders, move_replica};
 use crate::cluster::splits::split;
-use crate::cluster::world::with_cluster;
 
 #[test]
 fn a_read_at_all_waits_for_the_new_primary() {

@@ -1,7 +1,6 @@
 //! A request sees, or replaces, the earlier writes at every level that overlaps its own.
 
 use super::*;
-use crate::cluster::world::with_cluster;
 use crate::requests::{batch, hashed, op_get, op_put, scan, txn};
 
 const MAJORITIES: [&str; 3] = [LINEARIZABLE, "eventual:quorum", "eventual:all"];

@@ -1,7 +1,6 @@
 //! Updates of sets and maps that reach a replica out of order.
 
 use super::*;
-use crate::cluster::world::with_cluster;
 
 fn put_field(name: &'static str, value: &str) -> Update {
     Update::Fields(vec![(name.into(), put(value))])

@@ -2,11 +2,9 @@
 
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
 use quorate_proto::internal::Forward;
-use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 
 use super::*;
 use crate::cluster::upgrades::set_cluster_version;
-use crate::cluster::world::with_cluster;
 
 const LEVELS: [&str; 4] = [LINEARIZABLE, LADDER, "eventual:quorum", "eventual:one"];
 
@@ -491,26 +489,22 @@ fn a_retried_delete_that_cannot_be_ordered_is_not_acknowledged() {
 /// The earlier process may have executed the write, and a crash may have lost its record of that.
 #[test]
 fn a_write_that_was_forwarded_to_an_earlier_process_is_refused() {
-    for (bugs, expected) in [(Bugs::default(), &[][..]), (Bug::ForwardToAnyProcess.into(), &["v"])]
-    {
-        plant_in_thread(bugs);
-        with_cluster(29, |world| async move {
-            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
-            let (sender, receiver) = (&world.nodes[keyspace.stand_in], node_id(keyspace.leader));
-            let range = sender.catalog().keyspace(&keyspace.name).unwrap().route(b"k").0.id;
-            let put = requests::put(&keyspace.name, "k", "v").at("eventual:quorum");
-            let request = Some(put.with_id(keyspace.new_id()).untyped());
-            let forward = Forward {
-                range: range.0,
-                timeout_ms: 1_000,
-                request: Some(v1::PipelineRequest { request, ..Default::default() }),
-                incarnation: sender.peer_incarnation(receiver).unwrap() + 1,
-                ..Forward::default()
-            };
-            let response = sender.call_peer(receiver, range, forward, SETTLE).await.unwrap();
-            assert_eq!(response.has_restarted, expected.is_empty());
-            assert_eq!(keyspace.settled("k").await, expected);
-        });
-    }
-    plant_in_thread(Bugs::default());
+    check(Bug::ForwardToAnyProcess, &[], async |keyspace| {
+        let (sender, receiver) =
+            (&keyspace.world.nodes[keyspace.stand_in], node_id(keyspace.leader));
+        let range = sender.catalog().keyspace(&keyspace.name).unwrap().route(b"k").0.id;
+        let put = requests::put(&keyspace.name, "k", "v").at("eventual:quorum");
+        let request = Some(put.with_id(keyspace.new_id()).untyped());
+        let forward = Forward {
+            range: range.0,
+            timeout_ms: 1_000,
+            request: Some(v1::PipelineRequest { request, ..Default::default() }),
+            incarnation: sender.peer_incarnation(receiver).unwrap() + 1,
+            ..Forward::default()
+        };
+        let response = sender.call_peer(receiver, range, forward, SETTLE).await.unwrap();
+        let values = keyspace.settled("k").await;
+        assert_eq!(response.has_restarted, values.is_empty());
+        values
+    });
 }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use quorate_types::Reason;
 
 use super::*;
-use crate::cluster::world::with_cluster;
 use crate::requests::{NEW_SESSION, ONE};
 
 struct Session<'a> {
