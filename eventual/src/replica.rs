@@ -59,6 +59,7 @@ mod visible;
 use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
+pub(crate) use self::fold_floors::NO_FOLDS;
 pub(crate) use self::in_transit::{OutgoingWrite, Stage};
 pub(crate) use self::local_write::{Issuer, LocalWrite, WriteMetadata};
 pub(crate) use self::open::OpenParams;
@@ -70,7 +71,6 @@ use self::transfer::Transfer;
 pub(crate) use self::transfer::{PageOutcome, TransferTerms};
 use self::visible::VisibleWindow;
 pub use self::visible::{VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
-pub(crate) use fold_floors::NO_FOLDS;
 
 /// Key of the clock in the table's metadata.
 const META_CLOCK: &[u8] = b"clock";

@@ -5,8 +5,10 @@
 //!
 //! Not here: ladders and slow disks (`coordinator::folds`).
 
-/// A floor above all counters. As a stored floor, it falls to the last counter at the next write.
+/// A floor above all counters.
 pub(crate) const NO_FOLDS: u64 = u64::MAX;
+/// A stored floor that falls to the last counter at the next write.
+const UNSET: u64 = u64::MAX;
 
 /// The floors of one replica. They need not survive a restart, because an incarnation folds only its own amounts.
 #[derive(Clone, Copy)]
@@ -18,7 +20,7 @@ pub(super) struct FoldFloors {
 impl FoldFloors {
     /// The floors of a replica that is opened after the incarnation has issued the counters up to `last` elsewhere.
     pub(super) const fn new(last: u64) -> FoldFloors {
-        FoldFloors { view: last, hints: NO_FOLDS }
+        FoldFloors { view: last, hints: UNSET }
     }
 
     /// The floor of a write that is planned from the filled view. `last` is the last counter issued.
@@ -36,12 +38,12 @@ impl FoldFloors {
     /// Records that the view may lack a fold: it was stored as a hint, or the replica has left its range and
     /// would be filled again from others.
     pub(super) fn reset_view(&mut self) {
-        self.view = NO_FOLDS;
+        self.view = UNSET;
     }
 
     /// Records that the hints lack a fold, which was stored in the view.
     pub(super) fn reset_hints(&mut self) {
-        self.hints = NO_FOLDS;
+        self.hints = UNSET;
     }
 
     /// Records that the hints may lack a fold of the amounts up to `counter`.
