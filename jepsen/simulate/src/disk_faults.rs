@@ -15,8 +15,6 @@ use crate::world::{SharedWorld, World};
 /// A finite disk has space for this many WAL segments, which leaves one for a quarter of the ballast.
 const CAPACITY_SEGMENTS: u64 = 32;
 const CAPACITY_BYTES_MIN: u64 = 8 << 20;
-/// A disk that a node's own files have filled is enlarged by this factor.
-const ENLARGEMENT: u64 = 16;
 /// Disks are unlimited in runs with larger values, because the ballast would take too much memory.
 const VALUE_BYTES_MAX: u64 = 4 << 10;
 /// The free space that a fault leaves, in percent: none, part of the reserve, and barely more than the reserve.
@@ -99,21 +97,6 @@ impl World {
         if self.plan.disk_capacity().is_some() {
             self.disk(at).leave_free(u64::MAX);
             self.change_truth(|_| ());
-        }
-    }
-
-    /// Enlarges the disks that their nodes have filled into the reserve, as an operator would. A snapshot for a silent
-    /// receiver keeps the engine from reusing pages for 30 s, which is too long for a disk of a few megabytes.
-    pub(crate) fn enlarge_overfull_disks(&self) {
-        let Some(capacity) = self.plan.disk_capacity() else {
-            return;
-        };
-        let overfull = capacity / 4 * 3..=capacity;
-        for at in self.all().filter(|at| overfull.contains(&self.disk(*at).used_bytes())) {
-            if self.process(at).is_some_and(|it| it.raft.is_disk_full(node_id(at))) {
-                self.disk(at).set_capacity(capacity * ENLARGEMENT);
-                self.change_truth(|_| ());
-            }
         }
     }
 

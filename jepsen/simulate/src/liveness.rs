@@ -96,7 +96,6 @@ impl World {
         }
         self.end_unmodelled_faults();
         loop {
-            self.enlarge_overfull_disks();
             let stable_for = self.truth.lock().stable_for();
             if stable_for >= GRACE_PERIOD {
                 break;

@@ -83,7 +83,8 @@ pub struct Outgoing {
 }
 
 struct OutgoingState {
-    export: Export,
+    /// `None` after the last chunk, so that no pages stay pinned while the receiver installs the snapshot.
+    export: Option<Export>,
     next: u64,
     last: Option<Bytes>,
 }
@@ -97,7 +98,8 @@ impl std::fmt::Debug for Outgoing {
 impl Outgoing {
     pub(crate) fn new(position: Position, export: Export) -> Outgoing {
         let id = format!("{}-{}", position.term, position.index);
-        Outgoing { position, id, state: Mutex::new(OutgoingState { export, next: 0, last: None }) }
+        let state = OutgoingState { export: Some(export), next: 0, last: None };
+        Outgoing { position, id, state: Mutex::new(state) }
     }
 
     /// The log position that the snapshot covers.
@@ -119,7 +121,10 @@ impl Outgoing {
         if number != state.next {
             return Err(SnapshotError::OutOfOrder { requested: number, expected: state.next });
         }
-        let chunk = state.export.next().transpose()?;
+        let chunk = state.export.as_mut().and_then(Export::next).transpose()?;
+        if chunk.is_none() {
+            state.export = None;
+        }
         state.next += 1;
         state.last = chunk.clone();
         Ok(chunk)

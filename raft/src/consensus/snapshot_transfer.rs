@@ -29,6 +29,8 @@ const THROTTLE_FACTOR: u32 = 3;
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(15);
 /// Abort if the receiver is silent for this long, because an export pins old engine pages.
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The limit while the sender is short of disk space, because those pages could make it refuse writes.
+const RECEIVER_SILENCE_MAX_WHEN_SHORT: Duration = Duration::from_secs(4);
 /// Interval at which the sender polls a receiver that is installing.
 const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time for the receiver to install the snapshot.
@@ -112,8 +114,9 @@ impl OutgoingTransfer<'_> {
             }
             Ok(_) => Err(unreachable(&"unexpected response type")),
             Err(CallError::TimedOut | CallError::ConnectionLost | CallError::NotSent(_)) => {
-                if self.last_response_at.elapsed() >= RECEIVER_SILENCE_MAX {
-                    return Err(self.timed_out(RECEIVER_SILENCE_MAX));
+                let silence_max = self.silence_max();
+                if self.last_response_at.elapsed() >= silence_max {
+                    return Err(self.timed_out(silence_max));
                 }
                 Ok(None)
             }
@@ -122,6 +125,13 @@ impl OutgoingTransfer<'_> {
                 | CallError::TooLarge { .. }
                 | CallError::ResponseTooLarge { .. }),
             ) => Err(unreachable(&error)),
+        }
+    }
+
+    fn silence_max(&self) -> Duration {
+        match self.network.space.spare_bytes(self.network.node) {
+            Some(0) => RECEIVER_SILENCE_MAX_WHEN_SHORT,
+            Some(_) | None => RECEIVER_SILENCE_MAX,
         }
     }
 

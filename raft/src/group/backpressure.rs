@@ -6,6 +6,7 @@
 //! otherwise. This applies to proposals, and to eventual writes at their coordinator. Committed entries are
 //! always applied (`state_machine` describes how apply waits).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::internal::command::Operation;
@@ -77,7 +78,7 @@ impl RangePressure {
 pub(crate) struct WriteThrottle {
     engine: Engine,
     pace: Mutex<RateState>,
-    pub(crate) space: SpaceGate,
+    pub(crate) space: Arc<SpaceGate>,
 }
 
 struct RateState {
@@ -98,7 +99,7 @@ impl WriteThrottle {
         let now = Instant::now();
         WriteThrottle {
             engine,
-            space: SpaceGate::default(),
+            space: Arc::default(),
             pace: Mutex::new(RateState {
                 next: now,
                 excess_until: now,

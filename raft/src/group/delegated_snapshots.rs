@@ -67,6 +67,8 @@ impl Group {
             return None;
         }
         let factory = NetworkFactory {
+            node: self.node,
+            space: self.backlog.space.clone(),
             range: self.range,
             calls: self.calls.clone(),
             distances: self.distances.clone(),

@@ -628,6 +628,8 @@ impl Inner {
         let replication = Arc::default();
         let voted_term = store.voted_term.clone();
         let factory = NetworkFactory {
+            node: self.node,
+            space: self.throttle.space.clone(),
             range,
             calls: self.calls.clone(),
             distances: self.peers.distances().clone(),

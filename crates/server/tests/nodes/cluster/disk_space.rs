@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use quorate_gateway::{GatewayError, Limits};
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
+use quorate_simulate::node_id;
 use quorate_types::{Effect, NodeId, Reason};
 use tokio::time::sleep;
 
@@ -142,6 +144,32 @@ fn a_snapshot_waits_for_space() {
         world.disks.iter().for_each(|disk| disk.leave_free(u64::MAX));
         eventually("the node catches up", || stored() > 60 * VALUE_BYTES as u64).await;
         await_space(&world).await;
+    });
+}
+
+/// The snapshot's export pins the pages of the deleted keys.
+#[test]
+fn a_snapshot_for_a_silent_receiver_does_not_keep_the_disk_full() {
+    run_simulated(async {
+        let world = start(40 * MIB, "strong").await;
+        let leader = world.leader("bulk", "key/").await;
+        let lagging = (leader + 1) % 3;
+        world.isolate(lagging);
+        let value = "v".repeat(VALUE_BYTES);
+        let write = |number| world.request(leader, put("bulk", &format!("key/{number}"), &value));
+        for number in 0..400 {
+            let _ = write(number).await;
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert!(world.nodes[leader].is_disk_full(node_id(leader)));
+
+        world.network.heal();
+        let is_chunk = |body: &Body| matches!(body, Body::Snapshot(_));
+        world.network.lose_matching(node_id(lagging), is_chunk, Duration::from_secs(600));
+        delete_prefix(&world, "bulk", "key/", "linearizable").await;
+        sleep(Duration::from_secs(25)).await;
+        assert!(world.nodes[leader].engine().size_bytes() < 4 * MIB);
+        write(0).await.unwrap();
     });
 }
 
