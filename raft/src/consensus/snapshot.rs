@@ -42,6 +42,9 @@ pub enum SnapshotError {
     /// A received snapshot cannot be forwarded.
     #[error("cannot send an incoming snapshot")]
     NotOutgoing,
+    /// A further chunk was requested after the export was released.
+    #[error("the snapshot was released while its receiver was silent")]
+    Released,
     /// A chunk was requested out of order.
     #[error("snapshot chunk {requested} requested out of order, expected chunk {expected}")]
     OutOfOrder {
@@ -83,7 +86,7 @@ pub struct Outgoing {
 }
 
 struct OutgoingState {
-    /// `None` after the last chunk, so that no pages stay pinned while the receiver installs the snapshot.
+    /// Pins old engine pages. `None` after the last chunk, and after [`Outgoing::release`].
     export: Option<Export>,
     next: u64,
     last: Option<Bytes>,
@@ -121,7 +124,7 @@ impl Outgoing {
         if number != state.next {
             return Err(SnapshotError::OutOfOrder { requested: number, expected: state.next });
         }
-        let chunk = state.export.as_mut().and_then(Export::next).transpose()?;
+        let chunk = state.export.as_mut().ok_or(SnapshotError::Released)?.next().transpose()?;
         if chunk.is_none() {
             state.export = None;
         }
@@ -129,9 +132,12 @@ impl Outgoing {
         state.last = chunk.clone();
         Ok(chunk)
     }
-}
 
-impl Outgoing {
+    /// Lets the engine reuse the export's pages. Only the most recent chunk remains available.
+    pub(crate) fn release(&self) {
+        self.state.lock().export = None;
+    }
+
     /// Iterates over all chunks, for a state machine in the same process.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = Result<Bytes, EngineError>> + '_ {
         let mut number = 0;

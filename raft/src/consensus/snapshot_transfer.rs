@@ -29,8 +29,8 @@ const THROTTLE_FACTOR: u32 = 3;
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(15);
 /// Abort if the receiver is silent for this long, because an export pins old engine pages.
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// The limit while the sender is short of disk space, because those pages could make it refuse writes.
-const RECEIVER_SILENCE_MAX_WHEN_SHORT: Duration = Duration::from_secs(4);
+/// A sender that is short of disk space releases its export after this much silence.
+const SHORT_OF_SPACE_SILENCE_MAX: Duration = Duration::from_secs(4);
 /// Interval at which the sender polls a receiver that is installing.
 const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time for the receiver to install the snapshot.
@@ -114,9 +114,15 @@ impl OutgoingTransfer<'_> {
             }
             Ok(_) => Err(unreachable(&"unexpected response type")),
             Err(CallError::TimedOut | CallError::ConnectionLost | CallError::NotSent(_)) => {
-                let silence_max = self.silence_max();
-                if self.last_response_at.elapsed() >= silence_max {
-                    return Err(self.timed_out(silence_max));
+                let silence = self.last_response_at.elapsed();
+                if silence >= RECEIVER_SILENCE_MAX {
+                    return Err(self.timed_out(RECEIVER_SILENCE_MAX));
+                }
+                // Starting over costs nothing before the first response. The chunk is still resent, so that
+                // the next attempt begins when the receiver is back.
+                if number == 0 || silence >= SHORT_OF_SPACE_SILENCE_MAX && self.is_short_of_space()
+                {
+                    self.export.release();
                 }
                 Ok(None)
             }
@@ -128,11 +134,8 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    fn silence_max(&self) -> Duration {
-        match self.network.space.spare_bytes(self.network.node) {
-            Some(0) => RECEIVER_SILENCE_MAX_WHEN_SHORT,
-            Some(_) | None => RECEIVER_SILENCE_MAX,
-        }
+    fn is_short_of_space(&self) -> bool {
+        self.network.space.spare_bytes(self.network.node) == Some(0)
     }
 
     fn chunk(&self, number: u64) -> Result<wire::SnapshotChunk, SnapshotError> {

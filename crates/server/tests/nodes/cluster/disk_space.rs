@@ -147,9 +147,8 @@ fn a_snapshot_waits_for_space() {
     });
 }
 
-/// The snapshot's export pins the pages of the deleted keys.
-#[test]
-fn a_snapshot_for_a_silent_receiver_does_not_keep_the_disk_full() {
+/// The export of a snapshot whose chunks are lost must not pin the pages of deleted keys.
+fn delete_during_snapshot(is_lost: fn(&Body) -> bool) {
     run_simulated(async {
         let world = start(40 * MIB, "strong").await;
         let leader = world.leader("bulk", "key/").await;
@@ -164,13 +163,24 @@ fn a_snapshot_for_a_silent_receiver_does_not_keep_the_disk_full() {
         assert!(world.nodes[leader].is_disk_full(node_id(leader)));
 
         world.network.heal();
-        let is_chunk = |body: &Body| matches!(body, Body::Snapshot(_));
-        world.network.lose_matching(node_id(lagging), is_chunk, Duration::from_secs(600));
+        world.network.lose_matching(node_id(lagging), is_lost, Duration::from_secs(600));
+        // A simulated flush cannot wait for the release.
+        sleep(Duration::from_secs(5)).await;
         delete_prefix(&world, "bulk", "key/", "linearizable").await;
-        sleep(Duration::from_secs(25)).await;
+        sleep(Duration::from_secs(20)).await;
         assert!(world.nodes[leader].engine().size_bytes() < 4 * MIB);
         write(0).await.unwrap();
     });
+}
+
+#[test]
+fn a_snapshot_for_a_silent_receiver_does_not_keep_the_disk_full() {
+    delete_during_snapshot(|body| matches!(body, Body::Snapshot(_)));
+}
+
+#[test]
+fn an_interrupted_snapshot_does_not_keep_the_disk_full() {
+    delete_during_snapshot(|body| matches!(body, Body::Snapshot(chunk) if chunk.number > 2));
 }
 
 #[test]
