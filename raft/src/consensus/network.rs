@@ -36,7 +36,6 @@ use crate::consensus::types::{
     Consensus, LogId, Vote, encode_payload, log_id_from_wire, log_id_term, log_id_to_wire,
     vote_from_wire, vote_to_wire,
 };
-use crate::group::space_gate::SpaceGate;
 
 /// Maximum AppendEntries requests in flight per group and follower. Their bytes count against
 /// the follower's budget. At the rate set by `append_batching`, the window fills at a round-trip time of
@@ -53,8 +52,7 @@ pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Consensus, S
 /// Creates the network clients of one group.
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFactory {
-    pub(crate) node: NodeId,
-    pub(crate) space: Arc<SpaceGate>,
+    pub(crate) is_short_of_space: Arc<AtomicBool>,
     pub(crate) range: RangeId,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
@@ -211,8 +209,7 @@ impl NetworkFactory {
     /// Creates a client for a member of the group.
     pub(crate) fn network(&self, target: u64) -> Network {
         Network {
-            node: self.node,
-            space: self.space.clone(),
+            is_short_of_space: self.is_short_of_space.clone(),
             range: self.range,
             member: target,
             distances: self.distances.clone(),
@@ -234,9 +231,8 @@ impl NetworkFactory {
 /// One group's RPC client for one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
-    /// The sending node.
-    pub(super) node: NodeId,
-    pub(super) space: Arc<SpaceGate>,
+    /// Whether the sending node has no spare disk space.
+    pub(super) is_short_of_space: Arc<AtomicBool>,
     pub(crate) range: RangeId,
     pub(crate) member: u64,
     pub(crate) target: NodeId,

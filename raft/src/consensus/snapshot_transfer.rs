@@ -5,6 +5,7 @@
 //! boundaries may differ even at the same log position.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::errors::{StreamingError, Timeout, Unreachable};
@@ -135,7 +136,7 @@ impl OutgoingTransfer<'_> {
     }
 
     fn is_short_of_space(&self) -> bool {
-        self.network.space.spare_bytes(self.network.node) == Some(0)
+        self.network.is_short_of_space.load(Ordering::Relaxed)
     }
 
     fn chunk(&self, number: u64) -> Result<wire::SnapshotChunk, SnapshotError> {

@@ -6,7 +6,6 @@
 //! otherwise. This applies to proposals, and to eventual writes at their coordinator. Committed entries are
 //! always applied (`state_machine` describes how apply waits).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::internal::command::Operation;
@@ -78,7 +77,7 @@ impl RangePressure {
 pub(crate) struct WriteThrottle {
     engine: Engine,
     pace: Mutex<RateState>,
-    pub(crate) space: Arc<SpaceGate>,
+    pub(crate) space: SpaceGate,
 }
 
 struct RateState {
@@ -99,7 +98,7 @@ impl WriteThrottle {
         let now = Instant::now();
         WriteThrottle {
             engine,
-            space: Arc::default(),
+            space: SpaceGate::default(),
             pace: Mutex::new(RateState {
                 next: now,
                 excess_until: now,

@@ -67,8 +67,7 @@ impl Group {
             return None;
         }
         let factory = NetworkFactory {
-            node: self.node,
-            space: self.backlog.space.clone(),
+            is_short_of_space: self.backlog.space.is_short_of_space.clone(),
             range: self.range,
             calls: self.calls.clone(),
             distances: self.distances.clone(),

@@ -5,6 +5,7 @@
 //! another program, is *exhausted*. It declines new data itself, so a majority can continue without it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -47,6 +48,8 @@ pub struct DiskFull {
 pub(crate) struct SpaceGate {
     /// Whether any node has so little headroom that writes must consult `state`.
     is_active: AtomicBool,
+    /// Whether this node has no [spare bytes](Self::spare_bytes). Snapshot senders read it.
+    pub(crate) is_short_of_space: Arc<AtomicBool>,
     state: Mutex<GateState>,
 }
 

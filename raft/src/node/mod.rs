@@ -628,8 +628,7 @@ impl Inner {
         let replication = Arc::default();
         let voted_term = store.voted_term.clone();
         let factory = NetworkFactory {
-            node: self.node,
-            space: self.throttle.space.clone(),
+            is_short_of_space: self.throttle.space.is_short_of_space.clone(),
             range,
             calls: self.calls.clone(),
             distances: self.peers.distances().clone(),

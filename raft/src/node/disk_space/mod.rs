@@ -151,6 +151,7 @@ impl Inner {
         let reports = nodes.iter().map(|peer| (*peer, self.peers.reported_space(*peer)));
         let gate = &self.throttle.space;
         gate.update(reports.chain([(self.node, self.disk_space.report())]).collect());
+        gate.is_short_of_space.store(gate.spare_bytes(self.node) == Some(0), Ordering::Relaxed);
         nodes.push(self.node);
         self.disk_health.set_bypassed(gate.bypasses(self.node, &nodes));
     }
