@@ -236,6 +236,7 @@ impl Names {
             Body::SnapshotResponse(response) if response.installed => {
                 Description::new("snapshot installed")
             }
+            Body::SnapshotResponse(_) => Description::new("snapshot chunk received"),
             Body::TransferLeader(transfer) => {
                 Description::new(format!("transfer leadership to n{}", transfer.to))
             }
