@@ -140,8 +140,7 @@ pub(in crate::cli) struct RunArgs {
     #[arg(long, value_name = "N", default_value = "1")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=32))]
     ranges: u8,
-    /// Retry eventual writes whose response was lost. Only a coordinator that still remembers the write
-    /// deduplicates it, so use this with as many primaries as nodes, and without killing nodes
+    /// Retry eventual writes whose response was lost
     #[arg(long)]
     retries: bool,
     /// Use TLS for nodes and clients, with certificates generated for the run
