@@ -81,6 +81,7 @@ mod planted_bugs;
 mod ports;
 mod python;
 mod quotas;
+mod read_revisions;
 mod references;
 mod regions;
 mod release;

@@ -231,11 +231,13 @@ impl StrongPath {
                     context.deadline,
                 );
                 let snapshot = waiting.await?;
-                let read = read_atomically(&part.operations, &group);
-                let receipt = || {
-                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context)
-                };
-                read_results(read, receipt).map_err(AttemptError::Rejected)
+                let results =
+                    read_atomically(&part.operations, &group).map_err(AttemptError::Rejected)?;
+                let entries = results.iter().filter_map(|result| result.entry.as_ref());
+                let snapshot = snapshot.including(entries.map(|entry| entry.revision));
+                let receipt =
+                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context);
+                Ok(v1::BatchResponse { results, receipt: Some(receipt) })
             };
             let resend = || part.request(batch, Some(consistency_of(level, session)), None);
             let prefer = Prefer::for_level(level);
@@ -256,13 +258,6 @@ impl StrongPath {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         self.batch(keyspace, request, context).await
     }
-}
-
-fn read_results(
-    results: Result<Vec<v1::OperationResult>, GatewayError>,
-    receipt: impl FnOnce() -> v1::Receipt,
-) -> Result<v1::BatchResponse, GatewayError> {
-    Ok(v1::BatchResponse { results: results?, receipt: Some(receipt()) })
 }
 
 impl Part<'_> {

@@ -158,10 +158,12 @@ impl StrongPath {
         // The receipt must be built after the table was read.
         let observed =
             view.seen.as_ref().map_or(Observed::Values, |seen| Observed::Key(&read.key, seen));
+        let returned = view.entry.as_ref().map_or(0, |entry| entry.revision);
+        let snapshot = snapshot.including([returned]);
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
         if let Some(closed) = reserved_above {
-            receipt.revision = closed.max(view.entry.as_ref().map_or(0, |entry| entry.revision));
+            receipt.revision = closed.max(returned);
         }
         if at.is_none() && key_ref.keyspace.options.mode == Mode::Mixed {
             let range = key_ref.range.id;
@@ -171,7 +173,8 @@ impl StrongPath {
     }
 
     /// Builds the receipt of a read. Call it after reading the table: the state that was read may be newer
-    /// than `snapshot`, and the session must not fall behind it.
+    /// than `snapshot`, and the session must not fall behind it. The receipt has the revision of `snapshot`, because
+    /// the read may lack any later write.
     pub(crate) fn read_receipt(
         &self,
         session: &Session,
@@ -181,10 +184,9 @@ impl StrongPath {
         level: ReadLevel,
         context: &Context,
     ) -> v1::Receipt {
-        let revision = match snapshot.at {
-            Some(at) => at,
-            None => snapshot.revision.max(Revision(group.table().last_revision())),
-        };
+        let revision = snapshot.at.unwrap_or(snapshot.revision);
+        let newest =
+            snapshot.at.unwrap_or_else(|| revision.max(Revision(group.table().last_revision())));
         let rung = consistency::read_rung_to_wire(level);
         let mut receipt =
             receipt(self.node.node_id(), group, rung, revision, snapshot.timing, context);
@@ -195,7 +197,7 @@ impl StrongPath {
             .map(|staleness| u64::try_from(staleness.as_millis()).unwrap_or(u64::MAX));
         receipt.session_missing = snapshot.missing;
         receipt.by_lease = snapshot.by_lease;
-        receipt.session_token = session.token_after_log_access(group, revision, observed);
+        receipt.session_token = session.token_after_log_access(group, newest, observed);
         receipt
     }
 }

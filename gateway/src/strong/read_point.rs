@@ -41,6 +41,14 @@ pub(crate) struct ReadSnapshot {
     pub(crate) by_lease: bool,
 }
 
+impl ReadSnapshot {
+    /// Advances to the revisions of the versions that an atomic read has returned, which may be newer.
+    pub(crate) fn including(self, revisions: impl IntoIterator<Item = u64>) -> ReadSnapshot {
+        let revision = revisions.into_iter().map(Revision).fold(self.revision, Revision::max);
+        ReadSnapshot { revision, ..self }
+    }
+}
+
 /// Waits until a local replica may serve a read.
 pub struct ReadPoints {
     node: RaftNode,
