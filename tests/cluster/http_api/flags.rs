@@ -46,7 +46,8 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
         assert_eq!(refused.json()["errorCode"], "INVALID_CONTEXT");
     }
     wait_until("node 1 has all flags", READY_TIMEOUT, async || {
-        api.send(BULK, &[&tag, "Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n").await.status == 304
+        let reply = api.send(BULK, &[&tag, "Quorate-Level: stale"], b"\xef\xbb\xbf{}\r\n").await;
+        reply.status == 304 && reply.header("quorate-node") == Some("1")
     })
     .await;
 
