@@ -15,7 +15,8 @@ use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError, log_dot}
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
+    KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, Reason, RequestHandle,
+    Revision,
 };
 
 use crate::causality::session::{Observed, Session};
@@ -30,7 +31,7 @@ use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
 use crate::request::response::{OperationResponse, key_value};
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::{AttemptError, RouteParams};
+use crate::routing::leader::{AttemptError, RouteParams, is_range_decision};
 use crate::strong::StrongPath;
 use crate::strong::unique::is_unchecked;
 
@@ -71,6 +72,20 @@ impl Write<'_> {
     /// The consistency field for a peer: the default level, and the session.
     pub(crate) fn consistency(&self) -> Option<v1::Consistency> {
         self.session.has_token().then(|| self.session.consistency(Vec::new()))
+    }
+
+    /// The error for a retry whose earlier attempt was rejected with `error`. After a lost response, gateways and
+    /// clients accept only some reasons as proof that no attempt was applied. The others become the cause of one
+    /// that they accept.
+    fn replayed_error(&self, error: GatewayError) -> GatewayError {
+        let is_final = match self.write_id.retry_age {
+            Some(_) => error.reason() == Some(Reason::AlreadyExists),
+            None => error.reason().is_some_and(is_range_decision),
+        };
+        if is_final {
+            return error;
+        }
+        GatewayError::RequestClosed { handle: self.handle(), cause: Some(error.to_string()) }
     }
 
     /// Wraps an operation in a command with the write's request ID, author and digest.
@@ -253,10 +268,11 @@ impl StrongPath {
             }
             ApplyOutcome::Refused(refusal) => {
                 let refused = self.rejection_error(refusal, group.range_id(), &write.leases);
-                return Err(refused.unwrap_or_else(|| unexpected_outcome(&proposed)));
+                let error = refused.unwrap_or_else(|| unexpected_outcome(&proposed));
+                return Err(if applied.replayed { write.replayed_error(error) } else { error });
             }
             ApplyOutcome::Deduplicated { closed: true, .. } => {
-                return Err(GatewayError::RequestClosed { handle: write.handle() });
+                return Err(GatewayError::RequestClosed { handle: write.handle(), cause: None });
             }
             _ => {}
         }

@@ -19,6 +19,7 @@ pub mod outcome;
 pub(crate) mod plain_store;
 mod quota;
 pub(crate) mod read_lease;
+mod rejections;
 mod restore;
 pub(crate) mod shared_quota;
 mod store;
@@ -45,6 +46,7 @@ use self::expiry::ExpiryIndex;
 use self::leases::Leases;
 pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
+use self::rejections::RecentRejections;
 pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
 use self::transactions::{Transactions, min_revision};
@@ -65,6 +67,7 @@ pub struct Machine {
     last_change: Revision,
     options: RangeOptions,
     windows: DedupWindows,
+    rejections: RecentRejections,
     expiry: ExpiryIndex,
     leases: Leases,
     etcd: Option<Box<etcd::Revisions>>,
@@ -96,6 +99,7 @@ impl Default for Machine {
             last_change: Revision::ZERO,
             options,
             windows: DedupWindows::default(),
+            rejections: RecentRejections::default(),
             expiry: ExpiryIndex::default(),
             leases: Leases::default(),
             etcd: None,
@@ -234,7 +238,7 @@ impl Machine {
         let keys = || command.operation.as_ref().and_then(operations::partial_write_span);
         match self.windows.verdict(write, keys) {
             DedupVerdict::Committed(result) if self.ended.is_none() => {
-                Some(Applied::replayed(result))
+                Some(self.rejections.replay(result))
             }
             _ => None,
         }
@@ -320,7 +324,7 @@ impl Machine {
             match self.windows.verdict(write, keys) {
                 DedupVerdict::New => {}
                 DedupVerdict::Reused => return Ok(self.reject_reused(revision, write)),
-                DedupVerdict::Committed(result) => return Ok(Applied::replayed(result)),
+                DedupVerdict::Committed(result) => return Ok(self.rejections.replay(result)),
                 DedupVerdict::BelowWindow => {
                     return Ok(Applied::refused(revision, ApplyRefusal::BelowWindow));
                 }
@@ -338,6 +342,7 @@ impl Machine {
             let client = ClientId(client);
             let window = self.options.window;
             self.windows.record(client, sequence, first_tried, record, window);
+            self.rejections.record(&applied);
             debug_assert!(
                 self.windows.verdict(write, || None) != DedupVerdict::New,
                 "a late duplicate of a write has no effect: an applied write must not look new"

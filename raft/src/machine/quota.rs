@@ -465,8 +465,7 @@ mod tests {
         assert_eq!(apply(put(3, "c", 100)), refused, "301 of 300");
         assert_eq!(apply(put(4, "b", 199)), written, "the replaced value is freed");
         assert_eq!(apply(put(5, "c", 1)), refused, "302 of 300");
-        let closed = ApplyOutcome::Deduplicated { succeeded: false, closed: true, deleted: 0 };
-        assert_eq!(apply(put(3, "c", 0)), closed, "a refused write stays refused");
+        assert_eq!(apply(put(3, "c", 0)), refused, "a refused write stays refused");
         apply(options(0));
         assert_eq!(apply(put(6, "c", 1000)), written, "no quota");
     }

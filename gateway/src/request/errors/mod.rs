@@ -278,11 +278,16 @@ pub enum GatewayError {
     /// The request ID belongs to a different write. No effect, ever.
     #[error("{}", quorate_eventual::REQUEST_ID_REUSED)]
     RequestIdReused,
-    /// The id was closed by an `outcome` request. No effect, ever.
-    #[error("request {handle} was closed as not applied by an outcome query")]
+    /// The ID was closed by an `outcome` request, or by the rejection of an earlier attempt. No effect, ever.
+    #[error(
+        "request {handle} was not applied: {}",
+        cause.as_deref().unwrap_or("an earlier attempt was rejected, or an outcome query closed it")
+    )]
     RequestClosed {
         /// The handle of the write.
         handle: RequestHandle,
+        /// The error of the earlier attempt, if the range remembers it.
+        cause: Option<String>,
     },
     /// A limit on work in flight was reached.
     #[error("{what} is at its limit of {limit}; retry later")]
@@ -688,7 +693,7 @@ impl GatewayError {
             }
             Self::OutcomeUnknown { handle }
             | Self::BelowWindow { handle }
-            | Self::RequestClosed { handle } => put("handle", handle.to_string()),
+            | Self::RequestClosed { handle, .. } => put("handle", handle.to_string()),
             Self::Overloaded { limit, .. } => put("limit", limit.to_string()),
             Self::ResponseTooLarge { transaction, .. } => {
                 put("limit", format!("{RESPONSE_MAX_BYTES} bytes"));

@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_types::{Effect, Reason};
 
+use crate::cluster::indexes::{build, by_town, in_town};
+use crate::cluster::splits::KEYSPACE;
 use crate::cluster::world::with_cluster;
-use crate::requests::{Retryable, batch, op_delete, op_get, op_put};
+use crate::requests::{Retryable, batch, op_delete, op_get, op_put, put, strong};
 
 /// The result of each operation: whether it found the key, and the value.
 fn outcomes(response: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
@@ -82,5 +85,36 @@ fn a_retried_batch_without_history_reports_collected_reads() {
         let error = again.results[0].error.as_ref().unwrap();
         assert_eq!(error.reason, "REVISION_COLLECTED");
         assert_eq!(again.results[1].error, None);
+    });
+}
+
+#[test]
+fn a_resent_write_gets_the_rejection_of_its_first_attempt_even_from_a_new_leader() {
+    with_cluster(96, |world| async move {
+        let options = v1::KeyspaceOptions { quota_bytes: Some(1_000), ..strong("ordered") };
+        world.create(KEYSPACE, options).await;
+        build(&world, KEYSPACE, v1::Index { unique: true, ..by_town() }).await;
+        world.call(0, put(KEYSPACE, "a", &in_town("x"))).await;
+        let writes = [
+            (1, in_town("x"), "is unique", Reason::AlreadyExists, Reason::AlreadyExists),
+            (2, "v".repeat(2_000), "quota", Reason::QuotaExceeded, Reason::BelowWindow),
+        ];
+        let (leader, [follower, _]) = world.followers(KEYSPACE, "b").await;
+        for round in 0..3 {
+            if round == 2 {
+                world.isolate(leader);
+            }
+            for (sequence, value, text, reason, reason_after_loss) in &writes {
+                // A client gives the age of its first attempt if it has lost a response.
+                for (retry_age_us, reason) in [(None, reason), (Some(1), reason_after_loss)] {
+                    let id = v1::RequestId { retry_age_us, ..world.request_id(7, *sequence) };
+                    let request = put(KEYSPACE, "b", value).with_id(id);
+                    let error = world.request(follower, request).await.unwrap_err();
+                    let actual = (error.reason(), error.effect());
+                    assert_eq!(actual, (Some(*reason), Effect::None), "round {round}: {error}");
+                    assert!(error.to_string().contains(text), "round {round}: {error}");
+                }
+            }
+        }
     });
 }
