@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use openraft::errors::StreamingError;
 use quorate_proto::internal as wire;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -13,6 +15,12 @@ use crate::consensus::network::NetworkFactory;
 use crate::consensus::snapshot_delegation::DELEGATE_TIMEOUT;
 use crate::consensus::types::{Vote, log_id_term, vote_from_wire, vote_to_wire};
 use crate::group::Group;
+
+/// Attempts before the leader takes over, and sends across regions. The first ones fail if the receiver restarts: the
+/// export was released during its silence, and it refuses chunks until it has opened its replica.
+const SEND_ATTEMPTS_MAX: u32 = 10;
+/// Delay between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The latest delegated snapshot transfer from this follower to each other member.
 #[derive(Default)]
@@ -60,12 +68,6 @@ impl Group {
         let applied = self
             .wait_applied_until(|at| at.index >= counts.index, Instant::now() + DELEGATE_TIMEOUT);
         applied.await.ok()?;
-        let snapshot = self.raft.get_snapshot().await.ok()??;
-        // A replica must never have entries from a term later than its vote's.
-        let last = snapshot.meta.last_log_id?;
-        if last.index < counts.index || log_id_term(&last) > vote.term {
-            return None;
-        }
         let factory = NetworkFactory {
             is_short_of_space: self.backlog.space.is_short_of_space.clone(),
             range: self.range,
@@ -74,7 +76,18 @@ impl Group {
             replication: Arc::default(),
         };
         let network = factory.network(counts.to);
-        let sent = network.send_snapshot(vote_from_wire(&vote), snapshot).await;
-        Some(sent.ok()?.vote)
+        for _ in 0..SEND_ATTEMPTS_MAX {
+            let snapshot = self.raft.get_snapshot().await.ok()??;
+            // A replica must never have entries from a term later than its vote's.
+            let last = snapshot.meta.last_log_id?;
+            if last.index < counts.index || log_id_term(&last) > vote.term {
+                return None;
+            }
+            match network.send_snapshot(vote_from_wire(&vote), snapshot).await {
+                Err(StreamingError::Unreachable(_)) => tokio::time::sleep(RETRY_PAUSE).await,
+                sent => return Some(sent.ok()?.vote),
+            }
+        }
+        None
     }
 }
