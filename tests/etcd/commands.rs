@@ -207,7 +207,8 @@ impl Etcdctl<'_> {
             if call.starts_with("move-leader") { &self.all_endpoints } else { &self.endpoint };
         let mut command = Command::new(self.program);
         command
-            .args(["--endpoints", endpoints])
+            // The default of 2 s includes the login, which hashes a password.
+            .args(["--endpoints", endpoints, "--dial-timeout=30s"])
             .args(call.split(' '))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
