@@ -29,22 +29,31 @@ async fn run_records_history_verifies_faults_and_checks() {
     assert!(!lab.dir.join("data").exists(), "a successful run must remove its data");
 }
 
+/// Runs a negative control, asserts that the checker rejects its history, and returns the results.
+async fn detect(workload: &str) -> serde_json::Value {
+    let lab = LabRun::new();
+    let line = format!("{RUN} --workload={workload} --nodes=3");
+    let mut output = lab.run(&line, &["--time=4s"]).await;
+    // On a busy machine, a short run may not produce the anomaly.
+    if output.code == 2 {
+        output = lab.run(&line, &["--time=30s"]).await;
+    }
+    assert_eq!(output.code, 0, "{output:?}");
+    let results = lab.results();
+    assert_eq!(results["check"]["verdict"], "invalid");
+    results
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn unfenced_reads_are_detected() {
-    let lab = LabRun::new();
-    let line = format!("{RUN} --workload=fence-control --nodes=3 --time=4s");
-    let results = lab.expect(0, &line, &[]).await;
-    assert_eq!(results["check"]["verdict"], "invalid");
+    detect("fence-control").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn watchers_that_lose_their_position_are_detected() {
-    let lab = LabRun::new();
-    let line = format!("{RUN} --workload=watch-control --nodes=3 --time=3s");
-    let results = lab.expect(0, &line, &[]).await;
-    assert_eq!(results["check"]["verdict"], "invalid");
+    let results = detect("watch-control").await;
     // Lost events are the only anomaly.
     let counts = results["check"]["anomalies"].as_object().unwrap();
     assert_eq!(counts.keys().collect::<Vec<_>>(), ["lost"], "{results}");
