@@ -10,13 +10,8 @@ const RUN: &str = "run --hosts proxy --output json";
 async fn run_records_history_verifies_faults_and_checks() {
     let lab = LabRun::new();
     let line = format!("{RUN} --nemesis=kill,minority --nodes=3 --seed=3");
-    let mut output = lab.run(&line, &["--time=6s"]).await;
-    // On a busy machine, a short run may be inconclusive.
-    if output.code == 2 {
-        output = lab.run(&line, &["--time=30s", "--served-min=0"]).await;
-    }
-    assert_eq!(output.code, 0, "{output:?}");
-    let results = lab.results();
+    let long = ["--time=30s", "--served-min=0"];
+    let results = lab.expect_conclusive(&line, &["--time=6s"], &long).await;
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
     assert!(results["receipts"]["staleness_checked"].as_u64() > Some(0), "{results}");
     let proofs = results["faults"].as_array().unwrap().iter();
@@ -33,13 +28,7 @@ async fn run_records_history_verifies_faults_and_checks() {
 async fn detect(workload: &str) -> serde_json::Value {
     let lab = LabRun::new();
     let line = format!("{RUN} --workload={workload} --nodes=3");
-    let mut output = lab.run(&line, &["--time=4s"]).await;
-    // On a busy machine, a short run may not produce the anomaly.
-    if output.code == 2 {
-        output = lab.run(&line, &["--time=30s"]).await;
-    }
-    assert_eq!(output.code, 0, "{output:?}");
-    let results = lab.results();
+    let results = lab.expect_conclusive(&line, &["--time=4s"], &["--time=30s"]).await;
     assert_eq!(results["check"]["verdict"], "invalid");
     results
 }

@@ -53,6 +53,17 @@ impl LabRun {
         self.results()
     }
 
+    /// Like `expect` with exit code 0. A run with the `short` flags may be inconclusive on a busy
+    /// machine, and is then repeated once with the `long` flags.
+    pub async fn expect_conclusive(&self, line: &str, short: &[&str], long: &[&str]) -> Value {
+        let output = self.run(line, short).await;
+        if output.code == 2 {
+            return self.expect(0, line, long).await;
+        }
+        assert_eq!(output.code, 0, "{output:?}");
+        self.results()
+    }
+
     /// Asserts that a command is rejected with a message before anything starts.
     pub async fn expect_rejection(&self, line: &str, text: &str) {
         let output = self.run(line, &[]).await;
