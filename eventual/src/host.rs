@@ -8,7 +8,7 @@ use quorate_storage::engine::Engine;
 use quorate_storage::log::{NodeLog, Vote};
 use quorate_types::causal::Actor;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Task};
+use quorate_types::{NodeId, RangeId, Task, invariant};
 use tokio::time::Instant;
 
 use crate::dependencies::{
@@ -136,7 +136,7 @@ async fn next_incarnation(log: &NodeLog) -> Result<u32, EventualError> {
     let group = log.group(INCARNATION_GROUP);
     let vote = group.vote().unwrap_or_default();
     let term = if is_planted(Bug::ReuseIncarnation) { vote.term.max(1) } else { vote.term + 1 };
-    debug_assert!(
+    invariant!(
         term > vote.term || is_planted(Bug::ReuseIncarnation),
         "a dot is used once: each start must take a new incarnation"
     );

@@ -17,7 +17,7 @@ use quorate_types::causal::{
 };
 use quorate_types::expiry_clock::ExpirySweep;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, NodeId, RangeId, Timestamp};
+use quorate_types::{Author, NodeId, RangeId, Timestamp, invariant};
 use tokio::sync::oneshot;
 
 use crate::attempts::Attempts;
@@ -230,9 +230,9 @@ fn record_hash(key: &[u8], record: &Record) -> Sum {
     hash_of(&bytes)
 }
 
-/// Those of `dots` that are known but not live. Only assertions need them, so it is empty in a release build.
+/// Those of `dots` that are known but not live. Only invariants need them, so it is empty unless those are checked.
 fn dead_dots(record: &Record, clock: &Clock, dots: impl Iterator<Item = Dot>) -> BTreeSet<Dot> {
-    if !cfg!(debug_assertions) {
+    if !quorate_types::instrumentation::checks_invariants() {
         return BTreeSet::new();
     }
     let mut dead: BTreeSet<Dot> = dots.filter(|dot| record.knows(clock, *dot)).collect();
@@ -297,7 +297,7 @@ impl Replica {
                 } else {
                     join_key(&mut state.clock, &before.record, &peer)
                 };
-                debug_assert!(
+                invariant!(
                     !revives(outcome.record.as_ref(), &dead) || is_planted(Bug::RepairOverwrites),
                     "a dead dot stays dead: repair must not accept it again"
                 );
@@ -423,7 +423,7 @@ impl Replica {
         } else {
             accept_all(&mut state.clock, &before.record, deltas)
         };
-        debug_assert!(
+        invariant!(
             ignores_clock || !revives(outcome.record.as_ref(), &dead),
             "a dead dot stays dead: a hint or a retry must not be accepted again"
         );
@@ -598,7 +598,7 @@ impl Replica {
         let index = state.index + 1 + u64::from(seed.is_some());
         let mut changes = Vec::new();
         if !self.apply_step(state, step, row_before, index, &mut changes)? {
-            debug_assert!(
+            invariant!(
                 changes.is_empty(),
                 "record and clock change atomically: a step without a WAL entry must change no row"
             );
@@ -632,7 +632,7 @@ impl Replica {
         changes: Vec<Change>,
         entries: &mut Vec<LogEntry>,
     ) {
-        debug_assert!(
+        invariant!(
             !state.has_ended,
             "a dot is valid only in its range: an ended range must not change"
         );
@@ -650,7 +650,7 @@ impl Replica {
             fragments(&encoded, max_bytes / 2).for_each(add);
         }
         let index = state.index;
-        debug_assert!(
+        invariant!(
             entries.last().is_some_and(|entry| entry.index == index),
             "record and clock change atomically: rows are applied at their step's last WAL entry"
         );

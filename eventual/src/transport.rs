@@ -14,7 +14,7 @@ use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, eventual_request::Request,
     eventual_response::Response,
 };
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -173,10 +173,7 @@ impl Transport {
             offset += chunk.data.len() as u64;
             last = Some(self.request_once(to, range, Request::Chunk(chunk), timeout).await?);
         }
-        debug_assert!(
-            offset == data.len() as u64,
-            "no key is too large to move: all chunks are sent"
-        );
+        invariant!(offset == data.len() as u64, "no key is too large to move: all chunks are sent");
         last.ok_or(PeerFailure::NotSent(to))
     }
 

@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_types::NodeId;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, invariant};
 
 /// Heartbeats of each peer that are kept.
 const SAMPLES_MAX: usize = 10;
@@ -124,7 +124,7 @@ impl Peer {
             self.offset = narrower;
             self.is_measured |= sample.round_trip.is_some();
         }
-        debug_assert!(
+        invariant!(
             self.offset.lower <= self.offset.upper,
             "a clock offset is an interval: it must not be empty"
         );
@@ -257,15 +257,15 @@ impl PeerClocks {
                 correction => correction,
             },
         };
-        debug_assert!(
+        invariant!(
             correction == 0 || (median.lower..=median.upper).contains(&correction),
             "one wrong clock has no effect: a correction must lead to the median"
         );
-        debug_assert!(
+        invariant!(
             clock_estimate.earliest <= clock_estimate.latest,
             "a clock offset is an interval: read leases use its early end, ages its late end"
         );
-        debug_assert!(
+        invariant!(
             clock_estimate.conservative <= clock_estimate.latest,
             "a clock offset is an interval: expiry uses its early end, ages its late end"
         );

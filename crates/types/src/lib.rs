@@ -10,6 +10,7 @@ pub mod duration;
 pub mod error;
 pub mod expiry_clock;
 pub mod ids;
+pub mod instrumentation;
 pub mod key;
 pub mod ladder;
 pub mod level;

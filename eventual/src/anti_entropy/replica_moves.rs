@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, invariant};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::repair::{PeerState, Repairer};
@@ -110,7 +110,7 @@ impl Repairer {
         if is_usable && sources.others.contains(&peer.node) {
             sources.compared.insert(peer.node, peer.is_filled);
         }
-        debug_assert!(
+        invariant!(
             sources.compared.keys().all(|node| sources.others.contains(node)),
             "a new primary serves no reads: only the range's other replicas count towards filling it"
         );
@@ -128,7 +128,7 @@ impl Repairer {
         let replicas_before =
             placement.holders.primaries.len() - usize::from(is_added && change.is_growing);
         let is_complete = has_all_sources || sources.is_enough(replicas_before, &placement.leaving);
-        debug_assert!(
+        invariant!(
             !is_complete
                 || placement
                     .leaving

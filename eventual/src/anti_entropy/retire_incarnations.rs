@@ -26,7 +26,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -182,11 +182,11 @@ impl DotCloser {
         };
         let open = open_incarnations(&reports, placement).into_iter();
         let incarnations: Vec<_> = open.filter(is_old).collect();
-        debug_assert!(
+        invariant!(
             reports.len() == placement.holders.members().count(),
             "retiring an incarnation is the last step: every node must have reported its hints"
         );
-        debug_assert!(
+        invariant!(
             hinted_dots(&reports).all(|Dot { actor, .. }| {
                 incarnations.iter().all(|(disk, open)| *disk != actor.disk || *open <= actor.start)
             }),
@@ -240,7 +240,7 @@ impl DotCloser {
         replica: &Replica,
         closed_dots: &Dots,
     ) -> Result<(), EventualError> {
-        debug_assert!(
+        invariant!(
             closed_dots.actors().all(|(actor, _)| !actor.is_link()),
             "no clock covers a link's dot before the write has arrived: its actor is never closed"
         );

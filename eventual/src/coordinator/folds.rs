@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_types::causal::{Actor, Dots, KeyState};
+use quorate_types::invariant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::Writer;
@@ -61,7 +62,7 @@ impl Folds {
 fn hide<'a>(view: &KeyState, hidden: &Dots) -> Cow<'a, KeyState> {
     let live = view.live().filter(|(dot, _)| !hidden.contains(*dot));
     let rest = KeyState::new(live.cloned(), view.context().without(hidden));
-    debug_assert!(
+    invariant!(
         rest.context().intersection(hidden).is_empty(),
         "a ladder's amount is folded only once the log knows its dot"
     );

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use quorate_proto::internal::{Command, LadderOutcome, command::Operation};
 use quorate_proto::{changes, internal as wire};
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
-use quorate_types::{NodeId, Revision};
+use quorate_types::{NodeId, Revision, invariant};
 use tokio::time::Instant;
 
 use crate::coordinator::local::{LocalWriter, Stored, decode_all};
@@ -50,7 +50,7 @@ impl LocalWriter<'_> {
             strong.fail_rest(request, NOT_ORDERED);
             return Ok((held, held_durability));
         }
-        debug_assert!(
+        invariant!(
             !held.is_in_view && hold.dots().iter().all(|dot| held.dots.contains(*dot)),
             "a ladder's attempt is proposed only before its deltas are published"
         );

@@ -30,7 +30,7 @@ use std::time::Duration;
 use quorate_proto::internal::{Fetch, Fetched, Store};
 use quorate_types::causal::{Dots, KeyState, Update};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Copies, NodeId, RangeId};
+use quorate_types::{Copies, NodeId, RangeId, invariant};
 use tokio::time::Instant;
 
 use crate::coordinator::batches::Batches;
@@ -268,7 +268,7 @@ impl Writer {
             route = self.route(request, placed, &search, earliest).max(route);
         }
         let required_copies = recount(&mut placed.rungs, &placed.placement)?;
-        debug_assert!(
+        invariant!(
             required_copies <= 1
                 || request.seen.is_some()
                 || !request.is_from_client()
@@ -376,7 +376,7 @@ impl<'a> LocalWriter<'a> {
             Some(_) => Some(durability.synced),
             None => self.await_sync(&applied, durability, memory).await?,
         };
-        debug_assert!(
+        invariant!(
             !folds || strong.met_rung.is_some() || pending_sync.is_none(),
             "a fold is on its coordinator's disk before another node sees it"
         );
@@ -444,7 +444,7 @@ impl<'a> LocalWriter<'a> {
             is_local_primary: self.is_primary,
             pending_sync: copy.pending_sync.take(),
         };
-        debug_assert!(
+        invariant!(
             stored.is_local_primary || !stored.counts_as_primary,
             "a hint is data: a stand-in's copy must not count as a primary's"
         );

@@ -15,7 +15,7 @@ use crate::error::EventualError;
 use crate::replica::Issuer;
 use crate::request::{Removal, WriteRequest};
 use crate::retries::{later_values, unordered_values};
-use quorate_types::{ConflictPolicy, Timestamp, causal};
+use quorate_types::{ConflictPolicy, Timestamp, causal, invariant};
 
 /// Largest key whose whole state is the basis of an update.
 const SMALL_KEY_MAX_BYTES: usize = 4 << 10;
@@ -164,7 +164,7 @@ fn context_without(state: &KeyState, kept: &Dots) -> Dots {
     for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {
         context.insert(*dot);
     }
-    debug_assert!(
+    invariant!(
         context.intersection(kept).is_empty(),
         "a retry keeps the values written since its first attempt"
     );

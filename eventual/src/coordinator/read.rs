@@ -20,7 +20,7 @@ use quorate_proto::internal::{
     eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Copies, NodeId, RangeId};
+use quorate_types::{Copies, NodeId, RangeId, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -201,7 +201,7 @@ impl Reader {
         }
         let missing = reading.catch_up(request).await?;
         let done = reading.join(log_timeout.is_some() && !is_behind_log)?;
-        debug_assert!(
+        invariant!(
             !done.tally.primaries.is_empty() || done.state.live().len() > 0,
             "only a primary can report that a key is absent"
         );

@@ -7,9 +7,9 @@
 //! it is applied, the log shows the new values next to those they replace.
 
 use bytes::Bytes;
-use quorate_types::RangeId;
 use quorate_types::causal::{Dot, Dots, KeyState, Value};
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{RangeId, invariant};
 
 use crate::error::EventualError;
 use crate::mixed::RaftLogs;
@@ -101,7 +101,7 @@ fn parts(state: &KeyState, known: &Dots, max_bytes: usize) -> Vec<KeyState> {
         }
         last_bytes -= std::mem::take(&mut value.payload).len();
     }
-    debug_assert!(
+    invariant!(
         last.iter().zip(state.live()).all(|((dot, sent), (_, whole))| {
             let is_in =
                 |part: &Vec<(Dot, Value)>| part.binary_search_by_key(dot, |it| it.0).is_ok();

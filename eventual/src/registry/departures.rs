@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_types::RangeId;
+use quorate_types::{RangeId, invariant};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::registry::Replicas;
@@ -38,10 +38,7 @@ impl Departures {
     /// Records the last counter of a replica that issues no more dots.
     fn record_counter(&self, range: RangeId, counter: u64) {
         let earlier = self.counters.lock().insert(range, counter);
-        debug_assert!(
-            earlier <= Some(counter),
-            "a dot is used once: a range's counter must not fall"
-        );
+        invariant!(earlier <= Some(counter), "a dot is used once: a range's counter must not fall");
     }
 
     /// The ranges for which [`Departures::counter`] has a value.
@@ -119,7 +116,7 @@ impl Replicas {
 
     /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
     async fn drop_data(&self, range: RangeId) {
-        debug_assert!(
+        invariant!(
             self.departures.is_dropping(range) && !self.is_open(range),
             "record and clock change atomically: no replica is open while its data is removed"
         );

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_types::RangeId;
+use quorate_types::{RangeId, invariant};
 
 use crate::dependencies::{RangeEnd, RangePlacement};
 use crate::error::EventualError;
@@ -87,7 +87,7 @@ impl Replicas {
         if successor.is_copy() {
             successor.complete_empty_copy()?;
         }
-        debug_assert!(!successor.is_copy(), "an unfinished copy serves nothing");
+        invariant!(!successor.is_copy(), "an unfinished copy serves nothing");
         successor.set_inherited();
         Ok(())
     }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_storage::disk::DiskMutex;
-use quorate_types::RangeId;
 use quorate_types::causal::Clock;
 use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
+use quorate_types::{RangeId, invariant};
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::RwLock;
 
@@ -160,12 +160,12 @@ impl Replicas {
                 replica.lower_mark()?;
             }
         }
-        debug_assert!(
+        invariant!(
             replica.counter() >= counter,
             "a dot is valid only in its range: a successor's counter continues above its ancestors'"
         );
         let earlier = self.open.write().insert(range, replica.clone());
-        debug_assert!(earlier.is_none(), "a dot is used once: a range has one replica on a node");
+        invariant!(earlier.is_none(), "a dot is used once: a range has one replica on a node");
         Ok(replica)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Not here: the other steps of the merge (`anti_entropy::merging`).
 
-use quorate_types::RangeId;
+use quorate_types::{RangeId, invariant};
 
 use crate::error::EventualError;
 use crate::registry::Replicas;
@@ -29,7 +29,7 @@ impl Replicas {
         neighbour().ok_or_else(unknown)?;
         self.share_counter(replica, other.range);
         self.share_counter(&other, replica.range);
-        debug_assert!(
+        invariant!(
             replica.counter_shared_with() == Some(other.range)
                 && other.counter_shared_with() == Some(replica.range),
             "each dot identifies one write: both ranges of a merge must share the counter"

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use quorate_types::RangeId;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{RangeId, invariant};
 use tracing_mutex::parkinglot::Mutex;
 
 use super::Replica;
@@ -39,7 +39,7 @@ impl DotCounter {
         let mut last = shared.lock();
         *last = self.own.max(*last);
         let named = assign(&mut last);
-        debug_assert!(
+        invariant!(
             *last >= self.own,
             "a dot is used once: a shared counter must not fall below the range's own"
         );
@@ -94,7 +94,7 @@ impl Replica {
         let shared = shared.filter(|_| !is_planted(Bug::SeparateDotCounters));
         count.shared = Some((neighbour, shared.unwrap_or_default()));
         count.skip_to(last);
-        debug_assert!(
+        invariant!(
             count.last() >= floor,
             "each dot identifies one write: a shared counter must continue above the neighbour's"
         );

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_types::NodeId;
 use quorate_types::causal::{Dot, Dots};
+use quorate_types::{NodeId, invariant};
 
 use crate::replica::log_entry::Hint;
 
@@ -90,11 +90,11 @@ impl Hints {
                 self.by_key.remove(&entry.key);
             }
         }
-        debug_assert!(
+        invariant!(
             self.entries.is_empty() == self.by_key.is_empty(),
             "a hint is data: every hint must be found by its key"
         );
-        debug_assert!(
+        invariant!(
             !self.entries.is_empty() || self.bytes == 0,
             "only stored hints count towards the space limit"
         );
@@ -193,7 +193,7 @@ impl Hints {
             bytes -= entry.bytes;
             surplus.push(*dot);
         }
-        debug_assert!(
+        invariant!(
             surplus.iter().all(|dot| !self.entries[dot].is_counted(primaries)),
             "a hint that counted towards a quorum is data: it must not be dropped for space"
         );

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_types::causal::Attempt;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Timestamp};
+use quorate_types::{Author, Timestamp, invariant};
 
 use super::fold_floors::NO_FOLDS;
 use super::overlay::Row;
@@ -164,7 +164,7 @@ impl Replica {
             self.assign_dots(state, NO_FOLDS, |issuer| plan_deltas(&view, issuer), stamp)?;
         view.join_deltas(&deltas);
         let delta = deltas.pop().ok_or(WriteError::Empty("a put or delete"))?;
-        debug_assert!(deltas.is_empty(), "a put or delete has one delta");
+        invariant!(deltas.is_empty(), "a put or delete has one delta");
         let (dot, encoded) = (delta.dot, delta.encode());
         let (done, synced) = SyncHandle::pair();
         let mut flush = PendingFlush::default();

@@ -17,7 +17,7 @@ use quorate_storage::engine::Change;
 use quorate_types::causal::{Delta, Dot, Record};
 use quorate_types::key::key_of_record;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyInterval, RangeId};
+use quorate_types::{KeyInterval, RangeId, invariant};
 
 use super::inheritance::eventual_values;
 use super::queries::PAGE_BYTES_MAX;
@@ -184,7 +184,7 @@ impl Replica {
         terms: TransferTerms,
     ) -> Result<(), EventualError> {
         let mut state = self.state.lock();
-        debug_assert!(
+        invariant!(
             state.has_ended || terms.copies,
             "only a copy follows the changes of its ancestor"
         );
@@ -231,7 +231,7 @@ impl Replica {
     /// if they must also inherit from another range before they are filled.
     pub(crate) fn complete_transfers(&self, may_fill: bool) -> Result<(), EventualError> {
         let mut state = self.state.lock();
-        debug_assert!(state.has_ended, "only a final clock is passed on");
+        invariant!(state.has_ended, "only a final clock is passed on");
         for index in 0..state.transfers.len() {
             let transfer = &state.transfers[index];
             if transfer.phase == Phase::Ready {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
-use quorate_types::Revision;
+use quorate_types::{Revision, invariant};
 use tokio::time::Instant;
 
 use super::MESSAGE_BYTES_MAX;
@@ -109,7 +109,7 @@ impl RevisionOrder {
 
     /// Adds a range whose position is known.
     pub(super) fn add(&mut self, index: usize, cursor: &RangeCursor) {
-        debug_assert!(cursor.position.is_some(), "only ranges with a position are merged");
+        invariant!(cursor.position.is_some(), "only ranges with a position are merged");
         let buffer = RangeBuffer {
             start: cursor.keys.start.clone(),
             events: VecDeque::new(),

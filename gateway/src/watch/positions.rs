@@ -14,7 +14,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyInterval, RangeId, Revision};
+use quorate_types::{KeyInterval, RangeId, Revision, invariant};
 
 use super::events::Page;
 
@@ -240,7 +240,7 @@ impl Assignment {
 
     /// The cursor of the range that has these keys.
     pub(super) fn into_cursor(self, range: RangeId) -> RangeCursor {
-        debug_assert!(
+        invariant!(
             self.is_complete(),
             "a watch has a position for every key: the events of others would be skipped"
         );

@@ -12,7 +12,7 @@ use quorate_cluster::transport::{SimulatedNetwork, StrangerLink};
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_storage::disk::SimDisk;
-use quorate_types::{RangeId, chain};
+use quorate_types::{RangeId, chain, invariant};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -132,7 +132,7 @@ impl Cluster {
     ) -> Option<Result<Process, String>> {
         let incarnation = {
             let mut node = self.nodes[at].lock();
-            debug_assert!(node.process.is_none() && node.starting.is_none());
+            invariant!(node.process.is_none() && node.starting.is_none());
             node.incarnation += 1;
             node.starting = Some(node.incarnation);
             node.incarnation

@@ -20,12 +20,13 @@ const STACK_BYTES: usize = 16 << 20;
 /// Rust's message for a panic during unwinding. The process aborts after it.
 const DOUBLE_PANIC_MESSAGE: &str = "panic in a destructor during cleanup";
 
-/// Builds a single-threaded runtime with a paused clock and a seeded RNG.
+/// Builds a single-threaded runtime with a paused clock and a seeded RNG. Enables invariants and probes in this thread.
 ///
 /// # Panics
 ///
 /// If the runtime cannot be created.
 pub fn seeded_runtime(seed: u64) -> Runtime {
+    quorate_types::instrumentation::enable_in_thread();
     let mut builder = Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     // Otherwise tokio wakes the waiters of one value in a nondeterministic order.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::engine::Version;
-use quorate_types::{Author, KeyInterval, Revision};
+use quorate_types::{Author, KeyInterval, Revision, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -205,11 +205,11 @@ impl Window {
             self.events.push_back(event);
         }
         self.end = self.end.max(end);
-        debug_assert!(
+        invariant!(
             self.events.back().is_none_or(|event| event.revision <= self.end),
             "a range is complete only up to its oldest reservation: watches must see no later event"
         );
-        debug_assert!(
+        invariant!(
             self.withheld.first().is_none_or(|event| event.revision > end),
             "the window of recent events has every event up to its end: none may be withheld"
         );

@@ -15,7 +15,7 @@ use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{EngineError, Position, RangeTable, Successor};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, RangeId, Revision};
+use quorate_types::{LeaseId, RangeId, Revision, invariant};
 use tokio::sync::watch;
 
 use crate::consensus::key_counts::SharedKeyCounts;
@@ -395,7 +395,7 @@ impl RangeMachine {
             }
         }
         batch.extend(entries);
-        debug_assert!(
+        invariant!(
             machine.complete_revision() >= complete_before,
             "a closed timestamp stays closed"
         );

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_proto::internal::{LeaseCheckpoint, LeaseExpire, lease_checkpoint, lease_expire};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, Revision};
+use quorate_types::{LeaseId, Revision, invariant};
 
 use crate::machine::leases::{LeaseKey, Leases};
 
@@ -133,7 +133,7 @@ impl LeaseTimer {
             };
             self.order.insert((running.check_at, id));
         }
-        debug_assert!(
+        invariant!(
             self.order.len() == self.timers.len(),
             "a lease expires through the log: each timer has exactly one next check"
         );

@@ -15,7 +15,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, LeaseId, Revision};
+use quorate_types::{Author, LeaseId, Revision, invariant};
 
 use super::lease_history::LeaseHistory;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
@@ -190,7 +190,7 @@ impl Leases {
             self.by_renewal.remove(&(before.renewed, id));
         }
         self.by_renewal.insert((lease.renewed, id));
-        debug_assert!(
+        invariant!(
             self.by_renewal.len() == self.owned.len(),
             "a lease expires through the log: each lease has exactly one latest renewal"
         );
@@ -372,7 +372,7 @@ impl Machine {
                 continue;
             }
             if let Some(name) = self.leases.end(id) {
-                debug_assert!(
+                invariant!(
                     !self.leases.by_renewal.contains(&(Revision(item.renewed), id)),
                     "a lease expires through the log: an expired lease must not be timed again"
                 );

@@ -37,7 +37,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, ClientId, KeyInterval, RequestId, Revision, Timestamp};
+use quorate_types::{Author, ClientId, KeyInterval, RequestId, Revision, Timestamp, invariant};
 
 pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
@@ -308,7 +308,7 @@ impl Machine {
         let min_revision = min_revision(operation.as_ref());
         let closed = self.closed();
         let revision = self.next_revision(Revision(proposed).max(min_revision));
-        debug_assert!(
+        invariant!(
             revision > closed,
             "revisions increase: an entry must be above the closed timestamp"
         );
@@ -343,7 +343,7 @@ impl Machine {
             let window = self.options.window;
             self.windows.record(client, sequence, first_tried, record, window);
             self.rejections.record(&applied);
-            debug_assert!(
+            invariant!(
                 self.windows.verdict(write, || None) != DedupVerdict::New,
                 "a late duplicate of a write has no effect: an applied write must not look new"
             );
@@ -382,7 +382,7 @@ impl Machine {
                     DedupRecord { revision, succeeded: false, closed: true, count: 0, digest };
                 let window = self.options.window;
                 self.windows.record(client, sequence, first_tried, closed, window);
-                debug_assert!(
+                invariant!(
                     self.windows.verdict(write, || None) != DedupVerdict::New,
                     "'not applied' stays true: a closed request ID must not look new"
                 );

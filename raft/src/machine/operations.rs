@@ -9,7 +9,7 @@ use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{StoredValue, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, KeyInterval, Revision, Timestamp};
+use quorate_types::{Author, KeyInterval, Revision, Timestamp, invariant};
 
 use super::dedup::bounding_interval;
 use super::transactions::claims;
@@ -44,7 +44,7 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
-        debug_assert!(
+        invariant!(
             self.ended.is_none() || is_planted(Bug::ApplyAfterEnd),
             "a range that has ended applies no more operations"
         );
@@ -129,7 +129,7 @@ impl Machine {
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
             Operation::CollectBelow(floor) => {
                 let floor = self.cap_below_reservations(Revision(floor.min(revision.0)));
-                debug_assert!(
+                invariant!(
                     floor <= self.complete_revision(),
                     "a range is complete only up to its oldest reservation: collection must stop there"
                 );
@@ -150,7 +150,7 @@ impl Machine {
                 ApplyOutcome::Nothing
             }
             Operation::End(end) => {
-                debug_assert!(
+                invariant!(
                     self.transactions.is_free() || is_planted(Bug::EndWhileReserved),
                     "a transaction that may have committed is never aborted: a range must not end with reservations"
                 );

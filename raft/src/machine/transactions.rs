@@ -17,7 +17,7 @@ use quorate_proto::internal::{
 };
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Revision};
+use quorate_types::{Author, Revision, invariant};
 
 use super::operations::all_hold;
 use super::{
@@ -219,11 +219,11 @@ impl Transactions {
                 }
             }
         }
-        debug_assert!(
+        invariant!(
             self.writers().all(|holder| holder != attempt),
             "a finished transaction must not hold back the closed timestamp"
         );
-        debug_assert!(
+        invariant!(
             !self.reserved.is_empty() || self.keys.is_empty(),
             "a key is reserved only while its transaction is prepared"
         );
@@ -503,7 +503,7 @@ impl Machine {
                 reservation.compared.clear();
             }
             self.pin_leases(&mut reservation);
-            debug_assert!(
+            invariant!(
                 reservation
                     .then
                     .iter()
@@ -513,7 +513,7 @@ impl Machine {
                 "only read reservations are shared between transactions"
             );
             self.transactions.reserve(attempt, reservation);
-            debug_assert!(
+            invariant!(
                 self.transactions
                     .oldest_write()
                     .is_none_or(|first| self.complete_revision() < first)
@@ -591,7 +591,7 @@ impl Machine {
         if finish.revision > 0 {
             let branch = if finish.succeeded { reservation.then } else { reservation.otherwise };
             let decided = Revision(finish.revision);
-            debug_assert!(
+            invariant!(
                 decided <= revision || is_planted(Bug::FinishBelow),
                 "revisions increase: a participant must not continue below a transaction's commit"
             );

@@ -13,6 +13,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_types::invariant;
 use redb::{ReadableTable, Table, TableDefinition};
 
 use super::error::EngineError;
@@ -163,7 +164,7 @@ impl<'h, 't> RunWriter<'h, 't> {
         record: Record<'_>,
         ending: Ending,
     ) -> Result<(), EngineError> {
-        debug_assert!(ending.revision <= self.through);
+        invariant!(ending.revision <= self.through);
         let revision = record.revision;
         let record = Record { ending: Some(ending), ..record };
         record.encode(key, &mut self.record);

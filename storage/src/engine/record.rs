@@ -4,7 +4,7 @@
 //! decoding. `docs/internals/format-engine.md` describes the format.
 
 use bytes::Bytes;
-use quorate_types::Author;
+use quorate_types::{Author, invariant};
 
 use super::error::EngineError;
 use super::{Position, Version};
@@ -210,7 +210,7 @@ impl RangeMeta {
         out[1] |= if self.position.is_some() { HAS_POSITION } else { 0 };
         out[1] |= if self.keeps_history { KEEPS_HISTORY } else { 0 };
         out[1] |= if self.has_ended { HAS_ENDED } else { 0 };
-        debug_assert!(self.read_floor - self.floor <= 1, "one flag must describe the read floor");
+        invariant!(self.read_floor - self.floor <= 1, "one flag must describe the read floor");
         out[1] |= if self.read_floor > self.floor { IS_COMPACTED } else { 0 };
         out[1] |= if self.ancestors.is_empty() { 0 } else { HAS_ANCESTORS };
         for number in [position.term, position.index, self.last_revision, self.floor] {

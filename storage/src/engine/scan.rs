@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_types::invariant;
 use redb::ReadOnlyTable;
 
 use super::Version;
@@ -220,7 +221,7 @@ impl Snapshot {
         spec: &ScanSpec,
         mut row: impl FnMut(&Bytes, &Version),
     ) -> Result<(), EngineError> {
-        debug_assert!(self.copied_through.is_none(), "the active memtable must be immutable first");
+        invariant!(self.copied_through.is_none(), "the active memtable must be immutable first");
         let mut merge = Merge::new(spec, &self.view, &self.layers, self.copied)?;
         while let Some(key) = merge.peek().cloned() {
             if let Some(version) = merge.take(&key)? {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, stable_hash};
+use quorate_types::{NodeId, RangeId, invariant, stable_hash};
 
 use crate::catalog::{CatalogView, next_epoch};
 
@@ -46,12 +46,12 @@ pub const fn generation_of(replica: u64) -> u32 {
 }
 
 /// The replica's ID on the node's current disk, if that disk is newer.
-pub const fn with_disk_count(replica: u64, disks: u32) -> u64 {
+pub fn with_disk_count(replica: u64, disks: u32) -> u64 {
     let generation = generation_of(replica);
     let move_number = generation >> DISK_BITS;
     if disks > generation & DISKS_MAX {
         let next = replica_id(node_of(replica), disks, move_number);
-        debug_assert!(
+        invariant!(
             disks > DISKS_MAX || generation_of(next) > generation,
             "replica IDs are never reused: a new disk must give a higher ID"
         );

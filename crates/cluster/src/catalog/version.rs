@@ -17,7 +17,7 @@ use std::fmt;
 
 use quorate_proto::internal as wire;
 use quorate_types::causal::ExpiryRule;
-use quorate_types::{Author, ConflictPolicy, NodeId};
+use quorate_types::{Author, ConflictPolicy, NodeId, invariant};
 
 use crate::catalog::{self, CatalogError, CatalogView};
 
@@ -224,7 +224,7 @@ pub fn with_version_raised(
     }
     let version = common.to_string();
     next.settings.insert(SETTING_VERSION.to_string(), version);
-    debug_assert!(version_of(&next) > version_of(base), "the cluster version never decreases");
+    invariant!(version_of(&next) > version_of(base), "the cluster version never decreases");
     Some(next)
 }
 

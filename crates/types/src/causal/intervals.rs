@@ -3,6 +3,7 @@
 //! Not here: which actor they belong to (see `dots`).
 
 use super::encoding::{DecodeError, Reader, Writer};
+use crate::invariant;
 
 /// A union inserts up to this many intervals one by one, instead of rebuilding the set.
 const INSERTED_INTERVALS_MAX: usize = 8;
@@ -77,14 +78,11 @@ impl Intervals {
             (false, false) => self.islands.insert(after, (number, number)),
         }
         self.absorb_first_island();
-        debug_assert!(
+        invariant!(
             self.contains(number),
             "a dead dot stays dead: an inserted counter must be known"
         );
-        debug_assert!(
-            self.has_gap_after_prefix(),
-            "the base of a clock is its whole gapless prefix"
-        );
+        invariant!(self.has_gap_after_prefix(), "the base of a clock is its whole gapless prefix");
         true
     }
 
@@ -145,14 +143,11 @@ impl Intervals {
         } else {
             self.islands.splice(from..until, [merged]);
         }
-        debug_assert!(
+        invariant!(
             self.contains(first) && self.contains(last),
             "a dead dot stays dead: an inserted interval must be known"
         );
-        debug_assert!(
-            self.has_gap_after_prefix(),
-            "the base of a clock is its whole gapless prefix"
-        );
+        invariant!(self.has_gap_after_prefix(), "the base of a clock is its whole gapless prefix");
         true
     }
 

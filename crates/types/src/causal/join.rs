@@ -7,6 +7,7 @@
 use super::batch::accept_with_author;
 use super::record::{KeyState, LiveValues, Record};
 use super::{Actor, Clock, Delta, Dots};
+use crate::invariant;
 
 /// The changes that a join made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,11 +67,11 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> JoinOutc
         }
         live.insert(dot, value);
     }
-    debug_assert!(
+    invariant!(
         live.iter().all(|(dot, _)| record.live.contains(*dot) || !record.beyond.contains(*dot)),
         "a dead dot stays dead: a join must not revive a dot that the record knows"
     );
-    debug_assert!(
+    invariant!(
         live.iter().all(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot)),
         "a dead dot stays dead: a join must drop the values that the peer has replaced"
     );

@@ -15,6 +15,7 @@ use super::prefetch::StoredRecord;
 use super::runs::{BytesTable, RunList};
 use crate::engine::error::EngineError;
 use crate::engine::pages::BLOCK_BYTES;
+use quorate_types::{invariant, invariant_eq};
 
 /// The newest live version of every key that is in no delta run.
 const CURRENT: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("current");
@@ -185,7 +186,7 @@ impl<'a> RowTables<'a> {
             StoredRecord::Present(record) => Some(&record[..]),
             StoredRecord::Unknown => return Ok(self.get(key)?.map(ReplacedRecord::Borrowed)),
         };
-        debug_assert_eq!(record, self.get(key)?.as_ref().map(AccessGuard::value));
+        invariant_eq!(record, self.get(key)?.as_ref().map(AccessGuard::value));
         Ok(record.map(ReplacedRecord::Prefetched))
     }
 
@@ -242,7 +243,7 @@ impl<'a> RowTables<'a> {
     ) -> Result<(), EngineError> {
         let newest = self.deltas.as_mut().zip(self.runs.iter().next());
         let (deltas, run) = newest.expect("a run has been started");
-        debug_assert!(run.may_contain(KeyHash::new(key)));
+        invariant!(run.may_contain(KeyHash::new(key)));
         deltas.insert(run.table_key(key).as_slice(), record)?;
         Ok(())
     }
