@@ -192,7 +192,7 @@ async fn await_serving(
 impl World {
     /// Whether the cluster has recovered with all of its nodes.
     pub(crate) fn can_take_more_faults(&self) -> bool {
-        self.violations().is_empty() && !self.has_corrupt_node()
+        !self.has_new_violation() && !self.has_corrupt_node()
     }
 
     /// A real node rejects a log entry above the message limit, however often it is proposed.

@@ -144,6 +144,8 @@ pub struct Options {
     pub thorough: bool,
     /// Bugs deliberately planted in the nodes.
     pub planted: Bugs,
+    /// Whether the violations of [known failures](crate::KNOWN_FAILURES) are only counted.
+    pub accepts_known_failures: bool,
 }
 
 impl Default for Options {
@@ -159,6 +161,7 @@ impl Default for Options {
             settings: Vec::new(),
             thorough: false,
             planted: Bugs::default(),
+            accepts_known_failures: true,
         }
     }
 }
@@ -200,6 +203,8 @@ pub struct Plan {
     pub thorough: bool,
     /// Bugs deliberately planted in the nodes.
     pub planted: Bugs,
+    /// Whether the violations of [known failures](crate::KNOWN_FAILURES) are only counted.
+    pub accepts_known_failures: bool,
 }
 
 /// A random number from `min` to `max`, inclusive.
@@ -314,6 +319,7 @@ impl Plan {
             settings,
             thorough: options.thorough,
             planted: options.planted,
+            accepts_known_failures: options.accepts_known_failures,
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
+use crate::known_failures::{self, KNOWN_FAILURES, KnownViolation};
 use crate::plan::{Family, Plan};
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
@@ -51,12 +52,14 @@ pub struct RunStats {
 }
 
 /// The result of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// Descriptions of the violations. Empty if the run passed.
     pub problems: Vec<String>,
     /// The same violations, with details.
     pub violations: Vec<Violation>,
+    /// The violations that known failures explain. They are not among the problems.
+    pub known: Vec<KnownViolation>,
     /// Why the run proves nothing although it may have no violation. Empty if it has enough evidence.
     pub inconclusive: Vec<String>,
     /// A hash of all messages, faults, calls, responses and disk writes. The same plan yields the same hash.
@@ -106,6 +109,9 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
             };
             aborted_outcome(&handle.trace, violations)
         });
+    if plan.accepts_known_failures {
+        outcome.known = known_failures::extract(KNOWN_FAILURES, &mut outcome.violations);
+    }
     let texts = outcome.violations.iter().map(|violations| violations.text.clone());
     outcome.problems = texts.collect();
     outcome
@@ -113,11 +119,11 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
 
 fn aborted_outcome(trace: &Trace, violations: Vec<Violation>) -> Outcome {
     Outcome {
-        problems: Vec::new(),
         inconclusive: vec!["the run did not complete".to_owned()],
         violations,
         hash: trace.hash(),
         stats: RunStats { messages: trace.messages(), ..RunStats::default() },
+        ..Outcome::default()
     }
 }
 
@@ -176,7 +182,7 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     violations.extend(world.violations().into_iter().map(Violation::other));
     world.stop_all();
     violations.extend(leaked_tasks(world).await.map(Violation::other));
-    Outcome { problems: Vec::new(), inconclusive, violations, hash: trace.hash(), stats }
+    Outcome { inconclusive, violations, hash: trace.hash(), stats, ..Outcome::default() }
 }
 
 /// Returns the number of successful calls, and the violations in their histories.
@@ -253,7 +259,7 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     for clients in workers {
         clients.finish().await;
     }
-    if world.violations().is_empty() {
+    if !world.has_new_violation() {
         world.check_ledger().await;
     }
     if world.can_take_more_faults()

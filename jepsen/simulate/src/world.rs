@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
+use crate::known_failures::{self, KNOWN_FAILURES};
 use crate::node::{NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
 use crate::receipts::Ledger;
@@ -307,7 +308,10 @@ impl World {
     }
 
     pub(crate) fn report_violation(&self, description: String) {
-        self.trace.line(|| format!("WRONG: {description}"));
+        let is_accepted = self.plan.accepts_known_failures
+            && known_failures::find(KNOWN_FAILURES, &description).is_some();
+        self.trace
+            .line(|| format!("{}: {description}", if is_accepted { "KNOWN" } else { "WRONG" }));
         self.violations.lock().push(description);
     }
 
@@ -327,6 +331,11 @@ impl World {
 
     pub(crate) fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
+    }
+
+    /// Whether there is a violation that no known failure explains. Later checks would only repeat it.
+    pub(crate) fn has_new_violation(&self) -> bool {
+        self.violations.lock().iter().any(|it| known_failures::find(KNOWN_FAILURES, it).is_none())
     }
 
     pub(crate) fn count_fault(&self) {

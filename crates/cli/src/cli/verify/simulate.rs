@@ -2,7 +2,7 @@
 //!
 //! The simulation itself is in `quorate-simulate`. Submodules define the arguments and shrink failing runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -82,13 +82,7 @@ fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let (_, run) = running.remove(&seed)?;
     let mut problems = vec![format!("hung: not finished after {:?}", shared.hang_timeout)];
     problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
-    let outcome = Outcome {
-        problems,
-        violations: Vec::new(),
-        inconclusive: Vec::new(),
-        hash: run.trace.hash(),
-        stats: RunStats::default(),
-    };
+    let outcome = Outcome { problems, hash: run.trace.hash(), ..Outcome::default() };
     Some(SeedResult { seed, outcome })
 }
 
@@ -100,6 +94,8 @@ struct Totals {
     failed: Vec<SeedResult>,
     /// The seeds without a violation that lack the evidence to pass, each with its first reason.
     inconclusive: BTreeMap<u64, String>,
+    /// The seeds that reached each known failure.
+    known: BTreeMap<&'static str, BTreeSet<u64>>,
 }
 
 impl Totals {
@@ -117,6 +113,9 @@ impl Totals {
         // Independent of the order in which seeds finish.
         let seed_hash = result.outcome.hash.wrapping_mul(result.seed | 1);
         self.hash = self.hash.wrapping_add(seed_hash);
+        for known in &result.outcome.known {
+            self.known.entry(known.name).or_default().insert(result.seed);
+        }
         if !result.outcome.problems.is_empty() {
             self.failed.push(result);
         } else if let Some(reason) = result.outcome.inconclusive.first() {
@@ -168,12 +167,17 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     for (seed, reason) in &totals.inconclusive {
         output.notice(&format!("seed {seed} is inconclusive: {reason}"));
     }
+    for (name, seeds) in &totals.known {
+        let (count, first) = (seeds.len(), seeds.first().unwrap_or(&0));
+        output.notice(&format!("known failure {name}: {count} seeds, first {first}"));
+    }
     let failed: Vec<u64> = totals.failed.iter().map(|result| result.seed).collect();
     if output.is_json() {
         output.json(&json!({
             "seeds": totals.seeds,
             "failed": failed,
             "inconclusive": totals.inconclusive.keys().collect::<Vec<_>>(),
+            "known_failures": totals.known,
             "situations": totals.spent.situations.counts().collect::<BTreeMap<_, _>>(),
             "hash": format!("{:016x}", totals.hash),
             "simulated_seconds": totals.spent.simulated.as_secs_f64(),
@@ -319,13 +323,7 @@ mod tests {
     use super::*;
 
     fn passing_outcome(hash: u64) -> Outcome {
-        Outcome {
-            problems: Vec::new(),
-            violations: Vec::new(),
-            inconclusive: Vec::new(),
-            hash,
-            stats: RunStats::default(),
-        }
+        Outcome { hash, ..Outcome::default() }
     }
 
     #[test]

@@ -66,6 +66,9 @@ pub(in crate::cli) struct SimulateArgs {
     /// Print how often the sweep reached each situation, such as a ladder that fell back
     #[arg(long)]
     pub(super) situations: bool,
+    /// Treat known failures like any other failure, so that they can be replayed and shrunk
+    #[arg(long)]
+    no_known_failures: bool,
     /// Run each seed twice and check that both runs are identical
     #[arg(long)]
     pub(super) twice: bool,
@@ -185,6 +188,7 @@ impl SimulateArgs {
             execution_seed: self.course,
             settings: self.settings.clone(),
             thorough: self.thorough,
+            accepts_known_failures: !self.no_known_failures,
             ..Options::default()
         };
         if let Some(name) = &self.plant {
@@ -252,6 +256,7 @@ impl SimulateArgs {
             format!("--settings {}", with_commas(settings))
         });
         push_if(self.thorough, &|| "--thorough".to_owned());
+        push_if(self.no_known_failures, &|| "--no-known-failures".to_owned());
         words.extend(self.plant.iter().map(|name| format!("--plant {name}")));
         words.join(" ")
     }
