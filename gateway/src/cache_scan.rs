@@ -15,7 +15,7 @@ use quorate_proto::internal::cache_scan::Cutoff;
 use quorate_proto::internal::{CacheScan, CacheScanResult};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{KeyState, Update};
-use quorate_types::{Ack, Author, Copies, RangeId, Timestamp, boxed_future};
+use quorate_types::{Ack, Author, Copies, RangeId, Timestamp, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
@@ -90,6 +90,7 @@ impl CacheScanner {
                 let bytes = (key.len().saturating_sub(prefix_bytes) + value_bytes) as u64;
                 *result.bytes_by_age.entry(age).or_default() += bytes;
                 if scan.cutoff.as_mut().is_some_and(|cutoff| select(cutoff, age, bytes)) {
+                    probe!("quota: key evicted");
                     metrics::counter!("quorate_keys_evicted_total").increment(1);
                     deletes.push(self.delete_with_context(id, key, state));
                 }

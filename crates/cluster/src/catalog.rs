@@ -33,7 +33,7 @@ use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::{internal as wire, v1};
 use quorate_types::{
     KeyInterval, KeyspaceId, KeyspaceOptions, NodeId, RangeId, Ring, RingNode, Splitting,
-    encode_key,
+    encode_key, probe,
 };
 
 use crate::catalog::access::view::AccessView;
@@ -625,6 +625,7 @@ pub fn with_replica_replaced(
 
 /// The next catalog, where a node is marked as permanently removed.
 pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
+    probe!("cluster: node removed");
     let mut next = next_epoch(base);
     for existing in next.nodes.iter_mut().filter(|n| n.id == node.0) {
         existing.removed = true;

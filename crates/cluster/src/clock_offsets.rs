@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, invariant};
+use quorate_types::{NodeId, invariant, probe};
 
 /// Heartbeats of each peer that are kept.
 const SAMPLES_MAX: usize = 10;
@@ -234,6 +234,7 @@ impl PeerClocks {
         let disagreement = zero_if_within_bounds(lowers[high].saturating_sub(uppers[low]).max(0));
         let previous = self.clock_estimate.correction;
         let correction = if exceeds_max_offset(median.min_magnitude()) {
+            probe!("clock: corrected towards the median");
             // The early end: revisions never fall, so one from the future would stay.
             0.clamp(lowers[low], lowers[high])
         } else if disagreement == 0 && (median.lower..=median.upper).contains(&previous) {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_types::NodeId;
+use quorate_types::{NodeId, probe};
 
 /// Interval between a node's heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -207,6 +207,7 @@ impl Peer {
         self.recoveries.push_back(now);
         let recoveries = self.recent_recoveries(now);
         if recoveries >= FLAPPING_RECOVERIES {
+            probe!("cluster: peer is flapping");
             let doublings = u32::try_from(recoveries - FLAPPING_RECOVERIES).unwrap_or(u32::MAX);
             let factor = 2_u32.saturating_pow(doublings);
             let penalty = STEADY_AFTER.saturating_mul(factor).min(STEADY_AFTER_MAX);

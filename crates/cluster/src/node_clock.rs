@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_types::expiry_clock::LEAD_DECAY_DIVISOR;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ExpiryClock, HybridClock, NodeId, Timestamp};
+use quorate_types::{ExpiryClock, HybridClock, NodeId, Timestamp, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -191,6 +191,7 @@ impl NodeClock {
         let now = self.now();
         let mut hybrid = self.hybrid.lock();
         if hybrid.last() > now.saturating_add(CLOCK_OFFSET_MAX) {
+            probe!("clock: hybrid clock set back");
             *hybrid = HybridClock::resume(now, CLOCK_OFFSET_MAX);
         }
         hybrid.tick(now)
@@ -283,6 +284,7 @@ impl NodeClock {
         let (now, base) = self.read_clock();
         let jump_micros = base - self.base.load(Ordering::Relaxed);
         if exceeds_max_offset(jump_micros) {
+            probe!("clock: jump detected");
             tracing::warn!(by_ms = jump_micros / 1_000, "this node's clock has jumped");
             peers.on_local_jump(jump_micros, self.origin.elapsed());
             self.base.store(base, Ordering::Relaxed);

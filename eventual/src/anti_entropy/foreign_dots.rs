@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::internal::{StartsAsked, StartsHeld};
-use quorate_types::NodeId;
 use quorate_types::causal::{Actor, Clock, Dots};
+use quorate_types::{NodeId, probe};
 
 use crate::anti_entropy::merging::hinted_dots;
 use crate::anti_entropy::retire_incarnations::DotCloser;
@@ -64,6 +64,7 @@ impl DotCloser {
             tokio::time::sleep(ARRIVAL_WAIT).await;
         }
         if !knows_all() {
+            probe!("split: dots of other ranges closed");
             self.compare_with_all(replica, placement).await?;
             if replica.has_log() {
                 self.close_through_log(replica, issued.dots()).await?;

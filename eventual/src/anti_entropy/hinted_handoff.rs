@@ -10,7 +10,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::Dot;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, Task};
+use quorate_types::{NodeId, Task, probe};
 use tokio::task::AbortHandle;
 
 use crate::anti_entropy::backlog::Backlog;
@@ -224,6 +224,9 @@ impl HintedHandoff {
                 hints.surplus(primaries, self.host.options.best_effort_hints_max_bytes),
             )
         });
+        if !surplus.is_empty() {
+            probe!("hints: dropped for space");
+        }
         metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
         for dots in [done, surplus, self.committed_backlog(replica, primaries)] {
             if !dots.is_empty()

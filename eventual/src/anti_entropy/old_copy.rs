@@ -14,7 +14,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::{Actor, Delta};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, stable_hash};
+use quorate_types::{NodeId, RangeId, probe, stable_hash};
 
 use crate::anti_entropy::hinted_handoff::{
     BATCH_BYTES_MAX, BATCH_HINTS_MAX, HANDOFF_TIMEOUT, HintedHandoff,
@@ -81,6 +81,7 @@ impl HintedHandoff {
         for (range, items) in batches {
             self.store_on_majority(range, HandOver { items, is_from_old_copy: true }).await?;
         }
+        probe!("hints: handed off by a restored node");
         replica.submit_step(&Step::DeleteHints { dots })?.wait().await?;
         Ok(true)
     }

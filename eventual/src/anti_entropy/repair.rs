@@ -20,7 +20,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, Task, boxed_future};
+use quorate_types::{NodeId, RangeId, Task, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::anti_entropy::backlog::Backlog;
@@ -311,6 +311,7 @@ impl Repairer {
                 return Ok(());
             }
             if !self.logs.wait_for_durable_log(replica, peer.committed).await {
+                probe!("repair: clock merge skipped for an unsynced log");
                 tracing::debug!(range = %replica.range, "clock merge skipped: log not durable yet");
                 return Ok(());
             }
@@ -320,6 +321,7 @@ impl Repairer {
                 Some(replica.submit_step(&Step::Merge { clock })?)
             };
             let Some(merged) = merged else {
+                probe!("repair: clock merge skipped after a trim");
                 tracing::debug!(range = %replica.range, "clock merge skipped: rows were trimmed");
                 return Ok(());
             };
@@ -329,6 +331,7 @@ impl Repairer {
         if let Some(peer_state) = peer.peer_state.filter(|_| !replica.is_filled())
             && self.record_fill_source(replica.range, peer_state)
         {
+            probe!("repair: new primary filled");
             replica.submit_step(&Step::Filled)?.wait().await?;
         }
         Ok(())
@@ -365,7 +368,10 @@ impl RepairSession<'_> {
             match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut pending).await {
                 Ok(response) => break response?,
                 Err(_) if repairer.host.peers.reachable(peer) => {}
-                Err(_) => return Err(PeerFailure::NoResponse(peer).into()),
+                Err(_) => {
+                    probe!("repair: peer failed during a session");
+                    return Err(PeerFailure::NoResponse(peer).into());
+                }
             }
         };
         let has_backlog = match &response {
@@ -546,6 +552,7 @@ impl RepairSession<'_> {
             // A former primary only hands off its rows. Without its log it cannot seed new ones, and would pass
             // their values on as deleted.
             if self.replica.lacks_log() {
+                probe!("repair: keys exchanged without a log");
                 let range = self.replica.range;
                 if self.repairer.host.placement(range)?.incoming == Some(self.repairer.host.node) {
                     // The log opens soon, and the peer's clock must not be merged without these keys.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_types::{NodeId, RangeId, invariant};
+use quorate_types::{NodeId, RangeId, invariant, probe};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::anti_entropy::repair::{PeerState, Repairer};
@@ -201,6 +201,7 @@ impl Repairer {
                 return Err(EventualError::Filling(range));
             }
         }
+        probe!("move: former primary handed off its rows");
         tracing::info!(%range, "handed off all data to the current primaries");
         replica.submit_step(&Step::Left)?.wait().await?;
         self.move_state.handed_off.lock().insert(range);

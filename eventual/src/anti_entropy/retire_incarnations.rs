@@ -26,7 +26,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, invariant};
+use quorate_types::{NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -193,6 +193,7 @@ impl DotCloser {
             "retiring an incarnation is the last step: no node may hold a hint from it"
         );
         if !incarnations.is_empty() {
+            probe!("repair: incarnation retired");
             self.incarnations_closed.fetch_add(1, Ordering::Relaxed);
         }
         if !replica.has_log() {
@@ -372,6 +373,7 @@ fn unused_dots(reports: &[(NodeId, StartsHeld)], received_dots: &Dots) -> Dots {
         let counters = received_dots.counters(last.actor);
         let has_gaps = counters.is_some_and(|all| all.gapless() < all.top().min(last.counter));
         if has_gaps && !hinted_dots(reports).any(|dot| dot.actor.disk == disk && dot <= last) {
+            probe!("repair: unused dots closed");
             closed_dots.union(&Dots::up_to(last.actor, last.counter));
         }
     }

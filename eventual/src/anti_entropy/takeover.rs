@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_types::probe;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
@@ -34,6 +35,7 @@ impl Repairer {
         };
         for node in placement.leaving.iter().chain(&placement.holders.primaries) {
             if *node != self.host.node && self.replicas.can_take_over(replica, &placement) {
+                probe!("move: fill hastened by a request");
                 self.compare(replica, *node).await;
             }
         }

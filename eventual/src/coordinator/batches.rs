@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_proto::internal::Store;
 use quorate_types::causal::Dots;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -76,6 +76,7 @@ impl Batches {
         let is_primary = placement.holders.is_primary(self.host.node);
         let Some(failed) = replica.settle_in_transit(is_primary) else { return false };
         for write in failed.into_iter().filter(|_| is_primary) {
+            probe!("route: failed batch replicated");
             self.replicate(replica, &placement, write);
         }
         true

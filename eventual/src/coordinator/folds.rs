@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_types::causal::{Actor, Dots, KeyState};
-use quorate_types::invariant;
+use quorate_types::{invariant, probe};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::Writer;
@@ -53,7 +53,10 @@ impl Folds {
     ) -> Cow<'a, KeyState> {
         let undecided = self.undecided.lock();
         match undecided.get(key) {
-            Some(hidden) => hide(&view, hidden),
+            Some(hidden) => {
+                probe!("ladder: undecided amounts hidden from a fold");
+                hide(&view, hidden)
+            }
             None => view,
         }
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use quorate_proto::internal::{Command, LadderOutcome, command::Operation};
 use quorate_proto::{changes, internal as wire};
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
-use quorate_types::{NodeId, Revision, invariant};
+use quorate_types::{NodeId, Revision, invariant, probe};
 use tokio::time::Instant;
 
 use crate::coordinator::local::{LocalWriter, Stored, decode_all};
@@ -34,6 +34,7 @@ impl LocalWriter<'_> {
     pub(super) async fn run_ladder(&self, strong: &mut StrongOutcome) -> Stored {
         let request = self.request;
         if let Some(reason) = self.reason_to_skip().await? {
+            probe!("ladder: linearizable rungs skipped");
             strong.fail_rest(request, reason);
             return self.store(None);
         }
@@ -47,6 +48,7 @@ impl LocalWriter<'_> {
             stored => stored?,
         };
         if !held.record.is_ladder {
+            probe!("ladder: earlier attempt was eventual");
             strong.fail_rest(request, NOT_ORDERED);
             return Ok((held, held_durability));
         }
@@ -142,10 +144,14 @@ impl LocalWriter<'_> {
                     if writer.host.placements.place(range).is_none()
                         && Instant::now() < deadline =>
                 {
+                    probe!("ladder: range ended during a rung");
                     let reason = "the range has ended".to_owned();
                     return Err(EventualError::NotCommitted { range, reason });
                 }
-                Err(error) => strong.failed.push(error.reason()),
+                Err(error) => {
+                    probe!("ladder: linearizable rung failed");
+                    strong.failed.push(error.reason());
+                }
             }
         }
         Ok(LadderOutcome::default())

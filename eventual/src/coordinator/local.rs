@@ -26,7 +26,7 @@ use crate::replica::{
 };
 use crate::request::{AppliedRecord, AppliedWrite, AttemptKind, Fallback, Removal, WriteRequest};
 use crate::retries::SearchResult;
-use quorate_types::Timestamp;
+use quorate_types::{Timestamp, probe};
 
 /// One attempt of a write at its coordinator.
 pub(super) struct LocalWriter<'a> {
@@ -91,6 +91,7 @@ impl LocalWriter<'_> {
         }
         let (retries, placement) = (&self.writer.retries, self.placement);
         if let Some(earlier) = retries.begin(request, placement, self.search)? {
+            probe!("retry: coordinator repeated its own attempt");
             return self.store_again(earlier, hold);
         }
         let stored = self.store_new(hold);
@@ -303,6 +304,7 @@ impl LocalWriter<'_> {
             && !record.is_repetition
             && !state.is_live(delta.dot)
         {
+            probe!("retry: value already replaced");
             state = delta.state();
         }
         let dots = deltas.iter().map(|delta| delta.dot).chain([record.dot]);

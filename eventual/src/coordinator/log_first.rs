@@ -14,7 +14,7 @@ use std::sync::Arc;
 use quorate_proto::internal::LadderOutcome;
 use quorate_types::causal::{Delta, Dot, MARK_UNABSORBED, Update};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Copies, NodeId};
+use quorate_types::{Copies, NodeId, probe};
 use tokio::time::Instant;
 
 use crate::attempts::{COPIES_MAX, KnownAttempt};
@@ -163,6 +163,7 @@ impl LocalWriter<'_> {
         self.remember(&applied, &delta, 1);
         let memory = rungs.iter().all(|rung| rung.memory);
         if self.await_sync(&applied, durability, memory).await?.is_some() {
+            probe!("route: batched write replicated for a slow disk");
             // The disk is slow, so other nodes must acknowledge the write.
             let (applied, Durability { synced, .. }) = self.publish_delta(applied)?;
             let copy = LocalCopy::new(applied, started.elapsed());
@@ -214,8 +215,10 @@ impl LocalWriter<'_> {
             }
             if met.is_none() {
                 return Ok(if must_read {
+                    probe!("route: blind write must read first");
                     Routed::Again(Route::Logged)
                 } else {
+                    probe!("route: duplicate of a logged write discarded");
                     Routed::Duplicate
                 });
             }
@@ -225,6 +228,7 @@ impl LocalWriter<'_> {
             self.remember(&applied, &delta, if has_no_fallback { COPIES_MAX } else { 1 });
             proposed.advance(Stage::Committed, delta);
         } else {
+            probe!("route: write fell back from the log");
             let log = match (is_committed, is_rejected || !self.request.strong.is_empty()) {
                 (true, _) => LogResult::Committed,
                 (false, true) => LogResult::Unknown,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_types::causal::MARK_UNABSORBED;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::probe;
 use tokio::time::Instant;
 
 use crate::coordinator::read::{ReadRequest, ReadResult, Reader};
@@ -54,8 +55,14 @@ impl Reader {
         let mut primaries = match self.logs.while_reachable(range, catch_up).await {
             Some(CatchUp::Complete(witnesses)) => witnesses,
             Some(CatchUp::Unabsorbed) if ignores_marks => holders.primaries.clone(),
-            Some(CatchUp::Unabsorbed) => return Ok(LogRead::Insufficient),
-            Some(CatchUp::Failed) | None => return Ok(LogRead::Failed),
+            Some(CatchUp::Unabsorbed) => {
+                probe!("route: read left the log for unabsorbed writes");
+                return Ok(LogRead::Insufficient);
+            }
+            Some(CatchUp::Failed) | None => {
+                probe!("route: read left the log after a failure");
+                return Ok(LogRead::Failed);
+            }
         };
         primaries.retain(|node| holders.is_primary(*node));
         let read = match replica.fetch_with_missing(&request.key, &request.wanted.dots) {

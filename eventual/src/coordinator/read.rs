@@ -20,7 +20,7 @@ use quorate_proto::internal::{
     eventual_response::Response,
 };
 use quorate_types::causal::{Dots, KeyState};
-use quorate_types::{Copies, NodeId, RangeId, invariant};
+use quorate_types::{Copies, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -209,6 +209,7 @@ impl Reader {
         let primaries = done.tally.primaries.len().min(copies);
         let visible_after = self.visible_after(request.range, &placement.holders, primaries);
         let fallback = if primaries < copies {
+            probe!("route: stand-in counted for a read");
             Some(Fallback::Primaries)
         } else {
             is_behind_log.then_some(Fallback::Leader)
@@ -629,6 +630,7 @@ impl ReadOperation {
                 return Ok(missing);
             }
             if Instant::now() >= until {
+                probe!("route: session's writes not found in time");
                 return match best_effort_after {
                     Some(_) => Ok(missing),
                     None => Err(EventualError::SessionBehind {
@@ -692,6 +694,7 @@ impl ReadOperation {
         let lagging: Vec<NodeId> = lagging.map(|replica_response| replica_response.node).collect();
         let matches_log = self.is_local_committed && !lagging.contains(&self.reader.host.node);
         if !(lagging.is_empty() || is_caught_up && matches_log) {
+            probe!("repair: read found a stale replica");
             self.repair(lagging, &state);
         }
         Ok(ReadResult {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_proto::internal::Store;
 use quorate_types::causal::Dot;
-use quorate_types::{Copies, NodeId, RangeId};
+use quorate_types::{Copies, NodeId, RangeId, probe};
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -195,6 +195,7 @@ impl Replication {
         let has_ended = state.is_waiter_dropped && state.in_flight == 0;
         drop(state);
         if let Some(stand_in) = fallback {
+            probe!("hints: stand-in replaced a failed node");
             replicator.send_store(stand_in, self.clone());
         }
         self.changed.notify_one();

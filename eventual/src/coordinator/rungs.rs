@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Ack, Copies, NodeId, Revision};
+use quorate_types::{Ack, Copies, NodeId, Revision, probe};
 use tokio::time::Instant;
 
 use crate::coordinator::legacy;
@@ -168,6 +168,7 @@ impl LocalWriter<'_> {
             futures::join!(wait_for_rung(waiter, rungs, stand_in_delay), commit);
         let met = met?;
         let fallback = if waiter.primaries() < met.required {
+            probe!("route: stand-in counted for a write");
             Some(Fallback::Primaries)
         } else {
             applied

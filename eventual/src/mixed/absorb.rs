@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{RangeId, Task};
+use quorate_types::{RangeId, Task, probe};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -160,6 +160,7 @@ impl Absorber {
             let (mut small, mut large) = (PendingKeys::default(), PendingKeys::default());
             for (item, since) in next.items.into_iter().zip(next.since) {
                 let list = if self.host.committed_state.is_reserved(replica.range, &item.0) {
+                    probe!("absorption: reserved key postponed");
                     &mut *reserved
                 } else if self.logs.is_large(&item.1) {
                     &mut large
@@ -173,6 +174,7 @@ impl Absorber {
             let base = next.base.filter(|_| reserved.items.is_empty());
             let base = base.map(|clock| self.dots_to_commit(replica.range, &clock).to_bytes());
             if let Err(error) = self.commit_keys(replica.range, &small, &large, base).await {
+                probe!("absorption: failed and requeued");
                 replica.requeue_for_absorption(small.items, small.since);
                 // A large key goes to the back of the queue, so that it cannot block the others.
                 let since = vec![Instant::now(); large.items.len()];

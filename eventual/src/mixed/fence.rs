@@ -20,9 +20,9 @@ use quorate_proto::internal::{
     Collect, Collected, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
-use quorate_types::RangeId;
 use quorate_types::causal::KeyState;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{RangeId, probe};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -285,6 +285,7 @@ impl Fences {
             }
         }
         if responded < required {
+            probe!("absorption: fence without a majority");
             return Err(EventualError::TooFewResponses { range, required, responded });
         }
         Ok(collected_states)

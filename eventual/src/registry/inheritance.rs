@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_types::{RangeId, invariant};
+use quorate_types::{RangeId, invariant, probe};
 
 use crate::dependencies::{RangeEnd, RangePlacement};
 use crate::error::EventualError;
@@ -130,7 +130,10 @@ impl Replicas {
         let has_all_parents = match ending {
             // Other replicas have applied the range's end, and this node's log soon will. Until then a restart
             // would make the range serve again.
-            Some(RangeEnd::Pending) => return Err(EventualError::Filling(former.range)),
+            Some(RangeEnd::Pending) => {
+                probe!("split: inheritance waited for the log");
+                return Err(EventualError::Filling(former.range));
+            }
             // A merged range is complete only once it has inherited from both parents.
             Some(RangeEnd::Merged(neighbour)) => self.departures.was_inherited_filled(neighbour),
             Some(RangeEnd::Split) => true,
@@ -145,6 +148,7 @@ impl Replicas {
         self.begin_transfers(former, &successors, ending)?;
         former.complete_transfers(has_all_parents)?;
         if !ranges.iter().all(|range| former.has_passed_to(*range)) {
+            probe!("split: rows inherited in the background");
             self.copying.schedule(former.range);
             return Err(EventualError::Filling(former.range));
         }

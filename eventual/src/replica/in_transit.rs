@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState};
+use quorate_types::probe;
 use tokio::time::Instant;
 
 use super::log_entry::Step;
@@ -156,6 +157,7 @@ impl Replica {
             if state.in_transit.has_capacity()
                 && let Some(hint) = self.hint(dot)?
             {
+                probe!("route: write in transit recovered after a restart");
                 state.in_transit.insert(
                     &hint.key,
                     Delta::decode(&hint.delta)?,
@@ -316,6 +318,7 @@ impl Replica {
     pub(super) fn hint_in_transit(&self, state: &mut State) {
         let dots: Vec<Dot> = state.in_transit.writes.keys().copied().collect();
         for dot in dots {
+            probe!("split: write in transit became a hint");
             if let Err(error) = self.store_in_transit(state, dot, false) {
                 tracing::error!(range = %self.range, %error, "failed to store a write in transit");
             }

@@ -5,6 +5,7 @@
 //! coordinator has fallen back, with the same dot.
 
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::probe;
 
 use super::Replica;
 use super::log_entry::Step;
@@ -26,6 +27,9 @@ impl Replica {
             let copied = self.state.lock().copied_tail;
             let page = log.unapplied_writes(self.range, copied)?;
             let Some(last) = page.last else { return Ok(()) };
+            if !page.writes.is_empty() {
+                probe!("route: unapplied entries copied for a read");
+            }
             for (key, deltas) in page.writes {
                 // No sync is needed: after a crash, the entries are copied again.
                 self.submit_step(&Step::accept(key, deltas))?;

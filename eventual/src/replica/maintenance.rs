@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_storage::engine::Change;
 use quorate_types::causal::{Clock, ExpiryRule, Record};
-use quorate_types::{ExpiryClock, Timestamp};
+use quorate_types::{ExpiryClock, Timestamp, probe};
 
 use super::{META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
 use crate::error::EventualError;
@@ -130,6 +130,7 @@ impl Replica {
     ) -> Result<bool, EventualError> {
         let index = state.index;
         metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
+        probe!("expiry: keys expired without a log");
         let step = Step::Expire { deadline, keys, rule };
         drop(self.commit(state, &step)?);
         Ok(state.index > index)

@@ -11,7 +11,7 @@ use quorate_proto::internal::{self as wire, Fetch, Fetched};
 use quorate_types::causal::{Actor, Dot, KeyState, WriteTag, log_dot};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp};
+use quorate_types::{ClientId, NodeId, RangeId, RequestId, Timestamp, probe};
 use tokio::time::Instant;
 
 use super::Retries;
@@ -89,15 +89,18 @@ impl Retries {
         let members: Vec<NodeId> = members.copied().collect();
         let responses = self.ask(keys, request, placement, &members, &fetch).await;
         if let Some(found) = found_attempt(&responses)? {
+            probe!("retry: earlier attempt found on another node");
             return Ok(SearchResult::Found(Box::new(found)));
         }
         if is_retry && responses.iter().filter(|it| it.denies_attempt).count() == members.len() {
+            probe!("retry: all nodes denied an earlier attempt");
             return Ok(SearchResult::Denied);
         }
         let may_restore = legacy::may_restore_deleted_value(request, placement, &responses);
         if let AttemptKind::Retry(times) = request.attempt
             && (times.age > RETENTION || times.is_clock_ahead || may_restore)
         {
+            probe!("retry: too old to be recognized");
             return Err(EventualError::RetryUnknown);
         }
         Ok(unknown)

@@ -12,7 +12,7 @@ use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{self as wire, Finish, Forget, command};
 use quorate_raft::{Group, ReservationInfo};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Revision, Task, Timestamp};
+use quorate_types::{Revision, Task, Timestamp, probe};
 use tokio::time::Instant;
 
 use crate::request::request_ids::command_without_id;
@@ -78,6 +78,7 @@ async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: Reser
     if verdict == Verdict::default() && !is_planted(Bug::ReleaseWithoutDecision) {
         return;
     }
+    probe!("transaction: reservation resolved by recovery");
     // An aborted attempt has no revision, so this releases its reservation.
     let finish = Finish {
         attempt: Some(reserved.attempt.into()),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_eventual::{EventualError, Fallback, WriteRequest, WriteResult};
-use quorate_types::Effect;
+use quorate_types::{Effect, probe};
 use tokio::time::Instant;
 
 use crate::eventual::EventualPath;
@@ -36,6 +36,7 @@ impl EventualPath {
         let again = Box::pin(self.write_with_retries(request, context));
         match tokio::time::timeout(REPEAT_TIMEOUT.min(remaining / 2), again).await {
             Ok(Ok(again)) if again.fallback != Some(Fallback::Primaries) => {
+                probe!("split: write repeated to reach the primaries");
                 Ok(WriteResult { replayed: done.replayed, ..again })
             }
             _ => Ok(done),
@@ -69,6 +70,7 @@ impl EventualPath {
             }
             lost = Some(error).filter(|error| error.effect() != Effect::None);
             if let Some(range) = catalog.range_of(&request.key) {
+                probe!("split: eventual write retried");
                 request.range = range.id;
             }
             tokio::time::sleep(SUCCESSOR_RETRY_PAUSE).await;

@@ -7,7 +7,7 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_types::causal::Context as CausalContext;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Reason, RequestHandle, boxed_future};
+use quorate_types::{Reason, RequestHandle, boxed_future, probe};
 
 use crate::operations::Operations;
 use crate::request::context::Context;
@@ -96,6 +96,7 @@ impl Operations {
         loop {
             let result = match self.execute(request, context).await {
                 Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
+                    probe!("split: request retried in the successors");
                     self.retry_on_successors(request, context, ended).await
                 }
                 result => result,

@@ -1,6 +1,6 @@
 //! Tries the rungs of a read ladder in order.
 
-use quorate_types::Effect;
+use quorate_types::{Effect, probe};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -34,7 +34,10 @@ where
                 return Ok(response);
             }
             Err(error) if index == last || !allows_fallback(&error) => return Err(error),
-            Err(error) => failed.push(error.to_string()),
+            Err(error) => {
+                probe!("ladder: read fell back");
+                failed.push(error.to_string());
+            }
         }
     }
     Err(GatewayError::internal("the ladder has no rungs"))

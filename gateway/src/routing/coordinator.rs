@@ -12,7 +12,7 @@ use quorate_cluster::transport::CallError;
 use quorate_eventual::EventualError;
 use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{Copies, Effect};
+use quorate_types::{Copies, Effect, probe};
 use tokio::time::Instant;
 
 use crate::request::context::Context;
@@ -131,6 +131,7 @@ impl Router {
                 Err(CallError::ConnectionLost | CallError::TimedOut)
                     if resend_policy != ResendPolicy::Never && !context.is_expired() =>
                 {
+                    probe!("retry: coordinator lost");
                     lost.store(true, Ordering::Relaxed);
                 }
                 Err(CallError::ConnectionLost | CallError::TimedOut) => {

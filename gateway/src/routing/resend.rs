@@ -17,7 +17,7 @@ use quorate_cluster::catalog::RangeView;
 use quorate_cluster::transport::{CallError, SendError};
 use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, PipelineResponse, pipeline_request::Request};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing_mutex::parkinglot::Mutex;
 
@@ -147,7 +147,10 @@ impl Router {
             // The write's response arrives before that of a probe that no longer finds it.
             biased;
             result = self.forward_numbered(leader, range.id, request, context, remaining) => result,
-            () = resend => Err(CallError::TimedOut),
+            () = resend => {
+                probe!("retry: forwarded write resent");
+                Err(CallError::TimedOut)
+            }
         }
     }
 

@@ -16,7 +16,7 @@ use quorate_proto::internal::{QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage};
 use quorate_raft::machine::PrefixFull;
 use quorate_raft::{AllowanceState, Group, QuotaClaim, WriteSizes};
 use quorate_types::config_keys::PlannedWrite;
-use quorate_types::{KeyInterval, boxed_future};
+use quorate_types::{KeyInterval, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
@@ -228,6 +228,7 @@ impl StrongPath {
             if query.revokes || totals.iter().all(|total| total.usage.allowance == 0) {
                 break;
             }
+            probe!("quota: allowances revoked");
             query.revokes = true;
         }
         Ok(None)
@@ -289,6 +290,7 @@ fn rejection_reason(
             Verdict::Fits => {}
             Verdict::Undecided => reason = None,
             Verdict::Exceeds(after) => {
+                probe!("quota: shared limit exceeded");
                 return Some(message(keyspace, limit, total.usage.used, after));
             }
         }

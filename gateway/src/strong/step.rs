@@ -19,7 +19,7 @@ use quorate_proto::v1;
 use quorate_raft::machine::transactions::{Attempt, Verdict as Decided};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{Group, ProposeError};
-use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future};
+use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::request::budget::{omitted_error, omitted_result};
@@ -262,6 +262,7 @@ impl StrongPath {
                 let mut verdict = group.verdict(attempt_id, deadline).await?;
                 // Its coordinator has lost the leadership or failed, so it will never be decided: abort it.
                 if verdict == Decided::Pending && !self.attempts.is_in_progress(attempt_id) {
+                    probe!("transaction: abandoned attempt aborted");
                     let abort = Finish { attempt: Some(attempt), ..Finish::default() };
                     let command = command_without_id(command::Operation::Finish(abort));
                     group.propose(command, deadline).await?;

@@ -18,7 +18,7 @@ use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Actor, Dot};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Api, KeyInterval, Mode, RangeId, Revision, Timestamp};
+use quorate_types::{Api, KeyInterval, Mode, RangeId, Revision, Timestamp, probe};
 use tokio::time::Instant;
 
 use super::tentative::{
@@ -322,6 +322,7 @@ impl Watches {
                 Ok((Vec::new(), EventPosition::after(at.closed), true))
             }
             WindowRead::Behind => {
+                probe!("watch: caught up from history");
                 let history = &self.limits.catch_up;
                 let events_max = self.admission.watch_events_max() * HISTORY_READ_MESSAGES;
                 let read =

@@ -14,7 +14,7 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::{SELF_CONTAINED_POSITION_PREFIX, v1};
 use quorate_raft::EventPosition;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyInterval, RangeId, Revision};
+use quorate_types::{KeyInterval, RangeId, Revision, probe};
 
 use super::positions::{Assignment, Part, RangeCursor, compare};
 use super::{StartPositions, WatchSpec, position_from_wire, position_to_wire};
@@ -280,6 +280,9 @@ fn assign_positions<'a>(
                 assignment.assign(part);
             }
             if let Some(keys) = range.keys_inherited_from(position.range) {
+                if position.range != range.id {
+                    probe!("watch: resumed from an ancestor's position");
+                }
                 assignment.assign(&Part {
                     known_as: position.range,
                     keys,

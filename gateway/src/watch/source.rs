@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::EventsRequest;
 use quorate_raft::EventPosition;
-use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason, boxed_future};
+use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason, boxed_future, probe};
 use tokio::time::Instant;
 
 use super::events::{Page, PageRequest};
@@ -70,6 +70,7 @@ impl Watches {
             while let Some(node) = search.next().await {
                 match self.fetch_page(node, (keyspace, view), page_request).await {
                     Ok(page) if page.is_isolated && page.events.is_empty() => {
+                        probe!("watch: isolated replica skipped");
                         isolated_page = Some(page)
                     }
                     Ok(page) => {

@@ -15,7 +15,7 @@ use quorate_eventual::VisiblePosition;
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, Revision};
+use quorate_types::{NodeId, Revision, probe};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::Status;
@@ -225,7 +225,10 @@ impl WatchTask {
         let mut page = match result.page {
             _ if cursor.has_ended => return Ok(None),
             Ok(page) => page,
-            Err(GatewayError::RangeEnded { .. }) => return self.end_range(index).map(|()| None),
+            Err(GatewayError::RangeEnded { .. }) => {
+                probe!("watch: continued in the successors");
+                return self.end_range(index).map(|()| None);
+            }
             Err(error) => return Err(error),
         };
         if is_planted(Bug::WatchWholeRevisions) {

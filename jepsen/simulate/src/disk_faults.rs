@@ -83,13 +83,7 @@ impl World {
         let free_bytes = self.plan.disk_capacity().unwrap_or(0) * free_percent / 100;
         nodes.iter().for_each(|at| self.disk(*at).leave_free(free_bytes));
         tokio::time::sleep(duration).await;
-        for at in nodes {
-            if let Some(Process { raft, .. }) = self.process(*at) {
-                self.reach_if(raft.is_disk_full(node_id(*at)), Situation::DiskFull);
-                self.reach_if(raft.is_disk_bypassed(), Situation::FullDiskBypassed);
-            }
-            self.free_disk(*at);
-        }
+        nodes.iter().for_each(|at| self.free_disk(*at));
     }
 
     /// Returns the space that a fault has taken.

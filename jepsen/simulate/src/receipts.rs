@@ -147,9 +147,6 @@ impl World {
         requested: &v1::Consistency,
     ) -> Result<(), String> {
         let receipt = exchange.receipt().ok_or("missing from the response")?;
-        self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
-        self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
-        self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
         // Workloads omit the level only in strong keyspaces.
         let (default, replication) = (Level::Linearizable, self.plan.lowest_replication(keyspace));
         claims::check(exchange.request, &requested.rungs, receipt, Some(default), replication)?;
@@ -248,7 +245,6 @@ impl World {
         if !receipt.by_lease {
             return Ok(());
         }
-        self.reach(Situation::LeaseRead);
         let (replicas, state) = (self.replicas_of(receipt), self.cluster_state());
         let (truth, leader) = (self.truth.lock(), node_index(NodeId(receipt.node)));
         let is_measurable = !truth.is_degraded()

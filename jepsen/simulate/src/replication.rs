@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep};
 use crate::faults::{Fault, ScheduledFault};
 use crate::node::{node_id, node_index};
 use crate::plan::{Family, Plan, TIME_DEFAULT, one_of};
-use crate::situations::Situation;
 use crate::topology::REQUEST_TIMEOUT;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
@@ -114,7 +113,6 @@ impl World {
         };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let altered = process.gateway.boxed().alter_keyspace(request, deadline).await;
-        self.reach_if(altered.is_ok(), Situation::ReplicationChanged);
         let status = altered.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
         self.trace.line(|| format!("replication {replication} for keyspace {name}: {status}"));
     }
@@ -125,12 +123,6 @@ impl World {
         self.block_for(links, ISOLATION_TIME).await;
         self.cut_power(at);
         self.restart_after(at, duration);
-        sleep(duration).await;
-        let mut processes = self.all().filter_map(|other| self.process(other));
-        self.reach_if(
-            processes.any(|it| it.raft.catalog().is_dead(node_id(at))),
-            Situation::NodeDeclaredDead,
-        );
     }
 
     /// See [`Fault::LoseNode`]. Does nothing if a disk is already corrupt.
@@ -198,7 +190,6 @@ impl World {
         }
         let request = v1::RemoveNodeRequest { node: node_id(lost).0, force: true };
         gateway.remove_node(&request, deadline()).await.map_err(|error| error.to_string())?;
-        self.reach(Situation::LostNodeRemoved);
         Ok(())
     }
 }

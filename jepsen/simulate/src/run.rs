@@ -10,7 +10,7 @@ use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
 use crate::client_network::ClientNetwork;
-use crate::faults::{Fault, ScheduledFault, inject};
+use crate::faults::inject;
 use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
@@ -21,7 +21,7 @@ use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
 use crate::upgrade::finish_upgrade;
-use crate::workload::{Workers, Workload};
+use crate::workload::Workers;
 use crate::world::{SharedWorld, World};
 
 /// Time allowed beyond the workload for healing and final checks. A longer run counts as hung.
@@ -135,6 +135,7 @@ fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
         let message = "the run itself panicked".to_owned();
         aborted_outcome(&trace, vec![Violation::other(message)])
     });
+    outcome.stats.situations.record_probes();
     seed_thread(None);
     simulate_in_thread(None);
     plant_in_thread(Bugs::default());
@@ -158,12 +159,6 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     });
     trace.mix_numbers(&world.disks_digest());
     let [moves, splits, merges] = world.change_counts();
-    let is_manual = |it: &&ScheduledFault| matches!(it.fault, Fault::SplitRange { .. });
-    let manual_splits = world.plan.faults.iter().filter(is_manual).count() as u64;
-    // The clients of these workloads request splits too.
-    if !world.plan.workloads.contains(&Workload::Tokens) && world.plan.script.is_none() {
-        (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
-    }
     let situations = *world.situations.lock();
     if situations.count(Situation::WriteAcknowledged) == 0 {
         world.report_inconclusive("no write was acknowledged".to_owned());

@@ -1,4 +1,4 @@
-//! Counts the situations that a run reached. A sweep proves nothing about a situation that it never reached.
+//! Counts the situations and probes that a run reached. A sweep proves nothing about those that it never reached.
 
 macro_rules! situations {
     ($($variant:ident => $name:literal,)*) => {
@@ -15,14 +15,8 @@ macro_rules! situations {
 situations! {
     WriteAcknowledged => "write acknowledged",
     OutcomeUnknown => "write with an unknown outcome",
-    RetryDeduplicated => "retry deduplicated",
-    LadderFellBack => "ladder fell back",
-    StandInCounted => "stand-in counted",
-    RequestRelayed => "request relayed",
-    SnapshotSent => "snapshot sent",
     SiblingsRead => "siblings read",
     OldValueRead => "replaced value read within its staleness bound",
-    LeaseRead => "read served by lease",
     VisibilityEstimated => "visibility estimated",
     ScanOfSeveralRanges => "linearizable scan of several ranges",
     ValueSurvived => "unreplaced value found at the end",
@@ -36,27 +30,16 @@ situations! {
     BadLinksProbed => "liveness checked with loss or delay",
     IdleRangeProbed => "liveness checked on a quiesced range",
     IdleClusterInterrupted => "operation interrupted in an idle cluster",
-    ReplicationChanged => "replication factor changed",
-    NodeDeclaredDead => "node returned after it was declared dead",
-    LostNodeRemoved => "lost node rebuilt and removed",
-    CopyRejected => "copy of a node rejected",
-    OldCopyReset => "restored snapshot set aside",
     OldCopyCutOff => "restored snapshot served while cut off",
     RemovedNodeReturned => "removed node returned",
-    OtherClusterCalled => "another cluster at a reused address",
-    RangeRecovered => "range recovered from one replica",
-    AutomaticSplit => "range split automatically",
     OutcomeApplied => "outcome resolved as applied",
     OutcomeNotApplied => "outcome resolved as not applied",
     WriteAwaited => "awaited write read on every node",
     TentativeEventResolved => "tentative event followed by its commit",
     QuotaExceeded => "write refused by a quota",
-    DiskFull => "alarm for a full disk",
-    FullDiskBypassed => "node with a full disk bypassed",
     SyncedWriteLost => "synced write lost",
     KeyEvicted => "key evicted",
     CounterExpired => "counter expired",
-    RevisionsAhead => "revisions stayed ahead of corrected clocks",
     LeasedKeyOutlivedTtl => "leased key outlived the default TTL",
     LeaseRenewed => "lease renewed",
     LargestValueWritten => "value of the maximum size written",
@@ -64,22 +47,32 @@ situations! {
     ResponseLost => "response of a write lost",
     WrongClientClock => "client with a wrong clock",
     LeaderFlapped => "leader interrupted briefly",
-    UpgradeFinished => "upgrade finished",
 }
 
-/// How often each situation occurred.
+/// The name of every `probe!` in the product, sorted. `build.rs` collects them.
+const PROBES: &[&str] = &include!(concat!(env!("OUT_DIR"), "/probes.rs"));
+
+/// How often each situation occurred, followed by the number of runs that reached each probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Situations([u64; NAMES.len()]);
+pub struct Situations([u64; NAMES.len() + PROBES.len()]);
 
 impl Default for Situations {
     fn default() -> Situations {
-        Situations([0; NAMES.len()])
+        Situations([0; _])
     }
 }
 
 impl Situations {
     pub(crate) fn record(&mut self, situation: Situation) {
         self.0[situation as usize] += 1;
+    }
+
+    /// Records which probes the run on this thread has reached. Panics if `build.rs` has missed one.
+    pub(crate) fn record_probes(&mut self) {
+        for name in quorate_types::instrumentation::take_probes().keys() {
+            let index = PROBES.binary_search(name).expect("build.rs lists every probe");
+            self.0[NAMES.len() + index] = 1;
+        }
     }
 
     pub(crate) fn count(&self, situation: Situation) -> u64 {
@@ -96,5 +89,10 @@ impl Situations {
     /// Every situation's name and count, including those that never occurred.
     pub fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         NAMES.iter().copied().zip(self.0)
+    }
+
+    /// Every probe's name and the number of runs that reached it, including those that none reached.
+    pub fn probes(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        PROBES.iter().copied().zip(self.0.into_iter().skip(NAMES.len()))
     }
 }

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::READY_TIMEOUT;
 use crate::node::Process;
-use crate::situations::Situation;
 use crate::world::{SharedWorld, World};
 
 const PREVIOUS_VERSION: ClusterVersion = ClusterVersion(CLUSTER_VERSION.0 - 1);
@@ -66,6 +65,5 @@ pub(crate) async fn finish_upgrade(world: SharedWorld, delay_max: Duration) {
         sleep(POLL_INTERVAL).await;
     }
     world.trace.line(|| "all nodes have finished the upgrade".to_owned());
-    world.reach(Situation::UpgradeFinished);
     world.upgraded_at.get_or_init(Instant::now);
 }

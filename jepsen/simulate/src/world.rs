@@ -82,7 +82,7 @@ pub(crate) struct World {
     pub(crate) trace: Trace,
     pub(crate) truth: Arc<Mutex<GroundTruth>>,
     pub(crate) ledger: Mutex<Ledger>,
-    pub(crate) situations: Arc<Mutex<Situations>>,
+    pub(crate) situations: Mutex<Situations>,
     /// Why the run lacks the evidence for a verdict.
     pub(crate) inconclusive: Mutex<Vec<String>>,
     /// The node that is permanently lost. It also counts as corrupt.
@@ -181,22 +181,12 @@ impl World {
         let snapshots = Snapshots::default();
         let chunks = snapshots.clone();
         let truth = Arc::new(Mutex::new(GroundTruth::new(plan.nodes)));
-        let situations = Arc::new(Mutex::new(Situations::default()));
-        let (observed, reached) = (truth.clone(), situations.clone());
+        let observed = truth.clone();
         network.watch(move |from, to, _, envelope, passage| {
             observed.lock().observe(node_index(from), node_index(to), envelope, passage);
             observer.message(from, to, envelope, passage);
-            match (&envelope.body, passage) {
-                (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) => {
-                    chunks.record(chunk.number, (from, to));
-                    if chunk.number == 0 {
-                        reached.lock().record(Situation::SnapshotSent);
-                    }
-                }
-                (Some(Body::Relay(_)), DeliveryEvent::Delivered) => {
-                    reached.lock().record(Situation::RequestRelayed)
-                }
-                _ => {}
+            if let (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) = (&envelope.body, passage) {
+                chunks.record(chunk.number, (from, to));
             }
         });
         let replays = |it: &ScheduledFault| matches!(it.fault, Fault::ReplayAfterRestart(_));
@@ -210,7 +200,7 @@ impl World {
             cluster,
             trace,
             truth,
-            situations,
+            situations: Mutex::default(),
             ledger: Mutex::default(),
             lost: OnceLock::new(),
             upgraded_at: OnceLock::new(),

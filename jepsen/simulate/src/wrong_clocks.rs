@@ -10,7 +10,6 @@ use crate::faults::{Fault, ScheduledFault};
 use crate::final_checks::RECOVERY_TIMEOUT;
 use crate::plan::{Family, NODES, TIME_DEFAULT, one_of};
 use crate::request::{Level, PROBE_KEY, get_request, put_request};
-use crate::situations::Situation;
 use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
@@ -83,7 +82,6 @@ impl World {
         if lead > SMALL_LEAD_MAX && !self.may_follow_wrong_clocks() {
             return Err(format!("one wrong clock moved revisions ahead by {lead:?}"));
         }
-        self.reach_if(lead > SMALL_LEAD_MAX, Situation::RevisionsAhead);
         let workloads = self.plan.workloads.iter();
         let with_log = workloads.filter(|it| it.mode() != "eventual" && **it != Workload::Etcd);
         let others = with_log.map(|it| v1::KeyspaceInterval {

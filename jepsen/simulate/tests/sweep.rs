@@ -3,9 +3,12 @@
 //! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
+use std::time::Duration;
+
 use quorate_seeds::seeds;
 use quorate_simulate::{
-    Family, Options, Outcome, Plan, RunHandle, Setting, Situations, Workload, run,
+    Family, Fault, Options, Outcome, Plan, RunHandle, ScheduledFault, Setting, Situations,
+    Workload, run,
 };
 
 fn run_seed(seed: u64, options: &Options) -> Outcome {
@@ -73,7 +76,20 @@ fn lease_reads_stay_linearizable_when_clocks_jump_past_the_bound() {
         assert_eq!(outcome.problems, [""; 0], "seed {seed}");
         reached.merge(&outcome.stats.situations);
     }
-    assert!(reached.counts().any(|(name, count)| name == "read served by lease" && count > 0));
+    assert!(reached.probes().any(|(name, runs)| name == "raft: read served by lease" && runs > 0));
+}
+
+#[test]
+fn a_run_reports_the_probes_that_it_reached() {
+    let (time, workloads) = (Duration::from_secs(5), vec![Workload::Registers]);
+    let calm = Options { family: Family::Calm, nodes: Some(3), workloads, ..Options::default() };
+    let stall =
+        ScheduledFault { number: 0, at: time / 10, duration: time, fault: Fault::StallDisk(0) };
+    for (faults, runs) in [(vec![stall], 1), (Vec::new(), 0)] {
+        let plan = Plan { faults, time, ..Plan::from_seed(0, &calm) };
+        let reached = run(&plan, &RunHandle::new(false)).stats.situations;
+        assert!(reached.probes().any(|it| it == ("disk: stalled", runs)), "not {runs} runs");
+    }
 }
 
 quorate_seeds::seeded_tests!(

@@ -13,6 +13,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use quorate_storage::engine::Position;
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::probe;
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -271,6 +272,9 @@ impl RaftLogStorage<Consensus> for LogStore {
                 "cannot truncate the log from index {next}: entries up to {} are committed",
                 committed.index
             )));
+        }
+        if self.log.last().is_some_and(|id| id.index >= next) {
+            probe!("raft: conflicting entries truncated");
         }
         let (done, receiver) = sync_callback();
         self.log.truncate_after(last.map(|id| id.index), done);

@@ -12,6 +12,7 @@ use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use quorate_types::probe;
 
 use crate::consensus::network::{Network, Snapshot};
 use crate::consensus::types::{Consensus, Vote, vote_from_wire, vote_to_wire};
@@ -37,6 +38,7 @@ impl Network {
         if let (Some(sender), Some(last)) = (sender, snapshot.meta.last_log_id)
             && let Some(response) = self.delegate_snapshot(sender, vote, last.index).await
         {
+            probe!("snapshot: sent by a nearby replica");
             metrics::counter!("quorate_snapshots_from_nearby_total").increment(1);
             return Ok(SnapshotResponse::new(vote_from_wire(&response)));
         }

@@ -14,6 +14,7 @@ use openraft::{AnyError, RPCTypes};
 use quorate_cluster::transport::{CallError, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use quorate_types::probe;
 use tokio::time::Instant;
 
 use crate::consensus::network::{Network, Snapshot};
@@ -74,6 +75,7 @@ impl Network {
         loop {
             let started = Instant::now();
             let Some(response) = transfer.send_chunk(number).await? else {
+                probe!("snapshot: chunk resent");
                 tokio::time::sleep(RESEND_PAUSE).await;
                 continue;
             };

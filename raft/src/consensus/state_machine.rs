@@ -15,7 +15,7 @@ use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{EngineError, Position, RangeTable, Successor};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, RangeId, Revision, invariant};
+use quorate_types::{LeaseId, RangeId, Revision, invariant, probe};
 use tokio::sync::watch;
 
 use crate::consensus::key_counts::SharedKeyCounts;
@@ -314,6 +314,7 @@ impl RangeMachine {
         if let Some(remaining) =
             self.lease_wait.as_mut().and_then(|wait| wait.delay_before(lease, batch))
         {
+            probe!("raft: read lease of an earlier leader awaited");
             tokio::time::sleep(remaining).await;
         }
         self.apply_all(batch).await
@@ -509,6 +510,7 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         });
         imported.await.map_err(io::Error::other)?;
         self.reload()?;
+        probe!("snapshot: installed");
         if is_planted(Bug::SnapshotWithoutClock) {
             self.shared.machine.lock().clear_causal();
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_proto::internal::Command;
+use quorate_types::probe;
 use tokio::time::Instant;
 
 use crate::consensus::types::log_id;
@@ -41,6 +42,7 @@ impl Group {
             if let Some(applied) =
                 recorded.filter(|it| it.revision <= at.revision && at.term == term)
             {
+                probe!("retry: leader found the earlier attempt");
                 return Ok(Some(CommittedProposal {
                     applied,
                     index: at.index,

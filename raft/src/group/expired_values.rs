@@ -8,7 +8,7 @@ use quorate_proto::internal::expire;
 use quorate_storage::engine::Version;
 use quorate_types::causal::ExpiryRule;
 use quorate_types::expiry_clock::ExpirySweep;
-use quorate_types::{ExpiryClock, Timestamp};
+use quorate_types::{ExpiryClock, Timestamp, probe};
 
 use crate::group::Group;
 use crate::machine::live_values;
@@ -55,6 +55,7 @@ impl Group {
         let newest_first = index.between(recent, clock.now.0).rev();
         found.extend(newest_first.take(EXPIRE_KEYS_MAX).cloned());
         if let Some(start) = sweep.start_round() {
+            probe!("expiry: swept while revisions are ahead");
             let mut entries = index.between(start, clock.now.0).cloned();
             found.extend(entries.by_ref().take(EXPIRE_KEYS_MAX));
             sweep.end_round(entries.next());

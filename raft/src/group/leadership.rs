@@ -13,8 +13,8 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
-use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -89,6 +89,9 @@ impl Group {
             && !self.is_acknowledged()
             && !is_planted(Bug::NoCheckQuorum);
         if self.replication.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
+            if is_muted {
+                probe!("raft: leader without a quorum muted");
+            }
             tracing::debug!(range = %self.range, is_muted, "check-quorum changed");
         }
     }
@@ -137,6 +140,7 @@ impl Group {
         if self.leader_term() != Some(started.term) {
             *transfer = None;
         } else if started.started.elapsed() >= self.election_timeout() + self.pace.rpc_margin() {
+            probe!("raft: leadership transfer timed out");
             *transfer = None;
             self.step_down(started);
         }
@@ -188,6 +192,7 @@ impl Group {
         let group = self.clone();
         tokio::spawn(async move {
             if group.read_rounds.join().await.is_err() {
+                probe!("raft: quiesced range found no leader");
                 group.start_timers();
             }
         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_proto::internal::{LeaseCheckpoint, LeaseExpire, lease_checkpoint, lease_expire};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, Revision, invariant};
+use quorate_types::{LeaseId, Revision, invariant, probe};
 
 use crate::machine::leases::{LeaseKey, Leases};
 
@@ -93,6 +93,9 @@ impl LeaseTimer {
             let mut remaining = Duration::from_micros(lease.remaining);
             if is_planted(Bug::ShortenLeases) && is_new {
                 remaining /= 2;
+            }
+            if is_new {
+                probe!("lease: timer restarted by a new leader");
             }
             let step = first_checkpoint(Duration::from_micros(lease.ttl));
             let expires_at = now + remaining;

@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::impls::EmptyNode;
 use openraft::raft::Precondition;
 use quorate_cluster::replica_ids::node_of;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 
 use crate::consensus::types::{Consensus, log_id_term};
@@ -172,6 +172,7 @@ impl Group {
                 return Err("the replica has stopped".to_string());
             }
             if !self.is_leader() || last_connected.elapsed() >= UNREACHABLE_TIMEOUT {
+                probe!("move: catch-up of a new replica abandoned");
                 return Err("the new replica cannot be reached from the leader".to_string());
             }
             if self.new_voters.lock().as_ref() != Some(desired) {

@@ -50,7 +50,7 @@ use quorate_cluster::transport::{Calls, ENTRY_MAX_BYTES};
 use quorate_proto::internal::{Command, RangeOptions};
 use quorate_storage::engine::RangeTable;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, NodeId, RangeId, Revision};
+use quorate_types::{LeaseId, NodeId, RangeId, Revision, probe};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -461,8 +461,12 @@ impl Group {
                 }
                 Err(SubmitError::Final(error)) => return Err(error),
                 // Commands after the range's end have no effect.
-                Ok((applied, _)) if applied.outcome == ENDED => return Err(ProposeError::Stopped),
+                Ok((applied, _)) if applied.outcome == ENDED => {
+                    probe!("split: command after the end of its range");
+                    return Err(ProposeError::Stopped);
+                }
                 Ok((applied, _)) if applied.outcome == RESERVED => {
+                    probe!("transaction: write met a reserved key");
                     ticket =
                         Some(self.wait_in_queue(&bytes, admission, ticket.take(), deadline).await?);
                 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal::{Command, ReadLease, command};
-use quorate_types::{NodeId, Timestamp};
+use quorate_types::{NodeId, Timestamp, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -66,6 +66,9 @@ impl Group {
         deadline: Instant,
     ) -> Option<Result<ReadPoint, ReadError>> {
         if !self.is_leader() || self.clock.is_any_beyond(bound, || self.member_nodes()) {
+            if self.is_leader() {
+                probe!("clock: read lease unusable with a wrong clock");
+            }
             return None;
         }
         let now = Instant::now();
@@ -79,6 +82,7 @@ impl Group {
         held.filter(|held| {
             held.bound == bound && now < held.until.0 && self.clock.local_now() < held.until.1
         })?;
+        probe!("raft: read served by lease");
         self.wake();
         // A follower may apply a committed entry before the leader does.
         let index = self.replication.sent_commit_index();
@@ -142,6 +146,7 @@ impl Group {
             state.held.take()
         };
         if held.is_some_and(|held| held.term == term && Instant::now() < held.until.0) {
+            probe!("raft: read lease released early");
             let release = ReadLease { term, ..ReadLease::default() };
             // If this fails, the next leader waits for the lease to expire.
             let _ = self.propose(lease_command(release), deadline).await;

@@ -16,8 +16,8 @@ use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::{
     SpaceReport, Transaction, TransactionOperation, etcd_command, transaction_operation,
 };
-use quorate_types::NodeId;
 use quorate_types::causal::Update;
+use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -133,6 +133,7 @@ impl SpaceGate {
                     return Ok(());
                 }
                 if headroom == 0 || *paid_until >= deadline {
+                    probe!("disk: write refused for space");
                     return Err(DiskFull { node });
                 }
                 *paid_until
@@ -172,6 +173,9 @@ impl Group {
         let (gate, voters) = (&self.backlog.space, self.voter_nodes());
         // A bypassed leader is about to transfer its leadership.
         if !self.is_leader() || gate.bypasses(self.node, &voters) {
+            if self.is_leader() {
+                probe!("disk: leader with a full disk bypassed");
+            }
             let hint = self.leader().filter(|leader| *leader != self.node);
             return Err(ProposeError::NotLeader { hint });
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::internal::command::Operation;
-use quorate_types::Revision;
+use quorate_types::{Revision, probe};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -84,6 +84,7 @@ impl WriteGate {
                 Ok(permit) => return Some(permit),
                 Err(_) if Instant::now() >= limit => return None,
                 Err(until) => {
+                    probe!("scan: write waited for a pause");
                     let _ = tokio::time::timeout_at(until.min(limit), resumed).await;
                 }
             }

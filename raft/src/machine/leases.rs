@@ -15,7 +15,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, LeaseId, Revision, invariant};
+use quorate_types::{Author, LeaseId, Revision, invariant, probe};
 
 use super::lease_history::LeaseHistory;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
@@ -369,9 +369,11 @@ impl Machine {
                 lease.renewed == Revision(item.renewed) || is_planted(Bug::ExpireRenewed)
             };
             if self.leases.get(id).filter(is_unrenewed).is_none() {
+                probe!("lease: stale expiry ignored");
                 continue;
             }
             if let Some(name) = self.leases.end(id) {
+                probe!("lease: expired");
                 invariant!(
                     !self.leases.by_renewal.contains(&(Revision(item.renewed), id)),
                     "a lease expires through the log: an expired lease must not be timed again"
@@ -404,6 +406,7 @@ impl Machine {
         let mut deleted = 0;
         for item in cut.items {
             let name = LeaseKey { id: LeaseId(item.id), granted: Revision(item.granted) };
+            probe!("lease: keys deleted in another range");
             deleted += self.delete_attached_keys(revision, name, store)?;
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })

@@ -37,7 +37,9 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, ClientId, KeyInterval, RequestId, Revision, Timestamp, invariant};
+use quorate_types::{
+    Author, ClientId, KeyInterval, RequestId, Revision, Timestamp, invariant, probe,
+};
 
 pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
@@ -324,15 +326,22 @@ impl Machine {
             match self.windows.verdict(write, keys) {
                 DedupVerdict::New => {}
                 DedupVerdict::Reused => return Ok(self.reject_reused(revision, write)),
-                DedupVerdict::Committed(result) => return Ok(self.rejections.replay(result)),
+                DedupVerdict::Committed(result) => {
+                    probe!("retry: write deduplicated by the log");
+                    return Ok(self.rejections.replay(result));
+                }
                 DedupVerdict::BelowWindow => {
+                    probe!("retry: write below the deduplication window");
                     return Ok(Applied::refused(revision, ApplyRefusal::BelowWindow));
                 }
             }
         }
         let applied = match operation {
             Some(operation) => match self.check_unique(&operation, checked.as_deref(), store)? {
-                Some(refusal) => Applied::refused(revision, refusal),
+                Some(refusal) => {
+                    probe!("index: write refused by the unique check");
+                    Applied::refused(revision, refusal)
+                }
                 None => self.apply_operation(revision, operation, results, store)?,
             },
             None => Applied::nothing(revision),
@@ -375,9 +384,13 @@ impl Machine {
         let write = DedupLookup { client, sequence, first_attempt: first_tried, digest };
         match self.windows.verdict(write, keys) {
             DedupVerdict::Reused => self.reject_reused(revision, write),
-            DedupVerdict::Committed(result) => Applied::replayed(result),
+            DedupVerdict::Committed(result) => {
+                probe!("retry: outcome resolved from a recorded result");
+                Applied::replayed(result)
+            }
             DedupVerdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
             DedupVerdict::New => {
+                probe!("retry: request closed as not applied");
                 let closed =
                     DedupRecord { revision, succeeded: false, closed: true, count: 0, digest };
                 let window = self.options.window;

@@ -9,7 +9,7 @@ use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{StoredValue, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, KeyInterval, Revision, Timestamp, invariant};
+use quorate_types::{Author, KeyInterval, Revision, Timestamp, invariant, probe};
 
 use super::dedup::bounding_interval;
 use super::transactions::claims;
@@ -51,6 +51,7 @@ impl Machine {
         if self.is_reserved(&operation) {
             // Stop accepting reservations, or the range might never be free to end.
             if matches!(operation, Operation::End(_)) {
+                probe!("split: end delayed by reservations");
                 self.transactions.set_draining(true);
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
@@ -65,6 +66,7 @@ impl Machine {
         if let Some(touched) = &touched
             && let Some(refusal) = self.exceeds_quota(&operation, touched, store)?
         {
+            probe!("quota: write refused");
             return Ok(Applied::refused(revision, refusal));
         }
         let is_maintenance = matches!(
@@ -395,6 +397,7 @@ impl Machine {
         for item in expire.items {
             let is_reserved = self.is_key_reserved(&item.key) && !is_planted(Bug::ExpireReserved);
             if item.at > revision.0 || is_reserved {
+                probe!("expiry: reserved or early key postponed");
                 continue;
             }
             self.expiry.remove(item.at, &item.key);
@@ -406,6 +409,7 @@ impl Machine {
                 continue;
             }
             if current.causal.is_some() {
+                probe!("expiry: key with eventual writes");
                 let is_deleted =
                     self.expire_values(revision, item, expire.whole_counters, current, store)?;
                 deleted += u64::from(is_deleted == Some(true));

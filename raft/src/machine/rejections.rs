@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_types::Revision;
+use quorate_types::{Revision, probe};
 
 use crate::machine::dedup::DedupRecord;
 use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
@@ -41,6 +41,7 @@ impl RecentRejections {
         if record.closed
             && let Some((_, refusal)) = self.0.iter().rfind(|(at, _)| *at == record.revision)
         {
+            probe!("retry: rejection repeated");
             applied.outcome = ApplyOutcome::Refused(refusal.clone());
         }
         applied

@@ -17,7 +17,7 @@ use quorate_proto::internal::{
 };
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Revision, invariant};
+use quorate_types::{Author, Revision, invariant, probe};
 
 use super::operations::all_hold;
 use super::{
@@ -461,9 +461,11 @@ impl Machine {
         if since.is_none() {
             let is_finished = self.transactions.finished.contains(&attempt);
             if revision > attempt.until || is_finished && !is_planted(Bug::PrepareAgain) {
+                probe!("transaction: late prepare refused");
                 return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
             }
             if self.transactions.is_draining {
+                probe!("transaction: prepare refused by an ending range");
                 return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
             }
             let mut branches = part.then.iter().chain(&part.otherwise);
@@ -552,6 +554,7 @@ impl Machine {
         let attempt = Attempt::from_wire(decide.attempt.as_ref());
         let is_late = revision > attempt.until && !is_planted(Bug::DecideLate);
         if is_late || self.transactions.finished.contains(&attempt) {
+            probe!("transaction: late decision refused");
             return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
         }
         let mut part = decide.part.unwrap_or_default();

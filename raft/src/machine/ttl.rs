@@ -3,7 +3,7 @@
 use quorate_proto::internal::{Touch, Write};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{Dots, KeyState, Value, WriteError, log_dot};
-use quorate_types::{Author, Revision, Timestamp};
+use quorate_types::{Author, Revision, Timestamp, probe};
 
 use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
 
@@ -45,6 +45,9 @@ impl Machine {
         }
         // The latest value stays the latest.
         visible.sort_by_key(|(dot, value)| (value.timestamp, *dot));
+        if visible.len() > 1 {
+            probe!("expiry: siblings touched");
+        }
         let expiry = Some(Timestamp(revision.0.saturating_add(touch.ttl)));
         let mut live = Vec::with_capacity(visible.len());
         for (counter, (_, value)) in (revision.0..).zip(visible) {

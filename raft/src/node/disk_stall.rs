@@ -12,8 +12,8 @@ use std::time::Duration;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::LogProgress;
-use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 
 use crate::group::{Group, backpressure};
@@ -104,6 +104,7 @@ impl Inner {
             });
             self.alarms.set(AlarmSubject::FlushStalled, text);
             if is_stalled {
+                probe!("disk: stalled");
                 let text = format!(
                     "the disk of node {} is stalled: a WAL sync has taken more than {} s",
                     self.node,
@@ -138,6 +139,9 @@ impl Inner {
                         .filter(|node| *node != self.node)
                         .any(|node| self.peers.is_healthy(node) && self.peers.can_lead(group, node))
             });
+            if !led.is_empty() {
+                probe!("disk: leadership shed");
+            }
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
             let transfers =
                 led.iter().map(|it| self.rebalancer.transfer_group_leadership(it, deadline));

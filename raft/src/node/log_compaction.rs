@@ -9,6 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::GroupLog;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::probe;
 
 use crate::group::Group;
 use crate::node::Inner;
@@ -76,6 +77,7 @@ impl Inner {
             && (self.throttle.space.is_disk_full(self.node)
                 || !has_follower_behind_log(group, &log));
         let retained_bytes = if must_halve {
+            probe!("raft: log halved to fit its budget");
             self.options.retained_bytes.min(flushed_bytes / 2)
         } else if flushed_bytes >= self.options.purge_bytes
             || durable >= snapshot.saturating_add(self.options.purge_entries)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_cluster::version::DISKS_VERSION;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, boxed_future};
+use quorate_types::{NodeId, RangeId, boxed_future, probe};
 use tokio::time::{Instant, sleep};
 
 use crate::node::bootstrap::FORMER_PEERS_WAIT;
@@ -111,6 +111,7 @@ impl RaftNode {
             let _ = statuses.wait_for(|status| matches!(status, MemberStatus::Barred(_))).await;
             match self.member_status() {
                 MemberStatus::Barred(DiskFault::Duplicate) => {
+                    probe!("recovery: copy of a node rejected");
                     return Departure::Duplicate(self.problem().unwrap_or_default());
                 }
                 MemberStatus::Barred(DiskFault::OldCopy { .. } | DiskFault::Superseded) => {
@@ -128,6 +129,7 @@ impl RaftNode {
                 _ => {}
             }
             if passed_checks >= RESET_CHECKS {
+                probe!("recovery: outdated data set aside");
                 return Departure::Reset;
             }
             sleep(RESET_POLL_INTERVAL).await;

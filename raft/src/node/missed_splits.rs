@@ -23,7 +23,7 @@ use quorate_cluster::version::SKIPPED_SPLITS_VERSION;
 use quorate_proto::internal::StatusRequest;
 use quorate_proto::internal::command::Operation;
 use quorate_storage::log::LogId;
-use quorate_types::{RangeId, boxed_future, chain};
+use quorate_types::{RangeId, boxed_future, chain, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -146,6 +146,7 @@ impl Inner {
             return Ok(());
         };
         if let Some(index) = self.find_end_entry(&group, purged)? {
+            probe!("split: stuck replica found the end in its log");
             let committed = group.raft.metrics().borrow_watched().local_committed;
             if committed.is_some_and(|it| it.index >= index) {
                 self.missed_splits.record_end_entry(parent);
@@ -155,6 +156,7 @@ impl Inner {
         // A running replica could still acknowledge the entry.
         self.close_replica(&group).await;
         if self.find_end_entry(&group, purged)?.is_none() {
+            probe!("split: missed and skipped");
             tracing::info!(range = %parent, "missed a split; catching up from the successor ranges");
             let saved = self.save_skipped(parent).await;
             saved.map_err(StartError::SkippedSplits)?;

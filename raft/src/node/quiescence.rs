@@ -23,7 +23,7 @@ use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 
 use crate::consensus::types::{LogId, log_id_term};
 use crate::group::Group;
@@ -86,6 +86,7 @@ impl Inner {
             return;
         }
         if group.is_leader() {
+            probe!("raft: quiesced leader woken by a candidate");
             return group.start_timers();
         }
         let delay = Duration::from_millis(self.options.election_min_ms);

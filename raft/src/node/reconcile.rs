@@ -13,7 +13,7 @@ use quorate_cluster::version::{
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, PrefixLimits, RangeOptions, command};
 use quorate_types::config_keys::{config_folders, history_quota};
-use quorate_types::{PrefixQuota, RangeId, chain, encode_key};
+use quorate_types::{PrefixQuota, RangeId, chain, encode_key, probe};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -100,6 +100,7 @@ impl Inner {
             if wanted.contains(&group.range)
                 && view.recovery(group.range).is_some_and(|it| it.replica == id)
             {
+                probe!("recovery: range continued from one replica");
                 tracing::warn!(range = %group.range, "continuing the range from this replica alone");
                 self.close_replica(&group).await;
                 continue;
@@ -152,6 +153,7 @@ impl Inner {
         let logs = self.log.groups().into_iter().map(RangeId);
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
         for range in stored.difference(assigned).filter(|range| is_range(range)) {
+            probe!("move: leftover replica deleted");
             tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }

@@ -8,7 +8,7 @@ use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_storage::log::GroupLog;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::consensus::log_store::wait_synced;
@@ -117,9 +117,15 @@ impl Inner {
         let spool = match period.map(|period| &period.stage) {
             Some(Stage::Collecting(spool)) => spool.clone(),
             Some(Stage::Installing(_)) => return Ok(ChunkOutcome::Respond(installing())),
-            Some(Stage::Installed(answer)) => return Ok(ChunkOutcome::Respond(*answer)),
+            Some(Stage::Installed(answer)) => {
+                probe!("snapshot: chunk repeated after the installation");
+                return Ok(ChunkOutcome::Respond(*answer));
+            }
             // A late chunk of a finished attempt, or of one whose start was lost in a restart.
-            None if chunk.number > 0 => return request_chunk(0),
+            None if chunk.number > 0 => {
+                probe!("snapshot: transfer restarted from its first chunk");
+                return request_chunk(0);
+            }
             None => {
                 // Drop the previous attempt's file first: it has the same path.
                 incoming.remove(&(range, from));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_proto::internal::{End, Heir, KeySpan};
-use quorate_types::{RangeId, boxed_future};
+use quorate_types::{RangeId, boxed_future, probe};
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::{EndHook, members_record};
@@ -170,6 +170,7 @@ impl Inner {
         if ![&left, &right].iter().all(|one| one.table().is_awaiting_merge()) {
             return Ok(());
         }
+        probe!("merge: successor created");
         let range = successor.id;
         let engine = |source| StartError::Engine { range, source };
         let restore = |source| StartError::Restore { range, source };

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_types::Author;
+use quorate_types::{Author, probe};
 use redb::{Table, WriteTransaction};
 
 use super::delta::{self, Compactor, RowTables, RunList, StoredRecord};
@@ -228,6 +228,7 @@ impl<'a> Flush<'a> {
         }
         drop(tables);
         if budget.has_spilled {
+            probe!("engine: flush spilled for lack of space");
             file::record_spill(&mut writer.tables(&transaction)?.meta, true)?;
             writer.commit(transaction, &[])?;
             transaction = spill::drain(writer, common)?;

@@ -7,6 +7,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate_types::probe;
+
 use super::LogError;
 use super::LogId;
 use super::commit::BatchElement;
@@ -44,6 +46,7 @@ impl MovingEntry {
         let mut state = self.group.lock();
         let bytes = state.slot(self.index).map(Slot::record_bytes).unwrap_or_default();
         if self.live_slot(state.slot(self.index)).is_none() {
+            probe!("log: entry cancelled while it was moved");
             // The entry was cancelled in the meantime, by a record that is not synced yet.
             live.add_cancelled_entry(self.group.id, segment, 0);
             return;
@@ -130,6 +133,7 @@ fn encode_entry(
         Record::MovedEntry(id).encode(group, payload, buffer);
         return Ok(true);
     }
+    probe!("log: entry moved out of an old segment");
     // Only this worker reclaims segments, so the location stays valid.
     let offset = u64::from(slot.offset);
     let bytes = read_segment(&shared.segments, slot.segment, offset, slot.record_bytes())?;

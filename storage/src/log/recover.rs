@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_types::probe;
+
 use super::LogError;
 use super::group::{GroupState, Slot};
 use super::live_records::LiveRecords;
@@ -45,10 +47,16 @@ impl Visitor for Replay {
             Record::MovedEntry(id) => group.put(id, at, found.payload.len())?,
             Record::Vote(vote) => group.vote = Some((vote, at.segment)),
             Record::Committed(id) => group.committed = Some((id, at.segment)),
-            Record::Truncate(Some(keep)) => group.truncate(keep.saturating_add(1)),
+            Record::Truncate(Some(keep)) => {
+                probe!("log: truncation replayed");
+                group.truncate(keep.saturating_add(1));
+            }
             Record::Truncate(None) => group.slots.clear(),
             Record::Purge(id) => group.purge(id, at.segment),
-            Record::RemoveGroup => *group = ReplayedGroup::default(),
+            Record::RemoveGroup => {
+                probe!("log: removal of a group replayed");
+                *group = ReplayedGroup::default();
+            }
         }
         Ok(())
     }

@@ -6,6 +6,8 @@
 //! numbers. Leftovers of a torn tail carry no higher sequence number than the batch that overwrote
 //! it.
 
+use quorate_types::probe;
+
 use super::LogError;
 use super::format::{
     BATCH_HEADER_BYTES, BatchHeader, BatchKind, Link, SECTOR_BYTES, SEGMENT_HEADER_BYTES,
@@ -85,6 +87,7 @@ impl<'a> Reader<'a> {
         Ok(if header.total_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
             ScanResult::Corrupt("batch checksum mismatch")
         } else {
+            probe!("log: torn batch discarded");
             ScanResult::Nothing
         })
     }

@@ -9,6 +9,7 @@ mod dependencies;
 mod doc_references;
 mod ignore_reasons;
 mod impl_blocks;
+mod instrumentation;
 mod layers;
 mod layout;
 mod licences;

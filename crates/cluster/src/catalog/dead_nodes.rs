@@ -7,7 +7,7 @@
 
 use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMoves;
-use quorate_types::{Mode, NodeId, RangeId, Ring};
+use quorate_types::{Mode, NodeId, RangeId, Ring, probe};
 
 use crate::catalog::moves::{NO_NODE, keyspace_mode, with_draining};
 use crate::catalog::placement::{check_drainable, ranges_on_node};
@@ -101,9 +101,11 @@ pub fn with_dead(
     require_version(base, REPLICATION_VERSION, "rebuilding replicas")?;
     let mut next = next_epoch(base);
     if is_dead {
+        probe!("cluster: node declared dead");
         next.settings.entry(setting(node)).or_default();
         postpone_handoffs(&mut next);
     } else {
+        probe!("cluster: dead node returned");
         next.settings.remove(&setting(node));
     }
     Ok(next)
@@ -175,6 +177,7 @@ pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
             moves.leaving.retain(|left| *left != node.0);
             moves.brought.remove(&node.0);
             if is_eventual {
+                probe!("cluster: handoff of a dead node postponed");
                 moves.absent.push(node.0);
                 // A removal has already started a generation.
                 if let Some(added) = added {

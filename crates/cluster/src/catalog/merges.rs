@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
-use quorate_types::{KeyInterval, KeyspaceOptions, Mode, NodeId, RangeId};
+use quorate_types::{KeyInterval, KeyspaceOptions, Mode, NodeId, RangeId, probe};
 
 use crate::catalog::moves::is_pending;
 use crate::catalog::splits::{
@@ -187,6 +187,7 @@ pub fn with_merge_aborted(
         found = true;
     }
     if found {
+        probe!("cluster: merge aborted");
         return Ok(next);
     }
     Err(refused("the merge has ended"))

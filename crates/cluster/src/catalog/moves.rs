@@ -12,7 +12,7 @@
 
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
-use quorate_types::{Mode, NodeId, RangeId};
+use quorate_types::{Mode, NodeId, RangeId, probe};
 
 use crate::catalog::placement::ranges_on_node;
 use crate::catalog::version::{ClusterVersion, require_version, version_of};
@@ -262,6 +262,7 @@ pub fn with_move_ended(
         return Ok(next);
     };
     if !is_done {
+        probe!("cluster: move aborted");
         moves.brought.remove(&current.to);
         return Ok(next);
     }
@@ -277,6 +278,7 @@ pub fn with_move_ended(
     {
         moves.generation += 1;
         if current.to != NO_NODE.0 {
+            probe!("cluster: primary added to a range");
             (moves.filling, moves.is_growing) = (current.to, true);
         }
     }

@@ -6,7 +6,7 @@
 
 use quorate_proto::internal as wire;
 use quorate_types::limits::REPLICATION_DEFAULT;
-use quorate_types::{KeyspaceOptions, RangeId};
+use quorate_types::{KeyspaceOptions, RangeId, probe};
 
 use crate::catalog::links::state_keyspace_name;
 use crate::catalog::regions::{keyspace_of, survival_problem};
@@ -134,6 +134,7 @@ pub(crate) fn choose_replication(
         if let Some(problem) = survival_problem(&view, keyspace) {
             return Err(CatalogError::Refused(format!("{problem}, or add --survive none")));
         }
+        probe!("cluster: replication factor changed");
         set_replication(next, keyspace, requested);
     }
     set_automatic(next, name, false)

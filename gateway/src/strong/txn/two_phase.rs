@@ -26,7 +26,7 @@ use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, TxnResult};
 use quorate_raft::{CommittedProposal, Group};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
+use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future, probe};
 use tokio::time::Instant;
 
 use super::{EncodedTxn, check_complete};
@@ -192,7 +192,10 @@ impl Transactions {
             Some(home_results) => {
                 results(txn, executed, home_results, (prepared, succeeded), revision)
             }
-            None => self.reconstruct_results(txn, executed, revision).await?,
+            None => {
+                probe!("transaction: results reconstructed for a retry");
+                self.reconstruct_results(txn, executed, revision).await?
+            }
         };
         let mut receipt = committed.receipt;
         if !tokens.is_empty() {
@@ -288,6 +291,7 @@ impl Transactions {
         let proposed = match proposed {
             // The decision may still commit, so the reservations must stay.
             Err(AttemptError::Unknown) if !is_planted(Bug::AbortUndecided) => {
+                probe!("transaction: outcome of the decision unknown");
                 return Err(AttemptError::Unknown);
             }
             Ok(Some(proposed)) if !is_unchecked(&proposed) => proposed,

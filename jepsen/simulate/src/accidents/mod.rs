@@ -141,10 +141,7 @@ impl Run<'_> {
                 _ if world.network.was_dialled(&format!("copy-{at}")) => {
                     Err(format!("a copy of node {} has replaced the running original", node_id(at)))
                 }
-                Ok(Departure::Duplicate(_)) => {
-                    world.reach(Situation::CopyRejected);
-                    Ok(())
-                }
+                Ok(Departure::Duplicate(_)) => Ok(()),
                 _ => Err(format!("a copy of node {} does not exit", node_id(at))),
             }
         });
@@ -175,7 +172,6 @@ impl Run<'_> {
         for at in other.all() {
             strangers.push(self.world.start_stranger(at, other.disk(at), "other-cluster").await?);
         }
-        self.world.reach(Situation::OtherClusterCalled);
         let served = self.must_serve(&[], STRANGER_TIME).await;
         for at in stopped {
             self.world.restart(at).await;
@@ -245,7 +241,6 @@ impl Run<'_> {
                 return Ok(process.raft.problem().map(|_| *at));
             }
             self.check_ranges_survive(&process)?;
-            self.world.reach(Situation::OldCopyReset);
             self.world.stop(*at, |_| SimDisk::new());
             self.world.restart(*at).await;
             Ok(None)
@@ -278,7 +273,6 @@ impl Run<'_> {
         let recovered =
             recovered.map_err(|error| format!("failed to recover ranges: {}", chain(&error)))?;
         self.world.trace.line(|| format!("recovered {:?}", recovered.ranges));
-        self.world.reach_if(!recovered.ranges.is_empty(), Situation::RangeRecovered);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use quorate_cluster::version::{
     CLUSTER_VERSION, ClusterVersion, bootstrap_version, version_of, with_version_raised,
 };
 use quorate_proto::internal as wire;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 
 use crate::node::catalog_updater::{CatalogUpdater, UPDATE_ATTEMPT_TIMEOUT, UpdateError};
@@ -44,6 +44,7 @@ impl CatalogUpdater {
         if common.is_none_or(|common| common <= view.cluster_version()) {
             return Ok(view.cluster_version());
         }
+        probe!("cluster: version raised on request");
         match self.raise_version_to(deadline, CLUSTER_VERSION).await {
             // The response to an earlier attempt was lost, or another caller was faster.
             Err(UpdateError::Refused(refusal)) => {

@@ -13,7 +13,7 @@ use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_proto::internal::SpaceReport;
 use quorate_storage::disk::Space;
 use quorate_storage::engine::SPACE_FACTOR;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -135,6 +135,7 @@ impl Inner {
             self.engine.request_flushes();
         }
         let alarm = (report.headroom_bytes == 0).then(|| {
+probe!("disk: full");
             format!(
                 "the disk of node {} is full except for its reserve of {} MiB, so it takes no new data; delete keys, \
                  drop a keyspace or enlarge the disk",

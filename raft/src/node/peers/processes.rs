@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_cluster::transport::Rejection;
+use quorate_types::probe;
 
 /// A process keeps its ID for this long after its last message.
 const HOLD_TIME: Duration = Duration::from_secs(1);
@@ -80,6 +81,7 @@ impl Processes {
         let is_foreign = evidence.is_foreign
             || self.contenders.get(&incarnation).is_some_and(|it| it.is_foreign);
         if is_foreign {
+            probe!("recovery: node of another cluster rejected");
             self.holder.take_if(|holder| holder.incarnation == incarnation);
             self.contender(incarnation, now).is_foreign = true;
             return Admission::Reject(Rejection::OtherCluster);

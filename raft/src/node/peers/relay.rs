@@ -9,7 +9,7 @@ use prost::Message;
 use quorate_cluster::transport::{CallError, Class, SendError};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
-use quorate_types::{NodeId, RangeId, boxed_future};
+use quorate_types::{NodeId, RangeId, boxed_future, probe};
 
 use crate::node::peers::Peers;
 
@@ -84,7 +84,10 @@ impl Peers {
         }
         let timeout = Duration::from_millis(u64::from(relay.timeout_ms));
         match self.call_direct(to, class, range, body, timeout).await {
-            Ok(response) => response,
+            Ok(response) => {
+                probe!("cluster: request relayed");
+                response
+            }
             Err(CallError::NotSent(_) | CallError::TooLarge { .. }) => failed(false),
             Err(CallError::ConnectionLost | CallError::TimedOut) => failed(true),
             Err(CallError::Refused(problem)) => {

@@ -15,7 +15,7 @@ use quorate_cluster::colocation::nearest_split_key;
 use quorate_cluster::splits::with_split;
 use quorate_proto::internal as wire;
 use quorate_storage::engine::SplitPoint;
-use quorate_types::RangeId;
+use quorate_types::{RangeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -118,6 +118,7 @@ impl Rebalancer {
         let Some(middle) = halves.middle else {
             return;
         };
+        probe!("split: started for size");
         tracing::info!(%range, bytes, "splitting large range");
         if let Err(error) = self.split_at(range, &middle).await {
             tracing::debug!(%range, %error, "failed to start split of large range");

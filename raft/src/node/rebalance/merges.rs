@@ -14,7 +14,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Hold, RangeMerge, command};
 use quorate_types::causal::Dots;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Mode, RangeId};
+use quorate_types::{Mode, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::group::Group;
@@ -50,6 +50,7 @@ impl Rebalancer {
             }
             // The right range moves to the left range's nodes.
             if neighbour.interval.end == range.interval.start && range.has_no_pending_move() {
+                probe!("merge: replica moved to align the ranges");
                 let id = range.id;
                 let moved = move |base: &wire::Catalog| with_move(base, id, from, to);
                 self.update_catalog_in_background(group, Box::new(moved));
@@ -161,6 +162,7 @@ impl Rebalancer {
                 || merge.is_some_and(|merge| merge.number <= hold.number())
         });
         if !is_wanted && group.is_leader() {
+            probe!("merge: hold lifted");
             self.propose_hold(group, hold.number(), true);
         }
         true

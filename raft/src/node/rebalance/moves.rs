@@ -20,7 +20,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::replication::with_replication_grown;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMove;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::group::Group;
@@ -63,6 +63,9 @@ impl Rebalancer {
             });
         }
         if current.term != term {
+            if current.term != 0 {
+                probe!("move: taken over by a new leader");
+            }
             let take_over =
                 move |base: &wire::Catalog| with_move_claimed(base, range, current.number, term);
             return self.update_catalog_in_background(group, Box::new(take_over));

@@ -179,6 +179,7 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             "inconclusive": totals.inconclusive.keys().collect::<Vec<_>>(),
             "known_failures": totals.known,
             "situations": totals.spent.situations.counts().collect::<BTreeMap<_, _>>(),
+            "probes": totals.spent.situations.probes().collect::<BTreeMap<_, _>>(),
             "hash": format!("{:016x}", totals.hash),
             "simulated_seconds": totals.spent.simulated.as_secs_f64(),
             "seconds": elapsed.as_secs_f64(),
@@ -196,6 +197,12 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             for (name, count) in situations.counts() {
                 output.line(format!("{count:>10}  {name}"))?;
             }
+            output.line(format!("\n{:>10}  probe", "seeds"))?;
+            for (name, seeds) in situations.probes() {
+                output.line(format!("{seeds:>10}  {name}"))?;
+            }
+            let reached = situations.probes().filter(|(_, seeds)| *seeds > 0).count();
+            output.line(format!("{reached} of {} probes reached", situations.probes().count()))?;
         }
         let reached = situations.counts().filter(|(_, count)| *count > 0).count();
         output.line(format!(

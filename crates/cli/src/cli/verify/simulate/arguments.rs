@@ -63,7 +63,7 @@ pub(in crate::cli) struct SimulateArgs {
     /// Compare replicas continuously, not only at the end
     #[arg(long)]
     thorough: bool,
-    /// Print how often the sweep reached each situation, such as a ladder that fell back
+    /// Print how often the sweep reached each situation, and how many seeds reached each rare branch (probe)
     #[arg(long)]
     pub(super) situations: bool,
     /// Treat known failures like any other failure, so that they can be replayed and shrunk
