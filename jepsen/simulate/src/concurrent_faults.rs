@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use quorate_storage::disk::sim::SeededRng;
 
+use crate::draws::stream;
 use crate::faults::{Fault, Kind, ScheduledFault, kind};
 use crate::plan::{Family, one_of};
+use crate::schedule::Schedule;
 
 /// The percentage of operations that get a fault, and the maximum number of such faults in a seed.
 const OPERATIONS_PERCENT: u64 = 60;
@@ -28,19 +30,20 @@ pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Crashes, |rng| Fault::PowerCut(rng.next_u64())),
 ];
 
-/// Faults for some of the operations in `planned`, numbered after them.
-pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec<ScheduledFault> {
-    let mut rng = SeededRng::new(seed ^ 0xc0c0);
-    let kinds = family.select(KINDS);
-    let mut operations = planned.to_vec();
+/// Adds faults for some of the operations in the schedule.
+pub(crate) fn add(schedule: &mut Schedule) {
+    let mut rng = stream(schedule.seed, "concurrent faults");
+    let kinds = schedule.family.select(KINDS);
+    let mut operations = schedule.faults.clone();
     operations.retain(|it| {
         it.fault.is_operation() && !kinds.is_empty() && rng.percent(OPERATIONS_PERCENT)
     });
     while operations.len() > FAULTS_MAX {
         operations.remove(rng.below(operations.len() as u64) as usize);
     }
-    let numbered = operations.iter().zip(planned.len()..);
-    numbered.map(|(operation, number)| interrupting(&mut rng, &kinds, operation, number)).collect()
+    for operation in operations {
+        schedule.faults.push(interrupting(&mut rng, &kinds, &operation, schedule.faults.len()));
+    }
 }
 
 /// A fault of one of `kinds` that begins together with `operation`.

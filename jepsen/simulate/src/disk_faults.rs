@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_storage::disk::sim::SeededRng;
 use quorate_types::chain;
 
-use crate::faults::{Fault, Part, ScheduledFault};
+use crate::draws::stream;
+use crate::faults::{Fault, Part};
 use crate::node::{Process, node_id};
-use crate::plan::{Family, Plan, TIME_DEFAULT, one_of};
+use crate::plan::{Family, Plan, one_of};
+use crate::schedule::Schedule;
 use crate::situations::Situation;
 use crate::workload::Workload;
 use crate::world::{SharedWorld, World};
@@ -20,35 +21,21 @@ const VALUE_BYTES_MAX: u64 = 4 << 10;
 /// The free space that a fault leaves, in percent: none, part of the reserve, and barely more than the reserve.
 const FREE_PERCENTS: [u64; 4] = [0, 0, 15, 26];
 
-/// Plans these faults with a separate RNG, numbered from `first`.
-pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
-    let mut rng = SeededRng::new(seed ^ 0xd15c);
-    let (finite_percent, loss_percent) = match family {
-        Family::Disks => (70, 30),
-        Family::All => (25, 8),
-        _ => (0, 0),
-    };
-    let mut faults = Vec::new();
-    if rng.percent(finite_percent) {
+/// Adds these faults in some seeds.
+pub(crate) fn add(schedule: &mut Schedule) {
+    let rng = &mut stream(schedule.seed, "disk faults");
+    if schedule.enables(rng, &[(Family::Disks, 70), (Family::All, 25)]) {
         for _ in 0..=rng.below(3) {
             let choices = [u64::MAX, 1 << rng.below(3), rng.next_u64()];
-            faults.push(Fault::FillDisks(
-                one_of(&mut rng, &choices),
-                one_of(&mut rng, &FREE_PERCENTS),
-            ));
+            let fault = Fault::FillDisks(one_of(rng, &choices), one_of(rng, &FREE_PERCENTS));
+            schedule.push_anywhere(rng, 500, fault);
         }
     }
-    if rng.percent(loss_percent) {
-        let part = one_of(&mut rng, &[Part::Log, Part::Engine]);
-        faults.push(Fault::LoseSync(rng.next_u64(), part, rng.below(9)));
+    if schedule.enables(rng, &[(Family::Disks, 30), (Family::All, 8)]) {
+        let part = one_of(rng, &[Part::Log, Part::Engine]);
+        let fault = Fault::LoseSync(rng.next_u64(), part, rng.below(9));
+        schedule.push_anywhere(rng, 500, fault);
     }
-    let planned = (first..).zip(faults).map(|(number, fault)| ScheduledFault {
-        number,
-        at: Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64)),
-        duration: Duration::from_millis(500 + rng.below(3_000)),
-        fault,
-    });
-    planned.collect()
 }
 
 impl Plan {

@@ -6,6 +6,7 @@ use quorate_cluster::transport::FaultRates;
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 
 use crate::flapping::Flap;
+use crate::lasting_faults::OVERRUN;
 use crate::plan::Family;
 use crate::world::{Links, SharedWorld};
 
@@ -315,7 +316,11 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             tokio::time::sleep(planned.duration).await;
             world.set_fault_rates(FaultRates::default());
         }
-        Fault::Pause(node) => world.pause(at(node), planned.duration),
+        Fault::Pause(node) => {
+            // Healing cannot release the messages that are already held.
+            let left = world.plan.time.saturating_sub(planned.at) + OVERRUN;
+            world.pause(at(node), planned.duration.min(left));
+        }
         Fault::BreakConnections(one, other) => world.break_connections(at(one), at(other)),
         Fault::TransferLeadership(node) => world.transfer_leadership(at(node)).await,
         Fault::Kill(node) => {
@@ -338,10 +343,8 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.cut_power(at(node));
             world.restart_after(at(node), planned.duration);
         }
-        Fault::SyncFails(node) => {
-            world.fail_disk(at(node), Operation::Sync, FaultError::Io);
-        }
-        Fault::DiskFull(node) => world.fail_disk(at(node), Operation::Write, FaultError::Full),
+        Fault::SyncFails(node) => world.fail_disk(at(node), "", Operation::Sync, FaultError::Io),
+        Fault::DiskFull(node) => world.fail_disk(at(node), "", Operation::Write, FaultError::Full),
         Fault::SlowDisk(node, micros) => {
             let slow = Duration::from_micros(micros);
             world.disk(at(node)).set_sync_latency(slow);
@@ -378,11 +381,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         }
         Fault::ClockJump(node, millis) => world.set_clock_offset(at(node), millis),
         Fault::ReadFails(node, part) => {
-            let fault = DiskFault {
-                path_contains: format!("/{}", part.dir()),
-                ..permanent_fault(Operation::Read, FaultError::Io)
-            };
-            world.disk(at(node)).inject(fault);
+            world.fail_disk(at(node), &format!("/{}", part.dir()), Operation::Read, FaultError::Io);
         }
         Fault::FillDisks(bits, percent) => {
             world.fill_disks(&sides(bits).0, percent, planned.duration).await

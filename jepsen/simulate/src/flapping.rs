@@ -6,8 +6,10 @@ use std::time::Duration;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::Mode;
 
+use crate::draws::stream;
 use crate::faults::{Fault, ScheduledFault};
 use crate::plan::one_of;
+use crate::schedule::Schedule;
 use crate::situations::Situation;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
@@ -16,6 +18,8 @@ const DURATION_MIN_MS: u64 = 50;
 const DURATIONS_MAX_MS: [u64; 4] = [150, 300, 600, 1_500];
 /// The range of the time between two interruptions.
 const GAPS_MS: (u64, u64) = (100, 500);
+/// The maximum length of a period of flapping.
+const TIME_MAX: Duration = Duration::from_secs(8);
 
 /// How a leader is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +32,18 @@ pub enum Flap {
     StallDisk,
 }
 
-/// Consecutive interruptions that end within `time`, numbered from `first`.
-pub(crate) fn plan(seed: u64, time: Duration, first: usize) -> Vec<ScheduledFault> {
+/// Adds one period of flapping.
+pub(crate) fn add(schedule: &mut Schedule) {
+    let period = schedule.dimensions.time.min(TIME_MAX);
+    let start = schedule.start(&mut stream(schedule.seed, "flapping start"), 100);
+    let start = start.min(schedule.time.saturating_sub(period));
+    for flap in plan(schedule.seed, period) {
+        schedule.push(start + flap.at, flap.duration, flap.fault);
+    }
+}
+
+/// Consecutive interruptions that end within `time`.
+pub(crate) fn plan(seed: u64, time: Duration) -> Vec<ScheduledFault> {
     let mut rng = SeededRng::new(seed ^ 0xf1a9);
     let (mut planned, mut at) = (Vec::new(), Duration::ZERO);
     loop {
@@ -41,7 +55,7 @@ pub(crate) fn plan(seed: u64, time: Duration, first: usize) -> Vec<ScheduledFaul
         }
         let flap = one_of(&mut rng, &[Flap::Isolate, Flap::Pause, Flap::StallDisk]);
         let fault = Fault::FlapLeader(rng.next_u64(), flap);
-        planned.push(ScheduledFault { number: first + planned.len(), at, duration, fault });
+        planned.push(ScheduledFault { number: planned.len(), at, duration, fault });
         at += duration;
     }
 }

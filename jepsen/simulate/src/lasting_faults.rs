@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use quorate_storage::disk::sim::SeededRng;
-
-use crate::faults::{Fault, Kind, ScheduledFault, kind};
-use crate::plan::{Family, TIME_DEFAULT, one_of};
+use crate::draws::stream;
+use crate::faults::{Fault, Kind, kind};
+use crate::plan::{Family, one_of};
+use crate::schedule::Schedule;
 
 /// The percentage of seeds that have lasting faults.
 const SEEDS_PERCENT: u64 = 60;
 const FAULTS_MAX: u64 = 3;
-/// When they end, measured from the start of the workload, unless the cluster is healed earlier.
-const END: Duration = Duration::from_secs(16);
+/// They end this long after the workload, unless the cluster is healed earlier.
+pub(crate) const OVERRUN: Duration = Duration::from_secs(8);
 
 const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
@@ -43,21 +43,18 @@ const KINDS: &[Kind] = &[
 
 /// Whether a seed has lasting faults.
 pub(crate) fn are_enabled(seed: u64) -> bool {
-    SeededRng::new(seed ^ 0x1a57).percent(SEEDS_PERCENT)
+    stream(seed, "has lasting faults").percent(SEEDS_PERCENT)
 }
 
-/// A seed's lasting faults, numbered from `first`.
-pub(crate) fn plan(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
-    let mut rng = SeededRng::new(seed ^ 0x1a58);
-    let kinds = family.select(KINDS);
-    if kinds.is_empty() || !are_enabled(seed) {
-        return Vec::new();
+/// Adds a seed's lasting faults.
+pub(crate) fn add(schedule: &mut Schedule) {
+    let rng = &mut stream(schedule.seed, "lasting faults");
+    let kinds = schedule.family.select(KINDS);
+    if kinds.is_empty() || !are_enabled(schedule.seed) {
+        return;
     }
-    let count = 1 + rng.below(FAULTS_MAX) as usize;
-    let planned = (first..first + count).map(|number| {
-        let at = Duration::from_millis(rng.below(TIME_DEFAULT.as_millis() as u64));
-        let fault = (one_of(&mut rng, &kinds).generate)(&mut rng);
-        ScheduledFault { number, at, duration: END - at, fault }
-    });
-    planned.collect()
+    for _ in 0..=rng.below(FAULTS_MAX) {
+        let at = schedule.start(rng, 100);
+        schedule.push(at, schedule.time + OVERRUN - at, (one_of(rng, &kinds).generate)(rng));
+    }
 }

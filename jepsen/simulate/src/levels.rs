@@ -385,7 +385,7 @@ impl Run {
     /// Runs the workers while leaders are interrupted.
     async fn flap(&mut self) {
         let (world, deadline) = (self.world.clone(), Instant::now() + FLAPPING_TIME);
-        let faults = flapping::plan(self.rng.next_u64(), FLAPPING_TIME, 0);
+        let faults = flapping::plan(self.rng.next_u64(), FLAPPING_TIME);
         let faults = join_all(faults.into_iter().map(|fault| inject(world.clone(), fault)));
         let load = self.workers.iter_mut().map(async |worker| {
             while Instant::now() < deadline {

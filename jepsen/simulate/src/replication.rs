@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use quorate_cluster::placement::all_ranges;
 use quorate_proto::v1;
-use quorate_storage::disk::sim::SeededRng;
 use quorate_types::limits::REPLICATION_DEFAULT;
 use tokio::time::{Instant, sleep};
 
+use crate::draws::stream;
 use crate::faults::{Fault, ScheduledFault};
 use crate::node::{node_id, node_index};
-use crate::plan::{Family, Plan, TIME_DEFAULT, one_of};
+use crate::plan::{Family, Plan, one_of};
+use crate::schedule::Schedule;
 use crate::topology::REQUEST_TIMEOUT;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
@@ -23,36 +24,23 @@ const ISOLATION_TIME: Duration = Duration::from_millis(700);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A seed's faults of this module, numbered after the `planned` ones.
-pub(crate) fn plan(seed: u64, family: Family, planned: &[ScheduledFault]) -> Vec<ScheduledFault> {
-    let mut rng = SeededRng::new(seed ^ 0x4e91);
-    let percent = match family {
-        Family::Topology => 50,
-        Family::All | Family::Regions => 15,
-        _ => 0,
-    };
-    let mut faults = Vec::new();
-    if rng.percent(percent) {
+/// Adds these faults in some seeds.
+pub(crate) fn add(schedule: &mut Schedule) {
+    let rng = &mut stream(schedule.seed, "replication faults");
+    let percents = [(Family::Topology, 50), (Family::All, 15), (Family::Regions, 15)];
+    if schedule.enables(rng, &percents) {
         let node = rng.next_u64();
-        faults.push(one_of(&mut rng, &[Fault::Outage(node), Fault::LoseNode(node)]));
+        let fault = one_of(rng, &[Fault::Outage(node), Fault::LoseNode(node)]);
+        schedule.push(schedule.start(rng, 75), schedule.duration(rng, 1_000), fault);
     }
-    let loses_copy =
-        planned.iter().map(|it| it.fault).chain(faults.clone()).any(Fault::corrupts_data);
+    let loses_copy = schedule.faults.iter().any(|it| it.fault.corrupts_data());
     let factors: &[u32] = if loses_copy { &[3, 4, 5] } else { &[1, 1, 2, 3, 4, 5] };
-    if rng.percent(percent) {
-        for _ in 0..2 + rng.below(5) {
-            faults.push(Fault::SetReplication(rng.below(2), one_of(&mut rng, factors)));
+    if schedule.enables(rng, &percents) {
+        for _ in 0..=schedule.count(rng, 5) {
+            let fault = Fault::SetReplication(rng.below(2), one_of(rng, factors));
+            schedule.push(schedule.start(rng, 75), Duration::ZERO, fault);
         }
     }
-    let numbered = faults.into_iter().zip(planned.len()..);
-    numbered
-        .map(|(fault, number)| ScheduledFault {
-            number,
-            at: Duration::from_millis(rng.below(TIME_DEFAULT.as_millis() as u64 * 3 / 4)),
-            duration: Duration::from_millis(1_000 + rng.below(4_000)),
-            fault,
-        })
-        .collect()
 }
 
 impl Plan {

@@ -28,7 +28,9 @@ use crate::world::{SharedWorld, World};
 const EXTRA_TIME_MAX: Duration = Duration::from_secs(240);
 /// Maximum time for the tasks of stopped processes to exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between checks of invariants. It grows in long runs, to keep their number below the maximum.
 const INVARIANT_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+const INVARIANT_CHECKS_MAX: u32 = 500;
 
 /// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -286,8 +288,9 @@ fn start_clients(plan: &Plan, workers: &mut [Workers]) {
 /// Checks all replicas periodically until one violates an invariant.
 async fn inspect(world: SharedWorld) {
     let mut inspector = InvariantChecker::default();
+    let interval = INVARIANT_CHECK_INTERVAL.max(world.plan.time / INVARIANT_CHECKS_MAX);
     loop {
-        tokio::time::sleep(INVARIANT_CHECK_INTERVAL).await;
+        tokio::time::sleep(interval).await;
         if let Err(problem) = inspector.check_all(&world) {
             return world.report_violation(problem);
         }
@@ -297,8 +300,10 @@ async fn inspect(world: SharedWorld) {
 /// Reports tasks that keep running after all processes have ended.
 async fn leaked_tasks(world: SharedWorld) -> Option<String> {
     let alive = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    // The restart that ends a long fault may still be pending.
+    let pending = world.plan.faults.iter().map(|it| it.duration).max().unwrap_or_default();
     drop(world);
-    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    let deadline = Instant::now() + pending + SHUTDOWN_TIMEOUT;
     while alive() > 0 {
         if Instant::now() >= deadline {
             return Some(format!("{} tasks are still running after shutdown", alive()));

@@ -1,14 +1,24 @@
 //! The configuration of a cluster and its clients: numeric settings that a seed chooses, each of which can be
 //! overridden by name.
 //!
-//! Faults and the numbers of nodes and clients are in `plan`.
+//! Faults are in `schedule`, and the numbers of nodes and clients in `draws`.
 
 use std::time::Duration;
 
 use quorate_storage::disk::sim::SeededRng;
 
+use crate::draws::{Dimensions, Size, log_uniform, stream};
+use crate::lasting_faults;
+use crate::plan::Family::{Accidents, All, Calm, Levels, Regions, Topology};
+use crate::plan::{Family, one_of};
+
+/// The largest value that a keyspace can allow.
+pub(crate) const HUGE_VALUE_BYTES: u64 = 8 << 20;
+/// Default clock error bound for read leases.
+pub(crate) const LEASE_BOUND_MS: u64 = 200;
+
 /// The configuration of nodes and clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Number of primaries per range.
     pub replication: u32,
@@ -80,20 +90,34 @@ pub struct Setting {
     bounds: (u64, u64),
     /// The simplest value, which a reader of a trace can ignore.
     simplest: u64,
+    /// Whether a scenario applies the setting.
+    is_used_in: fn(Family) -> bool,
+    /// How a seed chooses the value.
+    draw: fn(&mut Draw) -> u64,
     get: fn(&Settings) -> u64,
     set: fn(&mut Settings, u64),
 }
 
-/// A setting from its name, its unit and field, and its minimum, maximum and simplest value.
+/// What a seed's choice of one setting depends on.
+struct Draw {
+    rng: SeededRng,
+    seed: u64,
+    family: Family,
+    dimensions: Dimensions,
+}
+
+/// A setting from its name, its unit and field, its bounds and simplest value, its scenarios, and its draw.
 macro_rules! setting {
-    ($name:literal, flag $field:ident) => {
-        setting!($name, flag $field, 0, 1, 0)
+    ($name:literal, flag $field:ident, $scenarios:expr, $draw:expr) => {
+        setting!($name, flag $field, (0, 1), 0, $scenarios, $draw)
     };
-    ($name:literal, $unit:ident $field:ident, $min:expr, $max:expr, $simplest:expr) => {
+    ($name:literal, $unit:ident $field:ident, $bounds:expr, $simplest:expr, $scenarios:expr, $draw:expr) => {
         Setting {
             name: $name,
-            bounds: ($min, $max),
+            bounds: $bounds,
             simplest: $simplest,
+            is_used_in: $scenarios,
+            draw: $draw,
             get: |settings| setting!(@get $unit settings.$field) as u64,
             set: |settings, value| settings.$field = setting!(@set $unit value),
         }
@@ -107,39 +131,90 @@ macro_rules! setting {
     (@set number $value:ident) => { $value as _ };
 }
 
+const ANY: fn(Family) -> bool = |_| true;
+const UNSCRIPTED: fn(Family) -> bool = |it| !it.is_scripted();
+const WITH_CLIENTS: fn(Family) -> bool = |it| it != Accidents;
+
 /// All settings that can be overridden.
 pub const SETTINGS: &[Setting] = &[
-    setting!("replication", number replication, 3, 7, 3),
-    setting!("memory-bytes", number memory_bytes, 4 << 10, 1 << 30, 256 << 10),
-    setting!("flush-millis", millis flush_interval, 10, 60_000, 300),
-    setting!("segment-bytes", number segment_bytes, 64 << 10, 1 << 30, 1 << 20),
-    setting!("sync-micros", micros sync_latency, 0, 10_000_000, 100),
-    setting!("purge-entries", number purge_entries, 1, 1 << 30, 400),
-    setting!("kept-entries", number kept_entries, 0, 1 << 30, 133),
-    setting!("absorb-keys", number absorb_keys_max, 1, 1 << 20, 64),
-    setting!("small-watch-buffers", flag has_small_watch_buffers),
-    setting!("closes-at-once", flag closes_at_once),
-    setting!("pause-millis", millis pause_max, 1, 60_000, 400),
-    setting!("keys", number keys, 1, 1_000, 1),
-    setting!("ranges", number ranges, 1, 64, 1),
-    setting!("regions", flag has_regions),
-    setting!("lease-bound-millis", number lease_bound_ms, 0, 500, 0),
-    setting!("clock-error-millis", number clock_error_ms, 0, 60_000, 0),
-    setting!("split-bytes", number split_bytes, 0, 1 << 30, 0),
-    setting!("value-bytes", number value_max_bytes, 64, 16 << 20, 64),
-    setting!("liveness", flag checks_liveness),
-    setting!("busy", flag stays_busy),
-    setting!("rolling-restart", flag restarts_nodes),
-    setting!("idle-fault", flag interrupts_idle_cluster),
-    setting!("refused-connections", flag refuses_connections),
-    setting!("redelivery", flag redelivers_after_restart),
-    setting!("late-attempts", flag holds_attempts),
-    setting!("lost-responses", flag loses_responses),
-    setting!("client-clocks", flag has_wrong_client_clocks),
-    setting!("upgrade", flag upgrades),
-    setting!("flapping", flag flaps),
-    setting!("fallback", flag forces_fallback),
+    setting!("replication", number replication, (3, 7), 3, UNSCRIPTED, Draw::replication),
+    setting!("memory-bytes", number memory_bytes, (4 << 10, 1 << 30), 256 << 10, ANY, Draw::memory_bytes),
+    setting!("flush-millis", millis flush_interval, (10, 60_000), 300, ANY, |it| it.within(300, 5_000)),
+    setting!("segment-bytes", number segment_bytes, (64 << 10, 1 << 30), 1 << 20, ANY, |it| it.within(1, 16) << 16),
+    setting!("sync-micros", micros sync_latency, (0, 10_000_000), 100, ANY, |it| it.within(100, 3_000)),
+    setting!("purge-entries", number purge_entries, (1, 1 << 30), 400, ANY, |it| it.within(15, 400)),
+    setting!("kept-entries", number kept_entries, (0, 1 << 30), 133, ANY, |it| it.within(3, 133)),
+    setting!("absorb-keys", number absorb_keys_max, (1, 1 << 20), 64, ANY, |it| it.within(1, 64)),
+    setting!("small-watch-buffers", flag has_small_watch_buffers, ANY, |it| it.percent(60)),
+    setting!("closes-at-once", flag closes_at_once, ANY, |it| it.percent(30)),
+    setting!("pause-millis", millis pause_max, (1, 60_000), 400, UNSCRIPTED, |it| it.dimensions.pause_ms(&mut it.rng)),
+    setting!("keys", number keys, (1, 1_000), 1, UNSCRIPTED, |it| it.within(2, 5)),
+    setting!("ranges", number ranges, (1, 64), 1, UNSCRIPTED, |it| it.within(1, 8)),
+    setting!("regions", flag has_regions, ANY, |it| it.percent_in(&[Regions], 100)),
+    setting!("lease-bound-millis", number lease_bound_ms, (0, 500), 0, UNSCRIPTED, Draw::lease_bound_ms),
+    setting!("clock-error-millis", number clock_error_ms, (0, 60_000), 0, |it| it == Regions, Draw::lease_bound_ms),
+    setting!("split-bytes", number split_bytes, (0, 1 << 30), 0, ANY, Draw::split_bytes),
+    setting!("value-bytes", number value_max_bytes, (64, 16 << 20), 64, UNSCRIPTED, Draw::value_bytes),
+    setting!("liveness", flag checks_liveness, UNSCRIPTED, Draw::checks_liveness),
+    setting!("busy", flag stays_busy, UNSCRIPTED, |it| it.percent(30)),
+    setting!("rolling-restart", flag restarts_nodes, UNSCRIPTED, |it| it.percent_in(&[All], 15)),
+    setting!("idle-fault", flag interrupts_idle_cluster, UNSCRIPTED, |it| it.percent_in(&[All], 25)),
+    setting!("refused-connections", flag refuses_connections, ANY, |it| it.percent(70) * u64::from(it.family != Calm)),
+    setting!("redelivery", flag redelivers_after_restart, |it| it != Levels, |it| it.percent_in(&[All], 30)),
+    setting!("late-attempts", flag holds_attempts, WITH_CLIENTS, |it| it.write_fault(25)),
+    setting!("lost-responses", flag loses_responses, WITH_CLIENTS, |it| it.write_fault(25)),
+    setting!("client-clocks", flag has_wrong_client_clocks, WITH_CLIENTS, |it| it.write_fault(20)),
+    setting!("upgrade", flag upgrades, WITH_CLIENTS, |it| it.write_fault(12)),
+    setting!("flapping", flag flaps, WITH_CLIENTS, |it| it.write_fault(15)),
+    setting!("fallback", flag forces_fallback, ANY, |it| it.write_fault(10)),
 ];
+
+impl Draw {
+    fn within(&mut self, min: u64, max: u64) -> u64 {
+        log_uniform(&mut self.rng, min, max)
+    }
+
+    /// 1 in this percentage of seeds, and otherwise 0.
+    fn percent(&mut self, percent: u64) -> u64 {
+        self.rng.percent(percent).into()
+    }
+
+    fn percent_in(&mut self, families: &[Family], percent: u64) -> u64 {
+        self.percent(percent) * u64::from(families.contains(&self.family))
+    }
+
+    /// The scenario `levels` checks retries most thoroughly, and has few other faults.
+    fn write_fault(&mut self, percent: u64) -> u64 {
+        self.percent_in(&[All], percent) + self.percent_in(&[Levels], 2 * percent)
+    }
+
+    fn replication(&mut self) -> u64 {
+        let is_large = self.dimensions.size == Size::Large;
+        if is_large { one_of(&mut self.rng, &[3, 3, 3, 3, 4, 5, 5, 7]) } else { 3 }
+    }
+
+    fn memory_bytes(&mut self) -> u64 {
+        // Any refusal fails `accidents`, and the smallest budgets are meant to cause some.
+        self.within(16 << 10, 256 << 10).max(u64::from(self.family == Accidents) * (256 << 10))
+    }
+
+    fn lease_bound_ms(&mut self) -> u64 {
+        LEASE_BOUND_MS * u64::from(self.family == Regions && self.seed.is_multiple_of(2))
+    }
+
+    fn split_bytes(&mut self) -> u64 {
+        self.within(1_000, 8_000) * self.percent_in(&[All, Topology, Regions], 30)
+    }
+
+    fn value_bytes(&mut self) -> u64 {
+        // Values that exceed the real message limit together are rare, because they take seconds of CPU time.
+        if self.rng.percent(1) { HUGE_VALUE_BYTES } else { self.within(100, 512 << 10) }
+    }
+
+    fn checks_liveness(&mut self) -> u64 {
+        self.percent(40) | u64::from(lasting_faults::are_enabled(self.seed))
+    }
+}
 
 impl Setting {
     /// Parses `name=value`.
@@ -159,6 +234,11 @@ impl Setting {
         let value = value.filter(|value| (min..=max).contains(value));
         let value = value.ok_or_else(|| format!("`{name}` must be from {min} to {max}"))?;
         Ok((setting, value))
+    }
+
+    /// Whether a run of this scenario would not have the value. Unused settings have their simplest value.
+    pub fn is_ignored(&self, value: u64, family: Family) -> bool {
+        !(self.is_used_in)(family) && value != self.simplest
     }
 }
 
@@ -193,52 +273,19 @@ impl Settings {
         differ.map(|setting| (setting, (setting.get)(self)))
     }
 
-    /// Chooses random settings. The caller has already chosen the pause, flush interval and range count.
-    pub(crate) fn random(
-        rng: &mut SeededRng,
-        pause_max: Duration,
-        flush_interval: Duration,
-        ranges: u64,
-    ) -> Settings {
-        let mut one_of = |choices: &[u64]| choices[rng.below(choices.len() as u64) as usize];
-        let purge_entries = one_of(&[20, 50, 400]);
-        Settings {
-            replication: one_of(&[3, 3, 3, 5]) as u32,
-            memory_bytes: one_of(&[16 << 10, 32 << 10, 256 << 10]) as usize,
-            segment_bytes: one_of(&[64 << 10, 128 << 10, 1 << 20]),
-            sync_latency: Duration::from_micros(one_of(&[100, 300, 2_000])),
-            purge_entries,
-            kept_entries: purge_entries / 3,
-            absorb_keys_max: one_of(&[1, 2, 8, 64]) as usize,
-            has_small_watch_buffers: purge_entries < 400,
-            closes_at_once: rng.percent(30),
-            pause_max,
-            keys: KEYS,
-            ranges,
-            flush_interval,
-            has_regions: false,
-            lease_bound_ms: 0,
-            clock_error_ms: 0,
-            split_bytes: 0,
-            value_max_bytes: 64,
-            checks_liveness: false,
-            stays_busy: false,
-            restarts_nodes: false,
-            interrupts_idle_cluster: false,
-            refuses_connections: false,
-            redelivers_after_restart: false,
-            holds_attempts: false,
-            loses_responses: false,
-            has_wrong_client_clocks: false,
-            upgrades: false,
-            flaps: false,
-            forces_fallback: false,
+    /// Draws each setting independently of the others.
+    pub(crate) fn of_seed(seed: u64, family: Family, dimensions: Dimensions) -> Settings {
+        let drawn = SETTINGS.iter().fold(Settings::default(), |all, setting| {
+            let mut draw = Draw { rng: stream(seed, setting.name), seed, family, dimensions };
+            let is_drawn = (setting.is_used_in)(family) && (seed > 0 || family != Calm);
+            all.with(setting, if is_drawn { (setting.draw)(&mut draw) } else { setting.simplest })
+        });
+        if (seed, family) != (0, Calm) {
+            return drawn;
         }
+        Settings { keys: 3, pause_max: Duration::from_millis(200), checks_liveness: true, ..drawn }
     }
 }
-
-/// Default number of keys in use at a time.
-const KEYS: i64 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -246,12 +293,7 @@ mod tests {
 
     #[test]
     fn parsed_settings_are_applied() {
-        let initial = Settings::random(
-            &mut SeededRng::new(7),
-            Duration::from_millis(20),
-            Duration::from_secs(5),
-            1,
-        );
+        let initial = Settings::of_seed(7, All, Dimensions::of_seed(7, false));
         for setting in SETTINGS {
             let text = format!("{}={}", setting.name, setting.bounds.0);
             let (found, value) = Setting::parse(&text).unwrap();
@@ -263,7 +305,7 @@ mod tests {
             assert_eq!(initial.with_simplest(setting), initial.with(simplest, value));
         }
         let mut changed = initial.with_simplest(Setting::parse("keys=1").unwrap().0);
-        changed.replication = 7;
+        changed.replication = 6;
         let names: Vec<&str> = changed.diff(&initial).map(|(one, _)| one.name).collect();
         assert_eq!(names, ["replication", "keys"]);
     }

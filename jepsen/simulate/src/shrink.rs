@@ -1,21 +1,18 @@
 //! Shrinks a failing plan: fewer faults, nodes, clients, keys and workloads, less time, and simpler settings,
-//! as long as it fails in the same way. Faults are reduced by delta debugging (Zeller and Hildebrandt, IEEE
-//! TSE 2002), and the rest one at a time.
+//! as long as it fails in the same way.
 //!
-//! A smaller plan executes differently and may miss the failure. Each candidate is therefore tried with
-//! several execution seeds (`Plan::execution_seed`), more for smaller plans, and keeps the one that fails. A small
-//! plan runs ten times as fast as a large one, so very small ones are tried first: three nodes, one key, and
-//! one or two faults.
+//! A run stays the same until the first change of its plan takes effect. So the failing run itself is shrunk first,
+//! by dropping what follows the violation, and the faults that had no effect. Any other change yields a different run,
+//! which may miss the failure. Later rounds therefore try more and more execution seeds (`Plan::execution_seed`).
 //!
 //! The caller runs the plans and enforces any time limit.
 
 use std::collections::BTreeSet;
+use std::mem::discriminant;
 use std::time::Duration;
 
-use crate::faults::ScheduledFault;
 use crate::plan::Plan;
 use crate::settings::{SETTINGS, Settings};
-use crate::workload::Workload;
 
 /// Minimum duration of the workload.
 const TIME_MIN: Duration = Duration::from_millis(100);
@@ -23,36 +20,25 @@ const TIME_MIN: Duration = Duration::from_millis(100);
 const FAULT_DURATION_MIN: Duration = Duration::from_millis(50);
 /// Client pauses to try, longest first, because fewer calls are easier to follow.
 const PAUSES_MILLIS: [u64; 4] = [1_000, 400, 150, 60];
-/// Minimum and maximum number of execution seeds tried per plan.
-const EXECUTION_SEEDS: (u64, u64) = (2, 32);
-/// Number of execution seeds tried for each of the initial, very small plans.
-const TINY_EXECUTION_SEEDS: u64 = 6;
-/// Upper limits for a very small plan: clients, their pause, and the workload's duration.
-const TINY_CLIENTS_MAX: usize = 4;
-const TINY_PAUSE_MAX: Duration = Duration::from_millis(60);
-const TINY_TIME_MAX: Duration = Duration::from_secs(4);
-/// The interval at which a very small plan's faults start, and their maximum duration.
-const TINY_FAULT_INTERVAL: Duration = Duration::from_millis(300);
-const TINY_FAULT_DURATION_MAX: Duration = Duration::from_millis(2_500);
-/// Budget per plan across its execution seeds, in client-seconds (clients times simulated seconds).
-const CLIENT_SECONDS_MAX: u64 = 40;
+/// The number of execution seeds for each candidate, in successive rounds.
+const EXECUTION_SEEDS: [u64; 4] = [1, 2, 4, 12];
+/// The number of words that classify a failure without a subject.
+const CLASS_WORDS: usize = 8;
 
 /// A class of failures: a failure's message without its details.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FailureClass(String);
 
 impl FailureClass {
-    /// Classifies a failure. A checker's finding is identified by its workload and anomaly, and any other
-    /// failure by its message without digits.
+    /// Classifies a failure. A finding of the form `check: anomaly …` is identified by these two words, and any other
+    /// failure by its first words. Digits are ignored.
     pub fn classify(problem: &str) -> FailureClass {
-        let names = Workload::ALL.map(Workload::name);
-        let checked = names.iter().chain(&["liveness", "receipt"]).find_map(|name| {
-            let rest = problem.strip_prefix(name)?.strip_prefix(": ")?;
-            let anomaly = rest.split([' ', ':']).next()?;
-            Some(format!("{name}: {anomaly}"))
-        });
-        let words = || problem.chars().filter(|letter| !letter.is_ascii_digit());
-        FailureClass(checked.unwrap_or_else(|| words().collect()))
+        let text = problem.replace(|it: char| it.is_ascii_digit(), "");
+        let words = Vec::from_iter(text.split_whitespace().take(CLASS_WORDS));
+        FailureClass(match words[..] {
+            [check, anomaly, ..] if check.ends_with(':') => format!("{check} {anomaly}"),
+            _ => words.join(" "),
+        })
     }
 }
 
@@ -86,18 +72,16 @@ pub fn shrink(
         classes: problems.iter().map(|problem| FailureClass::classify(problem)).collect(),
         runs: 0,
         runs_max: budget.runs_max,
-        is_over: false,
+        execution_seeds: 1,
         run_plan,
         on_improvement,
     };
-    search.very_small();
-    loop {
-        let before = search.best.clone();
+    search.drop_the_end();
+    for count in EXECUTION_SEEDS {
+        search.execution_seeds = count;
         search.all_passes();
-        if search.best == before || search.is_over() {
-            return ShrinkResult { plan: search.best, runs: search.runs };
-        }
     }
+    ShrinkResult { plan: search.best, runs: search.runs }
 }
 
 struct Search<P, B> {
@@ -105,15 +89,10 @@ struct Search<P, B> {
     classes: BTreeSet<FailureClass>,
     runs: u64,
     runs_max: u64,
-    is_over: bool,
+    /// The number of execution seeds to try for each candidate.
+    execution_seeds: u64,
     run_plan: P,
     on_improvement: B,
-}
-
-/// The number of execution seeds to try for a plan.
-fn seed_count(plan: &Plan) -> u64 {
-    let client_millis = (plan.time.as_millis() as u64 + 500) * plan.clients as u64;
-    (CLIENT_SECONDS_MAX * 1_000 / client_millis.max(1)).clamp(EXECUTION_SEEDS.0, EXECUTION_SEEDS.1)
 }
 
 impl<P, B> Search<P, B>
@@ -121,82 +100,61 @@ where
     P: FnMut(&Plan) -> Option<Vec<String>>,
     B: FnMut(&Plan, u64),
 {
-    fn is_over(&self) -> bool {
-        self.is_over || self.runs >= self.runs_max
-    }
-
-    /// Whether the candidate fails like the original with some execution seed. If so, it becomes the best.
-    fn attempt(&mut self, candidate: Plan) -> bool {
-        let seed_count = seed_count(&candidate);
-        candidate != self.best && self.attempt_seeds(candidate, seed_count)
-    }
-
-    fn attempt_seeds(&mut self, candidate: Plan, seed_count: u64) -> bool {
-        let old = candidate.execution_seed;
-        let others = (1..).filter(|execution_seed| *execution_seed != old);
-        let tried = std::iter::once(old).chain(others);
-        for execution_seed in tried.take(seed_count as usize) {
-            if self.is_over() {
-                return false;
-            }
-            let plan = Plan { execution_seed, ..candidate.clone() };
-            let Some(problems) = (self.run_plan)(&plan) else {
-                self.is_over = true;
+    /// Whether a modification of the best plan fails like the original. If so, it becomes the best.
+    fn change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
+        let mut plan = self.best.clone();
+        change(&mut plan);
+        plan.normalize();
+        if plan == self.best {
+            return false;
+        }
+        for _ in 0..self.execution_seeds {
+            let problems = (self.runs < self.runs_max).then(|| (self.run_plan)(&plan));
+            let Some(problems) = problems.flatten() else {
+                self.runs_max = self.runs;
                 return false;
             };
             self.runs += 1;
-            let same = |problem: &String| self.classes.contains(&FailureClass::classify(problem));
-            if problems.iter().any(same) {
+            if problems.iter().any(|it| self.classes.contains(&FailureClass::classify(it))) {
                 (self.on_improvement)(&plan, self.runs);
                 self.best = plan;
                 return true;
             }
+            // One that has not been tried yet.
+            plan.execution_seed = self.runs;
         }
         false
     }
 
-    /// Tries a modification of the best plan.
-    fn change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
-        let mut candidate = self.best.clone();
-        change(&mut candidate);
-        self.attempt(candidate)
+    /// Drops the phases and faults after the violation. That makes all further runs cheaper.
+    fn drop_the_end(&mut self) {
+        self.change(|Plan { settings, .. }| {
+            (settings.restarts_nodes, settings.interrupts_idle_cluster) = (false, false)
+        });
+        self.change(|plan| plan.settings.checks_liveness = false);
+        self.change(|plan| plan.faults.clear());
+        // Bisects the number of faults to keep.
+        let mut too_few = 0;
+        while self.best.faults.len() > too_few + 1 {
+            let kept = too_few.midpoint(self.best.faults.len());
+            if !self.change(|plan| plan.faults.truncate(kept)) {
+                too_few = kept;
+            }
+        }
+        self.truncate();
     }
 
     fn all_passes(&mut self) {
         self.fewer_workloads();
+        self.fewer_kinds_of_faults();
         self.fewer_faults();
         self.fewer_nodes();
-        self.fewer_clients();
-        self.less_time();
-        self.simplify_settings();
-        self.shorter_faults();
-    }
-
-    /// Tries very small plans with zero, one or two faults.
-    fn very_small(&mut self) {
-        let mut sets: Vec<Vec<ScheduledFault>> = vec![Vec::new()];
-        let kinds = longest_of_each_kind(&self.best.faults);
-        sets.extend(kinds.iter().map(|one| vec![*one]));
-        for (at, one) in kinds.iter().enumerate() {
-            sets.extend(kinds[..at].iter().map(|other| vec![*other, *one]));
-        }
-        let named = |work: &Workload| {
-            let mut classes = self.classes.iter();
-            classes.any(|class| class.0.starts_with(&format!("{}: ", work.name())))
-        };
-        let some: Vec<Workload> = self.best.workloads.iter().copied().filter(named).collect();
-        let work = if some.is_empty() { self.best.workloads.clone() } else { some };
-        sets.retain(|faults| faults.len() < self.best.faults.len() || self.best.faults.is_empty());
-        // Stand-ins exist only if there are more nodes than replicas.
-        let nodes = [3, 4].into_iter().filter(|nodes| *nodes <= self.best.nodes);
-        for nodes in nodes.collect::<Vec<_>>() {
-            for (faults, work) in sets.iter().flat_map(|set| work.iter().map(move |one| (set, one)))
-            {
-                let candidate = Plan { nodes, ..very_small(&self.best, *work, faults) };
-                if self.attempt_seeds(candidate, TINY_EXECUTION_SEEDS) {
-                    return;
-                }
-            }
+        // Fewer calls make the failure rarer, which would hinder the removal of faults.
+        if self.execution_seeds > 2 || self.best.faults.len() <= 2 {
+            self.truncate();
+            self.fewer_clients();
+            self.simplify_settings();
+            self.shorter_faults();
         }
     }
 
@@ -208,15 +166,26 @@ where
         }
     }
 
-    /// Removes chunks of the fault list, largest first.
+    /// Removes all faults of one kind at a time. Often none has an effect, such as moves without a spare node.
+    fn fewer_kinds_of_faults(&mut self) {
+        let mut tried = Vec::new();
+        for kind in self.best.faults.clone().iter().rev().map(|it| discriminant(&it.fault)) {
+            let count =
+                self.best.faults.iter().filter(|it| discriminant(&it.fault) == kind).count();
+            if count > 1 && !tried.contains(&kind) {
+                self.change(|plan| plan.faults.retain(|it| discriminant(&it.fault) != kind));
+                tried.push(kind);
+            }
+        }
+    }
+
+    /// Removes chunks of the fault list, largest and latest first (delta debugging: Zeller and Hildebrandt, IEEE TSE 2002).
     fn fewer_faults(&mut self) {
-        let mut chunk = self.best.faults.len();
+        let mut chunk = self.best.faults.len().div_ceil(2);
         while chunk > 0 {
-            let mut from = 0;
-            while from < self.best.faults.len() {
+            for from in (0..self.best.faults.len()).step_by(chunk).rev() {
                 let to = (from + chunk).min(self.best.faults.len());
-                let taken = self.change(|plan| drop(plan.faults.drain(from..to)));
-                from += if taken { 0 } else { chunk };
+                self.change(|plan| drop(plan.faults.drain(from..to)));
             }
             chunk /= 2;
         }
@@ -240,13 +209,22 @@ where
         while self.best.clients > 1 && self.change(|plan| plan.clients -= 1) {}
     }
 
-    /// Shortens the run by truncating it or by compressing its schedule.
-    fn less_time(&mut self) {
-        while self.best.time / 2 >= TIME_MIN && self.change(|plan| truncate(plan, plan.time / 2)) {}
-        while self.best.time / 2 >= TIME_MIN && self.change(compress_schedule) {}
-        while self.best.time * 3 / 4 >= TIME_MIN
-            && self.change(|plan| truncate(plan, plan.time * 3 / 4))
-        {}
+    /// Shortens the run by ending it earlier, or by compressing its schedule.
+    fn truncate(&mut self) {
+        let shorten = |quarters: u32, moves_faults: bool| {
+            move |plan: &mut Plan| {
+                plan.time = whole_millis(plan.time * quarters / 4).max(TIME_MIN.min(plan.time));
+                for fault in plan.faults.iter_mut().filter(|_| moves_faults) {
+                    fault.at = whole_millis(fault.at * quarters / 4);
+                }
+            }
+        };
+        for (quarters, moves_faults) in [(2, false), (2, true), (3, false)] {
+            while self.best.script.is_none()
+                && self.best.time > TIME_MIN
+                && self.change(shorten(quarters, moves_faults))
+            {}
+        }
     }
 
     fn simplify_settings(&mut self) {
@@ -262,7 +240,7 @@ where
             }
         }
         for pause in PAUSES_MILLIS.map(Duration::from_millis) {
-            let longer = pause > self.best.settings.pause_max;
+            let longer = pause > self.best.settings.pause_max && self.best.script.is_none();
             if longer && self.change(|plan| plan.settings.pause_max = pause) {
                 return;
             }
@@ -280,62 +258,9 @@ where
     }
 }
 
-fn longest_of_each_kind(faults: &[ScheduledFault]) -> Vec<ScheduledFault> {
-    let mut kinds: Vec<ScheduledFault> = Vec::new();
-    for fault in faults {
-        let kind = std::mem::discriminant(&fault.fault);
-        let mut known = kinds.iter_mut();
-        match known.find(|one| std::mem::discriminant(&one.fault) == kind) {
-            Some(one) if one.duration < fault.duration => *one = *fault,
-            Some(_) => {}
-            None => kinds.push(*fault),
-        }
-    }
-    kinds
-}
-
-fn very_small(plan: &Plan, work: Workload, faults: &[ScheduledFault]) -> Plan {
-    let simplify = |settings, setting| Settings::with_simplest(&settings, setting);
-    let mut faults = faults.to_vec();
-    let mut at = TINY_FAULT_INTERVAL;
-    for fault in &mut faults {
-        fault.at = at;
-        fault.duration = whole_millis(fault.duration.min(TINY_FAULT_DURATION_MAX));
-        at += TINY_FAULT_INTERVAL;
-    }
-    let last = faults.iter().map(|fault| fault.at + fault.duration).max();
-    let time = last.unwrap_or_default() + 2 * TINY_FAULT_INTERVAL;
-    Plan {
-        nodes: 3,
-        clients: plan.clients.min(TINY_CLIENTS_MAX),
-        time: time.min(plan.time).min(TINY_TIME_MAX),
-        workloads: vec![work],
-        faults,
-        settings: Settings {
-            pause_max: plan.settings.pause_max.min(TINY_PAUSE_MAX),
-            ..SETTINGS.iter().fold(plan.settings.clone(), simplify)
-        },
-        ..plan.clone()
-    }
-}
-
 /// Truncates to whole milliseconds, the resolution of times on the command line.
 fn whole_millis(time: Duration) -> Duration {
     Duration::from_millis(time.as_millis() as u64)
-}
-
-fn truncate(plan: &mut Plan, time: Duration) {
-    let time = whole_millis(time);
-    plan.time = time;
-    plan.faults.retain(|fault| fault.at < time);
-}
-
-/// Halves the run's duration and the start time of each fault.
-fn compress_schedule(plan: &mut Plan) {
-    plan.time = whole_millis(plan.time / 2);
-    for fault in &mut plan.faults {
-        fault.at = whole_millis(fault.at / 2);
-    }
 }
 
 #[cfg(test)]
@@ -347,10 +272,8 @@ mod tests {
 
     fn large() -> Plan {
         let plan = (0..).map(|seed| Plan::from_seed(seed, &Options::default()));
-        let mut large = plan.filter(|plan| {
-            let kinds = plan.workloads.len();
-            plan.faults.len() > 10 && plan.nodes > 4 && plan.clients > 8 && kinds > 1
-        });
+        let mut large =
+            plan.filter(|plan| plan.faults.len() > 10 && plan.nodes > 4 && plan.clients > 8);
         large.next().unwrap()
     }
 
@@ -383,8 +306,21 @@ mod tests {
         let fails = |tried: &Plan| failures(*tried == plan || tried.execution_seed % 10 == 2);
         let problems = fails(&plan).unwrap();
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;
-        assert_eq!((small.execution_seed, small.nodes, small.clients), (2, 3, 1));
+        assert_eq!((small.execution_seed % 10, small.nodes, small.clients), (2, 3, 1));
         assert!(small.faults.is_empty());
+    }
+
+    #[test]
+    fn late_faults_are_dropped_from_a_run_that_no_other_seed_repeats() {
+        let plan = large();
+        let fails = |tried: &Plan| {
+            failures(
+                tried.execution_seed == plan.seed && tried.faults.starts_with(&plan.faults[..3]),
+            )
+        };
+        let budget = Budget { runs_max: 10 };
+        let small = shrink(&plan, &fails(&plan).unwrap(), budget, fails, |_, _| ()).plan;
+        assert_eq!(small.faults, plan.faults[..3]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use quorate_eventual::EventualOptions;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
-use quorate_storage::disk::sim::{FaultError, Operation, SeededRng};
+use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{NodeId, RangeId};
@@ -59,6 +59,8 @@ struct Member {
     redelivers: bool,
     /// The node's disk was corrupted. The node need not restart, but must not return wrong data.
     corrupt: bool,
+    /// Disk errors were injected since the node last stopped. It may report one after they have been cleared.
+    had_disk_errors: bool,
 }
 
 /// The most recently sent snapshot chunk: its number, sender and receiver.
@@ -174,8 +176,14 @@ impl World {
             }
             disk.lie_about_sync(plan.planted.has(Bug::LyingSyncs));
         }
-        let member =
-            || Mutex::new(Member { started_at: Instant::now(), redelivers: false, corrupt: false });
+        let member = || {
+            Mutex::new(Member {
+                started_at: Instant::now(),
+                redelivers: false,
+                corrupt: false,
+                had_disk_errors: false,
+            })
+        };
         let network = &cluster.network;
         let observer = trace.clone();
         let snapshots = Snapshots::default();
@@ -395,8 +403,11 @@ impl World {
         }
     }
 
-    pub(crate) fn fail_disk(&self, at: usize, operation: Operation, error: FaultError) {
-        self.disk(at).inject(permanent_fault(operation, error));
+    /// Fails every such operation on the files whose path contains `path`, until the node stops.
+    pub(crate) fn fail_disk(&self, at: usize, path: &str, operation: Operation, error: FaultError) {
+        let path_contains = path.to_owned();
+        self.disk(at).inject(DiskFault { path_contains, ..permanent_fault(operation, error) });
+        self.members[at].lock().had_disk_errors = true;
     }
 
     /// Kills a node's process. Its writes survive, synced or not.
@@ -421,6 +432,7 @@ impl World {
     fn stop_node(&self, at: usize, crash_disk: impl FnOnce(&SimDisk) -> SimDisk) {
         self.trace.line(|| format!("node {} stops", node_id(at)));
         self.change_truth(|truth| truth.nodes[at].lost_copies.clear());
+        self.members[at].lock().had_disk_errors = false;
         self.cluster.stop(at, crash_disk);
     }
 
@@ -512,7 +524,7 @@ impl World {
                 self.trace.line(|| format!("node {name} refuses to start: {problem}"));
             }
             // Act as an operator who repairs the disk and restarts the server.
-            Err(_) if self.disk(at).has_faults() => {
+            Err(_) if self.members[at].lock().had_disk_errors => {
                 self.kill(at);
                 self.restart_after(at, RESTART_DELAY);
             }

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_storage::disk::sim::SeededRng;
 use tokio::time::{Instant, sleep};
 
+use crate::draws::stream;
 use crate::faults::{Fault, ScheduledFault};
 use crate::final_checks::RECOVERY_TIMEOUT;
-use crate::plan::{Family, NODES, TIME_DEFAULT, one_of};
+use crate::plan::{Family, one_of};
 use crate::request::{Level, PROBE_KEY, get_request, put_request};
+use crate::schedule::Schedule;
 use crate::workload::Workload;
 use crate::world::{DEFAULT_KEYSPACE, World};
 
+const NODES_MAX: u64 = 7;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 1_440 * MINUTE_MS;
 const ERRORS_MS: [i64; 6] =
@@ -24,45 +26,29 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TTL: Duration = Duration::from_secs(2);
 
-/// In some seeds, plans one large error with a separate RNG, numbered from `first`. It affects one node or
-/// all, while they run or when they start.
-pub(crate) fn plan(
-    seed: u64,
-    family: Family,
-    workloads: &[Workload],
-    first: usize,
-) -> Vec<ScheduledFault> {
-    let mut rng = SeededRng::new(seed ^ 0x1970);
-    let is_enabled = match family {
-        Family::Clocks => rng.percent(70),
-        Family::All => rng.percent(15),
-        _ => false,
-    };
-    let at = Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64 / 2));
-    let duration = Duration::from_millis(1_000 + rng.below(2_500));
-    let (node, mut error_ms) = (rng.below(NODES.1), one_of(&mut rng, &ERRORS_MS));
+/// In some seeds, adds one large error. It affects one node or all, while they run or when they start.
+pub(crate) fn add(schedule: &mut Schedule, workloads: &[Workload]) {
+    let rng = &mut stream(schedule.seed, "wrong clocks");
+    if !schedule.enables(rng, &[(Family::Clocks, 70), (Family::All, 15)]) {
+        return;
+    }
+    let (at, duration) = (schedule.start(rng, 50), schedule.duration(rng, 1_000));
+    let (node, mut error_ms) = (rng.below(NODES_MAX), one_of(rng, &ERRORS_MS));
     let (is_everywhere, is_at_start) = (rng.percent(50), rng.percent(50));
     if is_everywhere && workloads.contains(&Workload::Watches) {
         // Its last watchers read the whole history, which rightly ends when all clocks pass it.
         error_ms = error_ms.min(MINUTE_MS);
     }
-    let wrong = if is_everywhere { 0..NODES.1 } else { node..node + 1 };
-    let mut faults = Vec::new();
-    for node in wrong {
-        faults.push((Fault::ClockSkew(node, error_ms), duration));
-        faults.extend(is_at_start.then_some((Fault::Kill(node), RESTART_DELAY)));
+    for node in if is_everywhere { 0..NODES_MAX } else { node..node + 1 } {
+        schedule.push(at, duration, Fault::ClockSkew(node, error_ms));
+        if is_at_start {
+            schedule.push(at, RESTART_DELAY, Fault::Kill(node));
+        }
     }
     if is_at_start && !is_everywhere {
         // Of three nodes, only one is left to contradict the wrong clock.
-        faults.push((Fault::Kill(node + 1), duration));
+        schedule.push(at, duration, Fault::Kill(node + 1));
     }
-    let planned = (first..).zip(faults).map(|(number, (fault, duration))| ScheduledFault {
-        number,
-        at,
-        duration,
-        fault,
-    });
-    planned.filter(|_| is_enabled).collect()
 }
 
 impl World {

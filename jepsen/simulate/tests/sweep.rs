@@ -92,6 +92,21 @@ fn a_run_reports_the_probes_that_it_reached() {
     }
 }
 
+#[test]
+#[ignore = "extended"]
+fn watchers_outlast_the_history() {
+    let options = Options {
+        family: Family::Calm,
+        nodes: Some(3),
+        clients: Some(4),
+        time: Some(std::time::Duration::from_secs(340)),
+        workloads: vec![Workload::Watches],
+        settings: vec![Setting::parse("pause-millis=20000").unwrap()],
+        ..Options::default()
+    };
+    assert_eq!(run_seed(0, &options).problems, [""; 0]);
+}
+
 quorate_seeds::seeded_tests!(
     seeds_find_no_violations,
     levels_combine_as_documented,

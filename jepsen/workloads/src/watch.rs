@@ -1,11 +1,12 @@
 //! Some callers put and delete keys while others watch them. Watches survive gateway failures through
 //! the client library's failover, and are also closed and resumed from their positions. At the end,
 //! every watcher must catch up with all acknowledged writes, and a new watcher at each node replays the
-//! full history.
+//! full history. A watcher whose position has left the history is replaced by one that starts from the present.
 //!
 //! In the negative control, watchers resume from the present instead.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use quorate_client::{
     Client, ClientError, WatchBatch, WatchEvent, WatchKind, WatchOptions, WatchPosition,
 };
 use quorate_jepsen::{Model, Options};
-use quorate_types::{RangeId, Revision};
+use quorate_types::limits::HISTORY_DEFAULT;
+use quorate_types::{RangeId, Reason, Revision};
 use serde_json::{Value as Json, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -38,6 +40,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 /// The first ID of the watchers that start after the load has ended.
 const FIRST_LATE_WATCHER: usize = 1_000_000;
+/// Added to the ID of a watcher that is replaced.
+const REPLACEMENT_STRIDE: usize = 3_000_000_000;
+/// Wrong clocks can make a position seem this much older than it is.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(70);
 /// Maximum batches buffered for a watcher. Further ones wait on the server.
 const BATCHES_MAX: usize = 64;
 
@@ -65,6 +71,8 @@ pub struct Watch {
     settings: WatchSettings,
     /// The revision of the write that precedes the first call.
     first: AtomicU64,
+    /// When that write was acknowledged.
+    prepared_at: OnceLock<Instant>,
     /// The highest revision that was acknowledged.
     acknowledged: AtomicU64,
     /// The watchers between their steps.
@@ -169,6 +177,7 @@ impl Watch {
             keys,
             settings,
             first: AtomicU64::new(0),
+            prepared_at: OnceLock::new(),
             acknowledged: AtomicU64::new(0),
             watchers: Mutex::default(),
         }
@@ -222,6 +231,20 @@ impl Watch {
         self.acknowledged.fetch_max(revision.0, Ordering::SeqCst);
     }
 
+    /// Replaces the watcher if `error` rightly reports that its position has left the history.
+    fn replace_if_too_old(&self, watcher: &mut Watcher, error: &ClientError) -> bool {
+        let first = self.first.load(Ordering::SeqCst);
+        let read = Duration::from_micros(watcher.complete.0.saturating_sub(first));
+        let elapsed = self.prepared_at.get().map_or(Duration::ZERO, Instant::elapsed);
+        let is_too_old = error.reason() == Some(Reason::RevisionCollected)
+            && elapsed + CLOCK_ERROR_MAX > read + HISTORY_DEFAULT;
+        if is_too_old {
+            let number = watcher.number + REPLACEMENT_STRIDE;
+            *watcher = Watcher::new(number, watcher.client.clone(), None);
+        }
+        is_too_old
+    }
+
     /// Starts or resumes a watch. Returns whether it is active.
     async fn begin(&self, caller: &mut Caller, watcher: &mut Watcher) -> bool {
         if watcher.active.is_some() {
@@ -234,7 +257,9 @@ impl Watch {
         let response = match watcher.open(self.settings.resumes_from_positions).await {
             Ok(()) => Response::Done(invoked, ()),
             // The next step tries again.
-            Err(error) if error.is_retryable() => Response::Failed(problem(&error)),
+            Err(error) if error.is_retryable() || self.replace_if_too_old(watcher, &error) => {
+                Response::Failed(problem(&error))
+            }
             Err(error) => {
                 let violation = format!("watcher {} was rejected: {error}", watcher.number);
                 caller.harness.report_violation(violation);
@@ -256,7 +281,8 @@ impl Watch {
         until: Instant,
         goal: impl Fn() -> Revision,
     ) -> bool {
-        let call = caller.begin(f, None, json!({"watcher": watcher.number}));
+        let id = watcher.number;
+        let call = caller.begin(f, None, json!({"watcher": id}));
         // Evaluated now, to cover every write whose acknowledgement precedes this call in the history.
         let (goal, mut recorded) = (goal(), Vec::new());
         while watcher.complete < goal {
@@ -264,15 +290,18 @@ impl Watch {
                 Some(Ok(events)) => {
                     recorded.extend(events.iter().map(|it| self.receive(caller, watcher, it)));
                 }
+                Some(Err(error)) if self.replace_if_too_old(watcher, &error) => {
+                    caller.end(call, Response::<()>::Failed(problem(&error)));
+                    return false;
+                }
                 Some(Err(error)) => {
-                    let violation =
-                        format!("watcher {} ended unexpectedly: {error}", watcher.number);
+                    let violation = format!("watcher {id} ended unexpectedly: {error}");
                     caller.harness.report_violation(violation);
                 }
                 None => break,
             }
         }
-        let result = json!({"watcher": watcher.number, "events": recorded});
+        let result = json!({"watcher": id, "events": recorded});
         caller.end(call, Response::Done(result, ()));
         watcher.complete >= goal
     }
@@ -280,12 +309,18 @@ impl Watch {
     /// Records a watcher's events until it has caught up with all acknowledged writes.
     async fn last_events(&self, caller: &mut Caller, mut watcher: Watcher) {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
-        while !self.begin(caller, &mut watcher).await && Instant::now() < until {
-            tokio::time::sleep(STEP_TIMEOUT).await;
-        }
-        let goal = || Revision(self.acknowledged.load(Ordering::SeqCst));
-        let events = self.events(caller, &mut watcher, "last-events", until, goal);
-        if !events.await || watcher.positions.is_empty() {
+        let is_complete = loop {
+            while !self.begin(caller, &mut watcher).await && Instant::now() < until {
+                tokio::time::sleep(STEP_TIMEOUT).await;
+            }
+            let (id, goal) =
+                (watcher.number, || Revision(self.acknowledged.load(Ordering::SeqCst)));
+            let is_complete = self.events(caller, &mut watcher, "last-events", until, goal).await;
+            if watcher.number == id {
+                break is_complete;
+            }
+        };
+        if !is_complete || watcher.positions.is_empty() {
             let (number, complete) = (watcher.number, watcher.complete);
             let violation = format!("watcher {number} is stuck at revision {complete}");
             caller.harness.report_violation(violation);
@@ -298,6 +333,7 @@ impl Workload for Watch {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
         let first = client.put("first", "").await?.revision;
         self.first.store(first.0, Ordering::SeqCst);
+        self.prepared_at.get_or_init(Instant::now);
         Ok(())
     }
 
@@ -315,7 +351,7 @@ impl Workload for Watch {
             let (until, goal) = (Instant::now() + STEP_TIMEOUT, || Revision(u64::MAX));
             self.events(caller, &mut watcher, "events", until, goal).await;
         }
-        self.watchers.lock().insert(watcher.number, watcher);
+        self.watchers.lock().insert(caller.number, watcher);
     }
 
     fn disconnect(&self, caller: &Caller) {

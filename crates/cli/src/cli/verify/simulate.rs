@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
-use quorate_simulate::{Options, Outcome, Plan, RunHandle, RunStats};
+use quorate_cluster::environment::{Randomness, SystemRandomness};
+use quorate_simulate::{FailureClass, Outcome, Plan, RunHandle, RunStats};
 use serde_json::json;
 
 use crate::cli::cluster::server::log_filter;
@@ -27,6 +28,10 @@ use arguments::TraceFilter;
 /// A seed that runs longer than this in real time is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between progress lines of a timed sweep, where there is no progress bar.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+/// A timed sweep starts below this seed, which keeps commands short and JSON numbers exact.
+const RANDOM_SEED_MAX: u64 = 1_000_000_000_000;
 /// Number of trailing trace lines to show.
 const LINES_SHOWN_MAX: usize = 60;
 
@@ -40,26 +45,31 @@ struct SeedResult {
 struct Shared {
     next: AtomicU64,
     end: u64,
-    options: Options,
-    twice: bool,
+    /// No seed starts after this time.
+    deadline: Option<Instant>,
+    args: SimulateArgs,
     run: fn(&Plan, &RunHandle) -> Outcome,
     hang_timeout: Duration,
     /// The start time and current trace of each running seed.
     running: Mutex<BTreeMap<u64, (Instant, RunHandle)>>,
 }
 
-fn run_worker(shared: &Shared, results: &mpsc::Sender<SeedResult>) {
+/// Sends the result of each seed, and then `None`.
+fn run_worker(shared: &Shared, results: &mpsc::Sender<Option<SeedResult>>) {
     loop {
-        let seed = shared.next.fetch_add(1, Ordering::Relaxed);
+        let is_late = shared.deadline.is_some_and(|it| Instant::now() >= it);
+        let seed = if is_late { shared.end } else { shared.next.fetch_add(1, Ordering::Relaxed) };
         if seed >= shared.end {
+            // The receiver waits for this from every worker.
+            let _ = results.send(None);
             return;
         }
         let running = RunHandle::new(false);
         let since = (Instant::now(), running.clone());
         shared.running.lock().insert(seed, since);
-        let plan = Plan::from_seed(seed, &shared.options);
+        let plan = shared.args.plan(seed);
         let mut outcome = (shared.run)(&plan, &running);
-        if shared.twice {
+        if shared.args.twice {
             let again = (shared.run)(&plan, &RunHandle::new(false));
             if again.hash != outcome.hash {
                 let problem = "a second run of the same seed diverged";
@@ -68,7 +78,7 @@ fn run_worker(shared: &Shared, results: &mpsc::Sender<SeedResult>) {
         }
         // A seed that was reported as hung is no longer awaited.
         let abandoned = shared.running.lock().remove(&seed).is_none();
-        if abandoned || results.send(SeedResult { seed, outcome }).is_err() {
+        if abandoned || results.send(Some(SeedResult { seed, outcome })).is_err() {
             return;
         }
     }
@@ -123,6 +133,19 @@ impl Totals {
         }
     }
 
+    fn passed(&self) -> u64 {
+        self.seeds - (self.failed.len() + self.inconclusive.len()) as u64
+    }
+
+    fn failures_per_thousand(&self) -> f64 {
+        self.failed.len() as f64 * 1_000.0 / self.seeds.max(1) as f64
+    }
+
+    fn counts(&self) -> String {
+        let (failed, inconclusive) = (self.failed.len(), self.inconclusive.len());
+        format!("{} passed, {failed} failed, {inconclusive} inconclusive", self.passed())
+    }
+
     /// Whether most seeds had enough evidence.
     fn is_conclusive(&self) -> bool {
         self.inconclusive.len() as u64 * 2 <= self.seeds
@@ -130,15 +153,20 @@ impl Totals {
 }
 
 pub(in crate::cli) async fn run(args: &SimulateArgs, output: Output) -> Result<(), CliError> {
-    let seeds = args.seeds.end - args.seeds.start;
-    if args.trace.is_some() && seeds > 1 {
+    if args.trace.is_some() && args.seeds().end - args.seeds().start > 1 {
         return Err(CliError::usage(
             "--trace requires a single seed".to_owned(),
             "for example --seeds 17 --trace",
         ));
     }
+    if let Some((setting, scenario)) = args.ignored_setting() {
+        return Err(CliError::usage(
+            format!("the scenario {scenario} does not use the setting {setting}"),
+            "remove the setting, or choose another --scenario",
+        ));
+    }
     if let Some((number, count)) = args.missing_fault() {
-        let seed = args.seeds.start;
+        let seed = args.seeds().start;
         return Err(CliError::usage(
             format!(
                 "there is no fault {number}: seed {seed} has {count} in this scenario, numbered from 0"
@@ -158,11 +186,18 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
         return trace(args, which, output);
     }
     let started = Instant::now();
-    let totals = run_seeds(args, &output);
+    let is_random = args.sweep_time.is_some() && args.seeds.is_none();
+    let first =
+        if is_random { SystemRandomness.next() % RANDOM_SEED_MAX } else { args.seeds().start };
+    let totals = run_seeds(args, first, &output);
     let elapsed = started.elapsed();
     let speed = totals.spent.simulated.as_secs_f64() / elapsed.as_secs_f64().max(1e-3);
+    let mut classes = BTreeSet::new();
     for result in &totals.failed {
-        shrink::report_failure(args, result, &output);
+        // A timed sweep can find the same failure hundreds of times.
+        let is_new = classes.insert(FailureClass::classify(&result.outcome.problems[0]));
+        let shrinks = !args.no_shrink && (is_new || args.sweep_time.is_none());
+        shrink::report_failure(args, result, shrinks, &output);
     }
     for (seed, reason) in &totals.inconclusive {
         output.notice(&format!("seed {seed} is inconclusive: {reason}"));
@@ -175,7 +210,10 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     if output.is_json() {
         output.json(&json!({
             "seeds": totals.seeds,
+            "first_seed": first,
+            "passed": totals.passed(),
             "failed": failed,
+            "failures_per_thousand": totals.failures_per_thousand(),
             "inconclusive": totals.inconclusive.keys().collect::<Vec<_>>(),
             "known_failures": totals.known,
             "situations": totals.spent.situations.counts().collect::<BTreeMap<_, _>>(),
@@ -214,6 +252,12 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             failed.len(),
             simulated.as_secs_f64(), totals.inconclusive.len(), situations.counts().count(), totals.hash
         ))?;
+        if args.sweep_time.is_some() {
+            let (end, rate) = (first + totals.seeds, totals.failures_per_thousand());
+            let counts = totals.counts();
+            output
+                .line(format!("seeds {first}..{end}: {counts}; {rate:.1} failures per thousand"))?;
+        }
     }
     output.flush()?;
     if failed.is_empty() && totals.is_conclusive() {
@@ -223,42 +267,51 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     }
 }
 
-fn run_seeds(args: &SimulateArgs, output: &Output) -> Totals {
-    let seeds = args.seeds.end - args.seeds.start;
+fn run_seeds(args: &SimulateArgs, first: u64, output: &Output) -> Totals {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = args.jobs.unwrap_or(cpus).max(1);
+    let started = Instant::now();
     let shared = Arc::new(Shared {
-        next: AtomicU64::new(args.seeds.start),
-        end: args.seeds.end,
-        options: args.options(),
-        twice: args.twice,
+        next: AtomicU64::new(first),
+        end: args.sweep_time.map_or(args.seeds().end, |_| u64::MAX),
+        deadline: args.sweep_time.map(|time| started + time),
+        args: args.clone(),
         run: quorate_simulate::run,
         hang_timeout: HANG_TIMEOUT,
         running: Mutex::default(),
     });
-    let bar = bar(seeds, output);
-    let totals = collect_results(&shared, jobs, seeds, |problem, totals| {
-        if let Some(problem) = problem {
-            bar.suspend(|| output.notice(&problem));
+    if args.sweep_time.is_some() {
+        output.notice(&format!("starting at seed {first}"));
+    }
+    let (bar, mut reported) = (bar(args, output), started);
+    let totals = collect_results(&shared, jobs, |failure, totals| {
+        if let Some((seed, problem)) = failure {
+            bar.suspend(|| {
+                output.notice(&format!("seed {seed}: {problem}"));
+                if args.sweep_time.is_some() {
+                    output.notice(&format!("replay: {}", args.command(&args.plan(seed))));
+                }
+            });
         }
-        bar.inc(1);
-        bar.set_message(format!(
-            "{} failed, {:.0} s simulated, {} faults",
-            totals.failed.len(),
-            totals.spent.simulated.as_secs_f64(),
-            totals.spent.faults
-        ));
+        let (seconds, counts) = (started.elapsed().as_secs(), totals.counts());
+        if args.sweep_time.is_some() && bar.is_hidden() && reported.elapsed() >= PROGRESS_INTERVAL {
+            output.notice(&format!("after {seconds} s: {counts}"));
+            reported = Instant::now();
+        }
+        bar.set_position(args.sweep_time.map_or(totals.seeds, |_| seconds));
+        let RunStats { simulated, faults, .. } = totals.spent;
+        bar.set_message(format!("{counts}, {} s simulated, {faults} faults", simulated.as_secs()));
     });
     bar.finish_and_clear();
     totals
 }
 
-/// Runs all seeds on `jobs` threads. The callback receives each seed's first problem and the totals.
+/// Runs all seeds on `jobs` threads. After each, the callback receives the seed and its first problem if it failed,
+/// and the totals.
 fn collect_results(
     shared: &Arc<Shared>,
     jobs: usize,
-    seeds: u64,
-    on_result: impl Fn(Option<String>, &Totals),
+    mut on_result: impl FnMut(Option<(u64, String)>, &Totals),
 ) -> Totals {
     let (sender, results) = mpsc::channel();
     let start_thread = || {
@@ -266,36 +319,35 @@ fn collect_results(
         std::thread::spawn(move || run_worker(&shared, &sender));
     };
     (0..jobs).for_each(|_| start_thread());
-    let mut totals = Totals::default();
-    while totals.seeds < seeds {
-        let one = match results.recv_timeout(POLL_INTERVAL) {
-            Ok(one) => Some(one),
-            Err(RecvTimeoutError::Timeout) => {
-                let abandoned = take_hung_seed(shared);
-                // The hung thread will not run any more seeds, so replace it.
-                abandoned.iter().for_each(|_| start_thread());
-                abandoned
-            }
-            Err(RecvTimeoutError::Disconnected) => break,
-        };
-        if let Some(one) = one {
-            let problem = one.outcome.problems.first();
-            let problem = problem.map(|problem| format!("seed {}: {problem}", one.seed));
+    let (mut totals, mut workers) = (Totals::default(), jobs);
+    while workers > 0 {
+        let received = results.recv_timeout(POLL_INTERVAL).ok();
+        workers -= usize::from(matches!(received, Some(None)));
+        // The hung thread will not run any more seeds, so replace it.
+        let hung = take_hung_seed(shared).inspect(|_| start_thread());
+        for one in received.flatten().into_iter().chain(hung) {
+            let failure = one.outcome.problems.first().map(|problem| (one.seed, problem.clone()));
             totals.add(one);
-            on_result(problem, &totals);
+            on_result(failure, &totals);
         }
     }
     totals.failed.sort_by_key(|results| results.seed);
     totals
 }
 
-fn bar(seeds: u64, output: &Output) -> ProgressBar {
+fn bar(args: &SimulateArgs, output: &Output) -> ProgressBar {
     if output.is_json() {
         return ProgressBar::hidden();
     }
-    let bar = ProgressBar::new(seeds);
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {eta} left; {msg}");
-    bar.with_style(style.expect("the template is valid"))
+    let (length, template) = match args.sweep_time {
+        Some(time) => (time.as_secs(), "{bar:30} {pos}/{len} s; {msg}"),
+        None => {
+            let seeds = args.seeds();
+            (seeds.end - seeds.start, "{bar:30} {pos}/{len} seeds, {eta} left; {msg}")
+        }
+    };
+    let style = ProgressStyle::with_template(template);
+    ProgressBar::new(length).with_style(style.expect("the template is valid"))
 }
 
 fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<(), CliError> {
@@ -307,7 +359,7 @@ fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<
         .with_ansi(false)
         .with_writer(move || trace.clone())
         .init();
-    let plan = Plan::from_seed(args.seeds.start, &args.options());
+    let plan = args.plan(args.seeds().start);
     let outcome = quorate_simulate::run(&plan, &running);
     let passed = outcome.problems.is_empty();
     let problems = outcome.problems.iter();
@@ -345,12 +397,27 @@ mod tests {
     }
 
     #[test]
+    fn a_timed_sweep_runs_consecutive_seeds_until_its_deadline() {
+        let shared = Arc::new(Shared {
+            next: AtomicU64::new(0),
+            end: u64::MAX,
+            deadline: Some(Instant::now() + Duration::from_millis(300)),
+            args: arguments::tests::parse_command("quorate simulate --for 300ms"),
+            run: |plan, _| Outcome { problems: vec![String::new()], ..passing_outcome(plan.seed) },
+            hang_timeout: HANG_TIMEOUT,
+            running: Mutex::default(),
+        });
+        let totals = collect_results(&shared, 2, |_, _| ());
+        assert!(totals.failed.iter().map(|it| it.seed).eq(0..totals.seeds));
+    }
+
+    #[test]
     fn hung_seed_is_reported_and_others_still_run() {
         let shared = Arc::new(Shared {
             next: AtomicU64::new(0),
             end: 5,
-            options: Options::default(),
-            twice: false,
+            deadline: None,
+            args: arguments::tests::parse_command("quorate simulate"),
             run: |plan, _| {
                 if plan.seed == 1 {
                     loop {
@@ -362,7 +429,7 @@ mod tests {
             hang_timeout: Duration::from_millis(300),
             running: Mutex::default(),
         });
-        let totals = collect_results(&shared, 1, 5, |_, _| ());
+        let totals = collect_results(&shared, 1, |_, _| ());
         assert_eq!(totals.seeds, 5);
         let failed: Vec<u64> = totals.failed.iter().map(|result| result.seed).collect();
         assert_eq!(failed, [1]);

@@ -11,17 +11,19 @@ use quorate_types::parse_duration;
 use quorate_types::planted::Bug;
 
 const NODES: std::ops::RangeInclusive<usize> = 3..=7;
+const SEEDS_DEFAULT: Range<u64> = 0..100;
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
+  quorate simulate --for 30m
   quorate simulate --seeds 0..1000
   quorate simulate --seeds 0..200 --scenario crashes --work mixed
   quorate simulate --seeds 17 --trace
 
 Scenarios: all (each seed picks some), calm, network, crashes, disks, clocks, topology, regions.
 The scenario levels checks how consistency levels combine, and accidents checks copied, restored,
-removed and foreign nodes. These two have their own workload, faults and duration, and their runs
-are not shrunk.
+removed and foreign nodes. These two have their own workload, faults and duration. A scenario
+refuses a setting that it does not use.
 
 Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
 eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,
@@ -33,12 +35,15 @@ command that replays it is printed. See docs/internals/simulation.md for how to 
 
 Exit codes: 0 no problems found, 1 problems found or most seeds inconclusive, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
-    /// Seeds to run: a range A..B that excludes B, or a single seed
-    #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = seeds)]
-    pub(super) seeds: Range<u64>,
-    /// Kind of faults to inject
-    #[arg(long, value_name = "NAME", default_value = "all", value_parser = Family::from_name)]
-    scenario: Family,
+    /// Seeds to run: a range A..B that excludes B, or a single seed [default: 0..100]
+    #[arg(long, value_name = "A..B", value_parser = seeds)]
+    pub(super) seeds: Option<Range<u64>>,
+    /// Start new seeds for this much real time, from a random seed or the first of --seeds
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration, conflicts_with = "trace")]
+    pub(super) sweep_time: Option<Duration>,
+    /// Kind of faults to inject [default: all; with --for, a mix of the scenarios]
+    #[arg(long, value_name = "NAME", value_parser = Family::from_name)]
+    scenario: Option<Family>,
     /// Run only these workloads
     #[arg(long, value_name = "WORK[,…]", value_delimiter = ',', value_parser = Workload::from_name)]
     work: Vec<Workload>,
@@ -48,7 +53,7 @@ pub(in crate::cli) struct SimulateArgs {
     /// Number of clients [default: chosen by the seed]
     #[arg(long, value_name = "N")]
     clients: Option<usize>,
-    /// Duration of the workload, in simulated time [default: 8s]
+    /// Duration of the workload, in simulated time [default: chosen by the seed]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time: Option<Duration>,
     /// Inject only these of the seed's faults, by number, with optional start time and duration; or `none`
@@ -60,7 +65,7 @@ pub(in crate::cli) struct SimulateArgs {
     /// Separate seed for random choices during the run [default: the seed]
     #[arg(long, value_name = "N")]
     course: Option<u64>,
-    /// Compare replicas continuously, not only at the end
+    /// Compare replicas continuously, not only at the end [default: in one seed of ten]
     #[arg(long)]
     thorough: bool,
     /// Print how often the sweep reached each situation, and how many seeds reached each rare branch (probe)
@@ -157,12 +162,13 @@ fn fault(text: &str) -> Result<FaultSelection, String> {
 }
 
 /// Formats a fault for `--faults`, with its start and duration if they differ from the generated ones.
-fn format_fault(fault: &ScheduledFault, generated: &ScheduledFault) -> String {
+fn format_fault(fault: &ScheduledFault, generated: &[ScheduledFault]) -> String {
+    let generated = generated.iter().find(|it| it.number == fault.number);
     let mut text = fault.number.to_string();
-    if fault.at != generated.at {
+    if generated.is_none_or(|it| it.at != fault.at) {
         text += &format!("@{}ms", fault.at.as_millis());
     }
-    if fault.duration != generated.duration {
+    if generated.is_none_or(|it| it.duration != fault.duration) {
         text += &format!("+{}ms", fault.duration.as_millis());
     }
     text
@@ -177,9 +183,40 @@ fn plant(name: &str) -> Result<String, String> {
 }
 
 impl SimulateArgs {
-    pub(super) fn options(&self) -> Options {
+    /// The seeds of `--seeds`, or the default ones.
+    pub(super) fn seeds(&self) -> Range<u64> {
+        self.seeds.clone().unwrap_or(SEEDS_DEFAULT)
+    }
+
+    /// The first of `--settings` that a scenario would ignore.
+    fn ignored_in(&self, family: Family) -> Option<&'static str> {
+        let ignored = self.settings.iter().find(|(it, value)| it.is_ignored(*value, family));
+        ignored.map(|(setting, _)| setting.name)
+    }
+
+    /// The scenarios to run. A mix leaves out those that would ignore a flag, unless all would.
+    fn families(&self) -> Vec<Family> {
+        let needs_plan = !self.work.is_empty() || self.time.is_some() || self.faults.is_some();
+        let is_mixed = self.scenario.is_none() && self.sweep_time.is_some();
+        let mut mixed = Vec::from(Family::ALL);
+        mixed.retain(|it| {
+            is_mixed && self.ignored_in(*it).is_none() && !(needs_plan && it.is_scripted())
+        });
+        if mixed.is_empty() { vec![self.scenario.unwrap_or(Family::All)] } else { mixed }
+    }
+
+    /// Returns the names of a setting and of a selected scenario that would ignore it.
+    pub(super) fn ignored_setting(&self) -> Option<(&'static str, &'static str)> {
+        self.families().into_iter().find_map(|it| Some((self.ignored_in(it)?, it.name())))
+    }
+
+    pub(super) fn plan(&self, seed: u64) -> Plan {
+        Plan::from_seed(seed, &self.options(seed))
+    }
+
+    fn options(&self, seed: u64) -> Options {
         let options = Options {
-            family: self.scenario,
+            family: Family::of_seed(seed, &self.families()),
             nodes: self.nodes,
             clients: self.clients,
             time: self.time,
@@ -208,18 +245,23 @@ impl SimulateArgs {
     /// Returns a requested fault number that none of the seeds has, with the first seed's fault count.
     pub(super) fn missing_fault(&self) -> Option<(usize, usize)> {
         let chosen = &self.faults.as_ref()?.0;
-        let all = Options { only: None, time: None, ..self.options() };
-        let count = |seed| Plan::from_seed(seed, &all).faults.len();
-        let highest = chosen.iter().map(|chosen| chosen.number).max()?;
+        let count = |seed| {
+            let plan = Plan::from_seed(seed, &Options { only: None, ..self.options(seed) });
+            plan.faults.iter().map(|it| it.number + 1).max().unwrap_or(0)
+        };
+        // A fault that starts after the end of the run can be selected with an earlier start.
+        let chosen = chosen.iter().filter(|it| it.at.is_none() || self.time.is_none());
+        let highest = chosen.map(|chosen| chosen.number).max()?;
         let has_fault = |seed| highest < count(seed);
-        let is_missing = !self.seeds.clone().any(has_fault);
-        is_missing.then(|| (highest, count(self.seeds.start)))
+        let is_missing = !self.seeds().any(has_fault);
+        is_missing.then(|| (highest, count(self.seeds().start)))
     }
 
     /// Formats the command that replays a plan, with only the flags that differ from the seed's defaults.
     pub(super) fn command(&self, plan: &Plan) -> String {
+        let family = self.options(plan.seed).family;
         let generated = |nodes| {
-            let options = Options { family: self.scenario, nodes, ..Options::default() };
+            let options = Options { family, nodes, ..Options::default() };
             Plan::from_seed(plan.seed, &options)
         };
         // A smaller replica count follows from the node count and needs no flag.
@@ -229,7 +271,7 @@ impl SimulateArgs {
             words.extend(differs.then(word));
         };
         push_if(plan.execution_seed != plan.seed, &|| format!("--course {}", plan.execution_seed));
-        push_if(self.scenario != Family::All, &|| format!("--scenario {}", self.scenario.name()));
+        push_if(family != Family::All, &|| format!("--scenario {}", family.name()));
         push_if(plan.nodes != generated(None).nodes, &|| format!("--nodes {}", plan.nodes));
         push_if(plan.clients != baseline.clients, &|| format!("--clients {}", plan.clients));
         push_if(plan.time != baseline.time, &|| format!("--time {}ms", plan.time.as_millis()));
@@ -237,18 +279,19 @@ impl SimulateArgs {
             let names = plan.workloads.iter().map(|work| work.name().to_owned());
             format!("--work {}", with_commas(names))
         });
-        push_if(plan.faults != baseline.faults, &|| {
-            if plan.faults.is_empty() {
-                "--faults none".to_owned()
-            } else {
-                // The full-length run contains all of the faults.
-                let generated = |fault: &ScheduledFault| {
-                    let same = |other: &&ScheduledFault| other.number == fault.number;
-                    let generated = baseline.faults.iter().find(same);
-                    format_fault(fault, generated.unwrap_or(fault))
-                };
-                format!("--faults {}", with_commas(plan.faults.iter().map(generated)))
-            }
+        // The faults that the other flags yield.
+        let options = Options {
+            family,
+            nodes: Some(plan.nodes),
+            time: Some(plan.time),
+            workloads: plan.workloads.clone(),
+            settings: plan.settings.diff(&baseline.settings).collect(),
+            ..Options::default()
+        };
+        let faults = Plan::from_seed(plan.seed, &options).faults;
+        push_if(plan.faults != faults, &|| {
+            let selected = with_commas(plan.faults.iter().map(|it| format_fault(it, &faults)));
+            format!("--faults {}", if selected.is_empty() { "none" } else { &selected })
         });
         push_if(plan.settings != baseline.settings, &|| {
             let settings = plan.settings.diff(&baseline.settings);
@@ -263,7 +306,7 @@ impl SimulateArgs {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     #[test]
@@ -293,7 +336,7 @@ mod tests {
         arguments: SimulateArgs,
     }
 
-    fn parse_command(command: &str) -> SimulateArgs {
+    pub(in crate::cli::verify::simulate) fn parse_command(command: &str) -> SimulateArgs {
         let words = command.split(' ').skip(1);
         <TestCli as clap::Parser>::parse_from(words).arguments
     }
@@ -303,7 +346,7 @@ mod tests {
         let missing = |command| parse_command(command).missing_fault();
         let (number, count) = missing("quorate simulate --seeds 7 --faults 0,900").unwrap();
         assert_eq!(number, 900);
-        let last = format!("quorate simulate --seeds 7 --time 1s --faults {}", count - 1);
+        let last = format!("quorate simulate --seeds 7 --faults {}", count - 1);
         assert_eq!(missing(&last), None);
         assert_eq!(missing("quorate simulate --seeds 7 --faults none"), None);
         assert_eq!(missing("quorate simulate --seeds 7"), None);
@@ -312,16 +355,35 @@ mod tests {
     }
 
     #[test]
+    fn a_scenario_refuses_the_settings_that_it_ignores() {
+        let ignored = |flags| parse_command(&format!("quorate simulate {flags}")).ignored_setting();
+        let refused = ignored("--scenario accidents --settings flapping=1");
+        assert_eq!(refused, Some(("flapping", "accidents")));
+        assert_eq!(ignored("--scenario accidents --settings upgrade=0,regions=1"), None);
+        assert_eq!(ignored("--scenario levels --settings upgrade=1"), None);
+        assert_eq!(ignored("--for 1m --settings upgrade=1"), None);
+    }
+
+    #[test]
+    fn a_timed_sweep_mixes_the_scenarios_that_use_its_flags() {
+        let count = |flags| parse_command(&format!("quorate simulate {flags}")).families().len();
+        assert_eq!((count("--for 1m"), count("--for 1m --time 1s")), (10, 8));
+        assert_eq!((count("--seeds 0..9"), count("--for 1m --scenario all")), (1, 1));
+    }
+
+    #[test]
     fn the_command_of_a_plan_plays_that_plan() {
-        let first = parse_command("quorate simulate --seeds 0..40 --thorough");
-        for seed in first.seeds.clone() {
-            let mut plan = Plan::from_seed(seed, &first.options());
+        let first = parse_command("quorate simulate --for 1m --thorough");
+        for seed in first.seeds() {
+            let mut plan = first.plan(seed);
             for step in 0..8 {
                 let command = first.command(&plan);
                 let again = parse_command(&command);
-                assert_eq!(again.seeds, seed..seed + 1, "{command}");
-                assert_eq!(Plan::from_seed(seed, &again.options()), plan, "{command}");
+                assert_eq!(again.seeds(), seed..seed + 1, "{command}");
+                assert_eq!(again.plan(seed), plan, "{command}");
+                assert_eq!((again.missing_fault(), again.ignored_setting()), (None, None));
                 smaller(&mut plan, step);
+                plan.normalize();
             }
         }
     }
@@ -335,10 +397,7 @@ mod tests {
             1 => plan.settings.replication = 3,
             2 => plan.clients = 1,
             3 => plan.workloads.truncate(1),
-            4 => {
-                plan.time = Duration::from_millis(3_500);
-                plan.faults.retain(|fault| fault.at < plan.time);
-            }
+            4 => plan.time = Duration::from_millis(1_500),
             5 => plan.faults.retain(|fault| fault.number % 2 == 1),
             6 => {
                 for (at, fault) in plan.faults.iter_mut().enumerate() {
@@ -353,7 +412,6 @@ mod tests {
     #[test]
     fn a_plain_seed_needs_no_more_than_its_number() {
         let arguments = parse_command("quorate simulate --seeds 17");
-        let plan = Plan::from_seed(17, &arguments.options());
-        assert_eq!(arguments.command(&plan), "quorate simulate --seeds 17");
+        assert_eq!(arguments.command(&arguments.plan(17)), "quorate simulate --seeds 17");
     }
 }

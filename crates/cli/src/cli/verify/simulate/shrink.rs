@@ -15,9 +15,14 @@ use crate::cli::output::Output;
 const RUNS_MAX: u64 = 4_000;
 const TICK: Duration = Duration::from_millis(200);
 
-/// Prints the problems of a failed seed, then shrinks it.
-pub(super) fn report_failure(args: &SimulateArgs, played: &SeedResult, output: &Output) {
-    let plan = Plan::from_seed(played.seed, &args.options());
+/// Prints the problems of a failed seed, then shrinks it if `shrinks` is set.
+pub(super) fn report_failure(
+    args: &SimulateArgs,
+    played: &SeedResult,
+    shrinks: bool,
+    output: &Output,
+) {
+    let plan = args.plan(played.seed);
     let problems = &played.outcome.problems;
     output.notice(&format!("seed {} failed:", played.seed));
     for problem in problems {
@@ -25,7 +30,7 @@ pub(super) fn report_failure(args: &SimulateArgs, played: &SeedResult, output: &
     }
     output.notice(&format!("replay: {}", args.command(&plan)));
     let hangs = played.outcome.stats == RunStats::default();
-    if args.no_shrink || hangs || plan.script.is_some() {
+    if !shrinks || hangs {
         return;
     }
     let shrunk_plan = shrink_plan(args, &plan, problems, output);
