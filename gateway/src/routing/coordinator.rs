@@ -22,7 +22,7 @@ use crate::routing::Router;
 use crate::routing::coordinator_choice::Quorum;
 
 /// The hedging delay for reads. A coordinator that has not responded by then may have just become
-/// unreachable, so the next one is asked too.
+/// unreachable, so the next one is asked too. The first success counts, not the first response.
 const READ_HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// Whether a request may be sent to a second coordinator.
@@ -93,10 +93,11 @@ impl Router {
             self.forward(node, range.id, request(), context, remaining)
         };
         let mut in_flight = FuturesUnordered::new();
+        let mut refusal = None;
         loop {
             if in_flight.is_empty() {
                 let Some(node) = others.next() else {
-                    return Ok(None);
+                    return refusal.map_or(Ok(None), Err);
                 };
                 in_flight.push(send(node));
             }
@@ -120,7 +121,16 @@ impl Router {
                         let (range, handle) = (range.id, None);
                         return Err(GatewayError::RangeEnded { range, handle });
                     }
-                    return response;
+                    match response {
+                        // A coordinator that reaches too few replicas responds sooner than one that must ask them.
+                        Err(error) if !in_flight.is_empty() => {
+                            probe!(
+                                "routing: a hedged read is refused while another attempt is in flight"
+                            );
+                            refusal = Some(error);
+                        }
+                        response => return response,
+                    }
                 }
                 Err(
                     CallError::NotSent(_)
@@ -135,7 +145,7 @@ impl Router {
                     lost.store(true, Ordering::Relaxed);
                 }
                 Err(CallError::ConnectionLost | CallError::TimedOut) => {
-                    return Err(outcome_unknown());
+                    return Err(refusal.unwrap_or_else(outcome_unknown));
                 }
             }
         }

@@ -11,6 +11,7 @@ use quorate_types::causal::Update;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::explain::{explain, try_all};
+use crate::cluster::indexes::{build, by_town, in_town, query};
 use crate::cluster::world::{TIMEOUT, TestCluster, eventually, run_simulated};
 use crate::requests::{
     Call, LINEARIZABLE, Leveled, ONE, get, hashed, mixed, put, replicated, scan, update,
@@ -151,6 +152,34 @@ fn every_node_in_a_chain_of_five_serves_writes_and_quorum_scans() {
             let scan = scan("five", "").at("eventual:quorum");
             world.request_with_timeout(node, RECOVERY, scan).await.unwrap();
         }
+    });
+}
+
+#[test]
+fn a_near_replica_that_refuses_does_not_overtake_a_distant_quorum() {
+    run_simulated(async {
+        let world = start(11, 5).await;
+        world.create("towns", mixed("siblings")).await;
+        build(&world, "towns", by_town()).await;
+        world.put(0, "towns", KEY, &in_town("Oslo")).await;
+        let (leader, [near, far]) = world.followers("towns", KEY).await;
+        let [gateway, relay] = world.others(&[leader, near, far]).try_into().unwrap();
+        let chain = [near, gateway, relay, leader, far];
+        for place in 0..3 {
+            world.partition(&[chain[place]], &chain[place + 2..]);
+        }
+        // A round trip on the last link outlasts two hedging delays.
+        world.network.set_link_latency(node_id(leader), node_id(far), Duration::from_millis(150));
+        world.network.set_link_latency(node_id(far), node_id(leader), Duration::from_millis(150));
+        sleep(3 * RECOVERY).await;
+        let level = "eventual:quorum,strict";
+        let errors = [
+            world.request(gateway, get("towns", KEY).at(level)).await.err(),
+            world.request(gateway, scan("towns", "").at("eventual:quorum")).await.err(),
+            world.request(gateway, query("towns", "Oslo", "eventual:quorum")).await.err(),
+            world.request(gateway, put("towns", KEY, &in_town("Rome")).at(level)).await.err(),
+        ];
+        assert!(errors.iter().all(Option::is_none), "{errors:#?}");
     });
 }
 
