@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 use quorate_client::simulate_in_thread;
@@ -390,38 +391,79 @@ fn old_copy_starts_over_while_its_replica_is_replaced() {
 }
 
 /// A deposed leader took its own `End` entry, which was never committed, for the one that ended the range. It neither
-/// skipped the split nor could catch up (`raft/src/node/missed_splits.rs`).
+/// skipped the split nor could catch up (`raft/src/node/missed_splits.rs`). With uncommitted puts before it, the entry
+/// lies above the others' purge point.
 #[test]
 fn replica_with_an_uncommitted_end_skips_the_split() {
+    for puts in [0, 50] {
+        script(eagerly_purging(), async move |world| {
+            let process = world.any_process().unwrap();
+            let split = world.request_split(process, world.keyspace(), encode_key(5));
+            let (common, purged, end) = depose_at_the_end(&world, puts, split).await;
+            assert!(common < purged && (purged < end) == (puts > 0), "{common} {purged} {end}");
+        });
+    }
+}
+
+/// A merge cannot be skipped, so the same replica must find the committed `End` entry in the held log.
+#[test]
+fn replica_with_an_uncommitted_end_reaches_the_merge() {
+    script(eagerly_purging(), async |world| {
+        world.request_split(world.any_process().unwrap(), world.keyspace(), encode_key(5)).await;
+        let is_split =
+            || world.range_count(world.keyspace()) == 2 && world.check_changes_complete().is_ok();
+        world.until("the range is split", is_split).await;
+        let (common, purged, _) = depose_at_the_end(&world, 0, world.begin_merge(0, 0)).await;
+        assert!(purged <= common, "{common} {purged}");
+    });
+}
+
+fn eagerly_purging() -> Plan {
     let mut plan = plan(3, Workload::Registers);
     (plan.settings.purge_entries, plan.settings.kept_entries) = (4, 1);
     plan.settings.flush_interval = Duration::from_millis(20);
-    script(plan, async |world| {
-        world.put(0, 0, 0).await;
-        let parent = world.locate(0).0;
-        let (deposed, second) = (world.leader(parent).unwrap(), Duration::from_secs(1));
-        let has_end = |body: &Body| {
-            let Body::Append(append) = body else { return false };
-            let commands =
-                append.entries.iter().filter_map(|it| Command::decode(it.payload.get(1..)?).ok());
-            commands.into_iter().any(|it| matches!(it.operation, Some(command::Operation::End(_))))
-        };
-        for at in world.all() {
-            world.network.lose_matching(node_id(at), has_end, second);
-        }
-        let process = world.process(deposed).unwrap();
-        let request = world.request_split(process.clone(), world.keyspace(), encode_key(5));
-        _ = tokio::join!(tokio::time::timeout(second * 9 / 10, request), sleep(second * 9 / 10));
-        world.isolate(deposed);
-        let other = world.others(&[deposed])[0];
-        while !world.group(other, parent).is_none_or(|it| it.has_ended()) {
-            world.put(other, 0, 1).await;
-        }
-        world.network.heal();
-        let has_successors =
-            || world.locate(0).0 != parent && world.group(deposed, world.locate(0).0).is_some();
-        world.until("the deposed leader opens the successors", has_successors).await;
-    });
+    plan
+}
+
+/// Deposes the leader of key 0 after it has appended `puts` puts and the `End` entry of `change`, and lets it rejoin
+/// once the range has ended. Returns the indexes of its last committed entry, the next leader's purge point and its end.
+async fn depose_at_the_end(world: &Cluster, puts: i64, change: impl Future) -> (u64, u64, u64) {
+    fn has(body: &Body, matches: fn(command::Operation) -> bool) -> bool {
+        let Body::Append(append) = body else { return false };
+        let payloads = append.entries.iter().filter_map(|it| it.payload.get(1..));
+        payloads.filter_map(|it| Command::decode(it).ok()?.operation).any(matches)
+    }
+    let has_end = |body: &Body| has(body, |it| matches!(it, command::Operation::End(_)));
+    let has_put = |body: &Body| has(body, |it| matches!(it, command::Operation::Put(_)));
+    let lose = |is_lost: fn(&Body) -> bool| {
+        world
+            .all()
+            .for_each(|at| world.network.lose_matching(node_id(at), is_lost, DETECTION_TIME));
+    };
+    world.put(0, 0, 0).await;
+    let parent = world.locate(0).0;
+    let deposed = world.leader(parent).unwrap();
+    lose(if puts > 0 { has_put } else { has_end });
+    let puts = join_all((0..puts).map(|it| world.try_put(deposed, 0, it, Level::Linearizable)));
+    let requests = async { tokio::join!(puts, change, sleep(TIMEOUT)) };
+    _ = tokio::time::timeout(DETECTION_TIME / 2, requests).await;
+    let log = |at| world.process(at).unwrap().raft.log().group(parent.0);
+    let (common, end) =
+        (log(deposed).committed().unwrap().index, log(deposed).last().unwrap().index);
+    assert!(common < end);
+    world.isolate(deposed);
+    // The next leader compacts its log while its own `End` entry is lost.
+    lose(has_end);
+    let others = world.others(&[deposed]);
+    join_all((0..8).map(|it| world.put(others[0], 0, it))).await;
+    let has_ended = |at: &usize| world.group(*at, parent).is_none_or(|it| it.has_ended());
+    world.until("the range ends", || others.iter().all(has_ended)).await;
+    let purged = others.iter().filter_map(|at| Some(log(*at).purged()?.index)).min().unwrap_or(0);
+    world.network.heal();
+    let has_successors =
+        || world.locate(0).0 != parent && world.group(deposed, world.locate(0).0).is_some();
+    world.until("the deposed leader opens the successors", has_successors).await;
+    (common, purged, end)
 }
 
 /// A range moved away from a node and back. The node's eventual store still had its clock, but its new Raft

@@ -8,7 +8,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_proto::v1::ReplicaStatus;
 
-use crate::consensus::types::membership_to_wire;
+use crate::consensus::types::{log_id_term, membership_to_wire};
 use crate::group::Group;
 
 /// `flushed_bytes` is an upper bound on the growth of the range since it was opened.
@@ -54,5 +54,6 @@ pub(crate) fn replica_report(group: &Arc<Group>, flushed_bytes: u64) -> wire::Re
         quotas: group.shared.machine.lock().prefix_usage(),
         is_filled: false,
         purged: metrics.purged.as_ref().map_or(0, |id| id.index),
+        purged_term: metrics.purged.as_ref().map_or(0, log_id_term),
     }
 }

@@ -8,8 +8,10 @@
 //! replica whose log lacks that entry was not part of the majority that stores it. The decision is persisted
 //! first, so that a restart never reopens the parent without its vote.
 //!
-//! A deposed leader may have an `End` entry that was never committed. A range that has ended purges no entries, so one
-//! at an index that another replica has purged does not count.
+//! A deposed leader, or one of its followers, may have an `End` entry that was never committed. It does not count if
+//! another replica has purged its index, because a range that has ended purges no entries. Nor does it count if it
+//! follows an entry that differs from the last one purged there, which was committed (Raft's Log Matching property).
+//! In every other case the logs meet at the purge point, so the leader can overwrite the entry without a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -167,8 +169,9 @@ impl Inner {
         self.reconcile().await
     }
 
-    /// The highest index that one of the other reachable replicas of `range` has purged from its log.
-    async fn purged_elsewhere(&self, range: RangeId) -> u64 {
+    /// The last entry that one of the other reachable replicas of `range` has purged from its log. Its term is 0 if
+    /// that replica runs an earlier release.
+    async fn purged_elsewhere(&self, range: RangeId) -> Option<LogId> {
         let view = self.catalog.current();
         let keyspace = view.range(range).map(|(it, _)| it.name.clone()).unwrap_or_default();
         let request = StatusRequest { keyspace, ..StatusRequest::default() };
@@ -176,14 +179,27 @@ impl Inner {
         let reports =
             join_all(peers.map(|it| self.peers.request_status(*it, request.clone()))).await;
         let replicas = reports.into_iter().flatten().flat_map(|it| it.replicas);
-        replicas.filter(|it| it.range == range.0).map(|it| it.purged).max().unwrap_or(0)
+        let replicas = replicas.filter(|it| it.range == range.0);
+        let purged = replicas.map(|it| LogId { term: it.purged_term, index: it.purged });
+        purged.max_by_key(|id| (id.index, id.term))
     }
 
-    /// The index of a replica's first `End` entry after `purged`, or its applied index if it has ended.
-    fn find_end_entry(&self, group: &Group, purged: u64) -> Result<Option<u64>, StartError> {
+    /// The index of a replica's first `End` entry that may be committed, given the last entry that was `purged`
+    /// elsewhere, or its applied index if it has ended.
+    fn find_end_entry(
+        &self,
+        group: &Group,
+        purged: Option<LogId>,
+    ) -> Result<Option<u64>, StartError> {
         let (range, log) = (group.range, self.log.group(group.range.0));
         let failed = |source| StartError::Restore { range, source };
         let applied = group.applied();
+        let differs = |id: LogId| id.term != 0 && log.log_id(id.index).is_some_and(|own| own != id);
+        if !applied.has_ended && purged.is_some_and(differs) {
+            probe!("split: a replica's log diverges before the purge point of an ended range");
+            return Ok(None);
+        }
+        let purged = purged.map_or(0, |id| id.index);
         let mut next = log.first_index().unwrap_or(0).max(applied.index.max(purged) + 1);
         let end = log.last().map_or(0, |id| id.index + 1);
         while next < end && !applied.has_ended {
