@@ -17,6 +17,7 @@ use quorate_types::probe;
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::consensus::pace;
 use crate::consensus::types::{
     self, Consensus, Entry, LogId, Vote, log_id_from_disk, log_id_to_disk, vote_from_disk,
     vote_to_disk,
@@ -31,6 +32,8 @@ pub struct LogStore {
     log: GroupLog,
     /// The term of the latest vote, updated before the vote is persisted.
     pub(crate) voted_term: Arc<AtomicU64>,
+    /// The replica's member ID, to recognize its own election.
+    pub(crate) member: u64,
     /// For a planted bug: the first entry removed by the last truncation.
     truncated: Arc<Mutex<Option<Entry>>>,
 }
@@ -41,6 +44,7 @@ impl LogStore {
         LogStore {
             voted_term: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
             log,
+            member: 0,
             truncated: Arc::default(),
         }
     }
@@ -218,6 +222,7 @@ impl RaftLogStorage<Consensus> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.voted_term.fetch_max(vote_to_disk(vote).term, Ordering::Release);
+        pace::current().with_election(|it| it.record_vote(vote_to_disk(vote), self.member));
         if is_planted(Bug::ForgetVotes) {
             return Ok(());
         }

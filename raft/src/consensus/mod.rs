@@ -3,6 +3,7 @@
 
 pub(crate) mod append_batching;
 mod congestion;
+mod election_backoff;
 pub(crate) mod key_counts;
 pub(crate) mod lease_wait;
 pub(crate) mod log_conflict;
@@ -20,5 +21,6 @@ pub(crate) mod snapshot_delegation;
 pub(crate) mod snapshot_transfer;
 mod staged;
 pub(crate) mod state_machine;
+pub(crate) mod sync_times;
 pub(crate) mod types;
 mod watch;

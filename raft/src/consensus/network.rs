@@ -32,6 +32,7 @@ use crate::consensus::pace;
 use crate::consensus::pre_vote_tiebreak::PreVoteTiebreak;
 use crate::consensus::probes::{Election, ProbeResult};
 use crate::consensus::snapshot::SnapshotData;
+use crate::consensus::sync_times::{SYNC_TIME_MAX, SyncTimes};
 use crate::consensus::types::{
     Consensus, LogId, Vote, encode_payload, log_id_from_wire, log_id_term, log_id_to_wire,
     vote_from_wire, vote_to_wire,
@@ -41,7 +42,7 @@ use crate::consensus::types::{
 /// the follower's budget. At the rate set by `append_batching`, the window fills at a round-trip time of
 /// 250 ms.
 const APPENDS_IN_FLIGHT_MAX: usize = 128;
-/// AppendEntries timeout, after which the follower is treated as unreachable.
+/// AppendEntries timeout for a fast disk, after which the follower is treated as unreachable.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Disk speed assumed when extending the timeout for large requests. An entry that is never stored in time
 /// would block its range forever.
@@ -56,6 +57,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) range: RangeId,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
+    pub(crate) sync_times: Arc<SyncTimes>,
     pub(crate) replication: Arc<ReplicationState>,
 }
 
@@ -213,6 +215,7 @@ impl NetworkFactory {
             range: self.range,
             member: target,
             distances: self.distances.clone(),
+            sync_times: self.sync_times.clone(),
             target: node_of(target),
             generation: generation_of(target),
             calls: self.calls.clone(),
@@ -237,6 +240,7 @@ pub(crate) struct Network {
     pub(crate) member: u64,
     pub(crate) target: NodeId,
     pub(crate) distances: Arc<Distances>,
+    sync_times: Arc<SyncTimes>,
     /// Distinguishes the target replica from earlier ones on its node, by disk and move number.
     generation: u32,
     pub(crate) calls: Arc<Calls>,
@@ -275,7 +279,7 @@ impl Network {
         &self,
         request: AppendEntriesRequest<Consensus>,
     ) -> Result<AppendResult<Consensus>, RPCError<Consensus>> {
-        self.append_within(request, APPEND_TIMEOUT).await
+        self.append_within(request, APPEND_TIMEOUT + self.sync_times.margin(self.target)).await
     }
 
     /// Sends one request. The time to store its entries is added to `timeout`.
@@ -503,7 +507,11 @@ impl RaftNetworkV2<Consensus> for Network {
         let term = vote_to_wire(&request.vote).term;
         election.lock().record_candidacy(term, request.last_log_id);
         let body = Body::Vote(vote_request_to_wire(&request, false));
-        match self.call(Class::Consensus, body, pace::scale_timeout(option.hard_ttl())).await {
+        // The voter's disk may have just become slow, and a late vote counts for as long as its term lasts.
+        let timeout = pace::scale_timeout(option.hard_ttl())
+            + SYNC_TIME_MAX
+            + self.sync_times.margin(self.target);
+        match self.call(Class::Consensus, body, timeout).await {
             Ok(Body::VoteResponse(response)) => {
                 let response = vote_response_from_wire(&response);
                 election.lock().record_response(self.target, response.last_log_id);

@@ -4,7 +4,7 @@
 //!
 //! The heartbeat interval is stretched to at least the RTT to the nearest majority. Leases, election timeouts
 //! and sleeps grow by the same factor. RPC timeouts additionally allow for the RTT to the farthest reachable
-//! voter.
+//! voter. During an election, `election_backoff` may stretch openraft's timers further.
 //!
 //! Safety does not depend on this, and replicas may use different factors: a read is confirmed by a majority
 //! that responds after the read arrived, and votes are counted by term, not by time.
@@ -17,6 +17,10 @@ use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use tracing_mutex::parkinglot::Mutex;
+
+use crate::consensus::election_backoff::ElectionBackoff;
 
 /// A majority counts as far at or above this RTT.
 const FAR_ROUND_TRIP_MIN: Duration = Duration::from_millis(15);
@@ -60,6 +64,9 @@ pub(crate) struct Pace {
     is_idle: AtomicBool,
     /// See [`Pace::set_active_groups`].
     active_groups: AtomicUsize,
+    election: Mutex<ElectionBackoff>,
+    /// The factor of `election`, as `f64` bits. It is read at every poll.
+    election_stretch: AtomicU64,
 }
 
 impl Default for Pace {
@@ -70,6 +77,8 @@ impl Default for Pace {
             rpc_margin: AtomicU64::new(INITIAL_RPC_MARGIN_MICROSECONDS),
             is_idle: AtomicBool::new(false),
             active_groups: AtomicUsize::new(0),
+            election: Mutex::default(),
+            election_stretch: AtomicU64::new(1_f64.to_bits()),
         }
     }
 }
@@ -119,10 +128,19 @@ impl Pace {
         self.active_groups.load(Ordering::Relaxed)
     }
 
+    /// Reads or changes the election backoff, and applies its factor.
+    pub(crate) fn with_election<T>(&self, access: impl FnOnce(&mut ElectionBackoff) -> T) -> T {
+        let mut election = self.election.lock();
+        let result = access(&mut election);
+        self.election_stretch.store(election.stretch().to_bits(), Ordering::Relaxed);
+        result
+    }
+
     /// The factor applied to openraft's own timers.
     pub(crate) fn stretch_under_load(&self) -> f64 {
         let active_groups = self.active_groups() as f64 / GROUPS_PER_STRETCH;
-        self.stretch().max(active_groups.min(IDLE_STRETCH))
+        let election = f64::from_bits(self.election_stretch.load(Ordering::Relaxed));
+        self.stretch().max(active_groups.min(IDLE_STRETCH)).max(election)
     }
 
     fn stretch(&self) -> f64 {

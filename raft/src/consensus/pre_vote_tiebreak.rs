@@ -18,12 +18,12 @@ const CAMPAIGN_TIME: Duration = Duration::from_millis(20);
 pub(crate) struct PreVoteTiebreak(Mutex<Option<(u64, Instant)>>);
 
 impl PreVoteTiebreak {
-    /// Records that this replica granted a pre-vote for `term` to a rival with higher priority. `network_delay` is the
-    /// network delay to allow for.
-    pub(crate) fn yield_to_rival(&self, term: u64, network_delay: Duration) {
+    /// Records that this replica granted a pre-vote for `term` to a rival with higher priority, or that leadership is being
+    /// transferred to one. `delay` is the time to allow for the network or the rival's disk.
+    pub(crate) fn yield_to_rival(&self, term: u64, delay: Duration) {
         let mut yielded = self.0.lock();
         if yielded.is_none_or(|(before, _)| before < term) {
-            *yielded = Some((term, Instant::now() + CAMPAIGN_TIME + network_delay));
+            *yielded = Some((term, Instant::now() + CAMPAIGN_TIME + delay));
         }
     }
 

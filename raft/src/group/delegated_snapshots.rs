@@ -73,6 +73,7 @@ impl Group {
             range: self.range,
             calls: self.calls.clone(),
             distances: self.distances.clone(),
+            sync_times: self.sync_times.clone(),
             replication: Arc::default(),
         };
         let network = factory.network(counts.to);

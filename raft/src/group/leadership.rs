@@ -121,6 +121,15 @@ impl Group {
         let earlier = transfer.filter(|earlier| earlier.term == term);
         let started = earlier.map_or_else(Instant::now, |earlier| earlier.started);
         *transfer = Some(Transfer { term, target, started });
+        self.yield_to_transfer(term, target);
+    }
+
+    /// Keeps this replica from campaigning while `target`, the successor to the leader of `term`, waits for its disk.
+    pub(crate) fn yield_to_transfer(&self, term: u64, target: u64) {
+        if target != self.id {
+            let margin = self.sync_times.margin(node_of(target));
+            self.replication.tiebreak.yield_to_rival(term + 1, margin);
+        }
     }
 
     /// Whether a leadership transfer from this replica is in progress.
@@ -137,9 +146,10 @@ impl Group {
         }
         let mut transfer = self.leadership.transfer.lock();
         let Some(started) = *transfer else { return };
+        let margin = self.pace.rpc_margin() + self.sync_times.margin(node_of(started.target));
         if self.leader_term() != Some(started.term) {
             *transfer = None;
-        } else if started.started.elapsed() >= self.election_timeout() + self.pace.rpc_margin() {
+        } else if started.started.elapsed() >= self.election_timeout() + margin {
             probe!("raft: leadership transfer timed out");
             *transfer = None;
             self.step_down(started);

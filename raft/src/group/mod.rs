@@ -60,6 +60,7 @@ use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
+use crate::consensus::sync_times::SyncTimes;
 use crate::consensus::types::{CommandBytes, Consensus, LogId, Vote, vote_to_wire};
 use crate::group::backpressure::{RangePressure, WriteThrottle, is_throttled};
 use crate::group::claims::Claims;
@@ -201,6 +202,7 @@ pub struct Group {
     pub(crate) shared: SharedState,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
+    pub(crate) sync_times: Arc<SyncTimes>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) proposals: Proposals,
     pub(crate) read_rounds: ReadRounds,
@@ -251,7 +253,7 @@ pub struct Group {
 quorate_types::send_and_sync!(
     Group: range, node, id, new_voters, kept_learners, move_state, split_state, merge_state,
     merge_idleness, size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
-    proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
+    sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, limited_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
     quota_claims, backlog, opened_at, activity,

@@ -16,6 +16,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 
+use crate::consensus::sync_times::SYNC_TIME_MAX;
 use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
@@ -23,7 +24,7 @@ use crate::node::{Inner, RaftNode};
 /// A disk is slow once the WAL has completed no write for this long while writes were waiting.
 const SLOW_AFTER: Duration = Duration::from_millis(700);
 /// The corresponding threshold for a stalled disk.
-const STALLED_AFTER: Duration = Duration::from_secs(3);
+const STALLED_AFTER: Duration = SYNC_TIME_MAX;
 /// Flushes have stalled once none has finished for this long while they were behind.
 const FLUSH_STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A slow disk counts as healthy again after this long without a slow write.
@@ -91,7 +92,10 @@ impl Inner {
         let (mut detector, mut flushes) = (Detector::default(), FlushDetector::default());
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            detector.sample(self.log.progress());
+            let mut progress = self.log.progress();
+            // The sync of a seal completes no batch, but a write may have to wait for it.
+            progress.completed += self.log.stats().syncs;
+            detector.sample(progress);
             let (is_slow, is_stalled) = (detector.is_slow(), detector.is_stalled());
             // A flush that waits for space has its own alarm.
             let is_behind = backpressure::is_behind(self.throttle.memory_percent())

@@ -337,6 +337,7 @@ impl Inner {
             version: CLUSTER_VERSION.0,
             disk: Some(self.disks.own()),
             reached: self.log.stats().synced_sequence,
+            sync_micros: u64::try_from(self.log.last_sync_time().as_micros()).unwrap_or(u64::MAX),
             member: self.is_member(),
             met: self.disks.peer_disk(peer),
             cluster: catalog.cluster_id(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::Revision;
@@ -130,11 +130,17 @@ async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
     group.wake_by_leader();
     let from = vote_from_wire(&request.from.unwrap_or_default());
     let last = request.last.as_ref().map(log_id_from_wire);
-    let transfer = TransferLeaderRequest::new(from, request.to, last);
-    let problem = match group.raft.handle_transfer_leader(transfer).await {
-        Ok(Ok(())) => String::new(),
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
+    group.yield_to_transfer(request.from.unwrap_or_default().term, request.to);
+    // openraft waits only one election timeout for the leader's last entry to be synced.
+    let until = Instant::now() + group.sync_times.margin(group.node);
+    let problem = loop {
+        let transfer = TransferLeaderRequest::new(from, request.to, last);
+        match group.raft.handle_transfer_leader(transfer).await {
+            Ok(Ok(())) => break String::new(),
+            Ok(Err(TransferLeaderError::LogNotFlushed { .. })) if Instant::now() < until => {}
+            Ok(Err(error)) => break error.to_string(),
+            Err(error) => break error.to_string(),
+        }
     };
     let accepted = problem.is_empty();
     Body::TransferLeaderResponse(wire::TransferLeaderResponse { accepted, problem })

@@ -85,6 +85,7 @@ impl Inner {
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
             let awake = self.groups.matching(|_, group| !group.is_quiesced());
+            self.peers.sync_times().record(self.node, self.log.last_sync_time());
             self.peers.update_paces(&awake);
             self.check_health(&awake);
             self.peers.update_distances();

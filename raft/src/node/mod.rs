@@ -613,7 +613,8 @@ impl Inner {
                 .await
                 .map_err(restore)?;
         }
-        let store = LogStore::new(log);
+        let mut store = LogStore::new(log);
+        store.member = id;
         store.check_no_gap(table.durable()).map_err(restore)?;
         let hook = (range == RangeId::META).then(|| self.catalog.change_hook());
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
@@ -632,6 +633,7 @@ impl Inner {
             range,
             calls: self.calls.clone(),
             distances: self.peers.distances().clone(),
+            sync_times: self.peers.sync_times().clone(),
             replication: Arc::clone(&replication),
         };
         let pace = Arc::<Pace>::default();
@@ -674,6 +676,7 @@ impl Inner {
             calls: self.calls.clone(),
             clock: self.clock.clone(),
             distances: self.peers.distances().clone(),
+            sync_times: self.peers.sync_times().clone(),
             read_rounds: rounds,
             lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
@@ -713,7 +716,9 @@ impl Inner {
         let Some(rank) = initial_members.iter().position(|r| *r == group.id) else {
             return;
         };
-        let delay = Duration::from_millis(self.options.election_max_ms * 3 * rank as u64);
+        let disk_margin = self.peers.sync_times().margin(self.node);
+        let turn = Duration::from_millis(self.options.election_max_ms * 3) + disk_margin;
+        let delay = turn * rank as u32;
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             if !matches!(group.raft.is_initialized().await, Ok(false)) {

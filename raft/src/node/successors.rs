@@ -16,7 +16,8 @@ use crate::group::Group;
 use crate::machine::merged_meta;
 use crate::node::{Inner, RaftNode, StartError};
 
-/// Time allowed per election in a successor range, plus two round trips. The next attempt discards its votes.
+/// Time allowed per election in a successor range, plus two round trips and the time for the disks. The next
+/// attempt discards its votes.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(100);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 /// How long a request waits for a successor's leader before trying other nodes. This node may be the last to
@@ -133,7 +134,9 @@ impl Inner {
             if let (Some(parent), Some(successor)) =
                 (first.and_then(if_leader), self.groups.get(successor))
             {
-                tokio::spawn(campaign(successor, parent.pace.majority_round_trip()));
+                let disks = self.peers.disk_margin(&parent.voter_nodes());
+                let pause = CAMPAIGN_PAUSE + 2 * parent.pace.majority_round_trip() + disks;
+                tokio::spawn(campaign(successor, pause));
             }
         }
     }
@@ -208,14 +211,14 @@ fn pending_successors(view: &CatalogView) -> impl Iterator<Item = (RangeId, &Ran
 }
 
 /// Campaigns until the successor has a leader. It runs on the parent's leader, where clients will look first.
-/// `round_trip` is the time to the nearest majority.
-async fn campaign(successor: Arc<Group>, round_trip: Duration) {
+/// `pause` is the time allowed per election.
+async fn campaign(successor: Arc<Group>, pause: Duration) {
     let until = Instant::now() + CAMPAIGN_MAX;
     while successor.leader().is_none() && Instant::now() < until {
         if successor.raft.trigger().elect(false).await.is_err() {
             return;
         }
-        tokio::time::sleep(CAMPAIGN_PAUSE + 2 * round_trip).await;
+        tokio::time::sleep(pause).await;
     }
 }
 

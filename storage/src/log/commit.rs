@@ -318,6 +318,8 @@ impl Committer {
         let reached = &self.shared.counts.synced_sequence;
         reached.store(self.link.sequence, Ordering::Relaxed);
         Counts::add(&self.shared.counts.syncs, 1);
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        self.shared.counts.last_sync_micros.store(micros, Ordering::Relaxed);
         metrics::histogram!("quorate_log_fsync_seconds").record(latency.as_secs_f64());
         Ok(())
     }

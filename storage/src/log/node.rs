@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing_mutex::parkinglot::RwLock;
@@ -64,6 +65,7 @@ pub(super) struct Shared {
 pub(super) struct Counts {
     pub(super) bytes_written: AtomicU64,
     pub(super) syncs: AtomicU64,
+    pub(super) last_sync_micros: AtomicU64,
     pub(super) batches: AtomicU64,
     pub(super) records: AtomicU64,
     pub(super) moved_records: AtomicU64,
@@ -188,6 +190,11 @@ impl NodeLog {
     /// Samples the commit worker's progress. Never waits for the disk.
     pub fn progress(&self) -> LogProgress {
         self.inner.shared.queue.progress()
+    }
+
+    /// How long the latest completed sync took.
+    pub fn last_sync_time(&self) -> Duration {
+        Duration::from_micros(self.inner.shared.counts.last_sync_micros.load(Ordering::Relaxed))
     }
 
     /// The log's current statistics.

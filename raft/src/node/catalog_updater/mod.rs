@@ -197,8 +197,7 @@ impl CatalogUpdater {
         let response = if to == self.node {
             self.serve_update(update).await
         } else {
-            let timeout = self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
-            match self.calls.request(to, NODE, update, timeout).await {
+            match self.calls.request(to, NODE, update, self.attempt_timeout()).await {
                 Ok(response) => response,
                 Err(_) => return UpdateOutcome::Redirect(None),
             }
@@ -212,6 +211,14 @@ impl CatalogUpdater {
                 UpdateOutcome::Redirect((leader_hint != 0).then_some(NodeId(leader_hint)))
             }
         }
+    }
+
+    /// The timeout of one attempt. It allows for slow disks, because the retry of an update that was committed after
+    /// its timeout conflicts with that update.
+    fn attempt_timeout(&self) -> Duration {
+        let view = self.catalog.current();
+        let disk_margin = self.peers.disk_margin(view.replicas(RangeId::META));
+        self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT) + disk_margin
     }
 
     async fn await_epoch(
@@ -239,7 +246,7 @@ impl CatalogUpdater {
         if !meta.is_leader() {
             return redirect(meta.leader());
         }
-        let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.attempt_timeout();
         if meta.read_barrier(deadline).await.is_err() {
             return redirect(meta.leader());
         }

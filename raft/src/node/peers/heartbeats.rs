@@ -103,6 +103,7 @@ impl Peers {
             self.clock.observe_revision(Timestamp(heartbeat.revision_floor));
         }
         self.reports.record(from, heartbeat);
+        self.sync_times.record(from, Duration::from_micros(heartbeat.sync_micros));
         self.calls.record_heartbeat(from);
         let now = self.started_at.elapsed();
         let was_unreachable = self.detector.lock().record_heartbeat(from, now);

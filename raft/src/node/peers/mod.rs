@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::pace::RoundTrips;
+use crate::consensus::sync_times::SyncTimes;
 use crate::node::catalog::CatalogStore;
 use crate::node::disk_health::DiskHealth;
 use crate::node::peers::connectivity::PeerReports;
@@ -59,6 +60,7 @@ pub(crate) struct Peers {
     /// Round-trip time to the farthest peer, in microseconds.
     farthest: AtomicU64,
     distances: Arc<Distances>,
+    sync_times: Arc<SyncTimes>,
     /// The ranges that heartbeats report as stalled on this node.
     stalled_ranges: Mutex<Vec<u64>>,
 }
@@ -89,6 +91,7 @@ impl Peers {
             round_trips: Mutex::default(),
             farthest: AtomicU64::new(0),
             distances: Arc::new(Distances::new(options.region_bytes_per_second)),
+            sync_times: Arc::default(),
             stalled_ranges: Mutex::default(),
             options,
         }
@@ -101,6 +104,10 @@ impl Peers {
 
     pub(crate) fn distances(&self) -> &Arc<Distances> {
         &self.distances
+    }
+
+    pub(crate) fn sync_times(&self) -> &Arc<SyncTimes> {
+        &self.sync_times
     }
 
     /// The other nodes, in order: those in the catalog, or those on the command line until there is one.

@@ -1,13 +1,16 @@
-//! Derives timeouts, distances and the pace of Raft groups from the round-trip times to peers.
+//! Derives timeouts, distances and the pace of Raft groups from the round-trip times to peers, and from their
+//! disks' sync times.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_types::NodeId;
 
 use crate::consensus::pace;
+use crate::consensus::types::log_id_term;
 use crate::group::Group;
 use crate::node::peers::Peers;
 
@@ -22,6 +25,11 @@ impl Peers {
     pub(crate) fn scaled_timeout(&self, base_timeout: Duration) -> Duration {
         let farthest = self.farthest.load(Ordering::Relaxed);
         base_timeout + 4 * Duration::from_micros(farthest)
+    }
+
+    /// The time to allow for the disks of the connected majority of `voters` in one step of Raft.
+    pub(crate) fn disk_margin(&self, voters: &[NodeId]) -> Duration {
+        self.sync_times.majority_margin(voters, |node| self.is_connected_to(node))
     }
 
     /// Updates peer distances from the measured round-trip times.
@@ -41,11 +49,37 @@ impl Peers {
         for group in awake {
             let stretch = group.pace.stretch_under_load();
             self.update_pace(group, active_groups);
+            self.update_election_backoff(group);
             // openraft rechecks a deadline when it is reached, so only an earlier one needs a notification.
             if group.pace.stretch_under_load() < stretch {
                 group.update_election_timer();
             }
         }
+    }
+
+    /// Sets the time that the disks need for an election, and ends the backoff of one that has succeeded, or that
+    /// has lost its winner or its majority.
+    fn update_election_backoff(&self, group: &Group) {
+        let Some(vote) = group.pace.with_election(|it| it.pending_vote()) else {
+            return;
+        };
+        let committed = group.raft.metrics().borrow_watched().cluster_committed;
+        let has_succeeded = committed.is_some_and(|id| log_id_term(&id) >= vote.term);
+        let winner = Some(node_of(vote.node)).filter(|node| vote.committed && *node != self.node);
+        let is_hopeless = match winner {
+            Some(winner) => !self.keeps_quorum(group, winner),
+            None => !group.is_quorum(|node| self.is_connected_to(node)),
+        };
+        let margin = self.disk_margin(&group.voter_nodes()).max(self.sync_times.margin(self.node));
+        let stretch = margin.div_duration_f64(Duration::from_millis(self.options.election_min_ms));
+        group.pace.with_election(|election| {
+            election.set_disk_stretch(stretch);
+            if has_succeeded {
+                election.reset(vote.term);
+            } else if is_hopeless {
+                election.suspend();
+            }
+        });
     }
 
     fn update_pace(&self, group: &Group, active_groups: usize) {

@@ -53,6 +53,7 @@ mod session_histories;
 mod session_splits;
 mod sessions;
 mod skewed_scans;
+mod slow_disks;
 mod slow_flushes;
 mod split_equivalence;
 mod split_quotas;
