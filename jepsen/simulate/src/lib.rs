@@ -32,6 +32,7 @@ mod levels;
 mod liveness;
 mod load_balancer;
 mod message;
+mod model;
 mod node;
 mod obligations;
 mod path_races;

@@ -99,7 +99,7 @@ async fn watch(mut process: Process, call: http::Request<Body>) -> Option<http::
 
 impl LoadBalancer {
     /// Serves one attempt. `None` if the client gets no response.
-    async fn serve(
+    pub(crate) async fn serve(
         &self,
         at: usize,
         timeout: Duration,

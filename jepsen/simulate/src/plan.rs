@@ -298,7 +298,7 @@ impl Plan {
         let mut faults = self.faults.iter();
         let changes = |fault| matches!(fault, Fault::SplitRange { .. } | Fault::MergeRange { .. });
         self.settings.split_bytes > 0
-            || self.workloads.contains(&Workload::Tokens)
+            || self.workloads.iter().any(|it| it.splits_ranges(self.seed))
             || faults.any(|planned| changes(planned.fault))
     }
 
@@ -342,14 +342,17 @@ impl Plan {
     }
 }
 
-/// Chooses the workloads. A separate RNG ensures that adding a workload changes no seed's faults.
+/// Chooses the model workload and, in half of the seeds, others. A separate RNG ensures that adding a workload changes no seed's faults.
 fn workloads(seed: u64) -> Vec<Workload> {
     let mut rng = SeededRng::new(seed ^ 0x303b);
-    let mut left = Workload::ALL.to_vec();
-    while left.len() > WORKLOADS_MAX || (left.len() > 1 && rng.percent(25)) {
-        left.remove(rng.below(left.len() as u64) as usize);
+    let (mixed, strong, eventual) =
+        (Workload::Model, Workload::StrongModel, Workload::EventualModel);
+    let mut chosen = vec![one_of(&mut rng, &[mixed, mixed, mixed, mixed, strong, eventual])];
+    while chosen.len() < WORKLOADS_MAX && rng.percent(50) {
+        let other = one_of(&mut rng, &Workload::ALL);
+        chosen.extend((!chosen.contains(&other)).then_some(other));
     }
-    left
+    chosen
 }
 
 #[cfg(test)]

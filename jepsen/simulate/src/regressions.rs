@@ -555,7 +555,7 @@ fn write_prefers_a_relayed_replica_to_a_stalled_one() {
 fn quota_applies_to_the_first_write_of_a_new_leader() {
     script(plan(3, Workload::Registers), async |world| {
         let gateway = world.process(0).unwrap().gateway;
-        let request = Workload::Quota.create_request(&world.plan.settings);
+        let request = Workload::Quota.create_request(&world.plan);
         gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
         let mut put = put_request(Workload::Quota.keyspace(), 0, 0, Level::Linearizable);
         put.value = vec![b'1'; 2_000].into();

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use crate::node::node_id;
 use crate::receipts::{Exchange, target_of};
 use crate::trace::TraceEvent;
-use crate::workload::{FINAL_READ_TIMEOUT, Workload};
 use crate::world::World;
 
 /// The key of liveness checks, which no client uses.
@@ -279,42 +278,5 @@ impl World {
                 wire: Box::new(error.into()),
             }
         })
-    }
-
-    /// Reads all pages of a prefix, at the strongest level of a workload's keyspace.
-    pub(crate) async fn scan(
-        &self,
-        node: usize,
-        workload: Workload,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Result<Vec<v1::KeyValue>, Failure> {
-        let mut rows = Vec::new();
-        let mut request = v1::ScanRequest {
-            keyspace: workload.keyspace().to_owned(),
-            prefix: prefix.to_owned().into(),
-            limit: PAGE_ROWS,
-            consistency: workload.strongest_level().for_reads().to_proto(),
-            ..v1::ScanRequest::default()
-        };
-        while let Response::Scan(page) =
-            self.serve(node, timeout, Request::Scan(request.clone())).await?
-        {
-            rows.extend(page.entries);
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break;
-            }
-        }
-        Ok(rows)
-    }
-
-    /// Reads a whole keyspace of the healed cluster. If that fails, the run is inconclusive.
-    pub(crate) async fn final_scan(&self, workload: Workload) -> Option<Vec<v1::KeyValue>> {
-        let rows = self.scan(self.healthy_node(), workload, "", FINAL_READ_TIMEOUT).await;
-        rows.map_err(|failure| {
-            self.report_inconclusive(format!("a final scan failed: {}", failure.message))
-        })
-        .ok()
     }
 }

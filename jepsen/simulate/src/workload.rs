@@ -1,39 +1,31 @@
-//! The clients of a run. Most workloads are in `quorate-workloads`, and use the client library. Those in this
-//! directory exist only in the simulator, and send their requests to the gateways directly.
+//! The clients of a run. They run the `model` workload, or one of `quorate-workloads` through the client library.
+//! The two in this directory send their requests to the gateways directly.
 
-mod conflicts;
-mod default_ttl;
 mod etcd;
 mod harness;
 mod kinds;
+mod large_values;
 mod observer;
-mod outcomes;
-mod prefixes;
-mod sequential;
-mod size_limits;
-mod tentative;
-mod tokens;
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
-use quorate_client::SESSION_BEGIN;
 use quorate_cluster::environment::Clock;
 use quorate_proto::v1::{
-    Copies, KeyValue, RequestId, pipeline_request::Request, pipeline_response::Response,
+    Copies, RequestId, pipeline_request::Request, pipeline_response::Response,
 };
 use quorate_storage::disk::sim::SeededRng;
 use quorate_workloads::{Caller, Keys, Random, register};
 
-use self::conflicts::ExpectedMaps;
 use self::harness::SimulatedHarness;
 pub use self::kinds::Workload;
+pub(crate) use self::observer::first_page_request;
 use crate::client_faults::ClockError;
 use crate::history::{Recorder, Violation};
+use crate::model::{Generator, Model};
 use crate::request::{Failure, Level};
 use crate::run::FINAL_CLIENTS;
 use crate::situations::Situation;
@@ -42,16 +34,12 @@ use crate::world::SharedWorld;
 /// Timeout of a final read.
 pub(crate) const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The range of the timeouts of other requests.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(1_600));
+pub(crate) const TIMEOUTS: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_millis(1_600));
 /// Average number of calls on a key before clients move on to new keys.
 const CALLS_PER_KEY: u64 = 50;
 /// The percentage of a client's turns that it spends on a read for the receipt checks.
 const OBSERVE_PERCENT: u64 = 15;
-
-/// Maps consecutive numbers to distinct keys that are spread over all ranges.
-fn scattered(number: i64) -> i64 {
-    (number * 37).rem_euclid(89) * 1_000_000 + 10_000_000 + number.abs()
-}
 
 /// The state that all clients of one workload share.
 struct Shared {
@@ -60,7 +48,7 @@ struct Shared {
     keys: Keys,
     /// `None` for a workload that exists only in the simulator.
     workload: Option<Arc<dyn quorate_workloads::Workload>>,
-    maps: ExpectedMaps,
+    model: Option<Arc<Model>>,
     /// The highest revision that a put of the `etcd` workload has returned.
     etcd_revision: AtomicI64,
     stop: AtomicBool,
@@ -105,15 +93,12 @@ pub(crate) struct Workers {
 
 struct Client {
     caller: Caller,
-    /// The client library, once a workload of this directory has used it.
-    library: Option<quorate_client::Client>,
+    generator: Option<Generator>,
     world: SharedWorld,
     shared: Arc<Shared>,
     rng: SeededRng,
     /// Sequence number of the last write.
     sequence: u64,
-    /// The client's session token.
-    token: Bytes,
 }
 
 impl Workers {
@@ -125,7 +110,7 @@ impl Workers {
             recorder: Recorder::new(kind, world.trace.clone()),
             workload: kind.shared(&world.plan, keys.clone()),
             keys,
-            maps: ExpectedMaps::default(),
+            model: Model::prepare(world, kind).await,
             etcd_revision: AtomicI64::new(0),
             stop: AtomicBool::new(false),
         });
@@ -164,12 +149,11 @@ impl Workers {
                     Some(clock),
                     TIMEOUTS,
                 ),
-                library: None,
+                generator: shared.model.clone().map(|model| Generator::new(model, number)),
                 world: world.clone(),
                 shared: shared.clone(),
                 rng,
                 sequence: 0,
-                token: SESSION_BEGIN,
             };
             self.tasks.push(tokio::spawn(clock.scope(None, client.run())));
         }
@@ -193,30 +177,27 @@ impl Workers {
     /// Performs the final reads at every node, after the cluster is healed.
     pub(crate) async fn finish(&self) {
         let (shared, world) = (&self.shared, &*self.shared.world);
-        match (shared.recorder.workload(), &shared.workload) {
-            (Workload::Maps, _) => shared.maps.finish(world).await,
-            (Workload::Quota, _) => _ = size_limits::finish_quota(world).await,
-            (Workload::Cache, _) => {
-                _ = size_limits::finish_cache(world, shared.keys.newest()).await
-            }
-            (_, Some(workload)) => {
-                let mut callers =
-                    Vec::from_iter(world.healthy_nodes().map(|at| shared.final_caller(at)));
-                join_all(callers.iter_mut().map(|caller| workload.finish(caller))).await;
-            }
-            (_, None) => {}
+        if let Some(model) = &shared.model {
+            model.finish().await;
+        } else if let Some(workload) = &shared.workload {
+            let mut callers =
+                Vec::from_iter(world.healthy_nodes().map(|at| shared.final_caller(at)));
+            join_all(callers.iter_mut().map(|caller| workload.finish(caller))).await;
         }
     }
 
     /// Number of calls that took effect.
     pub(crate) fn ok(&self) -> u64 {
-        self.shared.recorder.ok()
+        self.shared.model.as_ref().map_or(self.shared.recorder.ok(), |model| model.ok())
     }
 
     /// Returns the violations in the workload's history.
     pub(crate) fn check_history(&self) -> Vec<Violation> {
-        let Shared { world, recorder, workload, .. } = &*self.shared;
-        // Of the other workloads only `Etcd` records a history. The rest check their responses, or the ledger does.
+        let Shared { world, recorder, workload, model, .. } = &*self.shared;
+        if let Some(model) = model {
+            return model.check();
+        }
+        // `Etcd` records a history of registers, and `LargeValues` none.
         let model = workload.as_ref().map_or_else(register::model, |it| it.model());
         recorder.check_history(world, model)
     }
@@ -227,25 +208,14 @@ impl Client {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let pause = self.rng.below(self.world.plan.settings.pause_max.as_micros() as u64);
             tokio::time::sleep(Duration::from_micros(pause)).await;
-            if self.rng.percent(OBSERVE_PERCENT) {
-                self.observe().await;
+            if let Some(generator) = &mut self.generator {
+                generator.step().await;
                 continue;
             }
             match self.shared.recorder.workload() {
-                Workload::Tokens => self.use_session().await,
-                Workload::Await if self.rng.percent(15) => _ = self.watch_tentative().await,
-                Workload::Await => _ = self.await_write().await,
-                Workload::Outcomes if self.rng.percent(75) => self.add_and_resolve().await,
-                Workload::Prefixes => _ = self.delete_prefix().await,
-                Workload::Maps => self.update_map().await,
-                Workload::LastWriteWins => self.put_latest().await,
-                Workload::Counters => _ = self.count_until_expiry().await,
-                Workload::Leases => _ = self.hold_leased_key().await,
-                Workload::Quota => _ = self.use_quota().await,
-                Workload::Cache => self.fill_cache().await,
+                _ if self.rng.percent(OBSERVE_PERCENT) => self.observe().await,
                 Workload::LargeValues => self.put_large().await,
                 Workload::Etcd => self.etcd_register().await,
-                Workload::Sequential => self.write_during_scan().await,
                 _ => {
                     let workload = self.shared.workload.as_ref().expect("all others are shared");
                     workload.step(&mut self.caller).await;
@@ -269,40 +239,17 @@ impl Client {
         Level::Eventual { copies, strict }
     }
 
-    fn any_write_level(&mut self) -> Level {
-        if self.rng.percent(35) { Level::Linearizable } else { self.eventual() }
-    }
-
-    /// Sends a request to a random node. A put, delete or update gets a request ID.
+    /// Sends a request to a random node. A put gets a request ID.
     fn send(
         &mut self,
-        request: Request,
-    ) -> impl Future<Output = Result<Response, Failure>> + use<> {
-        let at = self.node();
-        self.send_to(at, request)
-    }
-
-    /// Like `send`, to the node with index `at`.
-    fn send_to(
-        &mut self,
-        at: usize,
         mut request: Request,
     ) -> impl Future<Output = Result<Response, Failure>> + use<> {
-        let timeout = self.random_timeout();
-        match &mut request {
-            Request::Put(it) => it.request_id = Some(self.next_request_id(at)),
-            Request::Delete(it) => it.request_id = Some(self.next_request_id(at)),
-            Request::Update(it) => it.request_id = Some(self.next_request_id(at)),
-            _ => {}
+        let (at, timeout) = (self.node(), self.random_timeout());
+        if let Request::Put(put) = &mut request {
+            put.request_id = Some(self.next_request_id(at));
         }
         let world = self.world.clone();
         async move { world.serve(at, timeout, request).await }
-    }
-
-    /// Scans a prefix at a random node. `None` if that fails.
-    async fn scan(&mut self, prefix: &str) -> Option<Vec<KeyValue>> {
-        let (at, timeout) = (self.node(), self.random_timeout());
-        self.world.scan(at, self.shared.recorder.workload(), prefix, timeout).await.ok()
     }
 
     /// Reports a violation. Its first word names the anomaly.
@@ -345,7 +292,7 @@ impl Client {
 }
 
 /// Base of the client IDs in request IDs, chosen not to collide with the gateways' IDs.
-const FIRST_CLIENT: u64 = 1 << 56;
+pub(crate) const FIRST_CLIENT: u64 = 1 << 56;
 
 /// Added to a client's number after a call with an unknown outcome.
 const CLIENT_NUMBER_STRIDE: usize = 1_000;

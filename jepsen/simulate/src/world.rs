@@ -249,7 +249,7 @@ impl World {
             })
             .await?;
             let request =
-                v1::CreateKeyspaceRequest { geography, ..work.create_request(&self.plan.settings) };
+                v1::CreateKeyspaceRequest { geography, ..work.create_request(&self.plan) };
             self.create_keyspace(request).await?;
         }
         let has_leader = |(range, primaries): (RangeId, Vec<usize>)| {

@@ -35,7 +35,7 @@ pub fn check(
     if let Level::Bounded(age) = delivered {
         // A request that names a revision, which may be older than any bound, need not get a staleness.
         let needs_staleness = match request {
-            Request::Get(_) => true,
+            Request::Get(get) => get.at_revision == 0,
             Request::Scan(scan) => scan.at_revision == 0,
             Request::Query(query) => query.at_revision == 0,
             _ => false,

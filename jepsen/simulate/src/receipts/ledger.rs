@@ -91,12 +91,6 @@ impl RecordedWrite {
 }
 
 impl Ledger {
-    /// The number of keys with an acknowledged write.
-    pub(crate) fn acknowledged_keys(&self, keyspace: &str) -> usize {
-        let keys = self.0.get(keyspace).into_iter().flat_map(|it| it.writes.values());
-        keys.filter(|writes| writes.iter().any(|it| it.acknowledged.is_some())).count()
-    }
-
     /// The key that was written `writes_ago` writes before the latest, or else the first.
     pub(crate) fn recent_key(&self, keyspace: &str, writes_ago: usize) -> Option<Bytes> {
         let keys = &self.0.get(keyspace)?.written_keys;
@@ -144,7 +138,14 @@ impl World {
         let ledger = ledger.0.entry(keyspace.to_owned()).or_default();
         let visits = ledger.sessions.get(&consistency.session_token).cloned().unwrap_or_default();
         let receipt = exchange.receipt();
-        for operation in operations(exchange) {
+        for (at, operation) in operations(exchange).into_iter().enumerate() {
+            // Each operation of a batch has its own result.
+            let result = if let Ok(Response::Batch(done)) = exchange.result {
+                done.results.get(at)
+            } else {
+                None
+            };
+            let receipt = receipt.filter(|_| result.is_none_or(|it| it.error.is_none()));
             let (key, value, expires) = match operation {
                 Operation::Put(put) => (put.key, Some(put.value), put.ttl_ms > 0 || put.lease > 0),
                 Operation::Delete(delete) => (delete.key, None, false),
@@ -161,8 +162,12 @@ impl World {
                 started: exchange.first_started(),
                 acknowledged: receipt.map(|_| Instant::now()),
                 revision: receipt
+                    .filter(|it| it.level.is_some_and(|it| it.level() == v1::Level::Linearizable))
                     .filter(|_| exchange.dot().is_none())
-                    .map(|it| it.revision)
+                    .filter(
+                        |_| !matches!(exchange.request, Request::Put(it) if it.context.is_some()),
+                    )
+                    .map(|it| result.map_or(it.revision, |result| result.revision))
                     .filter(|it| *it > 0),
                 id: exchange.request_id().map(|it| (it.client, it.sequence)),
                 has_deleted: matches!(exchange.result, Ok(Response::Delete(it)) if it.deleted > 0),

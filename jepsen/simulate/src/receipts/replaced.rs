@@ -8,6 +8,7 @@ use quorate_types::Reason;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use super::ledger::RecordedWrite;
+use crate::model::Shape;
 use crate::request::decode_value;
 use crate::situations::Situation;
 use crate::workload::{FINAL_READ_TIMEOUT, Workload};
@@ -26,7 +27,11 @@ impl World {
             };
             let mut results = vec![ledger.check_scans()];
             let keys: Vec<_> = ledger.writes.iter().collect();
-            results.extend(keys.iter().map(|(key, writes)| self.check_deletes(key, writes)));
+            // The ledger has no updates of counters, sets and maps.
+            let has_updates =
+                Shape::of(*workload, self.plan.seed).is_some_and(|it| it.policy.is_typed());
+            let deletes = keys.iter().map(|(key, writes)| self.check_deletes(key, writes));
+            results.extend(deletes.filter(|_| !has_updates));
             for chunk in keys.chunks(CONCURRENT_READS).filter(|_| workload.keeps_values()) {
                 let checks =
                     chunk.iter().map(|(key, writes)| self.check_survivors(*workload, key, writes));

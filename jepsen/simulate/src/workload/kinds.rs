@@ -10,12 +10,12 @@ use quorate_workloads::{
     sessions, set, siblings,
 };
 
-use super::{default_ttl, size_limits};
+use crate::model::Shape;
 use crate::plan::Plan;
 use crate::request::{Level, PAGE_ROWS};
 use crate::settings::Settings;
 
-/// The workloads. Each uses its own keyspace.
+/// The workloads. Each uses its own keyspace. Several are selections of the model workload's options and requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
     /// Linearizable reads, writes and compare-and-sets on registers in a strong keyspace.
@@ -51,11 +51,11 @@ pub enum Workload {
     Tokens,
     /// Eventual writes, which every node must return after `await`, and which tentative watches report once.
     Await,
-    /// Like `Sets`, with unknown outcomes that `outcome` resolves.
+    /// Puts with unknown outcomes that `outcome` resolves.
     Outcomes,
     /// Prefix deletes, which must count and remove exactly their keys.
     Prefixes,
-    /// Maps with a set field and a counter field.
+    /// Maps with a register, a set and a counter.
     Maps,
     /// Concurrent puts, of which the latest must win.
     LastWriteWins,
@@ -73,11 +73,17 @@ pub enum Workload {
     Etcd,
     /// Sequential puts to several ranges, which concurrent scans must see in order.
     Sequential,
+    /// Every kind of request at every level, in a `mixed` keyspace with random options.
+    Model,
+    /// Like `Model`, in a `strong` keyspace.
+    StrongModel,
+    /// Like `Model`, in an `eventual` keyspace.
+    EventualModel,
 }
 
 impl Workload {
     /// Every workload.
-    pub const ALL: [Workload; 27] = [
+    pub const ALL: [Workload; 30] = [
         Workload::Registers,
         Workload::Mixed,
         Workload::Siblings,
@@ -105,6 +111,9 @@ impl Workload {
         Workload::LargeValues,
         Workload::Etcd,
         Workload::Sequential,
+        Workload::Model,
+        Workload::StrongModel,
+        Workload::EventualModel,
     ];
 
     /// Looks up a workload by name.
@@ -148,6 +157,9 @@ impl Workload {
             Workload::LargeValues => "large-values",
             Workload::Etcd => "etcd",
             Workload::Sequential => "sequential",
+            Workload::Model => "model",
+            Workload::StrongModel => "strong-model",
+            Workload::EventualModel => "eventual-model",
         }
     }
 
@@ -163,7 +175,9 @@ impl Workload {
             Workload::Sets | Workload::Batches | Workload::Expiring | Workload::Unique => "strong",
             Workload::Mixed | Workload::Sessions | Workload::Fences | Workload::Index => "mixed",
             Workload::Outcomes | Workload::Prefixes | Workload::Quota | Workload::Etcd => "strong",
-            Workload::Sequential => "strong",
+            Workload::Sequential | Workload::StrongModel => "strong",
+            Workload::Model => "mixed",
+            Workload::EventualModel => "eventual",
             Workload::Tokens | Workload::Await | Workload::Maps | Workload::LastWriteWins => {
                 "mixed"
             }
@@ -191,16 +205,24 @@ impl Workload {
                 | Workload::Quota
                 | Workload::Cache
                 | Workload::Etcd
+                | Workload::Model
+                | Workload::StrongModel
+                | Workload::EventualModel
         )
     }
 
     /// Whether clients retry its eventual writes, which is safe only from cluster version 11 on.
     pub(crate) fn checks_eventual_retries(self, settings: &Settings) -> bool {
-        matches!(self, Workload::Siblings | Workload::LastWriteWins)
+        self == Workload::Siblings
             && (settings.holds_attempts
                 || settings.loses_responses
                 || settings.has_wrong_client_clocks)
             && !settings.upgrades
+    }
+
+    /// Whether its clients split ranges.
+    pub(crate) fn splits_ranges(self, seed: u64) -> bool {
+        Shape::of(self, seed).is_some_and(|shape| shape.splits_ranges())
     }
 
     /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
@@ -209,34 +231,29 @@ impl Workload {
     }
 
     /// The request that creates the keyspace, without its geography.
-    pub(crate) fn create_request(self, settings: &Settings) -> v1::CreateKeyspaceRequest {
-        let partitioning = self.partitioning(settings.ranges);
-        let splits = settings.split_bytes > 0 && self.may_split() && partitioning == "ordered";
-        let conflict = match self {
-            Workload::Maps => "map",
-            Workload::Counters => "counter",
-            Workload::LastWriteWins => "last_write_wins",
-            _ => "",
+    pub(crate) fn create_request(self, plan: &Plan) -> v1::CreateKeyspaceRequest {
+        let (settings, shape) = (&plan.settings, Shape::of(self, plan.seed));
+        let partitioning = match &shape {
+            Some(shape) if shape.is_hashed => format!("hash({})", settings.ranges.max(3)),
+            _ => self.partitioning(settings.ranges),
         };
-        let has_ttl = matches!(self, Workload::Counters | Workload::Leases);
-        v1::CreateKeyspaceRequest {
+        let splits = settings.split_bytes > 0 && self.may_split() && partitioning == "ordered";
+        let mut request = v1::CreateKeyspaceRequest {
             name: self.keyspace().to_owned(),
             split: if splits { "auto" } else { "by-hand" }.to_owned(),
-            evict_above_bytes: (self == Workload::Cache).then_some(size_limits::CAPACITY_BYTES),
             options: Some(v1::KeyspaceOptions {
                 mode: self.mode().to_owned(),
                 replication: settings.replication,
                 partitioning,
-                conflict: conflict.to_owned(),
                 api: if self == Workload::Etcd { "etcd" } else { "" }.to_owned(),
-                ttl_ms: has_ttl.then_some(default_ttl::TTL.as_millis() as u64),
-                quota_bytes: (self == Workload::Quota).then_some(size_limits::CAPACITY_BYTES),
                 value_max_bytes: (self == Workload::LargeValues)
                     .then_some(settings.value_max_bytes as u32),
                 ..v1::KeyspaceOptions::default()
             }),
             ..v1::CreateKeyspaceRequest::default()
-        }
+        };
+        shape.inspect(|shape| shape.configure(&mut request));
+        request
     }
 
     /// The keyspace's partitioning for `ranges` ranges. Other workloads start with one ordered range, which
@@ -249,14 +266,11 @@ impl Workload {
             | Workload::Sessions
             | Workload::Index
             | Workload::EventualIndex
-            | Workload::Prefixes
-            | Workload::LastWriteWins
             | Workload::Unique
                 if ranges > 1 =>
             {
                 format!("hash({ranges})")
             }
-            Workload::Sequential => format!("hash({})", ranges.max(3)),
             _ => "ordered".to_owned(),
         }
     }
@@ -292,7 +306,7 @@ impl Workload {
                 uses_library: false,
             }),
             Workload::Fences => Arc::new(fence::Fence { keys, fenced: true }),
-            Workload::Sets | Workload::Outcomes => Arc::new(set::Set { keys, level, page_rows }),
+            Workload::Sets => Arc::new(set::Set { keys, level, page_rows }),
             Workload::Batches => Arc::new(batch::Batch(keys)),
             Workload::Expiring => Arc::new(expiring::Expiring::default()),
             Workload::Index => index(Indexed::Mixed(mixed::Mixed { keys, levels })),

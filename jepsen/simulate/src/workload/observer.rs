@@ -1,4 +1,4 @@
-//! Reads that the clients of all workloads make between their own calls. They are not part of any history:
+//! Reads that the clients of the other workloads than the model make between their own calls. They are not part of any history:
 //! their receipts are checked against the ledger.
 
 use quorate_proto::v1::{self, pipeline_request::Request};
@@ -11,7 +11,7 @@ use crate::situations::Situation;
 const RECENT_WRITES: u64 = 30;
 
 /// A linearizable scan of one row. The first page determines a scan's revision, which is all that the check needs.
-pub(super) fn first_page_request(keyspace: &str) -> Request {
+pub(crate) fn first_page_request(keyspace: &str) -> Request {
     Request::Scan(v1::ScanRequest {
         keyspace: keyspace.to_owned(),
         keys_only: true,
