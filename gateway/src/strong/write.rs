@@ -11,6 +11,7 @@ use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{CommittedProposal, Group, ProposeError};
+use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError, log_dot};
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
@@ -551,8 +552,7 @@ fn deleted(
             }
         }
         ApplyOutcome::Deduplicated { succeeded: false, .. } if !expected.is_none() => {
-            // The revision at the time of the first attempt is not remembered, so report the current one.
-            let current = committed.group.table().get(key).map_err(from_engine_error)?;
+            let current = compared_version(&committed, key)?;
             let current = current.map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
@@ -575,6 +575,20 @@ fn deleted(
     })
 }
 
+/// The version on which the first attempt of a retried condition failed. If the history no longer has it, the
+/// current one.
+fn compared_version(
+    committed: &CommittedWrite<'_>,
+    key: &[u8],
+) -> Result<Option<Version>, GatewayError> {
+    let table = committed.group.table();
+    match table.get_at(key, committed.receipt.revision) {
+        Err(EngineError::BelowFloor { .. }) => table.get(key),
+        version => version,
+    }
+    .map_err(from_engine_error)
+}
+
 fn compare_and_set_response(
     committed: CommittedWrite<'_>,
     key: &[u8],
@@ -584,7 +598,7 @@ fn compare_and_set_response(
         ApplyOutcome::Compared { succeeded, current } => (*succeeded, current.clone()),
         ApplyOutcome::Deduplicated { succeeded: true, .. } => (true, None),
         ApplyOutcome::Deduplicated { succeeded: false, .. } => {
-            (false, committed.group.table().get(key).map_err(from_engine_error)?)
+            (false, compared_version(&committed, key)?)
         }
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Transacted { .. }

@@ -415,7 +415,9 @@ impl Watches {
             last = Some(event.position());
             let (wire_event, size) = self.event_to_wire(group, range_read, event)?;
             bytes += size;
-            page.push(wire_event);
+            if range_read.wants_kind(wire_event.kind()) {
+                page.push(wire_event);
+            }
         }
         Ok(Page { events: page, position, ..Page::default() })
     }
@@ -469,6 +471,10 @@ impl Watches {
                         self.node.expiry_clock().rewound_to(revision.into())
                     })?
                     .truncate_for_event();
+                // The log can absorb a value after its expiry. The key is then absent, not empty.
+                if view.entry.is_none() {
+                    wire_event.set_kind(Kind::Delete);
+                }
                 let mut entry = view.entry.unwrap_or_else(|| v1::KeyValue {
                     key: user_key.clone(),
                     ..v1::KeyValue::default()

@@ -226,3 +226,27 @@ fn watch_options_unsupported_by_the_mode_are_rejected() {
         }
     });
 }
+
+#[test]
+fn a_value_that_is_absorbed_after_its_expiry_is_no_put_event() {
+    with_cluster(98, |world| async move {
+        world.await_filled("default").await;
+        let (leader, [isolated, _]) = world.followers("default", "t/k").await;
+        world.call(leader, put("default", "t/k", "old").at("eventual:all")).await;
+        let mut all = start_watch(&world, leader, watch("default", "t/")).await;
+        let only_puts = v1::WatchRequest { no_deletes: true, ..watch("default", "t/") };
+        let mut puts = start_watch(&world, leader, only_puts).await;
+        world.isolate(isolated);
+        let expiring = v1::PutRequest { ttl_ms: 300, ..put("default", "t/k", "new") };
+        world.call(isolated, expiring.at(ONE)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(350)).await;
+        world.network.heal();
+        while all.events.is_empty() {
+            all.receive().await;
+        }
+        assert_eq!(all.events[0].kind(), Kind::Delete, "{:?}", all.events);
+        let revision = world.call(leader, put("default", "t/other", "x")).await.revision;
+        puts.events_until(revision).await;
+        assert!(puts.events.iter().all(|it| it.entry.as_ref().unwrap().key == "t/other"));
+    });
+}
