@@ -19,9 +19,9 @@ pub struct Random {
 impl Random {
     /// Creates the stream for one `purpose` under a seed.
     pub fn new(seed: u64, purpose: u64) -> Self {
-        let mut rng = SeededRng::new(seed ^ purpose.wrapping_mul(SPREAD));
-        rng.next_u64();
-        Self { rng, draws: 0 }
+        // The generator's state advances by `SPREAD`, so without mixing one stream would be another's continuation.
+        let mixed = SeededRng::new(seed ^ purpose.wrapping_mul(SPREAD)).next_u64();
+        Self { rng: SeededRng::new(mixed), draws: 0 }
     }
 
     /// How many numbers have been drawn.
