@@ -24,7 +24,6 @@ const QUOTA_LAG_US: u64 = 1_000_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Version {
     pub(super) revision: u64,
-    /// A key may exist without parts, until its expired ones are removed.
     pub(super) exists: bool,
     pub(super) parts: Vec<Part>,
 }
@@ -67,6 +66,22 @@ impl Store<'_> {
         end.is_some_and(|end| end <= time)
     }
 
+    /// Whether a version may store a value, perhaps with an index term, that the log absorbed after its expiry.
+    fn may_hide(&self, key: &str, version: &Version, term: Option<i64>) -> bool {
+        let Some(writes) = self.writes.get(key).filter(|_| version.revision > 0) else {
+            return false;
+        };
+        let time = self.time_of(version.revision);
+        let mut expired = writes.changes.iter().filter(|it| writes.earliest_end(**it) <= time);
+        writes.changes.iter().any(|it| !it.call.is_exact())
+            && expired
+                .any(|it| it.write.adds.is_some_and(|id| term.is_none_or(|it| it == id % TERMS)))
+    }
+
+    fn may_exist(&self, key: &str, version: &Version) -> bool {
+        version.exists || self.may_hide(key, version, None)
+    }
+
     /// The parts of a version that cannot have expired by `time`.
     fn certain(&self, key: &str, version: &Version, time: u64) -> Vec<Part> {
         let parts = version.parts.iter().copied();
@@ -84,7 +99,7 @@ impl Store<'_> {
         for key in keys {
             let version = self.at(key, revision);
             min += u64::from(!self.certain(key, version, time).is_empty());
-            max += u64::from(version.exists);
+            max += u64::from(self.may_exist(key, version));
         }
         min..=max
     }
@@ -99,7 +114,8 @@ impl Store<'_> {
         };
         let is_stored = |part: &Part| {
             version.parts.iter().any(|it| is_same(it, part))
-                || version.exists && self.may_be_hidden(key, *part, self.time_of(version.revision))
+                || self.may_exist(key, version)
+                    && self.may_be_hidden(key, *part, self.time_of(version.revision))
         };
         let has_term = |parts: &[Part], term| parts.iter().any(|it| it.id % TERMS == term);
         match view {
@@ -115,9 +131,11 @@ impl Store<'_> {
                     && others
                         .is_none_or(|others| has_losers || others as usize + 1 >= certain.len())
             }
-            View::Exists(None, true) => version.exists,
+            View::Exists(None, true) => self.may_exist(key, version),
             View::Exists(None, false) => certain.is_empty(),
-            View::Exists(Some(term), true) => has_term(&version.parts, *term),
+            View::Exists(Some(term), true) => {
+                has_term(&version.parts, *term) || self.may_hide(key, version, Some(*term))
+            }
             View::Exists(Some(term), false) => !has_term(&certain, *term),
             View::History(revisions, limit) => {
                 let versions = self.since(key, 0)[1..].iter().rev().map(|it| it.revision);
@@ -181,11 +199,12 @@ impl Store<'_> {
     fn can_be(&self, holds: bool, key: &str, expect: Expect, revision: u64) -> bool {
         let (version, time) = (self.at(key, revision - 1), self.time_of(revision));
         let certain = self.certain(key, version, time);
+        let may_exist = self.may_exist(key, version);
         let (is_possible, is_certain) = match expect {
-            Expect::Present => (version.exists, !certain.is_empty()),
-            Expect::Absent => (certain.is_empty(), !version.exists),
+            Expect::Present => (may_exist, !certain.is_empty()),
+            Expect::Absent => (certain.is_empty(), !may_exist),
             Expect::Revision(it) => {
-                let is_current = version.exists && version.revision == it;
+                let is_current = may_exist && version.revision == it;
                 (is_current, is_current && !certain.is_empty())
             }
             // A key with siblings is not equal to any value.
@@ -249,7 +268,7 @@ impl Store<'_> {
             Vec::from_iter(before.parts.iter().copied().filter(|it| !is_replaced(it)));
         let certain = self.certain(key, before, time);
         let mut expiries = vec![expiry];
-        if write.keeps_ttl && before.exists {
+        if write.keeps_ttl {
             expiries.retain(|_| certain.is_empty() || certain.len() < before.parts.len());
             expiries.extend(before.parts.iter().map(|it| it.expires_at));
         }

@@ -288,6 +288,10 @@ impl Record {
                 continue;
             };
             for (at, version) in versions.iter().enumerate() {
+                if version.exists && version.parts.is_empty() {
+                    let problem = ("unwritten".into(), "a put event without a value".to_owned());
+                    problems.push((key.clone(), problem, format!("{version:?}")));
+                }
                 let sees = &|Change { call, write }: Change<'_>| {
                     let mut earlier = versions[..at].iter().flat_map(|it| &it.parts);
                     (1..=version.revision).contains(&call.revision)

@@ -25,10 +25,12 @@ The scenario levels checks how consistency levels combine, and accidents checks 
 removed and foreign nodes. These two have their own workload, faults and duration. A scenario
 refuses a setting that it does not use.
 
-Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
-eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,
-index, eventual-index, unique, tokens, await, outcomes, prefixes, maps, last-write-wins, counters,
-leases, quota, cache, large-values, etcd, sequential. By default, each seed picks some of them.
+Workloads: model, strong-model and eventual-model send every kind of request to a keyspace with
+random options. tokens, await, outcomes, prefixes, maps, last-write-wins, counters, leases, quota,
+cache and sequential are selections of those. Narrower ones are registers (a strong keyspace),
+mixed (both stores on the same keys), siblings (an eventual keyspace), transactions, sessions,
+watches, locks, fences, sets, batches, expiring, index, eventual-index, unique, large-values and
+etcd. By default, each seed picks one of the first three, and some others.
 
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.
