@@ -78,12 +78,13 @@ fn lists(help: &str, flag: &str) -> bool {
 
 /// Each line of `surface.txt` is `COMMAND: FLAG…`.
 #[tokio::test]
-async fn all_commands_and_flags_of_releases_2_to_4_are_accepted() {
+async fn all_commands_and_flags_of_releases_2_to_5_are_accepted() {
     let mut missing = Vec::new();
     let surfaces = [
         include_str!("release-2/surface.txt"),
         include_str!("release-3/surface.txt"),
         include_str!("release-4/surface.txt"),
+        include_str!("release-5/surface.txt"),
     ];
     for line in BTreeSet::from_iter(surfaces.into_iter().flat_map(str::lines)) {
         let (command, flags) = line.split_once(':').unwrap();

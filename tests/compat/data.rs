@@ -2,8 +2,8 @@
 //!
 //! `stopped.tar.gz` is the directory of a three-node `quorate dev` cluster after SIGTERM, and
 //! `killed.tar.gz` after SIGKILL. `backup.tar.gz` is a backup of the same cluster. The larger
-//! archives from release 3 on use xz, and `print-key` prints the key of their secrets. The cluster of
-//! release 4 stopped during a partition; `ask-partitioned` reads the writes that were not yet committed.
+//! archives from release 3 on use xz, and `print-key` prints the key of their secrets. From release 4 on,
+//! the cluster stopped during a partition; `ask-partitioned` reads the writes that were not yet committed.
 //!
 //! `backup-conflicts.tar.gz` is a backup with two passes of another cluster, made by release 2 after:
 //!
@@ -118,13 +118,25 @@ async fn check_partitioned_data(release: &str, archive: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_stopped_cluster_of_release_4_opens() {
     check_partitioned_data("release-4", "stopped").await;
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_killed_cluster_of_release_4_opens() {
     check_partitioned_data("release-4", "killed").await;
+}
+
+#[tokio::test]
+async fn a_stopped_cluster_of_release_5_opens() {
+    check_partitioned_data("release-5", "stopped").await;
+}
+
+#[tokio::test]
+async fn a_killed_cluster_of_release_5_opens() {
+    check_partitioned_data("release-5", "killed").await;
 }
 
 async fn check_backup(release: &str) {
@@ -145,8 +157,14 @@ async fn a_backup_of_release_3_is_restored() {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn a_backup_of_release_4_is_restored() {
     check_backup("release-4").await;
+}
+
+#[tokio::test]
+async fn a_backup_of_release_5_is_restored() {
+    check_backup("release-5").await;
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@
 //! | `release-2` | cec6700 | log 1, engine 1, backup 1, cluster version 8 |
 //! | `release-3` | 125a294e | cluster version 9: delta runs, block checksum tables, encrypted secrets, backup digests |
 //! | `release-4` | 8ddabde7 | cluster version 10: request IDs in the WAL, sparse engine files, hints, uncommitted writes |
+//! | `release-5` | 7fe97410 | cluster version 11: eventual writes in the log, siblings from linearizable writes, changed TTLs |
 //!
 //! Never regenerate these directories or adapt their expected output. Add one for each release.
 
