@@ -19,4 +19,5 @@ mod seeded_schedules;
 mod silent_skips;
 mod style;
 mod tokens;
+mod versions;
 mod vocabulary;
