@@ -4,7 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use quorate_lab::{Cell, LabError, Matrix, Outcome, Plan, PlanOptions, Results, matrix};
+use quorate_lab::{
+    Cell, LabError, Matrix, Outcome, Plan, PlanOptions, Results, WorkloadKind, matrix,
+};
 use quorate_types::chain;
 use serde_json::json;
 use tokio::sync::watch;
@@ -72,7 +74,7 @@ impl MatrixOptions {
     }
 }
 
-/// Runs all cells and prints their rows in order. An inconclusive cell is retried once with another seed.
+/// Runs all cells and prints their rows in order. An inconclusive cell is retried with another seed.
 pub(super) async fn run(
     matrix: Matrix,
     matrix_options: MatrixOptions,
@@ -156,14 +158,23 @@ async fn run_with_retry(
     if *stopped.borrow() {
         return None;
     }
-    let result = run_once(options.clone(), stopped.clone()).await;
-    if !result.as_ref().is_ok_and(is_worth_another_try) {
-        return Some(result);
+    let mut is_retry = false;
+    loop {
+        let result = run_once(options.clone(), stopped.clone()).await;
+        match retry_time(options.workload, options.time, is_retry) {
+            Some(time) if result.as_ref().is_ok_and(is_worth_another_try) => options.time = time,
+            _ => return Some(result),
+        }
+        options.seed += seed_offset;
+        is_retry = true;
     }
-    options.seed += seed_offset;
-    // On a busy machine, a short run may need more time to collect its evidence.
-    options.time = options.time.max((options.time * 2).min(EXTENDED_TIME_MAX));
-    Some(run_once(options, stopped).await)
+}
+
+/// The duration of the run that follows an inconclusive one of this `time`, if any. On a busy machine, a short run
+/// may need more time to collect its evidence. A negative control needs a race, so it is retried up to the limit.
+fn retry_time(workload: WorkloadKind, time: Duration, is_retry: bool) -> Option<Duration> {
+    let extended = time.max((time * 2).min(EXTENDED_TIME_MAX));
+    (!is_retry || (workload.is_control() && extended > time)).then_some(extended)
 }
 
 /// Maps an outcome to an exit code.
@@ -221,4 +232,24 @@ fn row(number: usize, cell: &Cell, result: &Result<Results, LabError>) -> Vec<St
         }
     }
     row
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_negative_control_is_retried_up_to_the_time_limit() {
+        for (workload, expected) in [
+            (WorkloadKind::Lock, &[8, 16][..]),
+            (WorkloadKind::LockControl, &[8, 16, 32, 60]),
+            (WorkloadKind::LockControl, &[90, 90]),
+        ] {
+            let mut times = vec![Duration::from_secs(expected[0])];
+            while let Some(time) = retry_time(workload, times[times.len() - 1], times.len() > 1) {
+                times.push(time);
+            }
+            assert_eq!(Vec::from_iter(times.iter().map(Duration::as_secs)), expected);
+        }
+    }
 }
