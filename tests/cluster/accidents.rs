@@ -62,8 +62,7 @@ async fn etcd_member_keeps_its_url_while_it_is_down() {
     cluster.node(3).kill();
     // A restart leaves node 1 with only what the catalog says.
     wait_until("the URL of node 3 after a restart", READY_TIMEOUT, async || {
-        cluster.node(1).restart();
-        cluster.ready().await;
+        cluster.restart(&[1]).await;
         is_listed().await
     })
     .await;

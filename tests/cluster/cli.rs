@@ -11,6 +11,9 @@ use tokio::process::Command;
 
 /// The program under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
+/// The timeout of clients and commands. Quorate's default of 5 s is too short while several debug clusters share
+/// two CPUs. A request that must fail with a transient error sets its own, because it is retried until then.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a CLI command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -49,7 +52,8 @@ impl Arguments for Vec<&str> {
     }
 }
 
-/// A user's shell: its variables and working directory. It inherits no `QUORATE_*` variables from the test.
+/// A user's shell: its variables and working directory. It inherits no `QUORATE_*` variables from the test, and
+/// has [`REQUEST_TIMEOUT`] unless it sets `QUORATE_TIMEOUT`.
 #[derive(Clone, Default)]
 pub struct Cli {
     variables: Vec<(&'static str, OsString)>,
@@ -91,6 +95,7 @@ impl Cli {
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
         }
+        command.env("QUORATE_TIMEOUT", format!("{}s", REQUEST_TIMEOUT.as_secs()));
         command.envs(self.variables.clone()).kill_on_drop(true);
         command
     }

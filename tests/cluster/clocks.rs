@@ -70,8 +70,7 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
     source.expect(0, &["put", "long", "value", "--ttl", TTL]).await;
     source.node(1).terminate().await;
     std::fs::write(&offset, "0").unwrap();
-    source.node(1).start();
-    source.ready().await;
+    source.restart(&[1]).await;
     source.expect(0, &["backup", "create", &backups]).await;
     source.expect(0, "put key first").await;
     check_values_and_expiry(&source, "first").await;
@@ -93,8 +92,7 @@ async fn data_with_future_revisions_is_backed_up_restored_and_salvaged() {
     source.expect(0, &["salvage", &lost, "--to", &salvaged]).await;
     std::fs::remove_dir_all(&lost).unwrap();
     std::fs::rename(format!("{salvaged}/node-1"), &lost).unwrap();
-    source.node(1).start();
-    source.ready().await;
+    source.restart(&[1]).await;
     check_values_and_expiry(&source, "second").await;
 }
 

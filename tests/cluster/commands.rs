@@ -252,14 +252,7 @@ async fn invalid_input_is_rejected_with_specific_error() {
 async fn linearizable_requests_fail_without_majority() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, "put k v").await;
-    // A follower learns slightly later that the put was committed. While it is empty, it forwards stale reads.
-    let get =
-        format!("get k --level stale --receipt -o json --endpoints {}", cluster.node(1).listen);
-    wait_until("the put at node 1", READY_TIMEOUT, async || {
-        let got = cluster.run(&get).await;
-        got.code == 0 && got.json()["receipt"]["node"] == 1
-    })
-    .await;
+    cluster.wait_for_replicas("k").await;
     cluster.node(2).kill();
     cluster.node(3).kill();
     let read = cluster.run("get k --timeout 1500ms").await;

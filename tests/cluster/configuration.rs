@@ -244,7 +244,7 @@ async fn document_export_preserves_formatting() {
 
 /// Counts the keys under `app/` by value.
 async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let client = cluster.persistent_client();
+    let client = cluster.client();
     let mut all = Box::pin(client.scan_all(ScanOptions::prefix("app/")));
     let mut found = BTreeMap::new();
     while let Some(entry) = all.try_next().await.unwrap() {
@@ -283,7 +283,7 @@ async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize)
     };
     let dir = dir.path().to_str().unwrap();
     fill(0);
-    let apply = ["config", "apply", "app", dir, "--timeout", "60s"];
+    let apply = ["config", "apply", "app", dir];
     let started = std::time::Instant::now();
     cluster.expect(0, &apply).await;
     let apply_duration = started.elapsed();
@@ -299,8 +299,7 @@ async fn kill_applies(rounds: impl IntoIterator<Item = usize>) -> (usize, usize)
         if round % 8 == 0 {
             let leader = cluster.kill_leader().await;
             child.wait().await.unwrap();
-            cluster.node(leader).start();
-            cluster.ready().await;
+            cluster.restart(&[leader]).await;
         } else {
             child.kill().await.unwrap();
         }

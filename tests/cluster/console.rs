@@ -175,8 +175,7 @@ async fn a_browser_shows_thousands_of_ranges() {
     let chromium = chromium();
     let mut cluster = Cluster::start(1).await;
     for name in ["a", "b", "c", "d"] {
-        let options =
-            ["--mode=strong", "--replication=1", "--partitioning=hash(500)", "--timeout=50s"];
+        let options = ["--mode=strong", "--replication=1", "--partitioning=hash(500)"];
         cluster.expect(0, &[&["keyspace", "create", name][..], &options].concat()).await;
     }
     let console = format!("http://{}/", cluster.node(1).http);

@@ -4,12 +4,11 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
 
-use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use crate::harness::{CONTROL_TIMEOUT, Cluster, READY_TIMEOUT, count_from_env, wait_until};
 use crate::load::differences;
 use crate::load::{Ledger, Load, check};
 
@@ -94,7 +93,8 @@ async fn kill_and_check(rounds: usize) {
 #[ignore = "slow"]
 async fn ack_before_log_is_detected() {
     let mut cluster = Cluster::start_with_fault(3, "ack-before-log").await;
-    for round in 0..DEFAULT_ROUNDS {
+    let deadline = Instant::now() + CONTROL_TIMEOUT;
+    for round in 0.. {
         let prefix = format!("round-{round}/");
         let ledger = kill_under_load(&mut cluster, round, Victim::Leader, &prefix).await;
         let mismatches = differences(&cluster.client(), &prefix, &ledger).await;
@@ -102,8 +102,8 @@ async fn ack_before_log_is_detected() {
             eprintln!("round {round}: {} wrong, {first}", mismatches.len());
             return;
         }
+        assert!(Instant::now() < deadline, "no write was lost in {CONTROL_TIMEOUT:?}");
     }
-    panic!("fault not detected in {DEFAULT_ROUNDS} rounds");
 }
 
 async fn kill_under_load(
@@ -112,7 +112,7 @@ async fn kill_under_load(
     victim: Victim,
     prefix: &str,
 ) -> Ledger {
-    let clients = (0..CLIENTS).map(|_| cluster.client_with(ClientOptions::default()));
+    let clients = (0..CLIENTS).map(|_| cluster.client());
     let load = Load::start(clients.collect(), prefix);
     let progress = |phase| load.wait_for_writes(phase, WRITES_PER_PHASE, PROGRESS_TIMEOUT);
     progress("writes before the kill").await;

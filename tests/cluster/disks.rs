@@ -82,7 +82,7 @@ async fn wiped_node_does_not_vote_until_rebuilt() {
     })
     .await;
     // The new disk is still accepted after a restart.
-    cluster.node(3).restart();
+    cluster.restart(&[3]).await;
     wait_until("the value after a restart", RECOVERY_TIMEOUT, async || {
         get_from_node(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
     })
@@ -98,8 +98,7 @@ async fn stale_data_dir_is_set_aside_and_rebuilt() {
     let old_copy = cluster.dir().join("kept");
     assert!(cluster.node(3).terminate().await.success());
     copy_dir(&dir, &old_copy);
-    cluster.node(3).start();
-    cluster.ready().await;
+    cluster.restart(&[3]).await;
     cluster.node(2).kill();
     for number in 0..20 {
         let key = format!("acked/{number}");

@@ -10,15 +10,17 @@ use std::time::{Duration, Instant};
 use quorate_lab::process::Process;
 use tokio::process::Command;
 
-use crate::cli::{BINARY, Cli, run_to_completion};
+use crate::cli::{BINARY, Cli, REQUEST_TIMEOUT, run_to_completion};
 use crate::harness::Cluster;
 use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 
 /// Each of these pages continues with the keys of the earlier ones.
 const CONFIGURATION_PAGES: [&str; 4] = ["configuration", "programs", "flags", "coordination"];
 const SQL_PAGE: &str = include_str!("../../docs/guide/sql.md");
-/// Timeout for one command, allowing for a busy machine.
-const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for one command.
+const STEP_TIMEOUT: Duration = REQUEST_TIMEOUT;
+/// How long a command that must fail is repeated while it succeeds.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Exit codes of a killed command, as reported by the shell and by the harness.
 const KILLED_EXIT_CODES: [i32; 2] = [137, -1];
@@ -95,7 +97,7 @@ impl<'a> DocRunner<'a> {
             self.start(example);
             return Ok(());
         }
-        let deadline = Instant::now() + self.timeout;
+        let deadline = Instant::now() + REJECTION_TIMEOUT;
         loop {
             let failure = match self.run(&example).await {
                 Ok(()) => return Ok(()),
@@ -123,6 +125,10 @@ impl<'a> DocRunner<'a> {
         let mut command = self.shell("exec timeout --signal=KILL \"$1\" sh -c \"$2\" 2>&1");
         let seconds = self.timeout.as_secs().max(1).to_string();
         command.args(["sh", &seconds, text]);
+        if example.expects_error() {
+            // A transient error is retried until the timeout.
+            command.env_remove("QUORATE_TIMEOUT");
+        }
         let result = run_to_completion(command, b"").await;
         if KILLED_EXIT_CODES.contains(&result.code) {
             return Err(format!("line {line}: timed out: {text}"));

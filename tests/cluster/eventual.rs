@@ -187,8 +187,7 @@ async fn deletes_leave_no_tombstones_and_keys_are_not_resurrected() {
     };
     let on_two = async || are_empty(2).await;
     wait_until("two empty stores", CONVERGENCE_TIMEOUT, on_two).await;
-    cluster.node(3).start();
-    cluster.ready().await;
+    cluster.restart(&[3]).await;
     wait_for_convergence(&cluster, CONVERGENCE_TIMEOUT).await;
     let on_three = async || are_empty(3).await;
     wait_until("three empty stores", CONVERGENCE_TIMEOUT, on_three).await;

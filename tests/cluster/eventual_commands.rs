@@ -277,11 +277,10 @@ async fn one_node_of_three_serves_eventual_levels() {
     let refused = cluster.run("get k --timeout 1500ms").await;
     assert_eq!(refused.code, 5, "{refused:?}");
     let first = cluster.node(1).listen.to_string();
-    let get_all = ["get", "k", "--level", "eventual:all", "--endpoints", &first];
+    let get_all = ["get", "k", "--level", "eventual:all", "--timeout", "5s", "--endpoints", &first];
     cluster.expect_stderr(5, &get_all, "--level eventual:1").await;
     cluster.node(3).signal("CONT");
-    cluster.node(2).start();
-    cluster.ready().await;
+    cluster.restart(&[2]).await;
     wait_until("the puts at the other nodes", PROPAGATION_TIMEOUT, async || {
         let all = "get n/7 --level eventual:all";
         cluster.run(all).await.text() == "n/7"

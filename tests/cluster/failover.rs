@@ -72,14 +72,13 @@ fn report(label: &str, mut gaps: Vec<Duration>) -> Duration {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_put_fails_when_the_leader_is_stopped_or_killed() {
     let mut cluster = Cluster::start(3).await;
-    let puts = PutLoop::start(cluster.persistent_client());
+    let puts = PutLoop::start(cluster.client());
     puts.wait_for_progress().await;
     let leader = cluster.leader().await;
     let status = cluster.node(leader).terminate().await;
     assert!(status.success(), "{status}");
     puts.wait_for_progress().await;
-    cluster.node(leader).start();
-    cluster.ready().await;
+    cluster.restart(&[leader]).await;
     cluster.kill_leader().await;
     puts.wait_for_progress().await;
     let (_, failures) = puts.finish().await;
@@ -108,8 +107,7 @@ async fn measure_gaps(options: ClientOptions, end: impl AsyncFn(&mut Node)) -> V
         let (gap, failures) = puts.finish().await;
         assert!(failures.is_empty(), "{failures:?}");
         gaps.push(gap);
-        cluster.node(leader).start();
-        cluster.ready().await;
+        cluster.restart(&[leader]).await;
     }
     gaps
 }

@@ -41,8 +41,7 @@ async fn stored_data_is_private_to_its_owner() {
     cluster.node(1).terminate().await;
     fs::write(dir.join("notes"), "").unwrap();
     expose(&dir);
-    cluster.node(1).start();
-    cluster.ready().await;
+    cluster.restart(&[1]).await;
     assert_eq!(exposed_files(&dir), [dir.join("notes")]);
 
     let out = cluster.dir().join("out");

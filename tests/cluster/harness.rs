@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientOptions, ReadOptions, TlsOptions, WriteOptions};
+use quorate_client::{Client, ClientOptions, Got, ReadOptions, TlsOptions, WriteOptions};
 use quorate_lab::ports::free_block;
 use quorate_lab::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,12 +15,14 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::cli::{Arguments, BINARY, Cli, CommandOutput};
+use crate::cli::{Arguments, BINARY, Cli, CommandOutput, REQUEST_TIMEOUT};
 
 /// Maximum time for a cluster to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a node to exit after it is signalled.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which a negative control that has shown no anomaly fails.
+pub const CONTROL_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
 const LOG_TAIL_BYTES: usize = 6000;
@@ -151,33 +153,55 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until a linearizable put succeeds, and each running node answers reads.
+    /// Kills those of these nodes that are running, starts them all, and waits until the cluster is
+    /// [ready](Self::ready).
+    pub async fn restart(&mut self, ids: &[u64]) {
+        for id in ids {
+            self.node(*id).kill();
+            self.node(*id).start();
+        }
+        self.ready().await;
+    }
+
+    /// Waits until a linearizable put of the key `ready` succeeds, and [its replicas](Self::wait_for_replicas)
+    /// have it.
     pub async fn ready(&self) {
-        self.wait_until_served("a put", self.endpoints(), async |client| {
-            client.put("ready", "").await.is_ok()
-        })
-        .await;
+        let client = self.client();
+        retry("a put", READY_TIMEOUT, || client.put("ready", "")).await;
+        self.wait_for_replicas("ready").await;
+    }
+
+    /// Waits until each running node answers a linearizable read of a key in the default keyspace, and each
+    /// of those with a replica serves a stale read of that value itself. A successful read proves less: a
+    /// node forwards even stale reads while its replica is empty.
+    pub async fn wait_for_replicas(&self, key: &'static str) {
         for node in self.nodes.iter().filter(|node| node.is_running()) {
-            let endpoint = vec![node.listen.to_string()];
-            self.wait_until_served("a get at each node", endpoint, async |client| {
-                client.get("ready").await.is_ok()
+            let endpoints = vec![node.listen.to_string()];
+            let client = self.connect(ClientOptions { endpoints, ..client_options() });
+            let description = format!("`{key}` at node {}", node.id);
+            let latest = retry(&description, READY_TIMEOUT, || client.get(key)).await;
+            let latest = latest.entry.map(|entry| entry.revision);
+            retry(&description, READY_TIMEOUT, async || {
+                let stale = client.get_with(key, read_at("stale")).await;
+                let Got { entry, receipt, .. } = stale.map_err(|error| error.to_string())?;
+                let is_ready = if receipt.node.0 == node.id {
+                    entry.map(|entry| entry.revision) >= latest
+                } else {
+                    self.replicas_of(key).await.is_some_and(|ids| !ids.contains(&node.id))
+                };
+                is_ready.then_some(()).ok_or_else(|| format!("{receipt:?}"))
             })
             .await;
         }
     }
 
-    async fn wait_until_served(
-        &self,
-        description: &str,
-        endpoints: Vec<String>,
-        attempt: impl AsyncFn(&Client) -> bool,
-    ) {
-        let client = self.connect(ClientOptions {
-            endpoints,
-            timeout: Duration::from_secs(1),
-            ..ClientOptions::default()
-        });
-        wait_until(description, READY_TIMEOUT, async || attempt(&client).await).await;
+    /// The nodes with a replica of a key in the default keyspace, or `None` if the request fails.
+    async fn replicas_of(&self, key: &str) -> Option<Vec<u64>> {
+        let ranges = self.client().admin().ranges("default", false).await.ok()?;
+        let range = ranges.iter().find(|range| {
+            range.start <= key.as_bytes() && (range.end.is_empty() || range.end > key.as_bytes())
+        })?;
+        Some(range.replicas.iter().map(|replica| replica.node).collect())
     }
 
     pub fn endpoints(&self) -> Vec<String> {
@@ -185,9 +209,9 @@ impl Cluster {
         running.map(|node| node.listen.to_string()).collect()
     }
 
-    /// Returns a client for all nodes, with default options.
+    /// Returns a client for all nodes, with [`client_options`].
     pub fn client(&self) -> Client {
-        self.client_with(ClientOptions::default())
+        self.client_with(client_options())
     }
 
     /// Returns a client for all nodes, with the given options.
@@ -199,12 +223,7 @@ impl Cluster {
     pub fn client_preferring(&self, index: usize) -> Client {
         let mut endpoints = self.endpoints();
         endpoints.rotate_left(index % self.nodes.len());
-        self.connect(ClientOptions { endpoints, ..ClientOptions::default() })
-    }
-
-    /// Returns a client for all nodes that retries for as long as a cluster may take to recover.
-    pub fn persistent_client(&self) -> Client {
-        self.client_with(ClientOptions { timeout: READY_TIMEOUT, ..ClientOptions::default() })
+        self.connect(ClientOptions { endpoints, ..client_options() })
     }
 
     fn connect(&self, options: ClientOptions) -> Client {
@@ -363,7 +382,8 @@ impl Drop for Cluster {
 }
 
 impl Node {
-    /// Starts the process, which must not be running.
+    /// Starts the process, which must not be running, and does not wait for it. Use [`Cluster::restart`], unless
+    /// the test is about a node that is not ready.
     pub fn start(&mut self) {
         self.spawn(Command::new(BINARY));
     }
@@ -387,12 +407,6 @@ impl Node {
         assert!(!self.is_running(), "node {} is already running", self.id);
         command.envs(self.fault.map(|fault| ("QUORATE_PLANT", fault)));
         self.process = Some(Process::start(command.args(&self.arguments), &self.log).unwrap());
-    }
-
-    /// Kills the process if it is running, and starts it again.
-    pub fn restart(&mut self) {
-        self.kill();
-        self.start();
     }
 
     pub fn is_running(&self) -> bool {
@@ -522,6 +536,11 @@ pub async fn retry<T, E: Debug>(
 /// Waits until a process that has just been started listens on a port.
 pub async fn wait_for_port(address: SocketAddr) {
     retry("the port", READY_TIMEOUT, || TcpStream::connect(address)).await;
+}
+
+/// The default options of a client, with [`REQUEST_TIMEOUT`].
+pub fn client_options() -> ClientOptions {
+    ClientOptions { timeout: REQUEST_TIMEOUT, ..ClientOptions::default() }
 }
 
 /// The options of a read at a level or ladder.

@@ -9,9 +9,8 @@ const RUN: &str = "run --hosts proxy --output json";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn run_records_history_verifies_faults_and_checks() {
     let lab = LabRun::new();
-    let line = format!("{RUN} --nemesis=kill,minority --nodes=3 --seed=3");
-    let long = ["--time=30s", "--served-min=0"];
-    let results = lab.expect_conclusive(&line, &["--time=6s"], &long).await;
+    let line = format!("{RUN} --nemesis=kill,minority --nodes=3 --seed=3 --served-min=0");
+    let results = lab.expect_conclusive(&line, 6).await;
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
     assert!(results["receipts"]["staleness_checked"].as_u64() > Some(0), "{results}");
     let proofs = results["faults"].as_array().unwrap().iter();
@@ -28,7 +27,7 @@ async fn run_records_history_verifies_faults_and_checks() {
 async fn detect(workload: &str) -> serde_json::Value {
     let lab = LabRun::new();
     let line = format!("{RUN} --workload={workload} --nodes=3");
-    let results = lab.expect_conclusive(&line, &["--time=4s"], &["--time=30s"]).await;
+    let results = lab.expect_conclusive(&line, 4).await;
     assert_eq!(results["check"]["verdict"], "invalid");
     results
 }

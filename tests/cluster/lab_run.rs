@@ -1,7 +1,7 @@
 //! Runs a command of `quorate jepsen` with an output directory, and reads its results.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_lab::process::Process;
 use rustix::process::Signal;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::cli::{BINARY, CommandOutput};
-use crate::harness::wait_until;
+use crate::harness::{CONTROL_TIMEOUT, wait_until};
 
 /// Timeout for the longest run, including setup and checking.
 const RUN_TIMEOUT: Duration = Duration::from_secs(400);
@@ -53,15 +53,19 @@ impl LabRun {
         self.results()
     }
 
-    /// Like `expect` with exit code 0. A run with the `short` flags may be inconclusive on a busy
-    /// machine, and is then repeated once with the `long` flags.
-    pub async fn expect_conclusive(&self, line: &str, short: &[&str], long: &[&str]) -> Value {
-        let output = self.run(line, short).await;
-        if output.code == 2 {
-            return self.expect(0, line, long).await;
+    /// Like `expect` with exit code 0, for a run of this many seconds. A busy machine may complete too few calls in
+    /// that time, for example to show the anomaly of a negative control. So the time doubles until a run is
+    /// conclusive, or [`CONTROL_TIMEOUT`] has passed.
+    pub async fn expect_conclusive(&self, line: &str, mut seconds: u64) -> Value {
+        let deadline = Instant::now() + CONTROL_TIMEOUT;
+        loop {
+            let output = self.run(line, &[&format!("--time={seconds}s")]).await;
+            seconds *= 2;
+            if output.code != 2 || Instant::now() + Duration::from_secs(seconds) > deadline {
+                assert_eq!(output.code, 0, "{output:?}");
+                return self.results();
+            }
         }
-        assert_eq!(output.code, 0, "{output:?}");
-        self.results()
     }
 
     /// Asserts that a command is rejected with a message before anything starts.

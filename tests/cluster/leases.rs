@@ -11,13 +11,13 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
 use crate::cli::{BINARY, CommandOutput};
-use crate::harness::Cluster;
+use crate::harness::{Cluster, client_options};
 
 /// Far longer than the promised two seconds, because the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn lease_lock_and_election_commands_work() {
     let cluster = Cluster::start(1).await;
     let create = "keyspace create jobs --mode strong";
@@ -61,8 +61,8 @@ async fn check_grant_and_revoke(cluster: &Cluster) {
 
 /// A transaction attaches either all of its puts to their leases, or none.
 async fn check_leases_in_transactions(cluster: &Cluster, id: &str) {
-    let client = cluster
-        .client_with(ClientOptions { keyspace: "jobs".to_owned(), ..ClientOptions::default() });
+    let client =
+        cluster.client_with(ClientOptions { keyspace: "jobs".to_owned(), ..client_options() });
     let lease: LeaseId = id.parse().unwrap();
     let put = |key: &'static str, lease| Operation::Put {
         key: key.into(),

@@ -38,12 +38,10 @@ async fn link_replicates_both_ways_and_keeps_concurrent_writes_as_siblings() {
     east.node(1).kill();
     west.expect(0, "put both west --keyspace carts").await;
     west.node(1).kill();
-    east.node(1).start();
-    east.ready().await;
+    east.restart(&[1]).await;
     east.expect(0, "put both east --keyspace carts").await;
     east.expect(0, "delete gone --keyspace carts").await;
-    west.node(1).start();
-    west.ready().await;
+    west.restart(&[1]).await;
     for cluster in [&east, &west] {
         let client = cluster.client().keyspace("carts").unwrap();
         wait_until("both values, and the deletion", REPLICATION_TIMEOUT, async || {
@@ -256,8 +254,7 @@ async fn outage_longer_than_history_transfers_only_differences() {
             east.run(&past).await.stderr.contains("garbage-collected")
         })
         .await;
-        west.node(1).start();
-        west.ready().await;
+        west.restart(&[1]).await;
         wait_until("the changed keys", REPLICATION_TIMEOUT, async || {
             are_equal(&west).await && received(&west).await > before
         })

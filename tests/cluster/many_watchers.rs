@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_client::{Client, ClientOptions};
 
 use self::measure::{BoxError, measure, start_watches};
-use crate::harness::{Cluster, count_from_env};
+use crate::harness::{Cluster, client_options, count_from_env};
 
 /// Maximum time to wait beyond the expected duration of the writes.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -21,7 +21,7 @@ const DEFAULT_EVENTS: usize = 400;
 const DEFAULT_RATE: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn many_watch_one_prefix() -> Result<(), BoxError> {
     let watchers = count_from_env("QUORATE_WATCHERS", DEFAULT_WATCHERS);
     let events = u32::try_from(count_from_env("QUORATE_EVENTS", DEFAULT_EVENTS))?;
@@ -31,14 +31,12 @@ async fn many_watch_one_prefix() -> Result<(), BoxError> {
         let mut endpoints = cluster.endpoints();
         endpoints.rotate_left(connection % 3);
         endpoints.truncate(1);
-        Client::connect(ClientOptions { endpoints, ..ClientOptions::default() })
+        Client::connect(ClientOptions { endpoints, ..client_options() })
     };
     for stalled in [0, 1] {
         let stalled = start_watches(connect, stalled).await?;
         let watches = start_watches(connect, watchers).await?;
-        // The puts keep their rate, so they queue up on a busy machine.
-        let writer =
-            cluster.client_with(ClientOptions { timeout: TIMEOUT / 2, ..ClientOptions::default() });
+        let writer = cluster.client();
         let measured = measure(&writer, watches, (rate, events));
         let time_limit = TIMEOUT + Duration::from_secs(u64::from(events / rate));
         let delays = tokio::time::timeout(time_limit, measured).await??;

@@ -86,10 +86,7 @@ async fn write_then_kill_all(
     for client in clients {
         acknowledged.extend(client.await.unwrap());
     }
-    for id in cluster.ids() {
-        cluster.node(id).restart();
-    }
-    cluster.ready().await;
+    cluster.restart(&cluster.ids()).await;
     let count = acknowledged.len();
     let client = cluster.client().keyspace(KEYSPACE).unwrap();
     (lost_write_ages(&client, acknowledged, killed_at).await, count)

@@ -16,7 +16,7 @@ async fn start_four_nodes() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn node_is_drained_under_load_and_removed() {
     let mut cluster = start_four_nodes().await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
@@ -50,10 +50,7 @@ async fn manual_replica_move_survives_restart_of_both_nodes() {
     let move_args = ["range", "move", &range, "--from", "1", "--to", "4"];
     let moved = cluster.expect(0, &move_args).await;
     assert!(moved.text().contains("to node 4"), "{moved:?}");
-    for id in [1, 4] {
-        cluster.node(id).restart();
-    }
-    cluster.ready().await;
+    cluster.restart(&[1, 4]).await;
     cluster.client().put("between", "v").await.unwrap();
     // The default target is the node with the fewest replicas, which is the original source.
     let back = ["range", "move", &range, "--from", "4", "--output", "json"];

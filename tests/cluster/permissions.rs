@@ -73,7 +73,7 @@ async fn saved_context_survives_loss_of_login_node() {
     })
     .await;
     cluster.node(1).kill();
-    let got = cli.run("get k --timeout 20s").await;
+    let got = cli.run("get k").await;
     assert_eq!(got.text(), "v", "{got:?}");
 }
 

@@ -115,17 +115,9 @@ async fn slow_requests_are_logged_with_their_trace_at_a_limited_rate() {
     cluster.node(1).kill();
     let path = cluster.dir().join("slow.log");
     cluster.node(1).log_to(&path);
-    cluster.node(1).start();
-    cluster.ready().await;
-    // Node 1 forwards even stale reads until its replica has caught up.
+    cluster.restart(&[1]).await;
     let kv = KvClient::new(channel(&cluster).await);
     let stale = v1::Rung { level: v1::Level::Stale.into(), ..Default::default() };
-    wait_until("a stale read that node 1 serves", READY_TIMEOUT, async || {
-        let get =
-            v1::GetRequest { key: "k".into(), consistency: Some(at(stale)), ..Default::default() };
-        kv.clone().get(get).await.is_ok_and(|it| it.into_inner().receipt.unwrap().node == 1)
-    })
-    .await;
     for id in [2, 3] {
         cluster.node(id).kill();
     }

@@ -218,8 +218,7 @@ async fn check_concurrent_writers(cluster: &mut Cluster) {
     })
     .await;
     client.delete("race/0-0").await.unwrap();
-    cluster.node(leader).start();
-    cluster.ready().await;
+    cluster.restart(&[leader]).await;
     let shown = "config quota show race -o json";
     let shown = cluster.expect(0, shown).await.json();
     let stored = count(cluster, "race/").await;

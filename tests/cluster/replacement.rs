@@ -25,7 +25,7 @@ async fn new_node_replaces_lost_node() {
     std::fs::rename(&dir, &saved_dir).unwrap();
     cluster.join_and_wait(4).await;
     // Replace it immediately, without waiting for the other nodes to detect the failure.
-    let replace = ["node", "replace", &lost.to_string(), "--timeout", "60s"];
+    let replace = ["node", "replace", &lost.to_string()];
     let replaced = cluster.expect(0, &replace).await;
     assert!(replaced.text().contains("node 4"), "{replaced:?}");
     check(&cluster.client(), "load/", &ledger).await;

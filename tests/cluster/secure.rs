@@ -86,7 +86,7 @@ async fn wait_for_reload(cluster: &Cluster, load: &Load, reloads: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn certificates_and_then_the_ca_are_replaced_while_clients_write() {
     let authority = CertAuthority::new();
     let cluster = Cluster::start_secure(3, |id, dir| authority.install_certs(id, dir)).await;

@@ -9,7 +9,7 @@ const WRITES: u64 = 300;
 const WRITES_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn split_under_load_survives_restarts() {
     let mut cluster = Cluster::start(3).await;
     let create = "keyspace create orders --mode strong";
@@ -36,9 +36,7 @@ async fn split_under_load_survives_restarts() {
     assert_eq!(ranges.len(), 3);
 
     cluster.kill_all();
-    for id in 1..=3 {
-        cluster.node(id).start();
-    }
+    cluster.restart(&[1, 2, 3]).await;
     let client = cluster.client().keyspace("orders").unwrap();
     check(&client, "load/", &ledger).await;
     client.put("load/1/after", "v").await.unwrap();

@@ -64,8 +64,7 @@ async fn foreign_dir_or_busy_port_is_rejected() {
     assert!(other.stderr.contains("cluster"), "{other:?}");
     assert_eq!(listing(&dir), before);
 
-    cluster.node(1).start();
-    cluster.ready().await;
+    cluster.restart(&[1]).await;
     assert_eq!(cluster.expect(0, "get k").await.text(), "v");
 }
 

@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::{BINARY, CommandOutput, run_to_completion};
+use crate::cli::{BINARY, CommandOutput, REQUEST_TIMEOUT, run_to_completion};
 use crate::dev::Dev;
 use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 
 /// Timeout for one command, and for a read to return what the page shows.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = REQUEST_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REVISION_DIGITS: usize = 16;
 /// The commands that may appear outside a terminal session: they start the cluster, or this test.
@@ -36,13 +36,17 @@ impl Terminal {
         }
     }
 
-    async fn run(&self, line: &str) -> CommandOutput {
-        let mut script = format!("{}{line}", self.prelude);
+    async fn run(&self, command: &ShownCommand) -> CommandOutput {
+        let mut script = format!("{}{}", self.prelude, command.text);
         for (shown, actual) in &self.revisions {
             script = script.replace(shown, actual);
         }
         let mut shell = self.dev.at(1).program("timeout");
         shell.arg(STEP_TIMEOUT.as_secs().to_string()).args(["sh", "-c", &script]);
+        if command.expects_error() {
+            // A transient error is retried until the timeout.
+            shell.env_remove("QUORATE_TIMEOUT");
+        }
         run_to_completion(shell, b"").await
     }
 
@@ -54,7 +58,7 @@ impl Terminal {
         }
         let deadline = Instant::now() + STEP_TIMEOUT;
         let actual = loop {
-            let output = self.run(&command.text).await;
+            let output = self.run(command).await;
             let actual = output.text();
             let matches = shown.trim().is_empty() || comparable(&shown) == comparable(&actual);
             if matches && (output.code != 0) == command.expects_error() {

@@ -133,8 +133,7 @@ async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
         interrupted_watches[round % 2] += open.iter().find(|(node, _)| *node == killed).unwrap().1;
         cluster.node(killed).kill();
         writer.wait_for_progress().await;
-        cluster.node(killed).start();
-        cluster.ready().await;
+        cluster.restart(&[killed]).await;
     }
     assert!(
         interrupted_watches.iter().all(|interrupted_watches| *interrupted_watches > 0),

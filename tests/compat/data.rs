@@ -22,7 +22,7 @@ use std::process::Command;
 
 use tempfile::{NamedTempFile, TempDir};
 
-use super::{client_of, fixture, run_script};
+use super::{fixture, run_script};
 use crate::dev::Dev;
 use crate::etcd::servers::{start_in, start_quorate};
 use crate::harness::{READY_TIMEOUT, wait_until};
@@ -65,7 +65,7 @@ async fn check_data(release: &str, archive: &str) -> Dev {
     let cluster = start_in(unpack(release, archive), 3).await;
     // The catalog has the ports of the original cluster until each node registers its new one.
     wait_until("the new addresses in the catalog", READY_TIMEOUT, async || {
-        let status = client_of(&cluster).run("status -o json").await.text();
+        let status = cluster.run("status -o json").await.text();
         cluster.endpoints.iter().all(|address| status.contains(address))
     })
     .await;
@@ -94,13 +94,13 @@ async fn a_killed_cluster_of_release_2_opens() {
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_stopped_cluster_of_release_3_opens() {
     check_data("release-3", "stopped").await;
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_killed_cluster_of_release_3_opens() {
     check_data("release-3", "killed").await;
 }
@@ -118,13 +118,13 @@ async fn check_partitioned_data(release: &str, archive: &str) {
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_stopped_cluster_of_release_4_opens() {
     check_partitioned_data("release-4", "stopped").await;
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_killed_cluster_of_release_4_opens() {
     check_partitioned_data("release-4", "killed").await;
 }
@@ -141,7 +141,7 @@ async fn a_killed_cluster_of_release_5_opens() {
 
 async fn check_backup(release: &str) {
     let cluster = start_in(unpack(release, "backup"), 3).await;
-    client_of(&cluster).expect(0, "backup restore backup").await;
+    cluster.expect(0, "backup restore backup").await;
     check_answers(release, &cluster).await;
 }
 
@@ -151,13 +151,13 @@ async fn a_backup_of_release_2_is_restored() {
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_backup_of_release_3_is_restored() {
     check_backup("release-3").await;
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "extended: real time"]
 async fn a_backup_of_release_4_is_restored() {
     check_backup("release-4").await;
 }
@@ -170,7 +170,7 @@ async fn a_backup_of_release_5_is_restored() {
 #[tokio::test]
 async fn a_backup_of_release_2_with_conflicting_options_and_incarnations_is_restored() {
     let (backup, cluster) = (unpack("release-2", "backup-conflicts"), start_quorate(3).await);
-    let cli = client_of(&cluster).in_dir(backup.path());
+    let cli = cluster.in_dir(backup.path());
     for (code, line) in [(7, "backup verify backup"), (0, "backup restore backup")] {
         let said = cli.expect(code, line).await.stderr;
         assert!(said.contains("mixed") && said.contains("orders"), "{said}");

@@ -16,7 +16,7 @@ mod examples;
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::{BINARY, Cli, CommandOutput, run_to_completion};
+use crate::cli::{BINARY, CommandOutput, run_to_completion};
 use crate::dev::Dev;
 
 /// Returns the path of a file in `tests/compat`.
@@ -25,16 +25,11 @@ fn fixture(path: &str) -> PathBuf {
     directory.join(path)
 }
 
-/// The shell of a client of the cluster.
-fn client_of(cluster: &Dev) -> Cli {
-    cluster.env("QUORATE_TIMEOUT", "30s")
-}
-
 /// Runs a script of a release in an empty directory.
 async fn run_script(script: &str, cluster: &Dev) -> CommandOutput {
     let directory = tempfile::tempdir().unwrap();
     let script = fixture(script);
-    let mut command = client_of(cluster).program("bash");
+    let mut command = cluster.program("bash");
     command.arg(script).current_dir(directory.path());
     command.envs([("QUORATE", BINARY), ("LC_ALL", "C"), ("NO_COLOR", "1")]);
     run_to_completion(command, b"").await

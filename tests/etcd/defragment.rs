@@ -35,8 +35,7 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     let [size, in_use] = defragment().await;
     assert!(in_use <= size && size < 2 * MIB, "{in_use} of {size}");
 
-    cluster.node(1).restart();
-    cluster.ready().await;
+    cluster.restart(&[1]).await;
     let watch =
         json!({"key": "a000", "range_end": "a040", "start_revision": revision, "prev_kv": true});
     let watch = json!({"create_request": watch}).to_string();
@@ -58,8 +57,7 @@ async fn defragment_shrinks_files_that_can_then_be_inspected_and_salvaged() {
     cluster.expect(0, &["salvage", &dir, "--to", &to, "--nodes=1"]).await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(format!("{to}/node-1"), &dir).unwrap();
-    cluster.node(1).start();
-    cluster.ready().await;
+    cluster.restart(&[1]).await;
     let left = call("kv/range", json!({"key": "a000", "range_end": "a040"})).await;
     assert!(left["count"] == "1" && left["kvs"][0]["value"] == value);
 }

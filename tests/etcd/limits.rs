@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::servers::{connect, start_quorate};
-use crate::harness::retry;
+use crate::harness::{client_options, retry};
 
 /// Maximum time for new options to reach all nodes.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,10 +58,8 @@ async fn set_schema_and_quota(native: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_puts_obey_schemas_and_quotas() {
     let quorate = start_quorate(3).await;
-    let native = Client::connect(ClientOptions {
-        endpoints: quorate.endpoints.clone(),
-        ..ClientOptions::default()
-    });
+    let native =
+        Client::connect(ClientOptions { endpoints: quorate.endpoints.clone(), ..client_options() });
     let mut client = connect(&quorate.etcd[0]).await;
     put(&mut client, "app/before", "1").await.unwrap();
     set_schema_and_quota(&native.unwrap()).await;

@@ -125,7 +125,7 @@ async fn check_contexts(client: &Client) {
 }
 
 fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
-    let client = cluster.persistent_client();
+    let client = cluster.client();
     KINDS.map(|(name, _)| client.keyspace(name).unwrap())
 }
 
@@ -133,9 +133,8 @@ fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
 async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut SeededRng) {
     for ((name, extra_args), client) in KINDS.into_iter().zip(clients(cluster)) {
         let (mode, policy) = mode_and_policy(name);
-        let create = format!(
-            "keyspace create {name} --mode {mode} --conflict {policy} --timeout 60s {extra_args}"
-        );
+        let create =
+            format!("keyspace create {name} --mode {mode} --conflict {policy} {extra_args}");
         cluster.expect(0, &create).await;
         for id in LEASES.into_iter().filter(|_| mode != "eventual") {
             client.grant_lease(HOUR, Some(id)).await.unwrap();
@@ -148,9 +147,7 @@ async fn populate(cluster: &Cluster, dir: &str, split_keys: &[&str], rng: &mut S
             }
         }
         for name in ["strong-siblings", "strong-siblings-forgets", "mixed-siblings"] {
-            cluster
-                .expect(0, &format!("range split {split_key} --keyspace {name} --timeout 60s"))
-                .await;
+            cluster.expect(0, &format!("range split {split_key} --keyspace {name}")).await;
         }
         cluster.expect(0, &format!("backup create {dir}")).await;
         let verified = cluster.expect(0, &format!("backup verify {dir}")).await;

@@ -32,7 +32,7 @@ async fn salvage_combines_data_from_all_surviving_dirs() {
         "delete gone --keyspace visits",
         "user create ada",
     ] {
-        cluster.expect(0, &format!("{line} --timeout 20s")).await;
+        cluster.expect(0, line).await;
     }
     cluster.node(3).kill();
     for id in [2, 1] {

@@ -59,8 +59,7 @@ async fn fifty_instances_survive_a_bad_version_killed_leaders_and_a_partition() 
     fleet.wait_for_step(1, 50).await;
     fleet.wait_for_starts("old bad old", 1).await;
     assert_eq!(fleet.count("old"), 49);
-    cluster.node(killed).start();
-    cluster.ready().await;
+    cluster.restart(&[killed]).await;
 
     (0..50).for_each(|index| std::fs::write(fleet.log(index), "old\n").unwrap());
     partition.send_replace(true);
@@ -88,7 +87,7 @@ async fn rollout_survives_a_split_and_a_restart_and_notices_a_killed_instance() 
     for key in [".quorate/config/prefix/app/s", "app/"] {
         cluster.expect(0, &["range", "split", key]).await;
     }
-    cluster.node(1).restart();
+    cluster.restart(&[1]).await;
     wait_for_state(&fleet.config, Baking).await;
     fleet.instances[0].kill().await.unwrap();
     let summary = wait_for_state(&fleet.config, RolledBack).await;
@@ -114,7 +113,7 @@ async fn a_new_driver_continues_the_stage_timeout() {
     let mut record = serde_json::json!(config.rollout().await.unwrap());
     record["progress_ms"] = 1.into();
     client.put(format!("{dir}/rollout"), record.to_string()).await.unwrap();
-    cluster.node(1).restart();
+    cluster.restart(&[1]).await;
     let summary = wait_for_state(&config, RolledBack).await;
     assert!(summary.contains("hung did not respond"), "{summary}");
 }

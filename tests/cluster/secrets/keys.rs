@@ -142,8 +142,7 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     std::fs::write(&keys, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
     cluster.expect(0, "config secret rotate").await;
     std::fs::write(&keys, NEW_KEY).unwrap();
-    cluster.node(1).restart();
-    cluster.ready().await;
+    cluster.restart(&[1]).await;
     assert_eq!(read("linearizable").await.0, before);
     let (after, context) = read("eventual:all").await;
     assert_eq!(after, before);

@@ -224,7 +224,12 @@ async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     }
     // The copy must be consistent first.
     target.wait_for_success("link promote strong").await;
-    expect_error(&target, &format!("put s/new {SECRET} --keyspace strong"), "--secret-keys").await;
+    expect_error(
+        &target,
+        &format!("put s/new {SECRET} --keyspace strong --timeout 5s"),
+        "--secret-keys",
+    )
+    .await;
     assert_ne!(files_with(target.dir(), "s/watched"), "");
     for cluster in [source, target] {
         assert_eq!(files_with(cluster.dir(), SECRET), "");

@@ -1,6 +1,6 @@
 //! Every ignored test has a reason by which `.ci/run` can select it.
 
-use crate::repository::{report, rust_files};
+use crate::repository::{lines_of, report, rust_files};
 use crate::tokens::{group_length, starts_with, tokenize};
 
 /// The accepted beginnings of a reason.
@@ -36,6 +36,18 @@ fn every_ignored_test_has_a_known_reason() {
         rust_files().flat_map(|(path, text)| {
             let lines = violations(&text).into_iter();
             lines.map(move |line| format!("{path}:{line}"))
+        }),
+    );
+}
+
+#[test]
+fn no_test_of_real_processes_runs_in_the_background() {
+    let directories = ["tests/cluster/", "tests/compat/", "tests/etcd/", "tests/netns/"];
+    let files = rust_files().filter(|(path, _)| directories.iter().any(|it| path.starts_with(it)));
+    report(
+        "use the reason `extended: real time`; .ci/run starves other extended tests of CPU time",
+        lines_of(files, |line| {
+            line.contains("ignore = \"extended") && !line.contains("\"extended: real time\"")
         }),
     );
 }
