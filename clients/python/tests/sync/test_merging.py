@@ -1,6 +1,7 @@
 # Generated from aio/test_merging.py by `generate`. Do not edit.
 """Read, merge, write at every kind of level, and in every kind of keyspace."""
 
+import sys
 import time
 
 import pytest
@@ -51,17 +52,20 @@ def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
     assert got.expires_at.timestamp() - time.time() == pytest.approx(600, abs=60)
 
 
-def test_conflicts_end_with_the_timeout(node):
+def test_conflicts_end_with_the_timeout(node, monkeypatch):
     def conflict(request, context):
         if isinstance(request, kv.GetRequest):
             return kv.GetResponse(receipt={"level": {"level": kv.LEVEL_LINEARIZABLE}})
         return kv.CompareAndSetResponse()
 
     with quorate.connect(node(conflict).endpoint) as client:
-        with pytest.raises(quorate.ClientError) as failure:
-            client.read_modify_write("k", b"".join, level="linearizable", timeout=0.5)
-    # On a busy machine, the last request may time out instead.
-    assert failure.value.reason == "COMPARE_FAILED" or isinstance(failure.value, quorate.LostError)
+        # This leaves two seconds for conflicts, and ample time for each request, even the last one.
+        monkeypatch.setattr(sys.modules[type(client).__module__], "RETRY_SECONDS_MIN", 60)
+        started = time.monotonic()
+        with pytest.raises(quorate.ServerError) as failure:
+            client.read_modify_write("k", b"".join, level="linearizable", timeout=62)
+    assert failure.value.reason == "COMPARE_FAILED"
+    assert 1 < time.monotonic() - started < 60
 
 
 def test_nothing_is_written_if_merge_raises(mixed, strong):

@@ -106,33 +106,41 @@ fn a_retried_batch_without_history_reports_collected_reads() {
     });
 }
 
+/// After a lost response, released clients accept only some reasons as proof that no attempt was applied.
+/// `QUOTA_EXCEEDED` is not among them, so that error becomes the cause of a `BELOW_WINDOW`.
 #[test]
-fn a_resent_write_gets_the_rejection_of_its_first_attempt_even_from_a_new_leader() {
+fn a_resent_write_repeats_or_quotes_its_first_rejection_even_at_a_new_leader() {
     with_cluster(96, |world| async move {
         let options = v1::KeyspaceOptions { quota_bytes: Some(1_000), ..strong("ordered") };
         world.create(KEYSPACE, options).await;
         build(&world, KEYSPACE, v1::Index { unique: true, ..by_town() }).await;
         world.call(0, put(KEYSPACE, "a", &in_town("x"))).await;
-        let writes = [
-            (1, in_town("x"), "is unique", Reason::AlreadyExists, Reason::AlreadyExists),
-            (2, "v".repeat(2_000), "quota", Reason::QuotaExceeded, Reason::BelowWindow),
-        ];
         let (leader, [follower, _]) = world.followers(KEYSPACE, "b").await;
-        for round in 0..3 {
-            if round == 2 {
+        // A client gives the age of its first attempt if it has lost a response.
+        let rejection = async |sequence, value: &str, retry_age_us| {
+            let id = v1::RequestId { retry_age_us, ..world.request_id(7, sequence) };
+            let request = put(KEYSPACE, "b", value).with_id(id);
+            let error = world.request(follower, request).await.unwrap_err();
+            assert_eq!(error.effect(), Effect::None, "{error}");
+            (error.reason().unwrap(), error.to_string())
+        };
+        let (duplicate, large) = (in_town("x"), "v".repeat(2_000));
+        let not_unique = rejection(1, &duplicate, None).await;
+        let over_quota = rejection(2, &large, None).await;
+        assert_eq!((not_unique.0, over_quota.0), (Reason::AlreadyExists, Reason::QuotaExceeded));
+
+        // A new write of the duplicate would succeed now, so only a remembered rejection can be repeated.
+        world.call(0, put(KEYSPACE, "a", &in_town("elsewhere"))).await;
+        for has_new_leader in [false, true] {
+            if has_new_leader {
                 world.isolate(leader);
             }
-            for (sequence, value, text, reason, reason_after_loss) in &writes {
-                // A client gives the age of its first attempt if it has lost a response.
-                for (retry_age_us, reason) in [(None, reason), (Some(1), reason_after_loss)] {
-                    let id = v1::RequestId { retry_age_us, ..world.request_id(7, *sequence) };
-                    let request = put(KEYSPACE, "b", value).with_id(id);
-                    let error = world.request(follower, request).await.unwrap_err();
-                    let actual = (error.reason(), error.effect());
-                    assert_eq!(actual, (Some(*reason), Effect::None), "round {round}: {error}");
-                    assert!(error.to_string().contains(text), "round {round}: {error}");
-                }
-            }
+            assert_eq!(rejection(1, &duplicate, None).await, not_unique);
+            assert_eq!(rejection(1, &duplicate, Some(1)).await, not_unique);
+            assert_eq!(rejection(2, &large, None).await, over_quota);
+            let (reason, message) = rejection(2, &large, Some(1)).await;
+            assert_eq!(reason, Reason::BelowWindow, "{message}");
+            assert!(message.ends_with(&format!("was not applied: {}", over_quota.1)), "{message}");
         }
     });
 }
