@@ -332,14 +332,14 @@ mod tests {
     const CHILD_ENV: &str = "QUORATE_MEASURES_MEMORY";
 
     #[test]
-    #[ignore = "extended"]
+    #[ignore = "slow"]
     fn samples_that_nobody_reads_take_no_memory() {
         if std::env::var_os(CHILD_ENV).is_none() {
             let name = "metrics::tests::samples_that_nobody_reads_take_no_memory";
             let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-            let output = child.args(["--exact", name]).env(CHILD_ENV, "1").output();
-            let output = output.unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+            let output = child.args(["--ignored", "--exact", name]).env(CHILD_ENV, "1").output();
+            let output = String::from_utf8(output.unwrap().stdout).unwrap();
+            assert!(output.contains("ok. 1 passed"), "{output}");
             return;
         }
         let handle = install_recorder().unwrap();
