@@ -26,6 +26,9 @@ use crate::node::rebalance::Rebalancer;
 const HOLD_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum time before the hold for `mixed` ranges to absorb their old dots, which involves every node.
 const ABSORB_TIMEOUT: Duration = Duration::from_secs(15);
+/// The steps that wait for a disk within either limit above: an entry in the range's log, and the catalog changes of
+/// both leaders. The limits are extended by the time for each.
+const DISK_STEPS: u32 = 3;
 /// Maximum time to move both ranges onto the same nodes before the merge is aborted.
 const COLOCATE_TIMEOUT: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,6 +67,7 @@ impl Rebalancer {
         if let Err(reason) = self.check_space_for_copy(range.id) {
             return self.abort_merge(group, merge.number, &reason);
         }
+        let disk_time = DISK_STEPS * self.peers.disk_margin(&range.replicas);
         let is_mixed =
             keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeWithDotsInFlight);
         if is_mixed
@@ -72,7 +76,7 @@ impl Rebalancer {
             let progress = group.merge_state.update(merge.number, |progress| {
                 progress.colocated_at.get_or_insert_with(Instant::now);
             });
-            if progress.colocated_at.is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT) {
+            if progress.colocated_at.is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT + disk_time) {
                 let reason = "a node is unreachable, or eventual writes are not absorbed yet";
                 self.abort_merge(group, merge.number, reason);
             }
@@ -87,7 +91,7 @@ impl Rebalancer {
             }
         });
         let since = progress.ready_at.unwrap_or(progress.since);
-        if since.elapsed() >= HOLD_WAIT_MAX || hold.number() > merge.number {
+        if since.elapsed() >= HOLD_WAIT_MAX + disk_time || hold.number() > merge.number {
             return self.abort_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();

@@ -11,7 +11,8 @@ use quorate_simulate::{Cluster, NodeSettings, node_id, wait_until};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::world::{TestCluster, run_simulated};
-use crate::requests::{Call, get, new_keyspace, put, strong};
+use crate::requests::{Call, get, mixed, new_keyspace, put, strong};
+use crate::tasks::holds_by;
 
 /// The longest ordinary failover: a leader's lease, an election timeout, and a few round trips.
 const FAILOVER_MAX: Duration = Duration::from_millis(950);
@@ -137,6 +138,25 @@ fn a_cluster_whose_disks_have_just_become_slow_fails_over() {
         world.disks.iter().for_each(|it| it.set_sync_latency(Duration::from_secs(2)));
         world.isolate(old);
         replicas.load(&world.others(&[old]), Duration::ZERO).await;
+    });
+}
+
+#[test]
+fn a_range_splits_and_merges_on_slow_disks() {
+    run_simulated(async {
+        let world = TestCluster::with_nodes(1, Default::default(), 3).await;
+        world.create("ordered", mixed("siblings")).await;
+        world.await_current_version().await;
+        world.disks.iter().for_each(|it| it.set_sync_latency(Duration::from_secs(2)));
+        world.put(0, "ordered", "z", "value").await;
+        let until = Instant::now() + Duration::from_secs(240);
+        let is_split =
+            async || world.request_split(0, "ordered", "m").await.is_ok_and(|it| it.done);
+        assert!(holds_by(until, 1_000, is_split).await, "the split does not finish");
+        let is_merged =
+            async || world.request_merge(0, "ordered", "m").await.is_ok_and(|it| it.done);
+        assert!(holds_by(until, 1_000, is_merged).await, "the merge does not finish");
+        assert_eq!(world.value(0, "ordered", "z").await.as_deref(), Some("value"));
     });
 }
 
