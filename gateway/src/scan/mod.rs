@@ -145,6 +145,8 @@ impl Scanner {
         if ranges.is_empty() {
             return Ok(PageRows::new(at));
         }
+        // A later page must not report a snapshot that the earlier rows are not from.
+        let lacks_snapshot = is_resumed && at.is_none();
         let at = match at {
             None if ranges.len() > 1 && scan.keeps_history() && !scan.is_eventual() => {
                 self.snapshot(scan, &ranges).await?
@@ -159,6 +161,9 @@ impl Scanner {
                 self.gather_sequentially(scan, &ranges, bounds, at, limit).await?
             }
         };
+        if lacks_snapshot {
+            page_rows.at = Revision::ZERO;
+        }
         if scan.keeps_history() || stale {
             page_rows.has_more |= PageBudget::truncate(&mut page_rows.entries);
         } else if page_rows.has_more {

@@ -101,6 +101,17 @@ fn ranges_without_a_common_revision_are_read_without_a_snapshot() {
         for text in ["stale", "session"] {
             assert_eq!(check_reads(&world, 0, text, 3).await, [0; 3], "{text}");
         }
+        // Later pages could have a snapshot, but the first rows are not from it.
+        let first_scan = v1::ScanRequest { limit: 1, ..scan_at("stale") };
+        let first_query = v1::QueryRequest { limit: 1, ..query(KEYSPACE, "", "stale") };
+        let page_token = world.call(0, first_scan.clone()).await.next_page_token;
+        let next_scan = v1::ScanRequest { page_token, ..first_scan };
+        let page_token = world.call(0, first_query.clone()).await.next_page_token;
+        let next_query = v1::QueryRequest { page_token, ..first_query };
+        world.network.heal();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(world.call(0, next_scan).await.at_revision, 0);
+        assert_eq!(world.call(0, next_query).await.at_revision, 0);
     });
 }
 
