@@ -50,8 +50,8 @@ impl InvariantChecker {
 
     /// State machine safety: replicas at the same applied index have the same state.
     fn check_state(&mut self, range: RangeId, group: &Group) -> Result<(), String> {
-        // Skip a table that cannot be read because its disk is failing.
-        let Ok((position, hash)) = group.table().hash() else {
+        // Skip a table that cannot be read because its disk is failing, and one that awaits its snapshot.
+        let (Ok((position, hash)), false) = (group.table().hash(), group.is_filling()) else {
             return Ok(());
         };
         let index = position.index;

@@ -244,7 +244,7 @@ impl World {
             let is_known =
                 |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
             self.eventually("all nodes support regions and splits", READY_TIMEOUT, || {
-                geography.is_none() && self.plan.settings.split_bytes == 0
+                geography.is_none() && self.plan.settings.split_bytes == 0 && !work.uses_model()
                     || self.process(0).is_some_and(is_known)
             })
             .await?;

@@ -325,7 +325,7 @@ default_sweep_controls! {
     absorb_whole_keys: AbsorbWholeKeys in LargeValues from 103 causes Text("oversized log entry"),
     delay_as_clock_offset: DelayAsClockOffset from 16 causes Text("unfounded refusal"),
     counter_expires_in_parts: CounterExpiresInParts in Counters from 26 causes Text("counters: partial"),
-    default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 37 causes Text("leases: expired"),
+    default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 37 causes Text("leases: vanished"),
     delete_always_counts: DeleteAlwaysCounts from 3 causes OnlyWithBug,
     estimate_ignores_losses: EstimateIgnoresLosses from 37 causes Text("estimate of"),
     no_check_quorum: NoCheckQuorum from 1 causes OnlyWithBug,

@@ -220,6 +220,10 @@ impl Workload {
             && !settings.upgrades
     }
 
+    pub(crate) fn uses_model(self) -> bool {
+        Shape::of(self, 0).is_some()
+    }
+
     /// Whether its clients split ranges.
     pub(crate) fn splits_ranges(self, seed: u64) -> bool {
         Shape::of(self, seed).is_some_and(|shape| shape.splits_ranges())

@@ -7,7 +7,9 @@ use quorate_types::{Effect, Reason};
 use crate::cluster::indexes::{build, by_town, in_town};
 use crate::cluster::splits::KEYSPACE;
 use crate::cluster::world::with_cluster;
-use crate::requests::{Retryable, batch, compare_and_set, delete, op_delete, op_get, op_put, put, strong};
+use crate::requests::{
+    Retryable, batch, compare_and_set, delete, op_delete, op_get, op_put, put, strong,
+};
 
 /// The result of each operation: whether it found the key, and the value.
 fn outcomes(response: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
@@ -63,12 +65,16 @@ fn a_retried_condition_reports_the_version_on_which_it_failed() {
     with_cluster(95, |world| async move {
         let first = world.call(0, put("default", "lock", "held")).await.revision;
         let absent = v1::expect::State::Absent(true);
-        let take = compare_and_set("default", "lock", absent, "mine").with_id(world.request_id(7, 1));
+        let take =
+            compare_and_set("default", "lock", absent, "mine").with_id(world.request_id(7, 1));
         let release = v1::DeleteRequest { if_revision: 1, ..delete("default", "lock") };
         let release = release.with_id(world.request_id(7, 2));
         for _ in 0..2 {
             let failed = world.call(0, take.clone()).await;
-            assert_eq!((failed.succeeded, failed.current.map(|it| it.revision)), (false, Some(first)));
+            assert_eq!(
+                (failed.succeeded, failed.current.map(|it| it.revision)),
+                (false, Some(first))
+            );
             let error = world.request(0, release.clone()).await.unwrap_err();
             assert!(error.to_string().contains(&first.to_string()), "{error}");
             world.call(0, delete("default", "lock")).await;
