@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use quorate_client::observer::{Exchange, Observer};
 use quorate_client::{Client, ClientError, Code, Receipt, SESSION_BEGIN};
 use quorate_jepsen::levels::{Call, Failure, Level, Period};
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::rng::SeededRng;
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
@@ -143,7 +142,10 @@ impl Worker {
         }
         let (count, lost_ns) = *attempts.seen.lock();
         (call.retried, call.lost_ns) = (count > 1, lost_ns);
-        call.failure = result.as_ref().err().map(|error| failure(error, &call, started.elapsed()));
+        call.failure = result
+            .as_ref()
+            .err()
+            .map(|error| failure(error, &call, started.elapsed(), client.timeout()));
         self.remember_write(&request, &call, started);
         let values = call.reads.first().map(|read| read.values.clone());
         self.harness.end(call);
@@ -170,13 +172,13 @@ impl Worker {
     }
 }
 
-fn failure(error: &ClientError, call: &Call, elapsed: Duration) -> Failure {
+fn failure(error: &ClientError, call: &Call, elapsed: Duration, timeout: Duration) -> Failure {
     let reason = error.reason();
     let is_transient = match reason {
         // A watch starts up to half the history in the past.
         Some(Reason::RevisionCollected) => elapsed > HISTORY / 2,
-        // To a node, an attempt that was delayed on its way looks like one with a wrong time.
-        Some(Reason::ClockSkew) => elapsed > CLOCK_OFFSET_MAX,
+        // The client corrects the time and resends the write, unless its time is up.
+        Some(Reason::ClockSkew) => elapsed >= timeout,
         // A node that has restarted since the request was sent cannot rule out a duplicate.
         Some(Reason::BelowWindow) => {
             call.operation == "increment" || call.retried && call.ladder != "linearizable"

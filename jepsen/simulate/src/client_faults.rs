@@ -12,9 +12,9 @@ use quorate_types::Timestamp;
 use crate::plan::one_of;
 use crate::settings::Settings;
 
-/// The range of the time for which a first attempt is held. A node cannot tell a shorter delay from clock error.
+/// The range of the time for which a first attempt is held. It starts just above the 500 ms that nodes tolerate.
 pub(crate) const HOLD_TIMES: (Duration, Duration) =
-    (Duration::from_millis(1_500), Duration::from_secs(10));
+    (Duration::from_millis(510), Duration::from_secs(10));
 /// The percentage of writes whose first attempt is held, with the setting `late-attempts`.
 pub(crate) const HOLD_PERCENT: u64 = 10;
 /// The percentage of writes whose response is lost, with the setting `lost-responses`.

@@ -76,6 +76,7 @@ impl World {
     /// Returns the space that a fault has taken.
     pub(crate) fn free_disk(&self, at: usize) {
         if self.plan.disk_capacity().is_some() {
+            self.sample_conditions();
             self.disk(at).leave_free(u64::MAX);
             self.change_truth(|_| ());
         }

@@ -144,7 +144,10 @@ async fn wake_all_ranges(world: &World) {
 /// Every node must catch up even on ranges that get no request. Rolling restarts wait for that.
 async fn await_caught_up(world: &World, deadline: Instant) -> Result<(), String> {
     // A split, merge or move may wait for a node with a corrupt disk forever.
-    for at in world.all().filter(|_| !world.has_corrupt_node()) {
+    if world.exempt_corrupt_node() {
+        return Ok(());
+    }
+    for at in world.all() {
         while let Some(process) = world.process(at)
             && let Some(range) =
                 process.raft.find_lagging_range(Instant::now() + POLL_INTERVAL).await
@@ -192,7 +195,7 @@ async fn await_serving(
 impl World {
     /// Whether the cluster has recovered with all of its nodes.
     pub(crate) fn can_take_more_faults(&self) -> bool {
-        !self.has_new_violation() && !self.has_corrupt_node()
+        !self.has_new_violation() && !self.exempt_corrupt_node()
     }
 
     /// A real node rejects a log entry above the message limit, however often it is proposed.

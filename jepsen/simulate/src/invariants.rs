@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quorate_raft::Group;
 use quorate_types::{Mode, RangeId};
 
+use crate::exemptions::Exemption;
 use crate::world::{SharedWorld, World};
 
 /// Number of entries checked before the last entry of a log.
@@ -114,6 +115,7 @@ fn check_eventual(world: &World, at: usize, range: RangeId) -> Result<(), String
     let catalog = process.raft.catalog();
     let mode = catalog.range(range).map(|(it, _)| it.options.mode);
     let is_serving = catalog.serves(range) && process.eventual.has_replica(range);
+    world.exempt(Exemption::MixedOverlay, is_serving && mode == Some(Mode::Mixed));
     if mode == Some(Mode::Eventual)
         && is_serving
         && !world.has_faulty_disk(at)

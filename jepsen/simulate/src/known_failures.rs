@@ -48,6 +48,12 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         description: "A gateway's clock decides what the first attempt of a write with a token replaces.",
         text: "undone (by a session, with a clock offset)",
     },
+    KnownFailure {
+        name: "resent-write-changes-error",
+        issue: "Fewer ways to write",
+        description: "The retry of a rejected write fails with BELOW_WINDOW, although the node knows the first reason.",
+        text: "rejection replaced by BELOW_WINDOW",
+    },
 ];
 
 /// A violation that a known failure explains.

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client_faults::{ClockError, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::ClientNetwork;
+use crate::exemptions::Exemption;
 use crate::faults::inject;
 use crate::flapping;
 use crate::history::Violation;
@@ -168,6 +169,9 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     }
     world.all().for_each(|at| run.network.close(&address(node_id(at).0)));
     let calls = run.cluster.calls.lock();
+    for call in calls.iter().filter(|it| it.failure.is_some() && it.session.is_some()) {
+        world.exempt(Exemption::SessionAfterFault, call.period.health == Health::Healthy);
+    }
     let found = violations(&calls, &mut Budget::unbounded()).expect("the budget has no limit");
     let found = found.iter().map(|it| {
         let calls: Vec<_> = it.calls.iter().map(ToString::to_string).collect();
@@ -277,6 +281,7 @@ impl Run {
             let process = self.world.process(at).ok_or("a node failed to start")?;
             let handler =
                 quorate_server::grpc_handler(&process.gateway).map_err(|error| chain(&error))?;
+            let handler = self.world.check_services(at, handler);
             self.network.listen(address(node_id(at).0), handler, process.alive);
             self.world
                 .delay_inbound(at, Duration::from_millis(one_of(&mut self.rng, &[0, 0, 2, 8])));

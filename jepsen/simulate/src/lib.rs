@@ -13,12 +13,14 @@
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
 mod accidents;
+mod causes;
 mod client_faults;
 mod client_network;
 mod cluster;
 mod concurrent_faults;
 mod disk_faults;
 mod draws;
+mod exemptions;
 mod faults;
 mod final_checks;
 mod flapping;
@@ -61,6 +63,7 @@ mod wrong_clocks;
 
 pub use client_network::{ClientNetwork, WAN_PREFIX};
 pub use cluster::{Cluster, wait_until};
+pub use exemptions::{Exemption, ExemptionCounts};
 pub use faults::{Fault, Interruption, Part, ScheduledFault};
 pub use flapping::Flap;
 pub use history::Violation;

@@ -10,6 +10,7 @@ use quorate_proto::v1::{self, Copies, pipeline_request::Request};
 use quorate_types::{Mode, Reason};
 use tokio::time::{Instant, sleep};
 
+use crate::exemptions::Exemption;
 use crate::node::{Process, node_index};
 use crate::request::{Failure, Level, PROBE_KEY, encode_key, get_request, put_request};
 use crate::situations::Situation;
@@ -90,8 +91,7 @@ fn levels(mode: Mode, replicas: usize) -> Vec<(Level, Service)> {
 impl World {
     /// Runs the check and reports violations. No fault may begin or end on its own any more.
     pub(crate) async fn check_liveness(&self) {
-        // A node with a corrupt disk may fail at any moment.
-        if self.has_corrupt_node() {
+        if self.exempt_corrupt_node() {
             return;
         }
         self.end_unmodelled_faults();
@@ -114,13 +114,17 @@ impl World {
         // A put under a unique index depends on all ranges of its keyspace.
         let workloads =
             self.plan.workloads.iter().filter(|it| it.keeps_values() && **it != Workload::Unique);
-        let keyspaces = workloads.take(1).map(|it| it.keyspace()).chain([DEFAULT_KEYSPACE]);
+        let chosen = workloads
+            .cycle()
+            .nth(self.plan.execution_seed as usize % self.plan.workloads.len().max(1));
+        let keyspaces = chosen.map(|it| it.keyspace()).into_iter().chain([DEFAULT_KEYSPACE]);
         let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
         let mut problems = self.readiness_problems(&state);
 
         let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
         problems.extend(results.into_iter().filter_map(Result::err));
-        if self.truth.lock().stable_for() <= started.elapsed() || self.catalog_epochs() != epochs {
+        let has_changed = self.truth.lock().stable_for() <= started.elapsed();
+        if has_changed || self.exempt(Exemption::ChangingRange, self.catalog_epochs() != epochs) {
             return self.trace.line(|| "liveness check discarded: the cluster changed".to_owned());
         }
         self.record_probed(&state, &probes);
@@ -133,6 +137,12 @@ impl World {
     /// Ends the faults for which the rules state no obligations.
     fn end_unmodelled_faults(&self) {
         for at in self.all() {
+            let node = self.truth.lock().nodes[at].clone();
+            let has_fault = node.clock_offset_ms != 0
+                || node.inbound_delay > DELAY_MAX
+                || self.has_faulty_disk(at)
+                || self.is_disk_full(at);
+            self.exempt(Exemption::FaultEndedEarly, has_fault);
             // A node refuses clients while its clock is wrong.
             self.set_clock_offset(at, 0);
             self.disk(at).clear_faults();
@@ -140,8 +150,7 @@ impl World {
             if self.disk(at).is_powered_off() {
                 self.cut_power(at);
             }
-            let delay = self.truth.lock().nodes[at].inbound_delay;
-            if delay > DELAY_MAX {
+            if node.inbound_delay > DELAY_MAX {
                 self.delay_inbound(at, Duration::ZERO);
             }
         }
@@ -187,23 +196,24 @@ impl World {
             let (range, _) = view.route(&encode_key(PROBE_KEY));
             let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
             let placement = (range.id, replicas.clone());
-            if *agreed.get_or_insert(placement.clone()) != placement
+            let is_changing = *agreed.get_or_insert(placement.clone()) != placement
                 || range.lineage.is_changing()
-                || !range.has_no_pending_move()
-            {
+                || !range.has_no_pending_move();
+            if self.exempt(Exemption::ChangingRange, is_changing) {
                 return Vec::new();
             }
             let is_idle = process.raft.group(range.id).is_some_and(|it| it.is_quiesced());
             self.reach_if(is_idle, Situation::IdleRangeProbed);
+            let has_others = self.exempt(Exemption::SeveralRanges, view.ranges.len() > 1);
             for (level, service) in levels(view.options.mode, replicas.len()) {
                 let obligation = self.obligation(state, node, range, service);
                 // A transaction that waits for another range holds back the closed timestamp.
-                let may_wait = service == Service::BoundedRead && view.ranges.len() > 1;
+                let may_wait = service == Service::BoundedRead && has_others;
                 if obligation != Obligation::Optional && !may_wait {
                     // A scan of several ranges depends on other replicas.
                     let operations = Operation::all_for(service)
                         .iter()
-                        .filter(|it| **it != Operation::Scan || view.ranges.len() == 1);
+                        .filter(|it| **it != Operation::Scan || !has_others);
                     probes.extend(operations.map(|&operation| Probe {
                         node,
                         keyspace,
@@ -254,11 +264,13 @@ impl World {
             (Ok(_), false) => return Err(format!("served {subject}, which is impossible")),
             (Ok(_), true) | (Err(_), false) => {}
         }
-        if self.has_unreported_stall(node) {
+        if self
+            .exempt(Exemption::UncertainPrediction, is_degraded || self.has_unreported_stall(node))
+        {
             return Ok(());
         }
         // A stalled disk shows only once it is written to, so the later prediction may be the right one.
-        let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve && !is_degraded;
+        let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve;
         match predicted.filter(is_wrong).and(self.predict(probe, operation)).filter(is_wrong) {
             Some(wrong) if must_serve => {
                 Err(format!("explain rules out {subject}: {}", wrong.problem))
@@ -299,7 +311,7 @@ impl World {
     /// available if some range has no majority.
     fn readiness_problems(&self, state: &ClusterState) -> Vec<String> {
         let mut problems = Vec::new();
-        if self.truth.lock().is_degraded() {
+        if self.exempt(Exemption::UncertainPrediction, self.truth.lock().is_degraded()) {
             return problems;
         }
         for (node, process) in self.running(state) {
@@ -310,7 +322,10 @@ impl World {
             let is_current = self.catalog_epochs().iter().all(|it| *it == catalog.epoch());
             let is_settled =
                 ranges.iter().all(|it| !it.lineage.is_changing() && it.has_no_pending_move());
-            if ranges.is_empty() || !is_current || !is_settled || state.stalled.contains(&node) {
+            if ranges.is_empty()
+                || state.stalled.contains(&node)
+                || self.exempt(Exemption::ChangingRange, !is_current || !is_settled)
+            {
                 continue;
             }
             let obligations = ranges

@@ -302,19 +302,6 @@ impl Plan {
             || faults.any(|planned| changes(planned.fault))
     }
 
-    /// Whether ranges may split, merge or move.
-    pub(crate) fn changes_topology(&self) -> bool {
-        let moves = |fault| {
-            matches!(
-                fault,
-                Fault::Move { .. } | Fault::Drain(_) | Fault::Join | Fault::SetReplication(..)
-            )
-        };
-        self.splits_ranges()
-            || self.rebuild_after().is_some()
-            || self.faults.iter().any(|planned| moves(planned.fault))
-    }
-
     /// The size of a WAL segment that holds the plan's largest log entry, or 0 if any segment does.
     pub(crate) fn segment_bytes_min(&self) -> u64 {
         let has_large_values = self.workloads.contains(&Workload::LargeValues);

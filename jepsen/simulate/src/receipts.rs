@@ -18,6 +18,7 @@ use quorate_workloads::claims;
 use tokio::time::Instant;
 
 pub(crate) use self::ledger::Ledger;
+use crate::exemptions::Exemption;
 use crate::node::{Process, node_index};
 use crate::request::{Failure, describe_request};
 use crate::situations::Situation;
@@ -187,17 +188,20 @@ impl World {
             if stalled_since.is_some_and(|since| since < exchange.first_started()) {
                 return Err(format!("copies include node {id}, whose disk is stalled"));
             }
-            // A replica that has moved or split since may rightly lack the dot.
-            let is_fixed = receipt.replicas.contains(&id)
-                && !self.plan.changes_topology()
-                && !self.is_corrupt(at);
+            let is_intact = receipt.replicas.contains(&id) && !self.is_corrupt(at);
             let (range, wanted) = (RangeId(receipt.range), [dot].into_iter().collect());
-            let is_missing = self.process(at).filter(|_| is_fixed).is_some_and(|process| {
+            let is_missing = self.process(at).filter(|_| is_intact).is_some_and(|process| {
                 process.eventual.missing_dots(range, &wanted).is_ok_and(|it| !it.is_empty())
                     && !process.raft.group(range).is_some_and(|it| has_unapplied(&it, dot))
                     && !exchange.written_key().is_some_and(|key| key_has(&process, range, key, dot))
             });
-            if is_missing {
+            // A replica that has moved or split since may rightly lack the dot.
+            let time = exchange.first_started().elapsed();
+            // A replayed receipt may name the dot of an attempt that was discarded as a duplicate.
+            if is_missing
+                && !self.exempt(Exemption::ChangingRange, self.has_changed(range, time))
+                && !self.exempt(Exemption::UnknownOutcome, receipt.replayed)
+            {
                 return Err(format!("copies include node {id}, which lacks write {dot}"));
             }
         }
@@ -219,16 +223,17 @@ impl World {
         };
         self.reach(Situation::VisibilityEstimated);
         let replicas = self.replicas_of(receipt);
-        let truth = self.truth.lock();
-        let mut lost = truth.nodes[node_index(NodeId(receipt.node))].lost_copies.iter();
-        match lost.find(|it| {
+        let lost = self.truth.lock().nodes[node_index(NodeId(receipt.node))].lost_copies.clone();
+        let has_changed = || self.has_changed(RangeId(receipt.range), ESTIMATE_PAUSE);
+        match lost.iter().find(|it| {
             replicas.contains(&it.to)
                 && it.at + estimate < started
                 && it.at.elapsed() < ESTIMATE_PAUSE
         }) {
             // A read of all primaries sees every write.
             Some(lost)
-                if receipt.replicas.len() < replicas.len() && !self.plan.changes_topology() =>
+                if receipt.replicas.len() < replicas.len()
+                    && !self.exempt(Exemption::ChangingRange, has_changed()) =>
             {
                 Err(format!(
                     "estimate of {estimate:?}, although node {} missed a write {:?} earlier",

@@ -78,7 +78,7 @@ impl Plan {
 impl World {
     /// Requests another replication factor, unless a corrupt node could block the change.
     pub(crate) async fn change_replication(&self, keyspace: u64, replicas: u32) {
-        if !self.has_corrupt_node() || self.lost.get().is_some() {
+        if self.lost.get().is_some() || !self.exempt_corrupt_node() {
             self.request_replication(self.plan.selected_keyspace(keyspace), replicas, None).await;
         }
     }
@@ -99,9 +99,9 @@ impl World {
             geography,
             ..v1::AlterKeyspaceRequest::default()
         };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let altered = process.gateway.boxed().alter_keyspace(request, deadline).await;
-        let status = altered.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
+        let send = |deadline| process.gateway.boxed().alter_keyspace(request, deadline);
+        let altered = self.administer(&process, send).await;
+        let status = altered.err().unwrap_or_else(|| "accepted".to_owned());
         self.trace.line(|| format!("replication {replication} for keyspace {name}: {status}"));
     }
 
@@ -153,9 +153,9 @@ impl World {
     /// Takes the next step of removing a lost node, and fails until that is complete.
     pub(crate) async fn remove_lost(&self, lost: usize) -> Result<(), String> {
         let process = self.any_process().ok_or("no node is running")?;
-        let deadline = || Instant::now() + REQUEST_TIMEOUT;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let catalog =
-            process.raft.confirmed_catalog(deadline()).await.ok_or("the catalog is unavailable")?;
+            process.raft.confirmed_catalog(deadline).await.ok_or("the catalog is unavailable")?;
         if catalog.node(node_id(lost)).is_none() {
             return Ok(());
         }
@@ -166,7 +166,7 @@ impl World {
             .filter(|it| it.draining && !it.removed && node_index(it.id) != lost)
         {
             let request = v1::DrainNodeRequest { node: node.id.0, cancel: true };
-            gateway.drain_node(&request, deadline()).await.map_err(|error| error.to_string())?;
+            self.administer(&process, |deadline| gateway.drain_node(&request, deadline)).await?;
         }
         let remaining = catalog.nodes().len() as u32 - 1;
         for keyspace in
@@ -177,7 +177,7 @@ impl World {
             self.request_replication(&keyspace.name, remaining, Some(no_goal)).await;
         }
         let request = v1::RemoveNodeRequest { node: node_id(lost).0, force: true };
-        gateway.remove_node(&request, deadline()).await.map_err(|error| error.to_string())?;
+        self.administer(&process, |deadline| gateway.remove_node(&request, deadline)).await?;
         Ok(())
     }
 }

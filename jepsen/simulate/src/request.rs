@@ -1,10 +1,10 @@
 //! Helpers that send requests to a gateway and interpret the responses. Requests in flight die with their
 //! process.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::{Effect, Reason, chain};
 use tokio::time::Instant;
@@ -135,18 +135,22 @@ pub(crate) fn describe_request(node: usize, request: &Request) -> String {
     format!("at n{}, {}", node_id(node), level.unwrap_or_default())
 }
 
-/// Describes the operation of a request and, if it has a single key, its key.
-fn describe_operation(request: &Request) -> String {
+/// Describes a request's operation, its key if it has only one, its node and its level.
+pub(crate) fn describe(node: usize, request: &Request) -> String {
+    let target = describe_request(node, request);
     let (operation, key) = match request {
         Request::Get(it) => ("get".to_owned(), &it.key),
         Request::Put(it) => (format!("put {} in", decode_value(&it.value)), &it.key),
         Request::Delete(it) => ("delete".to_owned(), &it.key),
         Request::Update(it) => ("update".to_owned(), &it.key),
         Request::Scan(it) => ("scan".to_owned(), &it.prefix),
-        _ => return "request".to_owned(),
+        other => {
+            let text = format!("{other:?}");
+            return format!("{} {target}", text.split('(').next().unwrap_or_default());
+        }
     };
     let keyspace = target_of(request).map_or("", |(keyspace, _)| keyspace);
-    format!("{operation} {keyspace}/{}", key.escape_ascii())
+    format!("{operation} {keyspace}/{} {target}", key.escape_ascii())
 }
 
 fn format_consistency(consistency: &v1::Consistency) -> String {
@@ -192,13 +196,12 @@ impl World {
     ) -> Result<Response, Failure> {
         self.trace.keep(|| TraceEvent::Request(describe_request(node, &request)));
         let started = Instant::now();
-        let result = self.serve_unchecked(node, timeout, request.clone()).await;
+        let result = self.attempt(node, timeout, &request).await;
         let exchange = Exchange { node, started, request: &request, result: &result };
         self.trace.keep(|| {
-            let (operation, target) =
-                (describe_operation(&request), describe_request(node, &request));
+            let request = describe(node, &request);
             TraceEvent::Receipt(format!(
-                "{operation} {target}, after {:?}: {}",
+                "{request}, after {:?}: {}",
                 started.elapsed(),
                 exchange.describe_result()
             ))
@@ -219,19 +222,38 @@ impl World {
         request: Request,
         started: Instant,
     ) {
-        let result = self.serve_unchecked(node, timeout, request.clone()).await;
+        let result = self.attempt(node, timeout, &request).await;
         self.trace.line(|| {
-            let (operation, target) =
-                (describe_operation(&request), describe_request(node, &request));
             let exchange = Exchange { node, started, request: &request, result: &result };
+            let request = describe(node, &request);
             format!(
-                "response dropped: {operation} {target}, after {:?}: {}",
+                "response dropped: {request}, after {:?}: {}",
                 started.elapsed(),
                 exchange.describe_result()
             )
         });
         let result = result.and(Err(Failure { may_have_effect: true, ..Failure::default() }));
         self.check_exchange(&Exchange { node, started, request: &request, result: &result });
+    }
+
+    /// Executes one attempt, and checks the causes of its errors.
+    async fn attempt(
+        &self,
+        node: usize,
+        timeout: Duration,
+        request: &Request,
+    ) -> Result<Response, Failure> {
+        let started = Instant::now();
+        let result = self.serve_unchecked(node, timeout, request.clone()).await;
+        self.causes.attempts.fetch_add(1, Ordering::Relaxed);
+        let errors = match &result {
+            Err(failure) => Vec::from_iter(failure.reason.map(|_| &*failure.wire)),
+            Ok(Response::Batch(it)) => it.results.iter().flat_map(|it| &it.error).collect(),
+            Ok(_) => Vec::new(),
+        };
+        errors.into_iter().for_each(|it| self.check_error(node, started, Some(request), it));
+        self.check_resend(&Exchange { node, started, request, result: &result });
+        result
     }
 
     async fn serve_unchecked(
@@ -262,14 +284,6 @@ impl World {
             ));
             failure("the node did not respond", Effect::Unknown)
         })?;
-        if let Some(Err(error @ GatewayError::ClockOffset { .. })) = &served
-            && self.truth.lock().are_clocks_in_bounds()
-        {
-            self.report_violation(format!(
-                "liveness: unfounded refusal at node {}: {error}",
-                node + 1
-            ));
-        }
         served.ok_or_else(|| failure("the node stopped", Effect::Unknown))?.map_err(|error| {
             Failure {
                 message: chain(&error),

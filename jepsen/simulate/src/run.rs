@@ -10,6 +10,7 @@ use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
 use crate::client_network::ClientNetwork;
+use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::inject;
 use crate::final_checks::{await_recovery, rolling_restart};
 use crate::history::Violation;
@@ -62,6 +63,8 @@ pub struct Outcome {
     pub violations: Vec<Violation>,
     /// The violations that known failures explain. They are not among the problems.
     pub known: Vec<KnownViolation>,
+    /// The checks that the run skipped or weakened.
+    pub exemptions: ExemptionCounts,
     /// Why the run proves nothing although it may have no violation. Empty if it has enough evidence.
     pub inconclusive: Vec<String>,
     /// A hash of all messages, faults, calls, responses and disk writes. The same plan yields the same hash.
@@ -104,12 +107,11 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
     let mut outcome = run_isolated(move || run_on_this_thread(&thread_plan, &thread_handle))
         .unwrap_or_else(|| {
             // A real server would abort too. That is not a violation if the plan corrupts a disk.
-            let violations = if plan.corrupts_data() {
-                Vec::new()
-            } else {
-                vec![Violation::other("the process aborted".to_owned())]
-            };
-            aborted_outcome(&handle.trace, violations)
+            if plan.corrupts_data() {
+                let exemptions = [(Exemption::CorruptAbort, 1)].into();
+                return Outcome { exemptions, ..aborted_outcome(&handle.trace, Vec::new()) };
+            }
+            aborted_outcome(&handle.trace, vec![Violation::other("the process aborted".to_owned())])
         });
     if plan.accepts_known_failures {
         outcome.known = known_failures::extract(KNOWN_FAILURES, &mut outcome.violations);
@@ -154,11 +156,13 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
             return aborted_outcome(&trace, vec![Violation::other(problem)]);
         }
     };
+    let log = world.causes.log.collect();
     let checked = tokio::time::timeout(timeout, run_and_check(&world)).await;
     let (calls, mut violations) = checked.unwrap_or_else(|_| {
         let problem = format!("the run hung: not finished after {timeout:?}");
         (0, vec![Violation::other(problem)])
     });
+    drop(log);
     trace.mix_numbers(&world.disks_digest());
     let [moves, splits, merges] = world.change_counts();
     let situations = *world.situations.lock();
@@ -177,9 +181,17 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         calls,
     };
     violations.extend(world.violations().into_iter().map(Violation::other));
+    let exemptions = world.exemptions.lock().clone();
     world.stop_all();
     violations.extend(leaked_tasks(world).await.map(Violation::other));
-    Outcome { inconclusive, violations, hash: trace.hash(), stats, ..Outcome::default() }
+    Outcome {
+        inconclusive,
+        violations,
+        exemptions,
+        hash: trace.hash(),
+        stats,
+        ..Outcome::default()
+    }
 }
 
 /// Returns the number of successful calls, and the violations in their histories.

@@ -8,7 +8,6 @@ use quorate_proto::v1;
 
 use quorate_types::{NodeId, RangeId};
 use quorate_workloads::watch::watched_key;
-use tokio::time::Instant;
 
 use crate::node::{Process, node_id};
 use crate::request::encode_key;
@@ -30,7 +29,7 @@ impl World {
     /// Starts a replica move, if some node has no replica of the range. Does nothing once a disk is corrupt:
     /// that node no longer participates, and a move that waits for it would require replacing it.
     pub(crate) async fn begin_move(&self, range: u64, from: u64, to: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
+        let Some(process) = self.any_process().filter(|_| !self.exempt_corrupt_node()) else {
             return;
         };
         let catalog = process.raft.catalog();
@@ -48,13 +47,10 @@ impl World {
             from: holders[(from % holders.len() as u64) as usize].0,
             to: free[(to % free.len() as u64) as usize].0,
         };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let status = match process.gateway.boxed().move_range(&request, deadline).await {
-            Ok(response) => response.step,
-            Err(error) => error.to_string(),
-        };
+        let send = |deadline| process.gateway.boxed().move_range(&request, deadline);
+        let status = self.administer(&process, send).await.map(|it| it.step);
         let v1::MoveRangeRequest { range, from, to } = request;
-        self.trace.line(|| format!("move range {range} from node {from} to node {to}: {status}"));
+        self.trace.line(|| format!("move range {range} from node {from} to node {to}: {status:?}"));
     }
 
     /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `filter`.
@@ -71,7 +67,7 @@ impl World {
 
     /// Starts merging two adjacent ranges, if some keyspace has more than one.
     pub(crate) async fn begin_merge(&self, keyspace: u64, boundary: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
+        let Some(process) = self.any_process().filter(|_| !self.exempt_corrupt_node()) else {
             return;
         };
         let catalog = process.raft.catalog();
@@ -93,13 +89,10 @@ impl World {
             keyspace: keyspace.name.clone(),
             key: starts[boundary as usize + 1].slice(KEYSPACE_BYTES..),
         };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let status = match process.gateway.boxed().merge_range(&request, deadline).await {
-            Ok(response) => response.step,
-            Err(error) => error.to_string(),
-        };
+        let send = |deadline| process.gateway.boxed().merge_range(&request, deadline);
+        let status = self.administer(&process, send).await.map(|it| it.step);
         let v1::MergeRangeRequest { keyspace, key } = request;
-        self.trace.line(|| format!("merge keyspace {keyspace} at {key:?}: {status}"));
+        self.trace.line(|| format!("merge keyspace {keyspace} at {key:?}: {status:?}"));
     }
 
     /// Starts splitting a range at one of the keys that clients use.
@@ -119,16 +112,13 @@ impl World {
 
     /// Asks a node to split a keyspace at `key`. Does nothing once a disk is corrupt.
     pub(crate) async fn request_split(&self, process: Process, keyspace: &str, key: Bytes) {
-        if self.has_corrupt_node() {
+        if self.exempt_corrupt_node() {
             return;
         }
         let request = v1::SplitRangeRequest { keyspace: keyspace.to_owned(), key: key.clone() };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let status = match process.gateway.boxed().split_range(&request, deadline).await {
-            Ok(response) => response.step,
-            Err(error) => error.to_string(),
-        };
-        self.trace.line(|| format!("split keyspace {keyspace} at {key:?}: {status}"));
+        let send = |deadline| process.gateway.boxed().split_range(&request, deadline);
+        let status = self.administer(&process, send).await.map(|it| it.step);
+        self.trace.line(|| format!("split keyspace {keyspace} at {key:?}: {status:?}"));
     }
 
     /// The number of ranges in a keyspace, according to a running node.
@@ -139,13 +129,13 @@ impl World {
 
     /// Starts draining a node, or cancels the drain.
     pub(crate) async fn drain(&self, at: usize, begin: bool) {
-        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
+        let Some(process) = self.any_process().filter(|_| !self.exempt_corrupt_node()) else {
             return;
         };
         let request = v1::DrainNodeRequest { node: node_id(at).0, cancel: !begin };
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let send = |deadline| process.gateway.boxed().drain_node(&request, deadline);
         // The request is rejected if no other node can take over.
-        let _ = process.gateway.boxed().drain_node(&request, deadline).await;
+        let _ = self.administer(&process, send).await;
     }
 
     pub(crate) fn has_corrupt_node(&self) -> bool {
@@ -154,7 +144,7 @@ impl World {
 
     /// Checks that all started moves, splits and merges have completed.
     pub(crate) fn check_changes_complete(&self) -> Result<(), String> {
-        let must_complete = !self.has_corrupt_node() || self.lost.get().is_some();
+        let must_complete = self.lost.get().is_some() || !self.exempt_corrupt_node();
         let Some(process) = self.any_process().filter(|_| must_complete) else {
             return Ok(());
         };

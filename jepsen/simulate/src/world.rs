@@ -26,7 +26,9 @@ use quorate_types::{NodeId, RangeId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::causes::Causes;
 use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
+use crate::exemptions::ExemptionCounts;
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::known_failures::{self, KNOWN_FAILURES};
@@ -84,6 +86,8 @@ pub(crate) struct World {
     pub(crate) trace: Trace,
     pub(crate) truth: Arc<Mutex<GroundTruth>>,
     pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) causes: Causes,
+    pub(crate) exemptions: Mutex<ExemptionCounts>,
     pub(crate) situations: Mutex<Situations>,
     /// Why the run lacks the evidence for a verdict.
     pub(crate) inconclusive: Mutex<Vec<String>>,
@@ -210,6 +214,8 @@ impl World {
             truth,
             situations: Mutex::default(),
             ledger: Mutex::default(),
+            causes: Causes::default(),
+            exemptions: Mutex::default(),
             lost: OnceLock::new(),
             upgraded_at: OnceLock::new(),
             held_until: Mutex::default(),
@@ -230,6 +236,7 @@ impl World {
             world.start_at_previous_version().await?;
         }
         world.create_keyspaces().await?;
+        world.monitor_conditions();
         Ok(world)
     }
 
@@ -432,6 +439,7 @@ impl World {
     fn stop_node(&self, at: usize, crash_disk: impl FnOnce(&SimDisk) -> SimDisk) {
         self.trace.line(|| format!("node {} stops", node_id(at)));
         self.change_truth(|truth| truth.nodes[at].lost_copies.clear());
+        self.sample_conditions();
         self.members[at].lock().had_disk_errors = false;
         self.cluster.stop(at, crash_disk);
     }
@@ -508,6 +516,7 @@ impl World {
             let after = self.rng.lock().below(LYING_SYNC_MAX);
             self.disk(at).lie_once_after(after);
         }
+        self.sample_conditions();
         let started = self.cluster.start(at).await;
         self.change_truth(|_| ());
         let Some(started) = started else { return };

@@ -107,6 +107,8 @@ struct State {
     redelivery_epoch: u64,
     /// The addresses that nodes have been told to dial. Messages are routed by node ID regardless.
     dialled: HashSet<String>,
+    /// See [`SimulatedNetwork::take_delays`].
+    delays: BTreeMap<(NodeId, NodeId), Duration>,
 }
 
 /// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
@@ -340,6 +342,7 @@ impl SimulatedNetwork {
     /// Reports to node `node` that its connections to `to` broke, which fails its pending calls.
     /// Messages in flight still arrive.
     pub fn break_connections(&self, node: NodeId, to: NodeId) {
+        self.state.lock().record_delay(node, to, Duration::MAX);
         let handler = self.state.lock().handlers.get(&node).cloned();
         if let Some(handler) = handler.and_then(|handler| handler.upgrade()) {
             for class in [Class::Consensus, Class::Bulk] {
@@ -405,6 +408,12 @@ impl SimulatedNetwork {
         self.state.lock().dialled.contains(address)
     }
 
+    /// The longest delay of a message on each link since the last call. A lost message, or a broken connection,
+    /// counts as [`Duration::MAX`].
+    pub fn take_delays(&self) -> BTreeMap<(NodeId, NodeId), Duration> {
+        std::mem::take(&mut self.state.lock().delays)
+    }
+
     /// Messages delivered so far.
     pub fn delivered(&self) -> u64 {
         self.state.lock().delivered
@@ -466,6 +475,8 @@ impl SimulatedNetwork {
         let observed = watched.then(|| message.envelope.clone());
         let (from, to, class) = lane;
         let scheduled = self.schedule(from, to, class, message);
+        let delay = scheduled.map_or(Duration::MAX, |(arrival, _)| arrival - Instant::now());
+        self.state.lock().record_delay(from, to, delay);
         if let Some(envelope) = observed {
             let event = scheduled.map_or(DeliveryEvent::Lost, |_| DeliveryEvent::Sent);
             self.notify_observer(lane, &envelope, event);
@@ -492,7 +503,7 @@ impl SimulatedNetwork {
             return;
         };
         if state.blocked.contains(&(from, to)) {
-            return;
+            return state.record_delay(from, to, Duration::MAX);
         }
         state.delivered += 1;
         let handler = state.handlers.get(&to).and_then(Weak::upgrade);
@@ -520,6 +531,11 @@ impl State {
         self.refusing.contains(&to)
             && !self.blocked.contains(&(from, to))
             && !self.blocked.contains(&(to, from))
+    }
+
+    fn record_delay(&mut self, from: NodeId, to: NodeId, delay: Duration) {
+        let longest = self.delays.entry((from, to)).or_default();
+        *longest = delay.max(*longest);
     }
 
     /// Counts a message of a lane, and returns whether it is the one to drop.

@@ -8,7 +8,7 @@ use quorate_storage::disk::sim::SeededRng;
 use quorate_types::chain;
 use tokio::time::{Instant, sleep};
 
-use crate::node::Process;
+use crate::node::{Process, node_index};
 use crate::plan::one_of;
 use crate::request::{Level, get_request, put_request};
 use crate::situations::Situation;
@@ -98,7 +98,8 @@ impl<'a> Load<'a> {
             };
             let node = process.raft.node_id().0;
             let request = Request::Put(put_request(keyspace, key, key, level));
-            match process.serve(request, WRITE_TIMEOUT).await {
+            let started = Instant::now();
+            match process.serve(request.clone(), WRITE_TIMEOUT).await {
                 Some(Ok(_)) => {
                     self.world
                         .trace
@@ -107,7 +108,9 @@ impl<'a> Load<'a> {
                     self.acknowledged.lock().push(Write { keyspace, key, level, node });
                 }
                 Some(Err(error)) => {
-                    result = Err(format!("node {node} at {level}: {}", chain(&error)))
+                    result = Err(format!("node {node} at {level}: {}", chain(&error)));
+                    let at = node_index(process.raft.node_id());
+                    self.world.check_error(at, started, Some(&request), &error.into());
                 }
                 None => result = Err(format!("node {node} has stopped")),
             }

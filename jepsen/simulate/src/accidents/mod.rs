@@ -5,6 +5,7 @@
 
 mod load;
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
@@ -71,6 +72,7 @@ async fn episodes(world: &SharedWorld) -> Result<u64, String> {
     for _ in 0..EPISODES {
         run.must_serve(&[], LOAD_TIME).await?;
         world.count_fault();
+        world.causes.has_impostor.store(true, Ordering::Relaxed);
         match run.rng.below(5) {
             0 => run.restore_snapshots().await?,
             1 => run.start_other_cluster().await?,
@@ -79,6 +81,7 @@ async fn episodes(world: &SharedWorld) -> Result<u64, String> {
             _ => run.start_copies().await?,
         }
         run.await_health().await?;
+        world.causes.has_impostor.store(false, Ordering::Relaxed);
     }
     run.load.check(run.processes(&[]).swap_remove(0)).await
 }

@@ -8,6 +8,7 @@ use quorate_types::Reason;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use super::ledger::RecordedWrite;
+use crate::exemptions::Exemption;
 use crate::model::Shape;
 use crate::request::decode_value;
 use crate::situations::Situation;
@@ -122,6 +123,12 @@ impl World {
             let mut copies = writes.iter().filter(|it| it.is_same_write(write));
             let may_be_replaced =
                 copies.any(|copy| writes.iter().any(|other| other.may_have_seen(copy)));
+            let is_gone = write.value.as_ref().is_some_and(|it| !found.contains(it));
+            let mut known = writes.iter().filter(|it| it.acknowledged.is_some());
+            self.exempt(
+                Exemption::UnknownOutcome,
+                is_gone && may_be_replaced && !known.any(|it| it.may_have_seen(write)),
+            );
             match &write.value {
                 Some(value) if !may_be_replaced && !found.contains(value) => {
                     return Err(format!(

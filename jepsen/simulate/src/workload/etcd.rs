@@ -11,7 +11,8 @@ use quorate_proto::etcd::etcdserverpb::{
 };
 use quorate_workloads::{LastRead, Response};
 use serde_json::{Value as Json, json};
-use tonic::Request;
+use tokio::time::Instant;
+use tonic::{Request, Status};
 
 use super::Client;
 use crate::request::{decode_value, encode_key, encode_value};
@@ -24,9 +25,20 @@ impl Client {
         request
     }
 
+    /// Runs a call at the node with index `at`, and checks its error. `None` if it fails.
+    async fn etcd_call<T>(
+        &self,
+        at: usize,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Option<T> {
+        let started = Instant::now();
+        let result = self.world.process(at)?.run_while_alive(call).await?;
+        result.map_err(|status| self.world.check_status(at, started, None, &status)).ok()
+    }
+
     pub(super) async fn etcd_register(&mut self) {
         let (key, at) = (self.key(), self.node());
-        let Some(mut process) = self.world.process(at) else {
+        let Some(process) = self.world.process(at) else {
             return;
         };
         let kv = kv_service(process.gateway.clone(), self.keyspace().to_owned());
@@ -34,7 +46,7 @@ impl Client {
             let call = self.caller.begin("read", Some(key), Json::Null);
             let request =
                 self.etcd_request(RangeRequest { key: encode_key(key), ..RangeRequest::default() });
-            let Some(Ok(response)) = process.run_while_alive(kv.range(request)).await else {
+            let Some(response) = self.etcd_call(at, kv.range(request)).await else {
                 self.caller.end(call, Response::<()>::Failed(String::new()));
                 return;
             };
@@ -52,14 +64,14 @@ impl Client {
             self.caller.last_reads.remove(&key).and_then(|it| it.values.first().copied())
         {
             let call = self.caller.begin("cas", Some(key), json!([old, new]));
-            let result =
-                process.run_while_alive(kv.txn(self.etcd_request(put_if_equal(old, put)))).await;
-            (call, result.and_then(Result::ok).map(|it| it.get_ref().succeeded))
+            let request = self.etcd_request(put_if_equal(old, put));
+            (call, self.etcd_call(at, kv.txn(request)).await.map(|it| it.get_ref().succeeded))
         } else {
             let call = self.caller.begin("write", Some(key), json!(new));
             let before = self.shared.etcd_revision.load(Ordering::Relaxed);
-            let result = process.run_while_alive(kv.put(self.etcd_request(put))).await;
-            let header = result.and_then(Result::ok).and_then(|it| it.into_inner().header);
+            let request = self.etcd_request(put);
+            let header =
+                self.etcd_call(at, kv.put(request)).await.and_then(|it| it.into_inner().header);
             if let Some(revision) = header.map(|header| header.revision) {
                 self.shared.etcd_revision.fetch_max(revision, Ordering::Relaxed);
                 if revision <= before {

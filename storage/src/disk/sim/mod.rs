@@ -297,6 +297,11 @@ impl SimDisk {
         self.shared.lock().sync_latency = latency;
     }
 
+    /// See [`SimDisk::set_sync_latency`].
+    pub fn sync_latency(&self) -> Duration {
+        self.shared.lock().sync_latency
+    }
+
     /// Adds `latency` to each sync of the files whose path contains `path_contains`, for example to
     /// slow down the engine's flushes but not the log. Replaces the previous setting.
     pub fn slow_down_files(&self, path_contains: &str, latency: Duration) {

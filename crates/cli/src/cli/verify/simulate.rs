@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use quorate_cluster::environment::{Randomness, SystemRandomness};
-use quorate_simulate::{FailureClass, Outcome, Plan, RunHandle, RunStats};
+use quorate_simulate::{
+    Exemption, ExemptionCounts, FailureClass, Outcome, Plan, RunHandle, RunStats,
+};
 use serde_json::json;
 
 use crate::cli::cluster::server::log_filter;
@@ -104,6 +106,7 @@ struct Totals {
     failed: Vec<SeedResult>,
     /// The seeds without a violation that lack the evidence to pass, each with its first reason.
     inconclusive: BTreeMap<u64, String>,
+    exemptions: ExemptionCounts,
     /// The seeds that reached each known failure.
     known: BTreeMap<&'static str, BTreeSet<u64>>,
 }
@@ -123,6 +126,9 @@ impl Totals {
         // Independent of the order in which seeds finish.
         let seed_hash = result.outcome.hash.wrapping_mul(result.seed | 1);
         self.hash = self.hash.wrapping_add(seed_hash);
+        for (exemption, count) in &result.outcome.exemptions {
+            *self.exemptions.entry(*exemption).or_default() += count;
+        }
         for known in &result.outcome.known {
             self.known.entry(known.name).or_default().insert(result.seed);
         }
@@ -146,9 +152,9 @@ impl Totals {
         format!("{} passed, {failed} failed, {inconclusive} inconclusive", self.passed())
     }
 
-    /// Whether most seeds had enough evidence.
+    /// Whether enough seeds had evidence. Half of a short sweep may lack it, but only five seeds plus 3 % of a long one.
     fn is_conclusive(&self) -> bool {
-        self.inconclusive.len() as u64 * 2 <= self.seeds
+        self.inconclusive.len() as u64 <= (self.seeds / 2).min(5 + self.seeds * 3 / 100)
     }
 }
 
@@ -234,6 +240,10 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
         if args.situations {
             for (name, count) in situations.counts() {
                 output.line(format!("{count:>10}  {name}"))?;
+            }
+            for (exemption, reason) in Exemption::ALL {
+                let count = totals.exemptions.get(&exemption).unwrap_or(&0);
+                output.line(format!("{count:>10}  exemption {exemption:?}: {reason}"))?;
             }
             output.line(format!("\n{:>10}  probe", "seeds"))?;
             for (name, seeds) in situations.probes() {
@@ -409,6 +419,15 @@ mod tests {
         });
         let totals = collect_results(&shared, 2, |_, _| ());
         assert!(totals.failed.iter().map(|it| it.seed).eq(0..totals.seeds));
+    }
+
+    #[test]
+    fn a_long_sweep_may_have_only_a_few_percent_of_inconclusive_seeds() {
+        for (count, passes) in [(20, true), (50, false)] {
+            let inconclusive = (0..count).map(|seed| (seed, String::new())).collect();
+            let totals = Totals { seeds: 1_000, inconclusive, ..Totals::default() };
+            assert_eq!(totals.is_conclusive(), passes);
+        }
     }
 
     #[test]

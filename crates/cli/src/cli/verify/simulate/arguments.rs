@@ -35,7 +35,7 @@ etcd. By default, each seed picks one of the first three, and some others.
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.
 
-Exit codes: 0 no problems found, 1 problems found or most seeds inconclusive, 2 usage error.")]
+Exit codes: 0 no problems found, 1 problems found or too many seeds inconclusive, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
     /// Seeds to run: a range A..B that excludes B, or a single seed [default: 0..100]
     #[arg(long, value_name = "A..B", value_parser = seeds)]

@@ -1,0 +1,72 @@
+//! Checks that a resent write repeats the first definite result of its request ID.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::v1::{self, pipeline_response::Response};
+use quorate_types::Reason;
+
+use crate::receipts::Exchange;
+use crate::request::describe;
+use crate::world::World;
+
+/// By keyspace, client ID and sequence number.
+pub(super) type FirstResults = BTreeMap<(String, u64, u64), Verdict>;
+
+/// A result that a client does not retry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// A log has committed the write: whether its condition held.
+    Committed(bool),
+    Rejected(Reason),
+}
+
+/// `None` if the result is transient or unknown, or if an eventual level has served the write.
+fn verdict(exchange: &Exchange<'_>) -> Option<Verdict> {
+    match exchange.result {
+        Ok(Response::Batch(_)) => None,
+        Ok(Response::CompareAndSet(it)) => Some(Verdict::Committed(it.succeeded)),
+        Ok(Response::Txn(it)) => Some(Verdict::Committed(it.succeeded)),
+        Ok(response) => {
+            let level = response.receipt()?.level?.level();
+            (level == v1::Level::Linearizable).then_some(Verdict::Committed(true))
+        }
+        Err(failure) => {
+            let is_final = !failure.may_have_effect && failure.wire.retry_after_ms == 0;
+            let reason = failure.reason.filter(|_| is_final)?;
+            // These describe the attempt or the node, and not the write.
+            let others = [
+                Reason::TimedOut,
+                Reason::ClockSkew,
+                Reason::DiskFull,
+                Reason::DataLoss,
+                Reason::Internal,
+                Reason::Overloaded,
+            ];
+            (!others.contains(&reason)).then_some(Verdict::Rejected(reason))
+        }
+    }
+}
+
+impl World {
+    /// Records the result of an attempt, and compares it with the first one.
+    pub(crate) fn check_resend(&self, exchange: &Exchange<'_>) {
+        let id = exchange.request.clone().request_id_mut().and_then(|it| *it);
+        let Some((id, now)) = id.filter(|_| exchange.request.is_write()).zip(verdict(exchange))
+        else {
+            return;
+        };
+        let keyspace = exchange.request.keyspace().unwrap_or_default().to_owned();
+        let first =
+            *self.causes.results.lock().entry((keyspace, id.client, id.sequence)).or_insert(now);
+        let closed = Verdict::Rejected(Reason::BelowWindow);
+        let kind = match (first, now) {
+            _ if first == now => return,
+            (Verdict::Rejected(_), Verdict::Rejected(_)) if [first, now].contains(&closed) => {
+                "rejection replaced by BELOW_WINDOW"
+            }
+            _ => "resent write changed its result",
+        };
+        let request = describe(exchange.node, exchange.request);
+        self.report_once(kind, format_args!("{first:?}, then {now:?} ({request})"));
+    }
+}

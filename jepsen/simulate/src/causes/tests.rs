@@ -1,0 +1,101 @@
+//! Negative controls: each check must object to an error that has no cause.
+
+use quorate_proto::v1::pipeline_response::Response;
+use tokio::time::sleep;
+
+use super::*;
+use crate::plan::{Family, Options, Plan};
+use crate::receipts::Exchange;
+use crate::request::{Failure, Level, get_request, put_request};
+use crate::run_thread::{run_isolated, seeded_runtime};
+use crate::trace::Trace;
+use crate::workload::Workload;
+use crate::world::DEFAULT_KEYSPACE;
+
+/// Runs `steps` on five healthy nodes. Returns the kinds of the violations.
+fn violations(steps: impl AsyncFnOnce(&World, Request) + Send + 'static) -> Vec<String> {
+    let workloads = vec![Workload::Registers];
+    let options = Options { family: Family::Calm, nodes: Some(5), workloads, ..Options::default() };
+    let mut plan = Plan::from_seed(1, &options);
+    plan.settings = crate::SETTINGS.iter().fold(plan.settings, |all, it| all.with_simplest(it));
+    let run = async move || {
+        let world = World::start(plan, Trace::new(false)).await.unwrap();
+        sleep(RECOVERY_TIME * 3).await;
+        let mut put = put_request(DEFAULT_KEYSPACE, 1, 1, Level::Linearizable);
+        put.request_id = Some(v1::RequestId::default());
+        steps(&world, Request::Put(put)).await;
+        world.violations().iter().map(|it| it.split(':').next().unwrap().to_owned()).collect()
+    };
+    run_isolated(move || seeded_runtime(1).block_on(run())).unwrap()
+}
+
+fn refuse(world: &World, node: usize, request: &Request, reason: Reason) {
+    let error = v1::Error { reason: reason.to_string(), ..v1::Error::default() };
+    world.check_error(node, Instant::now() - Duration::from_secs(1), Some(request), &error);
+}
+
+#[test]
+fn a_healthy_cluster_justifies_no_error_of_a_plain_put() {
+    let found = violations(async |world, put| {
+        Reason::ALL.iter().for_each(|it| refuse(world, 0, &put, *it))
+    });
+    assert_eq!(found, Vec::from_iter(Reason::ALL.iter().map(|it| format!("unjustified {it}"))));
+}
+
+#[test]
+fn a_fault_justifies_only_the_errors_that_it_can_cause() {
+    let found = violations(async |world, put| {
+        let catalog = world.newest_catalog();
+        let replicas = &catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas;
+        let replicas = Vec::from_iter(replicas.iter().copied().map(node_index));
+        let refuse = |reason| refuse(world, replicas[0], &put, reason);
+        world.set_stalled(world.others(&replicas)[0], true);
+        refuse(Reason::NoLeader);
+        world.set_stalled(replicas[1], true);
+        refuse(Reason::TimedOut);
+        refuse(Reason::NoMajority);
+        world.set_stalled(replicas[1], false);
+        sleep(RECOVERY_TIME * 2).await;
+        refuse(Reason::HoldersMissing);
+    });
+    assert_eq!(
+        found,
+        ["NO_LEADER", "NO_MAJORITY", "HOLDERS_MISSING"].map(|it| format!("unjustified {it}"))
+    );
+}
+
+#[test]
+fn error_logs_overload_and_changed_results_are_reported() {
+    let found = violations(async |world, put| {
+        let _log = world.causes.log.collect();
+        tracing::error!(alarm = "disk-full", "the disk is full");
+        world.check_logs();
+        (0..CALM_REFUSALS_MIN).for_each(|_| world.count_calm_refusal(""));
+        let rejected = Failure { reason: Some(Reason::QuotaExceeded), ..Failure::default() };
+        for result in [Ok(Response::Txn(v1::TxnResponse::default())), Err(rejected)] {
+            world.check_resend(&Exchange {
+                node: 0,
+                started: Instant::now(),
+                request: &put,
+                result: &result,
+            });
+        }
+    });
+    assert_eq!(
+        found,
+        ["unjustified error log", "overloaded without a fault", "resent write changed its result"]
+    );
+}
+
+/// Such a bound was never met, because the closed timestamp was too old again by the time that it was committed.
+#[test]
+fn a_bound_just_above_the_clock_uncertainty_is_served() {
+    let found = violations(async |world, _| {
+        for node in world.all() {
+            sleep(Duration::from_secs(1)).await;
+            let get = get_request(DEFAULT_KEYSPACE, 1, Level::Bounded { staleness_ms: 502 });
+            world.serve(node, Duration::from_secs(1), Request::Get(get)).await.unwrap();
+        }
+    });
+    assert_eq!(found, [""; 0]);
+}
