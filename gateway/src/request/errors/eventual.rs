@@ -3,10 +3,12 @@
 //! The parent module builds the two wire formats from these.
 
 use quorate_eventual::EventualError;
+use quorate_storage::log::LogError;
 use quorate_types::Reason;
 use quorate_types::causal::WriteError;
 use tonic::Code;
 
+use crate::request::errors::range::is_disk_failure;
 use crate::request::errors::text::{format_ids, truncate_message};
 
 /// The code and reason of an error of the eventual store.
@@ -38,9 +40,15 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
             (Code::DataLoss, Reason::DataLoss)
         }
         EventualError::Engine(error) if error.is_corruption() => (Code::DataLoss, Reason::DataLoss),
-        EventualError::Engine(_) | EventualError::Peer(_) | EventualError::Log(_) => {
-            (Code::Internal, Reason::Internal)
+        EventualError::Engine(error) if is_disk_failure(error) => {
+            (Code::Unavailable, Reason::NodeStopping)
         }
+        EventualError::Log(error) => match **error {
+            LogError::Disk { .. } | LogError::Closed => (Code::Unavailable, Reason::NodeStopping),
+            LogError::Corrupt { .. } => (Code::DataLoss, Reason::DataLoss),
+            _ => (Code::Internal, Reason::Internal),
+        },
+        EventualError::Engine(_) | EventualError::Peer(_) => (Code::Internal, Reason::Internal),
     }
 }
 

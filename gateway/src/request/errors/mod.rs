@@ -356,6 +356,9 @@ pub enum GatewayError {
     /// all releases leave.
     #[error("{0}")]
     NotMember(String),
+    /// The node's disk has failed, so the node is about to stop. No effect.
+    #[error("{0}; use another node")]
+    DiskFailed(String),
     /// A bug in this node, or in a peer's version.
     #[error("internal: {what}")]
     Internal {
@@ -474,6 +477,7 @@ impl GatewayError {
             | Self::ClockOffset { .. }
             | Self::Interrupted { .. }
             | Self::NotMember(_)
+            | Self::DiskFailed(_)
             | Self::Stopping => Code::Unavailable,
             Self::TimedOut
             | Self::NotConverged { .. }
@@ -534,7 +538,7 @@ impl GatewayError {
             Self::LeaseLimit { .. } => Reason::LeaseLimit,
             Self::ClockOffset { .. } => Reason::ClockOffset,
             Self::DataLoss { .. } => Reason::DataLoss,
-            Self::Stopping | Self::NotMember(_) => Reason::NodeStopping,
+            Self::Stopping | Self::NotMember(_) | Self::DiskFailed(_) => Reason::NodeStopping,
             Self::Internal { .. } => Reason::Internal,
             Self::Access(refusal) => access_code_and_reason(refusal).1,
             Self::Eventual(error) => eventual_code_and_reason(error).1,
@@ -596,6 +600,7 @@ impl GatewayError {
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
             | Self::NotMember(_)
+            | Self::DiskFailed(_)
             | Self::Stopping => Effect::None,
         }
     }
@@ -720,6 +725,7 @@ impl GatewayError {
             | Self::ClockOffset { .. }
             | Self::DataLoss { .. }
             | Self::NotMember(_)
+            | Self::DiskFailed(_)
             | Self::Stopping
             | Self::RequestIdReused
             | Self::Interrupted { .. }

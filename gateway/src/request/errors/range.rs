@@ -31,6 +31,11 @@ pub fn prefix_quota_message(full: &PrefixFull) -> String {
     )
 }
 
+/// Whether the engine's disk has failed, or its node has closed it. Other nodes can still serve the request.
+pub(super) fn is_disk_failure(error: &EngineError) -> bool {
+    matches!(error, EngineError::Io { .. } | EngineError::Database(_) | EngineError::Closed)
+}
+
 /// Converts a storage engine error.
 pub fn from_engine_error(error: EngineError) -> GatewayError {
     match error {
@@ -38,6 +43,7 @@ pub fn from_engine_error(error: EngineError) -> GatewayError {
             GatewayError::RevisionCollected { at: Revision(asked), floor: Revision(floor) }
         }
         _ if error.is_corruption() => GatewayError::DataLoss { what: error.to_string() },
+        _ if is_disk_failure(&error) => GatewayError::DiskFailed(error.to_string()),
         // The range was on this node when the request began.
         EngineError::Ended { range } | EngineError::Dropped { range } => {
             GatewayError::RangeMoved { range: RangeId(range) }

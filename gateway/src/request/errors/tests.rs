@@ -80,3 +80,24 @@ fn long_lists_are_truncated() {
     let error = GatewayError::RangesSpanned { ranges: (1..100).map(RangeId).collect() };
     assert!(error.to_string().ends_with("16, …"));
 }
+
+/// Clients do not retry `INTERNAL`, although every other node would serve the request.
+#[test]
+fn a_failed_disk_sends_the_client_to_another_node() {
+    use std::sync::Arc;
+
+    use quorate_storage::engine::EngineError;
+    use quorate_storage::log::LogError;
+
+    let source = || std::io::Error::from_raw_os_error(5);
+    let engine = || EngineError::Io { action: "read", source: Arc::new(source()) };
+    let log = EventualError::Log(Arc::new(LogError::Disk { action: "sync", source: source() }));
+    for (error, effect) in [
+        (range::from_engine_error(engine()), Effect::None),
+        (EventualError::from(engine()).into(), Effect::None),
+        (log.into(), Effect::Unknown),
+    ] {
+        let expected = (Code::Unavailable, Some(Reason::NodeStopping), effect);
+        assert_eq!((error.code(), error.reason(), error.effect()), expected, "{error}");
+    }
+}
