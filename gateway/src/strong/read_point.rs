@@ -217,6 +217,10 @@ impl ReadPoints {
         if is_fresh(&snapshot) {
             return Ok(snapshot);
         }
+        if closed.is_ok() {
+            // Closing a timestamp takes longer than the bound allows, so only a confirmed read can meet it.
+            return self.confirm_read(group, key, timing, deadline).await;
+        }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
             && leader != self.node.node_id()
         {
