@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Change, Position, RangeTable, Version};
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
+use quorate_types::batches::Batch;
 use quorate_types::causal::{
     Actor, Clock, Delta, Dot, Dots, KeyState, Record, UnsettledKeys, accept_all, join_key, settle,
 };
@@ -542,7 +543,7 @@ impl Replica {
         if state.unsettled.is_empty() {
             return;
         }
-        for key in state.unsettled.due(&state.clock, SETTLE_KEYS_MAX) {
+        for key in state.unsettled.due(&state.clock, Batch::Cleanup.size(SETTLE_KEYS_MAX)) {
             if except == Some(&key) {
                 continue;
             }

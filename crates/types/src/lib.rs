@@ -4,6 +4,7 @@
 //! Everything here is a plain value or a pure function. This crate must not do I/O, read a clock, use a
 //! source of randomness, or be async. Time is always an argument.
 
+pub mod batches;
 pub mod causal;
 pub mod config_keys;
 pub mod duration;

@@ -18,6 +18,7 @@ use quorate_proto::internal::{
     ClockMerge, Join, KeyState as WireState, RepairedNow, TreeKeys, TreeLeaves, TreeRoot,
     eventual_request::Request, eventual_response::Response,
 };
+use quorate_types::batches::Batch;
 use quorate_types::causal::Clock;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task, boxed_future, probe};
@@ -509,7 +510,8 @@ impl RepairSession<'_> {
         for leaf in leaves {
             let mut after = Bytes::new();
             loop {
-                let (ours, more) = self.replica.leaf_keys(*leaf, &after, KEYS_MAX)?;
+                let (ours, more) =
+                    self.replica.leaf_keys(*leaf, &after, Batch::Repair.size(KEYS_MAX))?;
                 if let Some((last, _)) = ours.last_key_value() {
                     after.clone_from(last);
                 }
@@ -570,7 +572,7 @@ impl RepairSession<'_> {
     /// The states of the first keys, as many as one request takes. A large state travels alone.
     fn next_states(&self, keys: &VecDeque<Bytes>) -> Result<Vec<WireState>, EventualError> {
         let (mut states, mut bytes) = (Vec::new(), 0);
-        for key in keys.iter().take(EXCHANGE_KEYS_MAX).cloned() {
+        for key in keys.iter().take(Batch::Repair.size(EXCHANGE_KEYS_MAX)).cloned() {
             let state = self.replica.key_state(&key)?.encode();
             if state.len() >= EXCHANGE_BYTES_MAX && !states.is_empty() {
                 break;

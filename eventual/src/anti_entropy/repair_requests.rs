@@ -5,6 +5,7 @@ use quorate_proto::internal::{
     TreeRoot, TreeSums, eventual_response::Response, tree_key_hashes,
 };
 use quorate_types::NodeId;
+use quorate_types::batches::Batch;
 use quorate_types::causal::Clock;
 
 use crate::anti_entropy::repair::{
@@ -114,7 +115,7 @@ pub(crate) fn serve_keys(replica: &Replica, request: &TreeKeys) -> Result<Respon
     let mut after = &request.after[..];
     for leaf in request.leaves.iter().take(LEAVES_MAX) {
         let leaf = u16::try_from(*leaf).map_err(|_| unexpected())?;
-        let capacity = KEYS_MAX.saturating_sub(response.keys.len());
+        let capacity = Batch::Repair.size(KEYS_MAX).saturating_sub(response.keys.len());
         if capacity == 0 {
             break;
         }

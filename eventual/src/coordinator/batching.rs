@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_proto::internal::{
     Fetch, Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
 };
+use quorate_types::batches::Batch;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -84,7 +85,8 @@ impl Lane {
     }
 
     fn has_full_batch(&self) -> bool {
-        self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX
+        self.waiting.len() >= Batch::Replication.size(BATCH_STORES_MAX)
+            || self.bytes >= BATCH_BYTES_MAX
     }
 
     /// Marks the calling sender as delayed if its next batch may wait for more writes, and returns whether it
@@ -120,7 +122,7 @@ impl Lane {
 
     fn take_batch(&mut self) -> Vec<QueuedWrite> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < BATCH_STORES_MAX
+        while batch.len() < Batch::Replication.size(BATCH_STORES_MAX)
             && bytes < BATCH_BYTES_MAX
             && let Some(next) = self.waiting.pop_front()
         {

@@ -20,6 +20,7 @@ use quorate_proto::internal::{
     Collect, Collected, KeyState as WireState, eventual_request::Request,
     eventual_response::Response,
 };
+use quorate_types::batches::Batch;
 use quorate_types::causal::KeyState;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, probe};
@@ -99,7 +100,7 @@ impl Lanes {
             lanes.remove(lane_key);
             return None;
         }
-        let taken = lane.waiting.len().min(FENCES_PER_ROUND_MAX);
+        let taken = lane.waiting.len().min(Batch::Replication.size(FENCES_PER_ROUND_MAX));
         Some(lane.waiting.drain(..taken).collect())
     }
 }

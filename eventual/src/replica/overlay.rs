@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_storage::engine::{Change, ScanRequest};
 use quorate_storage::log::LogEntry;
+use quorate_types::batches::Batch;
 use quorate_types::causal::{Dot, Dots, KeyState, Record, overlay};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
@@ -605,7 +606,8 @@ impl Replica {
                     awaiting_flush.flush_requested_at.get_or_insert_with(Instant::now);
                     return Ok(if is_flush_pending { TrimAction::Done } else { TrimAction::Flush });
                 }
-                let remaining = awaiting_flush.rows.len().saturating_sub(TRIM_ROWS_MAX);
+                let remaining =
+                    awaiting_flush.rows.len().saturating_sub(Batch::Cleanup.size(TRIM_ROWS_MAX));
                 let rows = awaiting_flush.rows.split_off(remaining);
                 if remaining == 0 {
                     state.overlay.awaiting_flush = None;
@@ -640,7 +642,7 @@ impl Replica {
             end,
             reverse: false,
             at: None,
-            rows_max: TRIM_ROWS_MAX,
+            rows_max: Batch::Cleanup.size(TRIM_ROWS_MAX),
             bytes_max: TRIM_BYTES_MAX,
             keys_only: false,
         })?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
 use quorate_types::Timestamp;
+use quorate_types::batches::Batch;
 use quorate_types::causal::{Clock, Delta, Dot, Dots, KeyState, Record};
 
 use super::{RecordsPage, Replica, State, record_hash};
@@ -161,7 +162,7 @@ impl Replica {
 
     /// A page of rows of any kind.
     pub(super) fn page(&self, start: Bytes, end: Bytes) -> Result<ScanPage, EventualError> {
-        self.page_of((start, end), PAGE_ROWS_MAX)
+        self.page_of((start, end), Batch::Read.size(PAGE_ROWS_MAX))
     }
 
     /// Like [`Replica::page`], with at most `rows_max` rows.
@@ -347,7 +348,7 @@ impl Replica {
             end,
             reverse: false,
             at: None,
-            rows_max: EXPIRED_KEYS_MAX,
+            rows_max: Batch::Expiry.size(EXPIRED_KEYS_MAX),
             bytes_max: PAGE_BYTES_MAX,
             keys_only: true,
         })?;

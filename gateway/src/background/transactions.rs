@@ -11,6 +11,7 @@ use quorate_proto::internal::transaction_answer::{Answer, Verdict};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{self as wire, Finish, Forget, command};
 use quorate_raft::{Group, ReservationInfo};
+use quorate_types::batches::Batch;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, Task, Timestamp, probe};
 use tokio::time::Instant;
@@ -91,7 +92,7 @@ async fn resolve_reservation(strong: &StrongPath, group: &Group, reserved: Reser
 /// Discards this home range's decisions once all participants have finished.
 async fn discard_decisions(strong: &StrongPath, group: &Group, now: Timestamp) {
     let cutoff = Revision(now.saturating_sub(DECISION_RETENTION).0);
-    let due = group.decided_before(cutoff, FORGET_BATCH_MAX);
+    let due = group.decided_before(cutoff, Batch::Cleanup.size(FORGET_BATCH_MAX));
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let mut queries: Vec<BoxFuture<'_, Option<wire::Attempt>>> = Vec::new();
     for (attempt, one) in due {

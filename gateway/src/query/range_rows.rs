@@ -13,6 +13,7 @@ use quorate_proto::query::{span_to_wire, term_to_wire};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_storage::engine::{EngineError, IndexPage, IndexRequest};
+use quorate_types::batches::Batch;
 use quorate_types::causal::KeyState;
 use quorate_types::limits::SCAN_BYTES_MAX;
 use quorate_types::planted::{Bug, is_planted};
@@ -159,7 +160,7 @@ impl<'a> ResponseBuilder<'a> {
             end_term,
             keys: self.keys.clone(),
             at: at.map(|at| at.0),
-            entries_max: STEP_ENTRIES.min(self.remaining.rows + 1),
+            entries_max: Batch::Read.size(STEP_ENTRIES).min(self.remaining.rows + 1),
         })
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_cluster::transport::FaultRates;
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 
+use crate::draws::log_uniform;
 use crate::flapping::Flap;
 use crate::lasting_faults::OVERRUN;
 use crate::plan::Family;
@@ -233,13 +234,13 @@ pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Crashes, |rng| Fault::PowerFails(rng.next_u64(), rng.below(OPERATIONS_MAX))),
     kind(Family::Disks, |rng| Fault::SyncFails(rng.next_u64())),
     kind(Family::Disks, |rng| Fault::DiskFull(rng.next_u64())),
-    kind(Family::Disks, |rng| Fault::SlowDisk(rng.next_u64(), 2_000 + rng.below(60_000))),
+    kind(Family::Disks, |rng| Fault::SlowDisk(rng.next_u64(), log_uniform(rng, 2_000, 800_000))),
     kind(Family::Clocks, |rng| {
         let millis = rng.below(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
         Fault::ClockSkew(rng.next_u64(), millis)
     }),
     kind(Family::Network, |rng| Fault::LateDuplicates(5 + rng.below(60))),
-    kind(Family::Network, |rng| Fault::SlowNode(rng.next_u64(), 2_000 + rng.below(80_000))),
+    kind(Family::Network, |rng| Fault::SlowNode(rng.next_u64(), log_uniform(rng, 2_000, 300_000))),
     kind(Family::Network, |rng| {
         let interruption = [Interruption::Link, Interruption::Receiver, Interruption::Sender];
         Fault::InterruptSnapshot(rng.below(4), interruption[rng.below(3) as usize])
@@ -255,7 +256,7 @@ pub(crate) const KINDS: &[Kind] = &[
         Fault::MisdirectWrite(rng.next_u64(), rng.below(40), 1 + rng.below(64))
     }),
     kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
-    kind(Family::Network, |rng| Fault::DelayInbound(rng.next_u64(), rng.below(1_500))),
+    kind(Family::Network, |rng| Fault::DelayInbound(rng.next_u64(), log_uniform(rng, 20, 5_000))),
     kind(Family::Disks, |rng| Fault::StallDisk(rng.next_u64())),
 ];
 

@@ -45,15 +45,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
-    let mut deadline = Instant::now() + RECOVERY_TIMEOUT;
+    let timeout = world.scaled(RECOVERY_TIMEOUT);
+    let mut deadline = Instant::now() + timeout;
     // Requests would wake idle ranges, so this comes first.
     for round in 1.. {
         let ranges = world.ranges().len();
-        match await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await {
+        match await_caught_up(world, Instant::now() + world.scaled(CATCH_UP_TIMEOUT)).await {
             Ok(()) => break,
             // After each split, a lagging node passes its hints to the new ranges again.
             Err(_) if round < CATCH_UP_ROUNDS_MAX && world.ranges().len() > ranges => {
-                deadline += CATCH_UP_TIMEOUT
+                deadline += world.scaled(CATCH_UP_TIMEOUT)
             }
             Err(problem) => return world.report_violation(problem),
         }
@@ -70,7 +71,8 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     }
     let mut problem = String::new();
     // With a corrupt node, moves need not finish, and a replacement that needs that node is never filled.
-    let may_fill = || world.has_corrupt_node() && Instant::now() + CATCH_UP_TIMEOUT < deadline;
+    let may_fill =
+        || world.has_corrupt_node() && Instant::now() + world.scaled(CATCH_UP_TIMEOUT) < deadline;
     while Instant::now() < deadline {
         match world.check_converged() {
             Ok(()) if may_fill() && is_filling_replacement(world) => {}
@@ -79,7 +81,7 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    world.report_violation(format!("not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"));
+    world.report_violation(format!("not recovered {timeout:?} after healing: {problem}"));
 }
 
 /// Whether a replica is still fetching the data of the one that it replaces, which may be the last copy.
@@ -109,12 +111,12 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
             (at + 1) % world.len(),
             DEFAULT_KEYSPACE,
             &read,
-            Instant::now() + RECOVERY_TIMEOUT,
+            Instant::now() + world.scaled(RECOVERY_TIMEOUT),
         )
         .await?;
         tokio::time::sleep_until(restart_at).await;
         let loss_time = LOSS_TIME + jitter();
-        let mut timeout = RESTART_TIMEOUT;
+        let mut timeout = world.scaled(RESTART_TIMEOUT);
         if let Some(is_lost) = one_of(&mut rng, &LOST_AFTER_RESTART) {
             world.network.lose_matching(node_id(at), is_lost, loss_time);
             timeout += RESEND_DELAY;
@@ -123,7 +125,7 @@ pub(crate) async fn rolling_restart(world: &SharedWorld) -> Result<(), String> {
         let caught_up = await_caught_up(world, Instant::now() + timeout).await;
         if caught_up.is_err() && world.check_changes_complete().is_err() {
             // The cluster has begun to rebalance, and new replicas take longer.
-            await_caught_up(world, Instant::now() + CATCH_UP_TIMEOUT).await?;
+            await_caught_up(world, Instant::now() + world.scaled(CATCH_UP_TIMEOUT)).await?;
         } else {
             caught_up?;
         }
@@ -179,7 +181,9 @@ async fn await_serving(
     request: &Request,
     deadline: Instant,
 ) -> Result<(), String> {
-    while let Err(failure) = world.serve(at, Duration::from_secs(2), request.clone()).await {
+    while let Err(failure) =
+        world.serve(at, world.scaled(Duration::from_secs(2)), request.clone()).await
+    {
         if Instant::now() >= deadline {
             return Err(format!(
                 "node {} still does not serve {keyspace}: {}",

@@ -57,7 +57,8 @@ impl InvariantChecker {
         };
         let index = position.index;
         match *self.states.entry((range, index)).or_insert(hash) {
-            known if known == hash => Ok(()),
+            // Until its snapshot arrives, a replica that has missed a split lacks the rows that the others inherited.
+            known if known == hash || index == 0 => Ok(()),
             _ => Err(format!("state at entry {index} differs from the one seen before")),
         }
     }

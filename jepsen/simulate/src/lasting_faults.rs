@@ -9,7 +9,7 @@ use crate::schedule::Schedule;
 
 /// The percentage of seeds that have lasting faults.
 const SEEDS_PERCENT: u64 = 60;
-const FAULTS_MAX: u64 = 3;
+const FAULTS_MAX: u64 = 5;
 /// They end this long after the workload, unless the cluster is healed earlier.
 pub(crate) const OVERRUN: Duration = Duration::from_secs(8);
 
@@ -53,7 +53,7 @@ pub(crate) fn add(schedule: &mut Schedule) {
     if kinds.is_empty() || !are_enabled(schedule.seed) {
         return;
     }
-    for _ in 0..=rng.below(FAULTS_MAX) {
+    for _ in 0..schedule.count(rng, FAULTS_MAX) {
         let at = schedule.start(rng, 100);
         schedule.push(at, schedule.time + OVERRUN - at, (one_of(rng, &kinds).generate)(rng));
     }

@@ -97,10 +97,10 @@ impl World {
         self.end_unmodelled_faults();
         loop {
             let stable_for = self.truth.lock().stable_for();
-            if stable_for >= GRACE_PERIOD {
+            if stable_for >= self.scaled(GRACE_PERIOD) {
                 break;
             }
-            sleep(GRACE_PERIOD - stable_for).await;
+            sleep(self.scaled(GRACE_PERIOD) - stable_for).await;
         }
         let (started, mut state, epochs) =
             (Instant::now(), self.cluster_state(), self.catalog_epochs());
@@ -247,7 +247,7 @@ impl World {
         let subject = format!("node {}, {operation} in {keyspace} at {level}", node + 1);
         let predicted = self.predict(probe, operation);
         let has_hidden_stall = self.has_hidden_stall();
-        let mut result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
+        let mut result = self.serve(node, self.scaled(PROBE_TIMEOUT), request.clone()).await;
         for attempts in 1..DEGRADED_ATTEMPTS {
             let may_retry = |failure: &Failure| {
                 is_degraded
@@ -256,7 +256,7 @@ impl World {
             };
             if must_serve && result.as_ref().is_err_and(may_retry) {
                 sleep(PROBE_TIMEOUT / 4).await;
-                result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
+                result = self.serve(node, self.scaled(PROBE_TIMEOUT), request.clone()).await;
             }
         }
         match (result, must_serve) {

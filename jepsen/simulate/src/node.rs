@@ -18,6 +18,7 @@ use quorate_server::start_gateway;
 use quorate_storage::disk::{Disk, ReservedDisk, SimDisk};
 use quorate_storage::engine::{DeltaOptions, Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
+use quorate_types::batches::Batch;
 use quorate_types::{ClientId, NodeId, Timestamp, chain};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -123,11 +124,13 @@ impl NodeSettings {
 
     /// The options of one node. `incarnation` counts its starts, including this one.
     pub(crate) fn options(&self, at: usize, incarnation: u64) -> NodeOptions {
-        let id = node_id(at);
+        let (id, defaults) = (node_id(at), EngineOptions::default());
         let engine = EngineOptions {
             files: 1,
             cache_bytes: 1 << 20,
             reclaim_bytes_min: 16 << 10,
+            flush_step_rows: Batch::Flush.size(defaults.flush_step_rows),
+            collect_records_max: Batch::Cleanup.size(defaults.collect_records_max),
             memory_bytes_max: self.memory_bytes,
             flush_interval: self.flush_interval,
             // Replicas then compare both ways to flush.
@@ -136,7 +139,6 @@ impl NodeSettings {
             } else {
                 DeltaOptions::default()
             },
-            ..EngineOptions::default()
         };
         NodeOptions {
             seed: self.seed,

@@ -122,7 +122,7 @@ impl World {
 
     /// After healing, removes the lost node as an operator would, and waits until all ranges have their size.
     pub(crate) async fn finish_replication_changes(&self) -> Result<(), String> {
-        let deadline = Instant::now() + REPAIR_TIMEOUT;
+        let deadline = Instant::now() + self.scaled(REPAIR_TIMEOUT);
         while let Some(lost) = self.lost.get()
             && let Err(problem) = self.remove_lost(*lost).await
         {
@@ -153,7 +153,7 @@ impl World {
     /// Takes the next step of removing a lost node, and fails until that is complete.
     pub(crate) async fn remove_lost(&self, lost: usize) -> Result<(), String> {
         let process = self.any_process().ok_or("no node is running")?;
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let deadline = Instant::now() + self.scaled(REQUEST_TIMEOUT);
         let catalog =
             process.raft.confirmed_catalog(deadline).await.ok_or("the catalog is unavailable")?;
         if catalog.node(node_id(lost)).is_none() {

@@ -149,7 +149,6 @@ fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
 
 async fn execute(plan: Plan, trace: Trace) -> Outcome {
     let started = Instant::now();
-    let timeout = plan.time + EXTRA_TIME_MAX;
     let world = match World::start(plan, trace.clone()).await {
         Ok(world) => world,
         Err(problem) => {
@@ -157,6 +156,9 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         }
     };
     let log = world.causes.log.collect();
+    // More of a run then survives the removal of a fault.
+    world.network.separate_streams();
+    let timeout = world.plan.time + world.scaled(EXTRA_TIME_MAX);
     let checked = tokio::time::timeout(timeout, run_and_check(&world)).await;
     let (calls, mut violations) = checked.unwrap_or_else(|_| {
         let problem = format!("the run hung: not finished after {timeout:?}");

@@ -18,6 +18,8 @@ const FAULTS_WITH_LASTING_MAX: u64 = 8;
 /// A fault may last this long even in a shorter run.
 const DURATION_MAX_MS: u64 = 4_500;
 const DURATION_MIN_MS: u64 = 40;
+/// No fault starts earlier, so that some data exists that it can harm.
+const WARM_UP: Duration = Duration::from_millis(500);
 /// A start is one of this many fractions of the run.
 const FRACTIONS: u32 = 1_000_000;
 
@@ -64,7 +66,9 @@ impl Schedule {
 
     /// A time in the first `percent` of the run, in whole milliseconds as on the command line.
     pub(crate) fn start(&self, rng: &mut SeededRng, percent: u32) -> Duration {
-        let at = self.time * percent / 100 * rng.below(FRACTIONS.into()) as u32 / FRACTIONS;
+        let end = self.time * percent / 100;
+        let first = WARM_UP.min(end / 4);
+        let at = first + (end - first) * rng.below(FRACTIONS.into()) as u32 / FRACTIONS;
         Duration::from_millis(at.as_millis() as u64)
     }
 
@@ -74,14 +78,17 @@ impl Schedule {
         Duration::from_millis(log_uniform(rng, min_ms, max_ms))
     }
 
-    /// A number of faults up to `max`, or up to a third of that in a small world.
+    /// A number of faults up to `max`, or up to a quarter of that in a small world.
     pub(crate) fn count(&self, rng: &mut SeededRng, max: u64) -> u64 {
-        between(rng, 1, if self.dimensions.size == Size::Small { max.div_ceil(3) } else { max })
+        between(rng, 1, if self.dimensions.size == Size::Small { max.div_ceil(4) } else { max })
     }
 
     /// Returns true with the percentage that is listed for the scenario, and false if none is.
     pub(crate) fn enables(&self, rng: &mut SeededRng, percents: &[(Family, u64)]) -> bool {
-        rng.percent(percents.iter().find(|it| it.0 == self.family).map_or(0, |it| it.1))
+        let percent = percents.iter().find(|it| it.0 == self.family).map_or(0, |it| it.1);
+        // With every kind of fault in a few seconds, hardly a request would succeed.
+        let is_crowded = self.family == All && self.dimensions.size == Size::Small;
+        rng.percent(if is_crowded { percent * 2 / 3 } else { percent })
     }
 
     /// Adds faults of a random half of the scenario's kinds.
@@ -96,7 +103,7 @@ impl Schedule {
         let count = match self.count(rng, 24) {
             count if self.dimensions.size == Size::Long => count + 12,
             count if lasting_faults::are_enabled(self.seed) => count.min(FAULTS_WITH_LASTING_MAX),
-            count => count + 1,
+            count => count,
         };
         for _ in 0..count {
             let fault = (one_of(rng, &kinds).generate)(rng);
@@ -146,7 +153,7 @@ impl Schedule {
     /// In some seeds, sets three clocks off from the start, by up to 450 ms from each other, which nodes tolerate.
     fn add_clock_offsets(&mut self) {
         let rng = &mut stream(self.seed, "clock offsets");
-        if self.enables(rng, &[(All, 35), (Clocks, 35)]) {
+        if self.enables(rng, &[(All, 45), (Clocks, 35)]) {
             for node in 0..3 {
                 let millis = between(rng, 25, 225) as i64 * one_of(rng, &[-1, 1]);
                 self.push(Duration::ZERO, Duration::ZERO, Fault::ClockJump(node, millis));

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use quorate_storage::disk::sim::SeededRng;
+use quorate_types::batches::{Batch, BatchSizes};
 
 use crate::draws::{Dimensions, Size, log_uniform, stream};
 use crate::lasting_faults;
@@ -16,6 +17,8 @@ use crate::plan::{Family, one_of};
 pub(crate) const HUGE_VALUE_BYTES: u64 = 8 << 20;
 /// Default clock error bound for read leases.
 pub(crate) const LEASE_BOUND_MS: u64 = 200;
+/// The percentage of seeds in which one setting is drawn from its whole range. Most seeds have one such setting.
+const UNUSUAL_PERCENT: u64 = 8;
 
 /// The configuration of nodes and clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,6 +83,20 @@ pub struct Settings {
     pub flaps: bool,
     /// Whether eventual requests take the Dynamo path on healthy ranges too.
     pub forces_fallback: bool,
+    /// The bandwidth of each connection between nodes. 0 is unlimited.
+    pub link_bytes_per_second: u64,
+    /// The log entries and snapshots that may be in flight to one peer.
+    pub peer_budget_bytes: usize,
+    /// Size at which a range's log is purged.
+    pub purge_bytes: u64,
+    /// The best-effort hints that a range keeps.
+    pub spare_hint_bytes: usize,
+    /// How long small ranges must be idle before they merge automatically.
+    pub merge_after: Duration,
+    /// Number of files of each engine.
+    pub engine_files: u32,
+    /// The lowered sizes of internal batches.
+    pub batches: BatchSizes,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -104,6 +121,7 @@ struct Draw {
     seed: u64,
     family: Family,
     dimensions: Dimensions,
+    simplest: u64,
 }
 
 /// A setting from its name, its unit and field, its bounds and simplest value, its scenarios, and its draw.
@@ -111,15 +129,18 @@ macro_rules! setting {
     ($name:literal, flag $field:ident, $scenarios:expr, $draw:expr) => {
         setting!($name, flag $field, (0, 1), 0, $scenarios, $draw)
     };
-    ($name:literal, $unit:ident $field:ident, $bounds:expr, $simplest:expr, $scenarios:expr, $draw:expr) => {
+    ($name:literal, batch $batch:ident, $draw:expr) => {
+        setting!($name, number batches[Batch::$batch], (0, 1 << 20), 0, ANY, $draw)
+    };
+    ($name:literal, $unit:ident $field:ident $([$at:expr])?, $bounds:expr, $simplest:expr, $scenarios:expr, $draw:expr) => {
         Setting {
             name: $name,
             bounds: $bounds,
             simplest: $simplest,
             is_used_in: $scenarios,
             draw: $draw,
-            get: |settings| setting!(@get $unit settings.$field) as u64,
-            set: |settings, value| settings.$field = setting!(@set $unit value),
+            get: |settings| setting!(@get $unit settings.$field $([$at as usize])?) as u64,
+            set: |settings, value| settings.$field $([$at as usize])? = setting!(@set $unit value),
         }
     };
     (@get millis $field:expr) => { $field.as_millis() };
@@ -139,17 +160,17 @@ const WITH_CLIENTS: fn(Family) -> bool = |it| it != Accidents;
 pub const SETTINGS: &[Setting] = &[
     setting!("replication", number replication, (3, 7), 3, UNSCRIPTED, Draw::replication),
     setting!("memory-bytes", number memory_bytes, (4 << 10, 1 << 30), 256 << 10, ANY, Draw::memory_bytes),
-    setting!("flush-millis", millis flush_interval, (10, 60_000), 300, ANY, |it| it.within(300, 5_000)),
-    setting!("segment-bytes", number segment_bytes, (64 << 10, 1 << 30), 1 << 20, ANY, |it| it.within(1, 16) << 16),
-    setting!("sync-micros", micros sync_latency, (0, 10_000_000), 100, ANY, |it| it.within(100, 3_000)),
-    setting!("purge-entries", number purge_entries, (1, 1 << 30), 400, ANY, |it| it.within(15, 400)),
-    setting!("kept-entries", number kept_entries, (0, 1 << 30), 133, ANY, |it| it.within(3, 133)),
-    setting!("absorb-keys", number absorb_keys_max, (1, 1 << 20), 64, ANY, |it| it.within(1, 64)),
+    setting!("flush-millis", millis flush_interval, (10, 60_000), 300, ANY, |it| it.mostly((300, 5_000), (10, 60_000))),
+    setting!("segment-bytes", number segment_bytes, (64 << 10, 1 << 30), 1 << 20, ANY, |it| it.mostly((1, 16), (1, 128)) << 16),
+    setting!("sync-micros", micros sync_latency, (0, 10_000_000), 100, ANY, Draw::sync_micros),
+    setting!("purge-entries", number purge_entries, (1, 1 << 30), 400, ANY, |it| it.mostly((15, 400), (1, 400_000))),
+    setting!("kept-entries", number kept_entries, (0, 1 << 30), 133, ANY, |it| it.mostly((3, 133), (0, 200_000))),
+    setting!("absorb-keys", number absorb_keys_max, (1, 1 << 20), 64, ANY, |it| it.mostly((1, 64), (1, 1_024))),
     setting!("small-watch-buffers", flag has_small_watch_buffers, ANY, |it| it.percent(60)),
     setting!("closes-at-once", flag closes_at_once, ANY, |it| it.percent(30)),
     setting!("pause-millis", millis pause_max, (1, 60_000), 400, UNSCRIPTED, |it| it.dimensions.pause_ms(&mut it.rng)),
-    setting!("keys", number keys, (1, 1_000), 1, UNSCRIPTED, |it| it.within(2, 5)),
-    setting!("ranges", number ranges, (1, 64), 1, UNSCRIPTED, |it| it.within(1, 8)),
+    setting!("keys", number keys, (1, 1_000), 1, UNSCRIPTED, |it| it.mostly((2, 5), (1, 1_000))),
+    setting!("ranges", number ranges, (1, 64), 1, UNSCRIPTED, |it| it.mostly((1, 8), (1, 64))),
     setting!("regions", flag has_regions, ANY, |it| it.percent_in(&[Regions], 100)),
     setting!("lease-bound-millis", number lease_bound_ms, (0, 500), 0, UNSCRIPTED, Draw::lease_bound_ms),
     setting!("clock-error-millis", number clock_error_ms, (0, 60_000), 0, |it| it == Regions, Draw::lease_bound_ms),
@@ -167,11 +188,52 @@ pub const SETTINGS: &[Setting] = &[
     setting!("upgrade", flag upgrades, WITH_CLIENTS, |it| it.write_fault(12)),
     setting!("flapping", flag flaps, WITH_CLIENTS, |it| it.write_fault(15)),
     setting!("fallback", flag forces_fallback, ANY, |it| it.write_fault(10)),
+    setting!("link-bytes-per-second", number link_bytes_per_second, (0, 1 << 40), 0, ANY, Draw::bandwidth),
+    setting!("peer-budget-bytes", number peer_budget_bytes, (1, 1 << 30), 32 << 20, ANY, |it| it.rarely(1 << 10, 1 << 20)),
+    setting!("purge-bytes", number purge_bytes, (1, 1 << 30), 128 << 20, ANY, |it| it.rarely(1 << 10, 1 << 20)),
+    setting!("spare-hint-bytes", number spare_hint_bytes, (0, 1 << 30), 64 << 20, ANY, |it| it.rarely(0, 1 << 20)),
+    setting!("merge-after-millis", millis merge_after, (1, 1 << 30), 3_600_000, ANY, |it| it.rarely(500, 60_000)),
+    setting!("engine-files", number engine_files, (1, 8), 1, ANY, |it| it.rarely(2, 4)),
+    setting!("expiry-batch", batch Expiry, |it| it.within(1, 8) * it.percent(30)),
+    setting!("append-batch", batch Append, Draw::batch),
+    setting!("apply-batch", batch Apply, Draw::batch),
+    setting!("snapshot-batch", batch SnapshotBytes, |it| it.batch() << 10),
+    setting!("hint-batch", batch Hints, Draw::batch),
+    setting!("repair-batch", batch Repair, Draw::batch),
+    setting!("replication-batch", batch Replication, Draw::batch),
+    setting!("cleanup-batch", batch Cleanup, Draw::batch),
+    setting!("flush-batch", batch Flush, Draw::batch),
+    setting!("read-batch", batch Read, Draw::batch),
 ];
 
 impl Draw {
     fn within(&mut self, min: u64, max: u64) -> u64 {
         log_uniform(&mut self.rng, min, max)
+    }
+
+    /// A value from the `usual` bounds, or rarely from the `whole` range.
+    fn mostly(&mut self, usual: (u64, u64), whole: (u64, u64)) -> u64 {
+        let (min, max) = if self.rng.percent(UNUSUAL_PERCENT) { whole } else { usual };
+        self.within(min, max)
+    }
+
+    /// The simplest value, or rarely one from `min` to `max`.
+    fn rarely(&mut self, min: u64, max: u64) -> u64 {
+        self.mostly((self.simplest, self.simplest), (min, max))
+    }
+
+    /// A simulation would rarely fill a larger batch.
+    fn batch(&mut self) -> u64 {
+        self.within(1, 32) * self.percent(20)
+    }
+
+    /// The scripted scenarios demand that no request fails on a healthy cluster, within fixed timeouts.
+    fn sync_micros(&mut self) -> u64 {
+        self.mostly((100, 3_000), (1_000, if self.family.is_scripted() { 15_000 } else { 500_000 }))
+    }
+
+    fn bandwidth(&mut self) -> u64 {
+        self.rarely(if self.family.is_scripted() { 1 << 20 } else { 32 << 10 }, 128 << 20)
     }
 
     /// 1 in this percentage of seeds, and otherwise 0.
@@ -195,7 +257,8 @@ impl Draw {
 
     fn memory_bytes(&mut self) -> u64 {
         // Any refusal fails `accidents`, and the smallest budgets are meant to cause some.
-        self.within(16 << 10, 256 << 10).max(u64::from(self.family == Accidents) * (256 << 10))
+        self.mostly((16 << 10, 256 << 10), (4 << 10, 128 << 20))
+            .max(u64::from(self.family == Accidents) * (256 << 10))
     }
 
     fn lease_bound_ms(&mut self) -> u64 {
@@ -203,7 +266,8 @@ impl Draw {
     }
 
     fn split_bytes(&mut self) -> u64 {
-        self.within(1_000, 8_000) * self.percent_in(&[All, Topology, Regions], 30)
+        self.mostly((1_000, 8_000), (500, 256 << 20))
+            * self.percent_in(&[All, Topology, Regions], 30)
     }
 
     fn value_bytes(&mut self) -> u64 {
@@ -275,12 +339,24 @@ impl Settings {
 
     /// Draws each setting independently of the others.
     pub(crate) fn of_seed(seed: u64, family: Family, dimensions: Dimensions) -> Settings {
-        let drawn = SETTINGS.iter().fold(Settings::default(), |all, setting| {
-            let mut draw = Draw { rng: stream(seed, setting.name), seed, family, dimensions };
+        let mut drawn = SETTINGS.iter().fold(Settings::default(), |all, setting| {
+            let mut draw = Draw {
+                rng: stream(seed, setting.name),
+                seed,
+                family,
+                dimensions,
+                simplest: setting.simplest,
+            };
             let is_drawn = (setting.is_used_in)(family) && (seed > 0 || family != Calm);
             all.with(setting, if is_drawn { (setting.draw)(&mut draw) } else { setting.simplest })
         });
         if (seed, family) != (0, Calm) {
+            // A large value must cross a link within a second, and a snapshot must not take a million chunks.
+            let bytes = drawn.value_max_bytes;
+            if drawn.link_bytes_per_second > 0 {
+                drawn.link_bytes_per_second += bytes;
+            }
+            drawn.batches[Batch::SnapshotBytes as usize] *= bytes.div_ceil(16 << 10) as usize;
             return drawn;
         }
         Settings { keys: 3, pause_max: Duration::from_millis(200), checks_liveness: true, ..drawn }

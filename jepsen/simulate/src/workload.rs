@@ -70,7 +70,7 @@ impl Shared {
             nodes,
             retries,
             clock,
-            timeouts,
+            timeouts: (self.world.scaled(timeouts.0), self.world.scaled(timeouts.1)),
             random: Arc::new(Random::new(random.next(), 0).into()),
         };
         let mut caller = Caller::new(number, CLIENT_NUMBER_STRIDE, Arc::new(harness), random);

@@ -22,7 +22,7 @@ use quorate_raft::{Group, seed_thread};
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, batches};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -32,9 +32,10 @@ use crate::exemptions::ExemptionCounts;
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::known_failures::{self, KNOWN_FAILURES};
-use crate::node::{NodeSettings, Process, node_id, node_index};
+use crate::node::{NodeOptions, NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
 use crate::receipts::Ledger;
+use crate::settings::Settings;
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
 
@@ -47,6 +48,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(300);
 /// Messages are redelivered to the next process only within this time. A new process assumes that its first
 /// heartbeats are no older, and would otherwise conclude that its clock is wrong.
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(10);
+/// The checks' timeouts suffice while a sync and the transfer of a value take this long together.
+const ORDINARY_STEP_MS: u64 = 50;
 /// Length of the log's tail that bit flips never touch.
 const LOG_END_BYTES: u64 = 4_096;
 
@@ -136,6 +139,7 @@ fn node_settings(plan: &Plan) -> NodeSettings {
         eventual: EventualOptions {
             absorb_keys_max: settings.absorb_keys_max,
             message_max_bytes: plan.message_max_bytes(),
+            best_effort_hints_max_bytes: settings.spare_hint_bytes,
             log_first: !settings.forces_fallback,
             close_interval: if settings.closes_at_once {
                 Duration::ZERO
@@ -172,6 +176,7 @@ impl World {
     pub(crate) async fn start(plan: Plan, trace: Trace) -> Result<SharedWorld, String> {
         seed_thread(Some(plan.execution_seed));
         plant_in_thread(effective_bugs(plan.planted));
+        batches::lower_in_thread(plan.settings.batches);
         trace.begin();
         let cluster = Cluster::new(node_settings(&plan), plan.nodes, plan.settings.sync_latency);
         for disk in cluster.all().map(|at| cluster.disk(at)) {
@@ -189,6 +194,7 @@ impl World {
             })
         };
         let network = &cluster.network;
+        network.set_bandwidth(plan.settings.link_bytes_per_second);
         let observer = trace.clone();
         let snapshots = Snapshots::default();
         let chunks = snapshots.clone();
@@ -302,14 +308,23 @@ impl World {
         self.process(at)?.raft.group(range)
     }
 
-    /// Polls until `condition` holds, or fails after `timeout`.
+    /// Scales a timeout that suits ordinary hardware to the slowest disk and the bandwidth.
+    pub(crate) fn scaled(&self, timeout: Duration) -> Duration {
+        let Settings { value_max_bytes, link_bytes_per_second, .. } = self.plan.settings;
+        let transfer_ms = (value_max_bytes * 1_000).checked_div(link_bytes_per_second).unwrap_or(0);
+        let sync = self.all().map(|at| self.disk(at).sync_latency()).max().unwrap_or_default();
+        let step_ms = (sync.as_millis() as u64 + transfer_ms).max(ORDINARY_STEP_MS);
+        timeout * step_ms as u32 / ORDINARY_STEP_MS as u32
+    }
+
+    /// Polls until `condition` holds, or fails after the scaled `timeout`.
     pub(crate) async fn eventually(
         &self,
         description: &str,
         timeout: Duration,
         condition: impl FnMut() -> bool,
     ) -> Result<(), String> {
-        wait_until(description, timeout, condition).await
+        wait_until(description, self.scaled(timeout), condition).await
     }
 
     pub(crate) fn report_violation(&self, description: String) {
@@ -517,7 +532,15 @@ impl World {
             self.disk(at).lie_once_after(after);
         }
         self.sample_conditions();
-        let started = self.cluster.start(at).await;
+        let settings = &self.plan.settings;
+        let started = self.cluster.start_with(at, |NodeOptions { raft, engine, .. }| {
+            (raft.purge_bytes, raft.retained_bytes) =
+                (settings.purge_bytes, settings.purge_bytes / 2);
+            raft.peer_budget_bytes = settings.peer_budget_bytes;
+            raft.merge_after = settings.merge_after;
+            engine.files = settings.engine_files;
+        });
+        let started = started.await;
         self.change_truth(|_| ());
         let Some(started) = started else { return };
         match started {

@@ -111,7 +111,10 @@ impl World {
     async fn serve_with_retries(&self, request: Request) -> Result<Response, String> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            match self.serve(self.healthy_node(), REQUEST_TIMEOUT, request.clone()).await {
+            match self
+                .serve(self.healthy_node(), self.scaled(REQUEST_TIMEOUT), request.clone())
+                .await
+            {
                 Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 result => return result.map_err(|failure| failure.message),
             }

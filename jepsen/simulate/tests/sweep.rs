@@ -99,7 +99,7 @@ fn watchers_outlast_the_history() {
         family: Family::Calm,
         nodes: Some(3),
         clients: Some(4),
-        time: Some(std::time::Duration::from_secs(340)),
+        time: Some(Duration::from_secs(340)),
         workloads: vec![Workload::Watches],
         settings: vec![Setting::parse("pause-millis=20000").unwrap()],
         ..Options::default()

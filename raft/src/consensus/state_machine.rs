@@ -14,6 +14,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{EngineError, Position, RangeTable, Successor};
+use quorate_types::batches::Batch;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, RangeId, Revision, invariant, probe};
 use tokio::sync::watch;
@@ -473,7 +474,7 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         let mut batch = Vec::new();
         while let Some(item) = entries.try_next().await? {
             batch.push(item);
-            if batch.len() >= APPLY_BATCH_ENTRIES_MAX {
+            if batch.len() >= Batch::Apply.size(APPLY_BATCH_ENTRIES_MAX) {
                 self.apply_after_lease_wait(&mut batch).await?;
             }
         }

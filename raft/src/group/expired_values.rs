@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::internal::expire;
 use quorate_storage::engine::Version;
+use quorate_types::batches::Batch;
 use quorate_types::causal::ExpiryRule;
 use quorate_types::expiry_clock::ExpirySweep;
 use quorate_types::{ExpiryClock, Timestamp, probe};
@@ -37,7 +38,7 @@ impl Group {
             let item = expire::Item { key, revision, at };
             (at <= clock.wall().0 || is_due(&item, current, clock, rule)).then_some(item)
         });
-        items.take(EXPIRE_KEYS_MAX).collect()
+        items.take(Batch::Expiry.size(EXPIRE_KEYS_MAX)).collect()
     }
 
     fn expiry_candidates(
@@ -47,17 +48,18 @@ impl Group {
     ) -> BTreeSet<(u64, Bytes)> {
         let machine = self.shared.machine.lock();
         let index = machine.expiry();
-        let mut found = BTreeSet::from_iter(index.due(clock.wall().0, EXPIRE_KEYS_MAX));
+        let mut found =
+            BTreeSet::from_iter(index.due(clock.wall().0, Batch::Expiry.size(EXPIRE_KEYS_MAX)));
         if !clock.has_lead() {
             return found;
         }
         let recent = (clock.now.saturating_sub(RECENT).0, Bytes::new());
         let newest_first = index.between(recent, clock.now.0).rev();
-        found.extend(newest_first.take(EXPIRE_KEYS_MAX).cloned());
+        found.extend(newest_first.take(Batch::Expiry.size(EXPIRE_KEYS_MAX)).cloned());
         if let Some(start) = sweep.start_round() {
             probe!("expiry: swept while revisions are ahead");
             let mut entries = index.between(start, clock.now.0).cloned();
-            found.extend(entries.by_ref().take(EXPIRE_KEYS_MAX));
+            found.extend(entries.by_ref().take(Batch::Expiry.size(EXPIRE_KEYS_MAX)));
             sweep.end_round(entries.next());
         }
         found

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::internal::{LeaseCheckpoint, LeaseExpire, lease_checkpoint, lease_expire};
+use quorate_types::batches::Batch;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision, invariant, probe};
 
@@ -165,7 +166,8 @@ impl Batches {
         let item = lease_expire::Item { id: id.0, renewed: renewed.0 };
         match self.due.expire.last_mut() {
             Some(last)
-                if last.items.len() < EXPIRE_LEASES_MAX && self.keys + keys <= EXPIRE_KEYS_MAX =>
+                if last.items.len() < Batch::Expiry.size(EXPIRE_LEASES_MAX)
+                    && self.keys + keys <= EXPIRE_KEYS_MAX =>
             {
                 last.items.push(item);
                 self.keys += keys;

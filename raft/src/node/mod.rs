@@ -60,6 +60,7 @@ use quorate_proto::internal as wire;
 use quorate_storage::disk::Disk;
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::log::NodeLog;
+use quorate_types::batches::Batch;
 use quorate_types::{KeyInterval, NodeId, RangeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -103,7 +104,7 @@ use crate::node::rebalance::Rebalancer;
 use crate::node::status::{NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
-const APPEND_ENTRIES_MAX: u64 = 4096;
+const APPEND_ENTRIES_MAX: usize = 4096;
 /// Commits that may await apply before a replica stops responding to its leader. Apply can wait for a flush
 /// for a minute. A queued commit refers to its entries in the log, and does not hold their data.
 const UNAPPLIED_COMMITS_MAX: u64 = 1 << 16;
@@ -340,7 +341,7 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.retained_entries,
         replication_lag_threshold: LAG_ENTRIES_MAX,
-        max_payload_entries: APPEND_ENTRIES_MAX,
+        max_payload_entries: Batch::Append.size(APPEND_ENTRIES_MAX) as u64,
         state_machine_channel_size: Some(UNAPPLIED_COMMITS_MAX),
         // Pre-vote keeps a node that cannot win an election from disrupting the leader.
         enable_pre_vote: Some(true),

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_types::batches::Batch;
 use redb::Range;
 
 use super::delta::Rows;
@@ -206,12 +207,12 @@ impl Export {
         if self.view.has_spill {
             return Err(EngineError::Unflushed { range: self.range });
         }
-        while self.pending.len() < BODY_BYTES_MAX && self.advance()? {}
+        while self.pending.len() < Batch::SnapshotBytes.size(BODY_BYTES_MAX) && self.advance()? {}
         Ok(())
     }
 
     fn take_chunk(&mut self) -> Bytes {
-        let len = self.pending.len().min(BODY_BYTES_MAX);
+        let len = self.pending.len().min(Batch::SnapshotBytes.size(BODY_BYTES_MAX));
         let is_last = matches!(self.stage, Stage::End) && len == self.pending.len();
         let mut chunk = Vec::with_capacity(CHUNK_HEADER_BYTES + len + 4);
         chunk.extend(CHUNK_MAGIC);

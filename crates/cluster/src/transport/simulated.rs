@@ -1,11 +1,13 @@
 //! The simulated transport: nodes in one process, with seeded delays, partitions and message loss.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use prost::Message as _;
 use quorate_proto::internal::{Envelope, envelope::Body};
-use quorate_types::NodeId;
+use quorate_types::{NodeId, stable_hash};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
@@ -73,7 +75,14 @@ pub struct SimulatedNetwork {
 
 #[derive(Default)]
 struct State {
-    random: Option<SmallRng>,
+    seed: u64,
+    /// The random streams: one for each lane, or one under `None` for all.
+    streams: HashMap<Option<Lane>, SmallRng>,
+    has_stream_per_lane: bool,
+    /// The bandwidth of each lane. `None` is unlimited.
+    bytes_per_second: Option<NonZeroU64>,
+    /// When each lane will have transmitted the messages sent so far.
+    transmits_until: HashMap<Lane, Instant>,
     fault_rates: FaultRates,
     /// Minimum one-way latency of every message.
     base_latency: Duration,
@@ -149,14 +158,27 @@ impl StartupMessages {
 }
 
 impl State {
-    fn below(&mut self, bound: u64) -> u64 {
-        let random = self.random.as_mut();
-        random.map_or(0, |random| random.next_u64() % bound.max(1))
+    fn below(&mut self, lane: Lane, bound: u64) -> u64 {
+        let lane = Some(lane).filter(|_| self.has_stream_per_lane);
+        let salt = |(from, to, class): Lane| {
+            stable_hash([from.0, to.0, class as u64].map(u64::to_le_bytes).as_flattened())
+        };
+        let seeded = || SmallRng::seed_from_u64(self.seed ^ lane.map_or(0, salt));
+        self.streams.entry(lane).or_insert_with(seeded).next_u64() % bound.max(1)
     }
 
     /// Uses no random number for a rate of zero, so that fault-free runs of a seed stay unchanged.
-    fn chance(&mut self, per_mille: u64) -> bool {
-        per_mille > 0 && self.below(1_000) < per_mille
+    fn chance(&mut self, lane: Lane, per_mille: u64) -> bool {
+        per_mille > 0 && self.below(lane, 1_000) < per_mille
+    }
+
+    /// When the last byte of a message has left its sender, if the first may leave at `begin`.
+    fn transmit(&mut self, lane: Lane, begin: Instant, envelope: &Envelope) -> Instant {
+        let Some(bytes_per_second) = self.bytes_per_second else { return begin };
+        let time = envelope.encoded_len() as u64 * 1_000_000_000 / bytes_per_second;
+        let until = self.transmits_until.entry(lane).or_insert(begin);
+        *until = begin.max(*until) + Duration::from_nanos(time);
+        *until
     }
 }
 
@@ -190,7 +212,7 @@ impl SimulatedNetwork {
     /// A network without faults. The seed determines the delays.
     pub fn new(seed: u64) -> SimulatedNetwork {
         let network = SimulatedNetwork::default();
-        network.state.lock().random = Some(SmallRng::seed_from_u64(seed));
+        network.state.lock().seed = seed;
         network
     }
 
@@ -213,6 +235,7 @@ impl SimulatedNetwork {
         *state.crashes.entry(node).or_default() += 1;
         state.handlers.remove(&node);
         state.queues.retain(|(from, to, _), _| *from != node && *to != node);
+        state.transmits_until.retain(|(from, to, _), _| *from != node && *to != node);
     }
 
     /// Makes the host of a crashed node reset and refuse connections until the node starts again. Peers
@@ -263,7 +286,8 @@ impl SimulatedNetwork {
         let messages =
             startup_messages.map_or(Vec::new(), |startup_messages| startup_messages.messages);
         let mut replayed = messages;
-        replayed.retain(|_| state.chance(REPLAYED_PER_MILLE));
+        replayed
+            .retain(|(_, from, class, _)| state.chance((*from, node, *class), REPLAYED_PER_MILLE));
         drop(state);
         for (after, from, class, message) in replayed {
             self.redeliver_after((from, node, class), message, after);
@@ -294,11 +318,11 @@ impl SimulatedNetwork {
     }
 
     /// Decides whether a message is redelivered, and after what delay.
-    fn redelivery_delay(&self) -> Option<Duration> {
+    fn redelivery_delay(&self, lane: Lane) -> Option<Duration> {
         let mut state = self.state.lock();
         let FaultRates { late_per_mille, late_max, .. } = state.fault_rates;
-        let is_late = state.chance(late_per_mille);
-        is_late.then(|| Duration::from_micros(state.below(late_max.as_micros() as u64)))
+        let is_late = state.chance(lane, late_per_mille);
+        is_late.then(|| Duration::from_micros(state.below(lane, late_max.as_micros() as u64)))
     }
 
     fn crashes(&self, node: NodeId) -> u64 {
@@ -378,6 +402,17 @@ impl SimulatedNetwork {
         self.state.lock().link_latencies.insert((from, to), one_way);
     }
 
+    /// Gives each direction of each connection its own random stream, so that a message on one shifts no delay on
+    /// another.
+    pub fn separate_streams(&self) {
+        self.state.lock().has_stream_per_lane = true;
+    }
+
+    /// Limits the bandwidth of each direction of each connection. Zero removes the limit.
+    pub fn set_bandwidth(&self, bytes_per_second: u64) {
+        self.state.lock().bytes_per_second = NonZeroU64::new(bytes_per_second);
+    }
+
     /// Sets the fault rates of all links.
     pub fn set_fault_rates(&self, fault_rates: FaultRates) {
         self.state.lock().fault_rates = fault_rates;
@@ -427,8 +462,8 @@ impl SimulatedNetwork {
         class: Class,
         message: Message,
     ) -> Option<(Instant, u64)> {
-        let mut state = self.state.lock();
-        if state.blocked.contains(&(from, to)) || state.should_drop(&(from, to, class)) {
+        let (mut state, lane) = (self.state.lock(), (from, to, class));
+        if state.blocked.contains(&(from, to)) || state.should_drop(&lane) {
             return None;
         }
         if let Some((is_lost, until)) = state.selective_losses.get(&to)
@@ -438,24 +473,25 @@ impl SimulatedNetwork {
             return None;
         }
         let fault_rates = state.fault_rates;
-        if state.chance(fault_rates.lost_per_mille) {
+        if state.chance(lane, fault_rates.lost_per_mille) {
             return None;
         }
         state.last_number += 1;
         let number = state.last_number;
-        state.queues.entry((from, to, class)).or_default().push_back(Sent { number, message });
         let span = DELAY_MAX_MICROSECONDS - DELAY_MIN_MICROSECONDS;
-        let mut extra = state.random.as_mut().map_or(0, |r| r.next_u64() % span);
-        if state.chance(fault_rates.slow_per_mille) {
-            extra += state.below(fault_rates.slow_max_micros);
+        let mut extra = state.below(lane, span);
+        if state.chance(lane, fault_rates.slow_per_mille) {
+            extra += state.below(lane, fault_rates.slow_max_micros);
         }
         for node in [from, to] {
             if let Some(max_delay) = state.slow.get(&node).copied() {
-                extra += state.below(max_delay);
+                extra += state.below(lane, max_delay);
             }
         }
         let paused = [from, to].map(|node| state.paused_until.get(&node).copied());
         let begin = paused.into_iter().flatten().fold(Instant::now(), Instant::max);
+        let begin = state.transmit(lane, begin, &message.envelope);
+        state.queues.entry(lane).or_default().push_back(Sent { number, message });
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);
         let link_latency = state.link_latencies.get(&(from, to)).copied().unwrap_or_default();
         let arrival = begin + state.base_latency + link_latency + delay;
@@ -464,10 +500,10 @@ impl SimulatedNetwork {
         Some((*busy, number))
     }
 
-    fn should_duplicate(&self) -> bool {
+    fn should_duplicate(&self, lane: Lane) -> bool {
         let mut state = self.state.lock();
         let per_mille = state.fault_rates.duplicated_per_mille;
-        state.chance(per_mille)
+        state.chance(lane, per_mille)
     }
 
     fn dispatch(&self, lane: Lane, message: Message) {
@@ -516,7 +552,7 @@ impl SimulatedNetwork {
         drop(state);
         self.notify_observer((from, to, class), &message.envelope, DeliveryEvent::Delivered);
         let Some(handler) = handler else { return };
-        if let Some(delay) = self.redelivery_delay()
+        if let Some(delay) = self.redelivery_delay((from, to, class))
             && may_be_duplicated(&message.envelope)
         {
             self.redeliver_after((from, to, class), message.clone(), delay);
@@ -589,7 +625,8 @@ impl PeerTransport for Link {
         if self.network.state.lock().is_refused(from, to) {
             return Err(SendError::NotConnected);
         }
-        let doubles = self.network.should_duplicate() && may_be_duplicated(&envelope);
+        let doubles =
+            self.network.should_duplicate((from, to, class)) && may_be_duplicated(&envelope);
         let again = doubles.then(|| envelope.clone());
         let incarnation =
             self.handler.get().and_then(Weak::upgrade).map_or(0, |it| it.incarnation());

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_raft::{Event, EventFilter, EventPosition, Group};
 use quorate_storage::engine::{EngineError, KeyWrite};
+use quorate_types::batches::Batch;
 use quorate_types::{KeyInterval, RangeId, Revision};
 use tokio::sync::Semaphore;
 use tracing_mutex::parkinglot::Mutex;
@@ -191,7 +192,9 @@ async fn read_history(
             }
         };
         let bounds = (&start, &interval.end);
-        next = changes.walk(bounds, STEP_KEYS_MAX, &mut visit).map_err(from_engine_error)?;
+        next = changes
+            .walk(bounds, Batch::Read.size(STEP_KEYS_MAX), &mut visit)
+            .map_err(from_engine_error)?;
         tokio::task::yield_now().await;
     }
     Ok(earliest.finish(through))

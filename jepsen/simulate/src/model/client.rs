@@ -64,9 +64,11 @@ impl Generator {
         let (world, number) = (model.world.clone(), number as u64);
         let mut random = Random::new(world.plan.execution_seed, 0x30de << 40 | number);
         let (settings, has_faults) = (&world.plan.settings, number < FINAL_CLIENTS);
+        let (min, max) =
+            if has_faults { TIMEOUTS } else { (FINAL_READ_TIMEOUT, FINAL_READ_TIMEOUT) };
         let balancer = LoadBalancer {
             nodes: world.all().filter(|at| has_faults || !world.is_corrupt(*at)).collect(),
-            timeouts: if has_faults { TIMEOUTS } else { (FINAL_READ_TIMEOUT, FINAL_READ_TIMEOUT) },
+            timeouts: (world.scaled(min), world.scaled(max)),
             random: Arc::new(Random::new(random.next(), 0).into()),
             holds_attempts: settings.holds_attempts && has_faults,
             loses_responses: settings.loses_responses && has_faults,

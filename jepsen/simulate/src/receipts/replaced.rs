@@ -94,7 +94,7 @@ impl World {
             consistency: workload.strongest_level().for_reads().to_proto(),
             at_revision: 0,
         });
-        let response = self.serve(self.healthy_node(), FINAL_READ_TIMEOUT, request);
+        let response = self.serve(self.healthy_node(), self.scaled(FINAL_READ_TIMEOUT), request);
         let got = match response.await {
             Ok(Response::Get(got)) => got,
             // Concurrent writes may grow a key beyond the size of a response.
