@@ -8,10 +8,12 @@ use std::time::Duration;
 use quorate_proto::internal::{
     HandOver, Stored, eventual_request::Request, eventual_response::Response, hand_over,
 };
+use quorate_types::batches::Batch;
 use quorate_types::causal::Dot;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task, probe};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::throttle;
@@ -21,8 +23,8 @@ use crate::error::EventualError;
 use crate::held_hints::HeldHints;
 use crate::host::Host;
 use crate::registry::Replicas;
-use crate::replica::Replica;
 use crate::replica::log_entry::Step;
+use crate::replica::{Replica, SyncHandle};
 use crate::transport::Transport;
 
 /// Most hints in one message.
@@ -33,6 +35,8 @@ pub(super) const BATCH_BYTES_MAX: usize = 512 << 10;
 const COMMITTED_BYTES_MAX: usize = 64 << 10;
 /// Most such hints that one round deletes.
 const COMMITTED_HINTS_MAX: usize = 8_192;
+/// Most delivered hints that one step deletes.
+const DELIVERED_HINTS_MAX: usize = 4_096;
 /// Pause between handoff rounds.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a primary to store one batch.
@@ -99,7 +103,7 @@ impl HintedHandoff {
         let mut result = Ok(());
         for node in replica.with_hints(|hints| hints.targets(&placement.holders.primaries)) {
             if node == self.host.node {
-                result = result.and(self.deliver_hints_locally(replica));
+                result = result.and(self.deliver_hints_locally(replica).await);
             } else if self.host.peers.reachable(node) {
                 result = result.and(self.deliver_hints_to(replica, node).await);
             }
@@ -109,7 +113,8 @@ impl HintedHandoff {
 
     /// The dots of the next hints to deliver to a node.
     fn next_batch(&self, replica: &Replica, node: NodeId) -> Vec<Dot> {
-        let mut dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
+        let mut dots =
+            replica.with_hints(|hints| hints.missing_on(node, Batch::Hints.size(BATCH_HINTS_MAX)));
         self.held_hints.retain_released(&mut dots);
         replica.retain_deliverable(&mut dots);
         dots
@@ -117,8 +122,25 @@ impl HintedHandoff {
 
     /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
     /// already applied the write; a stand-in that became a primary applies it now.
-    fn deliver_hints_locally(&self, replica: &Replica) -> Result<(), EventualError> {
-        let dots = self.next_batch(replica, self.host.node);
+    async fn deliver_hints_locally(&self, replica: &Replica) -> Result<(), EventualError> {
+        let node = self.host.node;
+        while self.host.placement(replica.range)?.holders.primaries.contains(&node) {
+            let dots = self.next_batch(replica, node);
+            let is_full = dots.len() == Batch::Hints.size(BATCH_HINTS_MAX);
+            let synced = self.apply_own_hints(replica, dots)?;
+            // Without the wait, a backlog would fill the WAL's queue.
+            if !is_full || !matches!(timeout(HANDOFF_TIMEOUT, synced.wait()).await, Ok(Ok(()))) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_own_hints(
+        &self,
+        replica: &Replica,
+        dots: Vec<Dot>,
+    ) -> Result<SyncHandle, EventualError> {
         let mut writes = Vec::new();
         let mut bytes = 0;
         for dot in &dots {
@@ -134,8 +156,7 @@ impl HintedHandoff {
             }
         }
         let node = self.host.node;
-        replica.submit_step(&Step::HintsDelivered { node, dots })?;
-        Ok(())
+        replica.submit_step(&Step::HintsDelivered { node, dots })
     }
 
     /// Sends hints until the node has them all, fails, or is no longer a primary.
@@ -187,7 +208,7 @@ impl HintedHandoff {
         // Another coordinator failed to replicate these writes.
         self.replication_stats.record_lost(self.host.node);
         // A full batch of small hints is a backlog too.
-        let bytes = if deliver_hints.items.len() >= BATCH_HINTS_MAX {
+        let bytes = if deliver_hints.items.len() >= Batch::Hints.size(BATCH_HINTS_MAX) {
             BATCH_BYTES_MAX
         } else {
             deliver_hints.items.iter().map(|it| it.delta.len()).sum()
@@ -214,26 +235,40 @@ impl HintedHandoff {
         Vec::new()
     }
 
-    /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
+    /// Deletes the hints that all primaries have, however many there are. They count against the node's limit.
+    pub(crate) async fn delete_delivered_hints(&self, replica: &Replica) {
+        let batch = Batch::Hints.size(DELIVERED_HINTS_MAX);
+        // The primaries can change between two steps.
+        while let Ok(placement) = self.host.placement(replica.range) {
+            let primaries = &placement.holders.primaries;
+            let needed = if is_planted(Bug::AnyPrimary) { 1 } else { primaries.len() };
+            let dots = replica.with_hints(|hints| hints.deletable(primaries, needed, batch));
+            let is_full = dots.len() == batch;
+            if !delete_hints(replica, dots) || !is_full {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Deletes best-effort hints that exceed their space limit, or that the log makes unnecessary.
     pub(crate) fn sweep_hints(&self, replica: &Replica, placement: &RangePlacement) {
         let primaries = &placement.holders.primaries;
-        let needed = if is_planted(Bug::AnyPrimary) { 1 } else { primaries.len() };
-        let (done, surplus) = replica.with_hints(|hints| {
-            (
-                hints.deletable(primaries, needed, BATCH_HINTS_MAX),
-                hints.surplus(primaries, self.host.options.best_effort_hints_max_bytes),
-            )
-        });
+        let bytes_max = self.host.options.best_effort_hints_max_bytes;
+        let surplus = replica.with_hints(|hints| hints.surplus(primaries, bytes_max));
         if !surplus.is_empty() {
             probe!("hints: dropped for space");
         }
         metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
-        for dots in [done, surplus, self.committed_backlog(replica, primaries)] {
-            if !dots.is_empty()
-                && let Err(error) = replica.submit_step(&Step::DeleteHints { dots })
-            {
-                tracing::error!(range = %replica.range, %error, "failed to delete hints");
-            }
-        }
+        delete_hints(replica, surplus);
+        delete_hints(replica, self.committed_backlog(replica, primaries));
     }
+}
+
+/// Returns whether it has deleted any.
+fn delete_hints(replica: &Replica, dots: Vec<Dot>) -> bool {
+    let log = |error: &EventualError| {
+        tracing::error!(range = %replica.range, %error, "failed to delete hints");
+    };
+    !dots.is_empty() && replica.submit_step(&Step::DeleteHints { dots }).inspect_err(log).is_ok()
 }

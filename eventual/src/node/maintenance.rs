@@ -67,6 +67,7 @@ impl EventualNode {
             if let Err(error) = expired {
                 tracing::error!(range = %replica.range, %error, "failed to remove expired values");
             }
+            handoff.delete_delivered_hints(&replica).await;
             if let Ok(placement) = host.placement(replica.range) {
                 handoff.sweep_hints(&replica, &placement);
                 if placement.is_log_first()
