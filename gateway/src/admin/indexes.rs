@@ -31,12 +31,25 @@ impl Admin {
         let keyspace = any_keyspace(&catalog, name)?;
         check_open(keyspace)?;
         check_index(&requested, &keyspace.options)?;
-        let changed = self.change_catalog(deadline, name, |base| {
-            let mut next = next_epoch(base);
-            add_index(&mut next, name, &requested)?;
-            check_secrets(next, name)
-        });
-        let catalog = changed.await?;
+        // Clients repeat the call until the index is ready. If each call changed the catalog, the change that
+        // marks it ready could lose every race.
+        let exists = |catalog: &CatalogView| {
+            index(catalog, name, &requested.name)
+                .is_ok_and(|it| it.descriptor.state() != State::Failed)
+        };
+        let confirmed =
+            if exists(&catalog) { self.node.confirmed_catalog(deadline).await } else { None };
+        let catalog = match confirmed.filter(|it| exists(it)) {
+            Some(confirmed) => confirmed,
+            None => {
+                let changed = self.change_catalog(deadline, name, |base| {
+                    let mut next = next_epoch(base);
+                    add_index(&mut next, name, &requested)?;
+                    check_secrets(next, name)
+                });
+                changed.await?
+            }
+        };
         let existing = index(&catalog, name, &requested.name)?;
         let definition = &existing.descriptor;
         if (&*definition.on, &definition.prefix, definition.unique)
