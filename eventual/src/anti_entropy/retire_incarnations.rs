@@ -373,7 +373,6 @@ fn unused_dots(reports: &[(NodeId, StartsHeld)], received_dots: &Dots) -> Dots {
         let counters = received_dots.counters(last.actor);
         let has_gaps = counters.is_some_and(|all| all.gapless() < all.top().min(last.counter));
         if has_gaps && !hinted_dots(reports).any(|dot| dot.actor.disk == disk && dot <= last) {
-            probe!("repair: unused dots closed");
             closed_dots.union(&Dots::up_to(last.actor, last.counter));
         }
     }

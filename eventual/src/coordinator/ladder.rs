@@ -48,7 +48,6 @@ impl LocalWriter<'_> {
             stored => stored?,
         };
         if !held.record.is_ladder {
-            probe!("ladder: earlier attempt was eventual");
             strong.fail_rest(request, NOT_ORDERED);
             return Ok((held, held_durability));
         }

@@ -218,7 +218,6 @@ impl LocalWriter<'_> {
                     probe!("route: blind write must read first");
                     Routed::Again(Route::Logged)
                 } else {
-                    probe!("route: duplicate of a logged write discarded");
                     Routed::Duplicate
                 });
             }

@@ -318,7 +318,6 @@ impl Replica {
     pub(super) fn hint_in_transit(&self, state: &mut State) {
         let dots: Vec<Dot> = state.in_transit.writes.keys().copied().collect();
         for dot in dots {
-            probe!("split: write in transit became a hint");
             if let Err(error) = self.store_in_transit(state, dot, false) {
                 tracing::error!(range = %self.range, %error, "failed to store a write in transit");
             }

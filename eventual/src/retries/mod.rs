@@ -18,7 +18,6 @@ use std::sync::Arc;
 use quorate_proto::internal::Store;
 use quorate_types::causal::{Delta, WriteTag};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::probe;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -97,7 +96,6 @@ impl Retries {
             && (request.tag(placement).is_some_and(is_overtaken)
                 || !request.update.is_repeatable() && !self.remembers_writes_since(first_tried))
         {
-            probe!("retry: overtaken or forgotten attempt refused");
             self.end(request, placement, None);
             return Err(EventualError::RetryUnknown);
         }

@@ -228,7 +228,6 @@ impl StrongPath {
             if query.revokes || totals.iter().all(|total| total.usage.allowance == 0) {
                 break;
             }
-            probe!("quota: allowances revoked");
             query.revokes = true;
         }
         Ok(None)

@@ -23,7 +23,7 @@ use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::causal::MARK_UNABSORBED;
-use quorate_types::{NodeId, RangeId, probe};
+use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
@@ -546,10 +546,7 @@ impl RaftNetworkV2<Consensus> for Network {
     ) -> Result<SnapshotResponse<Consensus>, StreamingError<Consensus>> {
         let sending = self.send_snapshot_from_nearby(vote, snapshot);
         tokio::select! {
-            closed = cancel => {
-                probe!("snapshot: transfer cancelled");
-                Err(StreamingError::Closed(closed))
-            }
+            closed = cancel => Err(StreamingError::Closed(closed)),
             sent = sending => sent,
         }
     }

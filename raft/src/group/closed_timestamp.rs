@@ -9,7 +9,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::{Command, command};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{Revision, boxed_future, probe};
+use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::group::{Group, ProposeError, ReadError, leader_calls};
@@ -97,7 +97,6 @@ impl Group {
         // Refuse to close a future revision: the caller's clock may be wrong, and all later revisions of the
         // range would have to exceed it.
         if self.is_in_future(revision) {
-            probe!("clock: future revision not closed");
             return Err(ReadError::TimedOut);
         }
         self.propose_ceiling(revision, deadline).await

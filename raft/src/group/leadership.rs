@@ -202,7 +202,6 @@ impl Group {
         let group = self.clone();
         tokio::spawn(async move {
             if group.read_rounds.join().await.is_err() {
-                probe!("raft: quiesced range found no leader");
                 group.start_timers();
             }
         });

@@ -11,7 +11,7 @@ use quorate_types::causal::{
     Actor, Clock, CommittedState, Delta, Dot, Dots, ExpiryRule, KeyState, StoredValue, Value,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Revision, Timestamp, probe};
+use quorate_types::{Author, Revision, Timestamp};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -246,7 +246,6 @@ impl Machine {
             Some(_) | None => return self.remove(revision, key, store),
         };
         if let (Some(leased), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
-            probe!("lease: ended on a key with eventual writes");
             let (dot, value) = live.remove(leased);
             if self.options.expires_with_winner {
                 live.retain(|other| (other.1.timestamp, other.0) > (value.timestamp, dot));

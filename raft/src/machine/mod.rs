@@ -331,7 +331,6 @@ impl Machine {
                     return Ok(self.rejections.replay(result));
                 }
                 DedupVerdict::BelowWindow => {
-                    probe!("retry: write below the deduplication window");
                     return Ok(Applied::refused(revision, ApplyRefusal::BelowWindow));
                 }
             }

@@ -51,7 +51,6 @@ impl Machine {
         if self.is_reserved(&operation) {
             // Stop accepting reservations, or the range might never be free to end.
             if matches!(operation, Operation::End(_)) {
-                probe!("split: end delayed by reservations");
                 self.transactions.set_draining(true);
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));

@@ -461,7 +461,6 @@ impl Machine {
         if since.is_none() {
             let is_finished = self.transactions.finished.contains(&attempt);
             if revision > attempt.until || is_finished && !is_planted(Bug::PrepareAgain) {
-                probe!("transaction: late prepare refused");
                 return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
             }
             if self.transactions.is_draining {
@@ -554,7 +553,6 @@ impl Machine {
         let attempt = Attempt::from_wire(decide.attempt.as_ref());
         let is_late = revision > attempt.until && !is_planted(Bug::DecideLate);
         if is_late || self.transactions.finished.contains(&attempt) {
-            probe!("transaction: late decision refused");
             return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
         }
         let mut part = decide.part.unwrap_or_default();

@@ -148,7 +148,6 @@ impl Inner {
             return Ok(());
         };
         if let Some(index) = self.find_end_entry(&group, purged)? {
-            probe!("split: stuck replica found the end in its log");
             let committed = group.raft.metrics().borrow_watched().local_committed;
             if committed.is_some_and(|it| it.index >= index) {
                 self.missed_splits.record_end_entry(parent);

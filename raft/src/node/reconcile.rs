@@ -153,7 +153,6 @@ impl Inner {
         let logs = self.log.groups().into_iter().map(RangeId);
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
         for range in stored.difference(assigned).filter(|range| is_range(range)) {
-            probe!("move: leftover replica deleted");
             tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }

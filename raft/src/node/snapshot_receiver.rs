@@ -122,10 +122,7 @@ impl Inner {
                 return Ok(ChunkOutcome::Respond(*answer));
             }
             // A late chunk of a finished attempt, or of one whose start was lost in a restart.
-            None if chunk.number > 0 => {
-                probe!("snapshot: transfer restarted from its first chunk");
-                return request_chunk(0);
-            }
+            None if chunk.number > 0 => return request_chunk(0),
             None => {
                 // Drop the previous attempt's file first: it has the same path.
                 incoming.remove(&(range, from));

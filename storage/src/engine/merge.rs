@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_types::probe;
 
 use super::Position;
 use super::error::EngineError;
@@ -111,7 +110,6 @@ fn merge(
     {
         let mut tables = writer.tables(&transaction)?;
         if in_other_file {
-            probe!("engine: merge copied rows between files");
             copy_rows(&right_view, right, &mut tables)?;
         }
         if copies_history {
