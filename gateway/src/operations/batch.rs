@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::StreamExt;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::boxed_future;
+use quorate_types::{Effect, boxed_future};
 use tokio::sync::Mutex;
 use tokio::task::unconstrained;
 
@@ -103,7 +103,9 @@ impl Operations {
             })
             .collect()
             .await;
-        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
+        // This error stands for all operations, so it may deny an effect only if all of theirs do.
+        let errors = results.iter().filter_map(|result| result.as_ref().err());
+        if let Some(error) = errors.min_by_key(|error| error.effect() == Effect::None)
             && results.iter().all(Result::is_err)
         {
             return Err(error.clone());

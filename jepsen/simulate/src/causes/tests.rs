@@ -1,4 +1,4 @@
-//! Negative controls: each check must object to an error that has no cause.
+//! Negative controls: each check must object to an error that has no cause. The last tests script bugs that the checks found.
 
 use quorate_proto::v1::pipeline_response::Response;
 use tokio::time::sleep;
@@ -96,6 +96,29 @@ fn a_bound_just_above_the_clock_uncertainty_is_served() {
             let get = get_request(DEFAULT_KEYSPACE, 1, Level::Bounded { staleness_ms: 502 });
             world.serve(node, Duration::from_secs(1), Request::Get(get)).await.unwrap();
         }
+    });
+    assert_eq!(found, [""; 0]);
+}
+
+/// The batch returned the error of its first operation, whose effect was `none`.
+#[test]
+fn a_failed_batch_reports_the_effect_of_all_its_operations() {
+    use v1::operation::{Get, Operation, Put};
+
+    let found = violations(async |world, _| {
+        let catalog = world.newest_catalog();
+        let node = node_index(catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas[0]);
+        let get = Operation::Get(Get { key: "a".into() });
+        let put = Operation::Put(Put { key: "b".into(), ..Put::default() });
+        let batch = Request::Batch(v1::BatchRequest {
+            keyspace: DEFAULT_KEYSPACE.to_owned(),
+            operations: [get, put].map(|it| v1::Operation { operation: Some(it) }).into(),
+            consistency: Level::Eventual { copies: v1::Copies::Quorum, strict: false }.to_proto(),
+            request_id: None,
+        });
+        world.isolate(node);
+        let failure = world.serve(node, Duration::from_millis(300), batch).await.unwrap_err();
+        assert!(failure.may_have_effect, "{}", failure.message);
     });
     assert_eq!(found, [""; 0]);
 }
