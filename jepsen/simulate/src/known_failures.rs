@@ -49,6 +49,12 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         text: "undone (by a session, with a clock offset)",
     },
     KnownFailure {
+        name: "fast-client-clock-hides-late-attempt",
+        issue: "Fewer ways to write",
+        description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
+        text: "(with a late attempt that looked prompt)",
+    },
+    KnownFailure {
         name: "resent-write-changes-error",
         issue: "Fewer ways to write",
         description: "The retry of a rejected write fails with BELOW_WINDOW, although the node knows the first reason.",

@@ -112,7 +112,8 @@ impl LoadBalancer {
         // Clients share the clock of a node, which a fault may have set ahead.
         let may_hold = self.holds_attempts && world.truth.lock().are_clocks_in_bounds();
         if may_hold && occurs(HOLD_PERCENT) {
-            let hold = self.random.lock().between(HOLD_TIMES.0, HOLD_TIMES.1);
+            // Only `levels` can tell when wrong clocks have hidden a shorter delay, which is a known failure.
+            let hold = self.random.lock().between(HOLD_TIMES.0 * 3, HOLD_TIMES.1);
             let held_until = world.held_until.lock().max(Some(sent + hold + timeout));
             *world.held_until.lock() = held_until;
             tokio::spawn(async move {

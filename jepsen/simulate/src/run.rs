@@ -202,7 +202,12 @@ async fn run_and_check(world: &SharedWorld) -> (u64, Vec<Violation>) {
         Some(Family::Accidents) => {
             return (Box::pin(crate::accidents::run(world)).await, Vec::new());
         }
-        Some(_) => return Box::pin(crate::levels::run(world)).await,
+        Some(_) => {
+            let inspector = world.plan.thorough.then(|| tokio::spawn(inspect(world.clone())));
+            let result = Box::pin(crate::levels::run(world)).await;
+            inspector.iter().for_each(tokio::task::JoinHandle::abort);
+            return result;
+        }
         None => {}
     }
     // The client library gets its clock and its random numbers from here.

@@ -111,9 +111,11 @@ impl Evidence {
         self.lacks_majority() || !self.are_all_connected(&running)
     }
 
-    /// Whether the request's time was too short for the links and disks, or for a throttled write.
+    /// Whether the request's time was too short for the links and disks, for a throttled write, or to wait for a clock.
     fn is_slow(&self) -> bool {
-        self.slowest_step() * STEPS_MAX >= self.elapsed || has!(self, Condition::Backlog(_))
+        self.slowest_step() * STEPS_MAX >= self.elapsed
+            || has!(self, Condition::Backlog(_))
+            || self.has_wrong_clock()
     }
 
     pub(super) fn has_wrong_clock(&self) -> bool {
@@ -214,9 +216,11 @@ impl Evidence {
             Reason::KeyspaceNotFound => {
                 request.is_some() && keyspace.is_none() || has!(self, Condition::Changing(_))
             }
-            Reason::LevelNotServed => {
-                has(&|it| it.options.mode != Mode::Mixed) || !asks_for(v1::Level::Linearizable)
-            }
+            Reason::LevelNotServed => has(&|it| match it.options.mode {
+                Mode::Strong => asks_for(v1::Level::Eventual),
+                Mode::Mixed => key.is_none() && asks_for(v1::Level::Eventual),
+                Mode::Eventual => !asks_for(v1::Level::Eventual),
+            }),
             Reason::CompareFailed => {
                 matches!(request, Some(Request::Delete(it)) if it.if_revision > 0)
             }
