@@ -10,7 +10,8 @@ use quorate_proto::v1::{self, expect, pipeline_request::Request, pipeline_respon
 use quorate_types::{ConflictPolicy, Mode};
 
 use super::call::{
-    Call, Expect, INCREMENTS_MAX, NEVER, ReadPoint, Replaces, View, Write, amount_of, value_of,
+    Call, Expect, INCREMENTS_MAX, NEVER, Part, ReadPoint, Replaces, View, Write, amount_of,
+    value_of,
 };
 use super::client::Reply;
 use super::reads::first_of;
@@ -201,7 +202,11 @@ impl Generator {
         let level = self.write_level(true);
         let (key, consistency) = (key.into(), self.consistency(level));
         let request = v1::UpdateRequest { key, change, consistency, ttl_ms, ..Default::default() };
-        let reply = self.send_writes(Request::Update(request), &[write]).await?;
+        let mut reply = self.send_writes(Request::Update(request), &[write.clone()]).await?;
+        if let (Ok(Response::Update(done)), true) = (&reply.result, reply.call.is_logged) {
+            reply.call.reads =
+                vec![(write.key, View::All(Part::all(None, &[], done.typed.as_ref())))];
+        }
         self.record(reply.call);
         reply.result.ok().map(drop)
     }
@@ -290,17 +295,32 @@ impl Generator {
         }
     }
 
-    /// A compare-and-set, or a transaction that reads one key and writes up to two.
+    /// A conditional delete, a compare-and-set, or a transaction that reads one key and writes up to two.
     async fn compare(&mut self, key: String) -> Option<()> {
         let ((key, expect), ttl_ms) = (self.condition(key), self.ttl_ms());
         let (other, consistency) = (self.key(), self.consistency(Level::Linearizable));
-        let (mut then, mut otherwise) = (vec![self.put_of(key.clone(), ttl_ms, 0)], Vec::new());
-        let request = if other == key || self.random.percent(40) {
+        let lease = self.lease.filter(|_| self.random.percent(20)).unwrap_or(0);
+        let (mut then, mut otherwise) = (vec![self.put_of(key.clone(), ttl_ms, lease)], Vec::new());
+        let request = if let (Expect::Revision(if_revision), true) =
+            (expect, self.random.percent(30))
+        {
+            then = vec![delete_of(key.clone())];
+            let key = key.clone().into();
+            Request::Delete(v1::DeleteRequest {
+                key,
+                if_revision,
+                consistency,
+                ..Default::default()
+            })
+        } else if other == key || self.random.percent(40) {
+            then[0].keeps_ttl = self.is_upgraded() && self.random.percent(20);
             let (value, expect) = (value_of(then[0].adds?), expect_of(expect));
             let request = v1::CompareAndSetRequest {
                 value,
                 expect,
                 ttl_ms,
+                lease,
+                keep_ttl: then[0].keeps_ttl,
                 consistency,
                 ..Default::default()
             };
@@ -344,7 +364,7 @@ impl Generator {
                 }
                 Some(done.succeeded)
             }
-            _ => None,
+            other => other.is_ok().then_some(true),
         };
         for (is_otherwise, writes) in [(false, then), (true, otherwise)] {
             if succeeded != Some(is_otherwise) {

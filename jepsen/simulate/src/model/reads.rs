@@ -130,7 +130,12 @@ impl Generator {
             {
                 all.call.served = Served::Other;
             }
-            if call.read_point != all.call.read_point {
+            // A ladder may serve pages without a snapshot from either store.
+            let points = [call.read_point, all.call.read_point];
+            if points.iter().all(|it| !matches!(it, ReadPoint::Exactly(_))) {
+                all.call.read_point =
+                    if points[0] == points[1] { points[0] } else { ReadPoint::Uncommitted };
+            } else if points[0] != points[1] {
                 self.report(format!("mispaged: {} follows {}", call.text, all.call.text));
             }
             all.call.end = call.end;
@@ -247,6 +252,15 @@ impl Generator {
         }
     }
 
+    /// Records a plain value that a history or a watch has reported for an earlier revision.
+    pub(super) fn record_version(&self, source: &str, entry: &v1::KeyValue, revision: u64) {
+        if !self.model.shape.policy.is_typed() {
+            let (reads, now) = (vec![(text(&entry.key), first_of(entry, None))], self.model.now());
+            let (text, read_point) = (source.to_owned(), ReadPoint::Exactly(revision));
+            self.record(Call { text, start: now, end: now, reads, read_point, ..Call::default() });
+        }
+    }
+
     pub(super) async fn history(&mut self, key: String) -> Option<()> {
         let (limit, consistency) = (HISTORY_VERSIONS as u32, self.committed_level().to_proto());
         let request = v1::HistoryRequest {
@@ -258,6 +272,11 @@ impl Generator {
         let Reply { call, result } = self.send(Request::History(request)).await;
         let Ok(Response::History(page)) = result else { return None };
         let revisions = page.entries.iter().filter_map(|it| Some(it.version.as_ref()?.revision));
+        for entry in
+            page.entries.iter().filter(|it| !it.deleted).filter_map(|it| it.version.as_ref())
+        {
+            self.record_version(&call.text, entry, entry.revision);
+        }
         let reads = vec![(key, View::History(revisions.collect(), HISTORY_VERSIONS))];
         self.record(Call { reads, ..call });
         Some(())

@@ -129,12 +129,19 @@ impl Generator {
 
     pub(super) async fn watch(&mut self) {
         let (from_revision, mut events) = (self.revision.max(self.model.origin.1), Vec::new());
-        let request = WatchRequest { from_revision, ..WatchRequest::default() };
+        let request = WatchRequest { from_revision, previous: true, ..WatchRequest::default() };
+        let mut previous = Vec::new();
         let receive = |message: &WatchResponse| {
             events.extend(versions(message));
+            let pairs =
+                message.events.iter().filter_map(|it| it.previous.clone().zip(it.entry.clone()));
+            previous.extend(pairs.filter(|(it, _)| it.key != encode_key(PROBE_KEY)));
             true
         };
         self.stream(request, WATCH_TIME, receive).await;
+        for (previous, entry) in previous {
+            self.record_version("the previous value in a watch", &previous, entry.revision - 1);
+        }
         self.model.record.lock().watches.push((from_revision, events));
     }
 
