@@ -316,10 +316,11 @@ pub fn plan(
 }
 
 /// The live values of a typed key that `deltas` leave in place and that a log with the dots `known` lacks.
-/// They are returned as deltas that replace nothing, and must be applied before `deltas`.
+/// They are returned as deltas that must be applied before `deltas`.
 ///
 /// The contexts of `deltas` include the dots that those values replaced. A log that applied only `deltas`
-/// would drop the replaced values, and show nothing in their place until it received the newer ones.
+/// would drop the replaced values, and show nothing in their place until it received the newer ones. A client's
+/// context may lack those dots, so the first delta lists them too: a folded amount would otherwise count twice.
 pub fn missing_concurrent_deltas(
     policy: ConflictPolicy,
     view: &KeyState,
@@ -327,10 +328,10 @@ pub fn missing_concurrent_deltas(
     deltas: &[Delta],
 ) -> Vec<Delta> {
     let actors: BTreeSet<Actor> = deltas.iter().map(|delta| delta.dot.actor).collect();
-    let may_be_in_context = |dot: Dot| match policy {
+    let may_be_in_context = |actor: Actor| match policy {
         ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins => false,
         // An increment's context holds dots of its own actor.
-        ConflictPolicy::Counter => actors.contains(&dot.actor),
+        ConflictPolicy::Counter => actors.contains(&actor),
         ConflictPolicy::Set | ConflictPolicy::Map => true,
     };
     if deltas.iter().all(|delta| delta.context.is_empty()) {
@@ -339,13 +340,19 @@ pub fn missing_concurrent_deltas(
     let replaced = union_all(deltas.iter().map(|delta| &delta.context));
     let missing = view.live().filter(|(dot, _)| {
         dot.actor != Actor::LOG
-            && may_be_in_context(*dot)
+            && may_be_in_context(dot.actor)
             && !known.contains(*dot)
             && !replaced.contains(*dot)
     });
+    let mut dead = Dots::new();
+    for (actor, counters) in view.context().actors().filter(|(actor, _)| may_be_in_context(*actor))
+    {
+        dead.insert_all(actor, counters);
+    }
+    let mut dead = dead.without(&view.live().map(|(dot, _)| *dot).collect());
     let deltas = missing.map(|(dot, value)| Delta {
         dot: *dot,
-        context: Dots::new(),
+        context: std::mem::take(&mut dead),
         value: Some(value.payload.clone()),
         timestamp: value.timestamp,
         expiry: value.expiry,

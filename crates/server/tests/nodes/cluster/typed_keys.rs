@@ -9,7 +9,8 @@ use quorate_types::causal::Update;
 
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Call, Leveled, batch, compare_and_set, get, mixed, op_put, put, scan, txn, update,
+    Call, Causal, Leveled, batch, compare_and_set, delete, get, mixed, op_put, put, scan, txn,
+    update,
 };
 
 const KEY: &str = "k";
@@ -48,6 +49,22 @@ fn an_increment_keeps_other_committed_increments() {
             panic!("expected a counter");
         };
         assert!(sum >= 111, "{sum}: 111 were committed");
+    });
+}
+
+#[test]
+fn a_delete_with_an_old_context_commits_no_amount_twice() {
+    with_cluster(91, |world| async move {
+        world.create("counter", mixed("counter")).await;
+        let (_, [node, _]) = world.followers("counter", KEY).await;
+        let by = |amount| ("counter", Update::Increment(amount));
+        change(&world, node, by(1), "linearizable").await;
+        let context = world.call(node, get("counter", KEY)).await.receipt.unwrap().context;
+        change(&world, node, by(10), "eventual:quorum").await;
+        // This subsumes the 10, and the delete carries it to the log.
+        change(&world, node, by(100), "eventual:one").await;
+        world.call(node, delete("counter", KEY).at("eventual:quorum").with_context(context)).await;
+        assert_eq!(committed(&world, "counter").await, typed_value::Value::Counter(110));
     });
 }
 
