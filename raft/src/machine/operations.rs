@@ -416,6 +416,9 @@ impl Machine {
                 self.leases.detach(&item.key);
                 store.delete(item.key, revision);
                 deleted += 1;
+            } else if current.expiry == Some(item.at) {
+                // A put has kept the expiry since the leader read the key. The leader must propose it again.
+                self.expiry.insert(item.at, item.key);
             }
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })

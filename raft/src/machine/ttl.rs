@@ -61,3 +61,37 @@ impl Machine {
         Ok(ApplyOutcome::Compared { succeeded: true, current: None })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::internal::{Command, Expire, command::Operation, expire};
+
+    use super::*;
+    use crate::machine::plain_store::PlainStore;
+
+    #[test]
+    fn a_put_that_keeps_the_ttl_does_not_cancel_the_expiry() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
+        let command = |proposed, operation| Command {
+            proposed,
+            operation: Some(operation),
+            ..Command::default()
+        };
+        let put = Operation::Put(Write {
+            key: "k".into(),
+            ttl: 100,
+            keeps_ttl: true,
+            ..Write::default()
+        });
+        machine.apply(command(1_000, put.clone()), &mut store).unwrap();
+        // The leader reads the key before it has applied the second put.
+        let (at, revision) = (store.0[&b"k"[..]].expiry.unwrap(), store.0[&b"k"[..]].revision);
+        let expire = Expire {
+            items: vec![expire::Item { key: "k".into(), revision, at }],
+            ..Expire::default()
+        };
+        machine.apply(command(1_050, put), &mut store).unwrap();
+        machine.apply(command(2_000, Operation::Expire(expire)), &mut store).unwrap();
+        assert_eq!(machine.expiry().due(2_000, 10), [(at, "k".into())]);
+    }
+}
