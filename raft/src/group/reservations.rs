@@ -3,22 +3,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::Decision;
 use quorate_proto::internal::command::Operation;
 use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use super::{Group, ProposeError, ReadError, ReadPoint};
 use crate::consensus::state_machine::AppliedState;
 use crate::machine::transactions::{Attempt, Verdict, claims};
-
-/// Interval at which a waiter checks whether earlier waiters have given up.
-const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The leader's FIFO queue for reserved keys. Without it, a series of read-only reservations could keep a key
 /// locked forever.
@@ -27,6 +24,8 @@ pub(crate) struct ReservationQueue {
     /// Checked before each new proposal.
     length: AtomicUsize,
     waiting: Mutex<Waiters>,
+    /// Notified when a waiter leaves the queue.
+    departed: Notify,
 }
 
 #[derive(Default)]
@@ -46,6 +45,7 @@ impl Drop for QueueTicket<'_> {
     fn drop(&mut self) {
         self.queue.waiting.lock().claims.remove(&self.ticket);
         self.queue.length.fetch_sub(1, Ordering::Relaxed);
+        self.queue.departed.notify_waiters();
     }
 }
 
@@ -101,20 +101,22 @@ impl Group {
     ) -> Result<QueueTicket<'a>, ProposeError> {
         let queued = queued.unwrap_or_else(|| self.queue.join(operation));
         let mut watch = self.watch_applied();
-        while let Some(operation) = operation
-            && (self.queue.conflicts_with_earlier(operation, queued.ticket)
-                || self.shared.machine.lock().is_reserved(operation))
-        {
-            // Poll, because a waiter that gives up does not trigger the watch.
-            let poll_at = deadline.min(Instant::now() + QUEUE_POLL_INTERVAL);
-            match tokio::time::timeout_at(poll_at, watch.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(ProposeError::Stopped),
-                Err(_) if Instant::now() >= deadline => return Err(ProposeError::Reserved),
-                Err(_) => {}
+        loop {
+            let departed = self.queue.departed.notified();
+            let must_wait = |operation| {
+                self.queue.conflicts_with_earlier(operation, queued.ticket)
+                    || self.shared.machine.lock().is_reserved(operation)
+            };
+            if !operation.is_some_and(must_wait) {
+                return Ok(queued);
+            }
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(deadline) => return Err(ProposeError::Reserved),
+                changed = watch.changed() => changed.map_err(|_| ProposeError::Stopped)?,
+                () = departed => {}
             }
         }
-        Ok(queued)
     }
 
     /// Makes a confirmed read of one key, or of the whole range, wait for transactions that may be committed

@@ -51,6 +51,25 @@ pub async fn await_settled(world: &TestCluster) {
 }
 
 #[test]
+fn writes_that_waited_for_a_transaction_follow_each_other_without_a_pause() {
+    with_cluster(71, |world| async move {
+        world.create(KEYSPACE, strong("hash(8)")).await;
+        let keys = ["a", "b", "c", "d", "e"];
+        for key in keys {
+            world.put(0, KEYSPACE, key, "old").await;
+        }
+        let (world, started) = (&world, Instant::now());
+        let transaction = world.call(0, txn(KEYSPACE, keys.map(|key| op_put(key, "new")).into()));
+        let puts = (0..40).map(async |number: usize| {
+            tokio::time::sleep(Duration::from_millis(number as u64 / 5 + 2)).await;
+            world.put(0, KEYSPACE, keys[number % 5], "later").await;
+        });
+        futures::join!(transaction, futures::future::join_all(puts));
+        assert!(started.elapsed() < Duration::from_millis(120), "{:?}", started.elapsed());
+    });
+}
+
+#[test]
 fn a_cross_range_transaction_is_atomic_and_returns_its_reads() {
     all_or_nothing(71);
 }
