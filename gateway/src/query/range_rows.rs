@@ -211,7 +211,11 @@ impl<'a> ResponseBuilder<'a> {
             }
             let key = Some(key).filter(|key| self.keys.contains(key));
             let key = key.map_or(Bytes::new(), |key| key.slice(prefix_bytes..));
-            self.page.next_page_token = IndexPlace { term, key }.encode();
+            let next = IndexPlace { term, key };
+            // A page after the last term would read nothing, and so have no true receipt.
+            if self.lookup.next_from(next.clone()).is_some() {
+                self.page.next_page_token = next.encode();
+            }
         }
         self.page.at_revision = at.unwrap_or_default().0;
         self.page.receipt = Some(receipt);
