@@ -204,15 +204,16 @@ impl<'a> KeyWrites<'a> {
         let Some(since) = read.healthy_since.filter(|_| read.served != Served::Primary) else {
             return Ok(());
         };
+        let backlog = if self.record.has_small_expiry_batches { " (behind a backlog)" } else { "" };
         let is_over = |end: u64| end + error + self.record.expiry_delay_us < read.start;
         if expires_at > 0 && is_over(expires_at.max(since)) {
             return Err((
-                "lingering".into(),
+                format!("lingering{backlog}"),
                 format!("{id} is readable over a second after its expiry"),
             ));
         }
         if lease.is_some_and(|it| is_over(it.renewed.max(since) + it.ttl_us)) {
-            return Err(("unreleased".into(), format!("{id} outlives its lease")));
+            return Err((format!("lingering{backlog}"), format!("{id} outlives its lease")));
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use quorate_cluster::environment::Clock;
 use quorate_proto::v1;
 use quorate_types::Mode;
+use quorate_types::batches::Batch;
 use quorate_workloads::Keys;
 use tokio::time::{Instant, sleep};
 
@@ -81,6 +82,7 @@ struct Record {
     /// When the cluster had recovered from its last fault.
     recovered: Option<u64>,
     has_one_range: bool,
+    has_small_expiry_batches: bool,
     /// The largest error of a clock. Beyond the documented bound, it is larger than any time.
     clock_error_us: u64,
     expiry_delay_us: u64,
@@ -124,6 +126,7 @@ impl Model {
             evicts_from: NEVER,
             recovered: None,
             has_one_range: world.range_count(workload.keyspace()) == 1 && !plan.splits_ranges(),
+            has_small_expiry_batches: plan.settings.batches[Batch::Expiry as usize] > 0,
             clock_error_us: 0,
             expiry_delay_us: EXPIRY_DELAY_US
                 + (plan.settings.sync_latency * EXPIRY_SYNCS).as_micros() as u64,
