@@ -10,6 +10,7 @@ use quorate_types::limits::{CLOCK_OFFSET_MAX, RESPONSE_MAX_BYTES};
 use quorate_types::{Mode, Reason, Timestamp};
 
 use super::conditions::Condition;
+use crate::node::EPOCH;
 
 /// A request waits for at most this many messages and syncs in sequence.
 const STEPS_MAX: u32 = 16;
@@ -188,7 +189,11 @@ impl Evidence {
                 id.clock() == v1::ClientClock::Estimated
                     && error + self.clock_spread > CLOCK_OFFSET_MAX
             }),
-            Reason::BelowWindow => is_resent || is_write && self.is_disrupted(),
+            // By a clock that is ahead, a write may have begun before the nodes' first start.
+            Reason::BelowWindow => {
+                let is_early = self.now.saturating_duration_since(EPOCH) <= self.clock_spread;
+                is_resent || is_write && (self.is_disrupted() || is_early)
+            }
             Reason::RevisionCollected => has(&|it| {
                 let age_us = self.now.0.saturating_sub(number("revision").unwrap_or(u64::MAX));
                 Duration::from_micros(age_us) + self.clock_spread >= it.options.history

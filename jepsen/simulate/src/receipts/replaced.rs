@@ -64,7 +64,9 @@ impl World {
         winner: Option<&Bytes>,
     ) -> Result<(), String> {
         let acknowledged = writes.iter().filter(|it| it.acknowledged.is_some());
-        let Some(latest) = acknowledged.map(|it| it.started).max() else {
+        // A delete or an expiry can remove the latest value, and uncover an older one. The model checks those keys.
+        let has_only_puts = writes.iter().all(|it| it.value.is_some() && !it.expires);
+        let Some(latest) = acknowledged.map(|it| it.started).max().filter(|_| has_only_puts) else {
             return Ok(());
         };
         let winner = winner.ok_or_else(|| format!("vanished {key:?}: the key is absent"))?;
