@@ -55,6 +55,12 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         text: "(with a late attempt that looked prompt)",
     },
     KnownFailure {
+        name: "resent-write-loses-its-lease",
+        issue: "Fewer ways to write",
+        description: "Another attempt of a committed write fails with LEASE_NOT_FOUND if its lease, in another range, has ended.",
+        text: "), then Rejected(LeaseNotFound)",
+    },
+    KnownFailure {
         name: "resent-write-changes-error",
         issue: "Fewer ways to write",
         description: "The retry of a rejected write fails with BELOW_WINDOW, although the node knows the first reason.",
