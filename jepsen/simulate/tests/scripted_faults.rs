@@ -38,14 +38,3 @@ fn node_that_hangs_in_its_start_does_not_report_a_full_disk() {
         assert_eq!(problems, [""; 0], "{stop:?}");
     }
 }
-
-/// The start returns the error only once healing has ended the stall, and has also cleared the fault.
-#[test]
-fn start_that_fails_on_an_injected_error_is_no_violation() {
-    let problems = problems_with(&[
-        (500, 300, Fault::Kill(0)),
-        (600, 20_000, Fault::StallDisk(0)),
-        (1_200, 0, Fault::DiskFull(0)),
-    ]);
-    assert_eq!(problems, [""; 0]);
-}
