@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate_gateway::Limits;
+use quorate_proto::v1;
+use quorate_types::Reason;
 use tokio::time::sleep;
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::world::{TestCluster, deadline, run_simulated};
+use crate::cluster::world::{TestCluster, deadline, run_simulated, with_cluster};
 use crate::requests::in_mode;
 use crate::tasks::holds_by;
 
@@ -51,5 +53,20 @@ fn a_strong_range_survives_the_loss_of_a_replica_during_a_split() {
 fn a_mixed_range_survives_the_loss_of_a_replica_during_a_split() {
     run_simulated(async {
         lose_a_replica_during_the_second_split("mixed").await;
+    });
+}
+
+#[test]
+fn a_node_that_missed_a_split_does_not_call_a_handle_invalid() {
+    with_cluster(5, |world| async move {
+        world.create(KEYSPACE, in_mode("strong")).await;
+        world.isolate(3);
+        let range = split(&world, KEYSPACE, "m").await[1];
+        let request = v1::OutcomeRequest { handle: format!("r{range}-0000000000000007-1") };
+        let error = world.request(3, request.clone()).await.unwrap_err();
+        assert_ne!(error.reason(), Some(Reason::FieldInvalid), "{error}");
+        world.network.heal();
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(world.call(3, request).await.state(), v1::outcome_response::State::NotApplied);
     });
 }
