@@ -13,7 +13,6 @@
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
 mod accidents;
-mod causes;
 mod client_faults;
 mod client_network;
 mod cluster;

@@ -4,6 +4,8 @@
 //! Fault timing is in `faults`, client requests are in `request` and `workload`, and the checks at the end of
 //! a run are in `final_checks`.
 
+pub(crate) mod causes;
+
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -26,7 +28,6 @@ use quorate_types::{NodeId, RangeId, batches};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::causes::Causes;
 use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
 use crate::exemptions::ExemptionCounts;
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
@@ -38,6 +39,7 @@ use crate::receipts::Ledger;
 use crate::settings::Settings;
 use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
+use crate::world::causes::Causes;
 
 /// The keyspace that every cluster has. No workload uses it, so its range is idle.
 pub(crate) const DEFAULT_KEYSPACE: &str = "default";

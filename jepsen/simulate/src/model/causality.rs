@@ -9,8 +9,6 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use super::call::{Call, Id, NEVER, Part, Replaces, Served, Write};
 use super::{Problem, Record};
 
-/// On a healthy cluster, a value is gone this long after its expiry or the end of its lease.
-pub(super) const EXPIRY_DELAY_US: u64 = 1_000_000;
 /// A first attempt that ends within this time was not delayed.
 const PROMPT_US: u64 = 200_000;
 

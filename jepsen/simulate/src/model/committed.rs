@@ -310,7 +310,12 @@ impl Store<'_> {
         let written = |revision, time| -> u64 {
             changed.clone().map(|key| self.bytes(key, self.at(key, revision), time)).sum()
         };
-        if shape.capacity_bytes == 0 || written(revision, time) <= written(revision - 1, 0) {
+        let may_shrink =
+            changed.clone().any(|key| self.may_hide(key, self.at(key, revision - 1), None));
+        if shape.capacity_bytes == 0
+            || may_shrink
+            || written(revision, time) <= written(revision - 1, 0)
+        {
             return Ok(());
         }
         // Other ranges absorb eventual writes without asking this one.

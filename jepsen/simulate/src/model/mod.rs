@@ -26,7 +26,7 @@ use quorate_workloads::Keys;
 use tokio::time::{Instant, sleep};
 
 use self::call::{Call, NEVER, View};
-use self::causality::{Change, EXPIRY_DELAY_US, KeyWrites, Observation};
+use self::causality::{Change, KeyWrites, Observation};
 pub(crate) use self::client::Generator;
 use self::committed::{Log, Store, Version};
 pub(crate) use self::shape::Shape;
@@ -45,6 +45,8 @@ const CALLS_PER_KEY: u64 = 50;
 const FINAL_STEPS: usize = 12;
 /// The longest TTL, of a value or a lease, whose end the final reads wait for.
 const FINAL_TTL: Duration = Duration::from_secs(1);
+/// On a healthy cluster, a value is gone this long after its expiry or the end of its lease.
+const EXPIRY_DELAY: Duration = Duration::from_secs(1);
 /// The syncs that it takes to commit the removal of an expired value, behind a write in progress.
 const EXPIRY_SYNCS: u32 = 8;
 
@@ -128,8 +130,8 @@ impl Model {
             has_one_range: world.range_count(workload.keyspace()) == 1 && !plan.splits_ranges(),
             has_small_expiry_batches: plan.settings.batches[Batch::Expiry as usize] > 0,
             clock_error_us: 0,
-            expiry_delay_us: EXPIRY_DELAY_US
-                + (plan.settings.sync_latency * EXPIRY_SYNCS).as_micros() as u64,
+            expiry_delay_us: (EXPIRY_DELAY + plan.settings.sync_latency * EXPIRY_SYNCS).as_micros()
+                as u64,
         };
         let keys = if shape.spreads_keys {
             Keys::new(6, 2)

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::Reason;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use super::ledger::RecordedWrite;
 use crate::exemptions::Exemption;
@@ -56,34 +55,6 @@ impl World {
         Ok(())
     }
 
-    /// Under `last_write_wins`, a value must not beat one that was written later by every clock.
-    fn check_winner(
-        &self,
-        key: &Bytes,
-        writes: &[RecordedWrite],
-        winner: Option<&Bytes>,
-    ) -> Result<(), String> {
-        let acknowledged = writes.iter().filter(|it| it.acknowledged.is_some());
-        // A delete or an expiry can remove the latest value, and uncover an older one. The model checks those keys.
-        let has_only_puts = writes.iter().all(|it| it.value.is_some() && !it.expires);
-        let Some(latest) = acknowledged.map(|it| it.started).max().filter(|_| has_only_puts) else {
-            return Ok(());
-        };
-        let winner = winner.ok_or_else(|| format!("vanished {key:?}: the key is absent"))?;
-        let written = writes
-            .iter()
-            .filter(|it| it.value.as_ref() == Some(winner))
-            .find_map(|it| it.acknowledged);
-        let margin = self.truth.lock().clock_spread() + CLOCK_OFFSET_MAX;
-        if written.is_some_and(|at| at + margin < latest) {
-            return Err(format!(
-                "outdated {key:?}: {} wins over a later write",
-                decode_value(winner)
-            ));
-        }
-        Ok(())
-    }
-
     async fn check_survivors(
         &self,
         workload: Workload,
@@ -117,9 +88,6 @@ impl World {
                 "unwritten {key:?}: no write of {} can have taken effect",
                 decode_value(value)
             ));
-        }
-        if workload == Workload::LastWriteWins {
-            return self.check_winner(key, writes, found.first());
         }
         for write in writes.iter().filter(|it| it.acknowledged.is_some() && !it.expires) {
             let mut copies = writes.iter().filter(|it| it.is_same_write(write));

@@ -200,6 +200,7 @@ impl Workload {
             self,
             Workload::Prefixes
                 | Workload::Maps
+                | Workload::LastWriteWins
                 | Workload::Counters
                 | Workload::Leases
                 | Workload::Quota
