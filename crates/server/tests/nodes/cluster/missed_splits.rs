@@ -60,13 +60,19 @@ fn a_mixed_range_survives_the_loss_of_a_replica_during_a_split() {
 fn a_node_that_missed_a_split_does_not_call_a_handle_invalid() {
     with_cluster(5, |world| async move {
         world.create(KEYSPACE, in_mode("strong")).await;
-        world.isolate(3);
+        world.await_filled(KEYSPACE).await;
+        let leader = world.leader(KEYSPACE, "z").await;
+        let lagging = if leader == 3 { 2 } else { 3 };
+        world.isolate(lagging);
         let range = split(&world, KEYSPACE, "m").await[1];
         let request = v1::OutcomeRequest { handle: format!("r{range}-0000000000000007-1") };
-        let error = world.request(3, request.clone()).await.unwrap_err();
+        let error = world.request(lagging, request.clone()).await.unwrap_err();
         assert_ne!(error.reason(), Some(Reason::FieldInvalid), "{error}");
         world.network.heal();
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(world.call(3, request).await.state(), v1::outcome_response::State::NotApplied);
+        assert_eq!(
+            world.call(lagging, request).await.state(),
+            v1::outcome_response::State::NotApplied
+        );
     });
 }
