@@ -13,6 +13,8 @@ use Symptom::{OnlyWithBug, Text};
 
 /// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
 const SEEDS_MAX: usize = 300;
+/// Searches skip longer runs, which cost twenty short ones each.
+const TIME_MAX: Duration = Duration::from_secs(60);
 const HOUR_MS: i64 = 3_600_000;
 
 /// What shows that a run failed because of its planted bug.
@@ -33,7 +35,8 @@ fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug, symptom
 
 fn find_failing_seed(seeds: impl Iterator<Item = u64>, options: &Options, symptom: Symptom) {
     let without_bug = Options { planted: Bugs::default(), ..options.clone() };
-    for seed in seeds.take(SEEDS_MAX) {
+    let is_short = |seed: &u64| Plan::from_seed(*seed, options).time <= TIME_MAX;
+    for seed in seeds.filter(is_short).take(SEEDS_MAX) {
         let problems_of = |options: &Options| {
             run(&Plan::from_seed(seed, options), &RunHandle::new(false)).problems
         };
@@ -90,7 +93,7 @@ fn ignoring_future_revisions_is_detected() {
 #[test]
 #[ignore = "extended: searches for a planted bug"]
 fn single_lying_sync_is_detected() {
-    assert_detected(26, Family::All, Workload::Registers, Bug::LyingSync, OnlyWithBug);
+    assert_detected(29, Family::All, Workload::Registers, Bug::LyingSync, OnlyWithBug);
 }
 
 /// An isolated leader whose clock is set back keeps trusting its lease.
@@ -113,13 +116,19 @@ fn wall_clock_lease_is_detected() {
 #[test]
 #[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
-    assert_detected(119, Family::All, Workload::Siblings, Bug::ReviveCollected, OnlyWithBug);
+    assert_detected(140, Family::All, Workload::Siblings, Bug::ReviveCollected, OnlyWithBug);
 }
 
 #[test]
 #[ignore = "extended: searches for a planted bug"]
 fn reused_replica_number_is_detected() {
-    assert_detected(0, Family::Topology, Workload::Registers, Bug::ReuseReplicaNumber, OnlyWithBug);
+    assert_detected(
+        15,
+        Family::Topology,
+        Workload::Registers,
+        Bug::ReuseReplicaNumber,
+        OnlyWithBug,
+    );
 }
 
 #[test]
@@ -219,7 +228,7 @@ fn bugs_in_the_switch_between_log_and_overlays_are_detected() {
     for (first, bug) in [
         (3, Bug::LogTailIgnored),
         (3, Bug::OverlayMarksIgnored),
-        (4, Bug::AttemptAfterFallback),
+        (5, Bug::AttemptAfterFallback),
         (22, Bug::BlindStrictWrite),
         (1, Bug::NoLeaderContext),
         (10, Bug::ContextBeforeOwnEntry),
@@ -241,7 +250,7 @@ fn token_applied_to_another_range_is_detected() {
         planted: Bug::TokenInAnyRange.into(),
         ..Options::default()
     };
-    find_failing_seed(15.., &options, Text("tokens: vanished"));
+    find_failing_seed(42.., &options, Text("tokens: vanished"));
 }
 
 #[test]
@@ -293,9 +302,14 @@ workload_controls! {
     snapshot_without_clock: SnapshotWithoutClock in All Mixed "purge-entries=20,kept-entries=3" from 6 causes OnlyWithBug,
     ignore_tokens: IgnoreTokens in All Sessions "" from 0 causes Text("read-your-writes"),
     watch_skips_history: WatchSkipsHistory in All Watches "small-watch-buffers=1" from 0 causes Text("watches: lost"),
-    watch_misses_snapshot: FeedOverSnapshot in All Watches "purge-entries=20,kept-entries=3" from 7 causes Text("watches: lost"),
-    tentative_after_commit: WatchCommittedAsTentative in All Await "" from 5 causes Text("tentative after it was committed"),
+    watch_misses_snapshot: FeedOverSnapshot in All Watches "purge-entries=20,kept-entries=3" from 43 causes Text("watches: lost"),
+    tentative_after_commit: WatchCommittedAsTentative in All Await "" from 10 causes Text("tentative after it was committed"),
     etcd_revision_not_stored: ForgetRevisions in Crashes Etcd "" from 0 causes Text("was acknowledged after"),
+    model_context_ignored: LogIgnoresContexts in Network Model "" from 2 causes Text("no write can have replaced it"),
+    model_sibling_dropped: LatestSibling in Network EventualModel "" from 4 causes Text("eventual-model: partial"),
+    model_batch_half_applied: HalfBatches in Network StrongModel "" from 10 causes Text("strong-model: misapplied"),
+    model_index_lags: IndexAfterValue in Network Model "" from 1 causes Text("model: misread"),
+    model_page_border_lost: LoseBorderRow in Network Model "" from 8 causes Text("model: misread"),
 }
 
 /// Searches the default sweep. If the bug needs one of `needed`, skips the seeds without these workloads.
@@ -320,17 +334,17 @@ macro_rules! default_sweep_controls {
 
 // The simulator passed while release 2 had these bugs.
 default_sweep_controls! {
-    unverified_snapshot: UnverifiedSnapshot in Sequential from 97 causes Text("the earlier write"),
+    unverified_snapshot: UnverifiedSnapshot in Sequential from 161 causes Text("the earlier write"),
     transfer_without_timeout: TransferWithoutTimeout from 152 causes OnlyWithBug,
     absorb_whole_keys: AbsorbWholeKeys in LargeValues from 103 causes Text("oversized log entry"),
-    delay_as_clock_offset: DelayAsClockOffset from 16 causes Text("unfounded refusal"),
-    counter_expires_in_parts: CounterExpiresInParts in Counters from 26 causes Text("counters: partial"),
-    default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 37 causes Text("leases: vanished"),
-    delete_always_counts: DeleteAlwaysCounts from 3 causes OnlyWithBug,
-    estimate_ignores_losses: EstimateIgnoresLosses from 37 causes Text("estimate of"),
+    delay_as_clock_offset: DelayAsClockOffset from 19 causes Text("unjustified CLOCK_OFFSET"),
+    counter_expires_in_parts: CounterExpiresInParts in Counters from 295 causes Text("counters: partial"),
+    default_ttl_for_leased_keys: DefaultTtlForLeasedKeys in Leases from 84 causes Text("leases: vanished"),
+    delete_always_counts: DeleteAlwaysCounts from 5 causes OnlyWithBug,
+    estimate_ignores_losses: EstimateIgnoresLosses from 57 causes Text("estimate of"),
     no_check_quorum: NoCheckQuorum from 1 causes OnlyWithBug,
-    ignore_stalled_disk: IgnoreStalledDisk from 0 causes OnlyWithBug,
-    quiesced_after_restart: QuiescedAfterRestart from 27 causes OnlyWithBug,
+    ignore_stalled_disk: IgnoreStalledDisk from 9 causes OnlyWithBug,
+    quiesced_after_restart: QuiescedAfterRestart from 48 causes OnlyWithBug,
 }
 
 #[test]
