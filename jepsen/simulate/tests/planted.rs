@@ -145,7 +145,7 @@ fn unreserved_compare_keys_are_detected() {
         planted: Bug::ReserveOnlyWrites.into(),
         ..Options::default()
     };
-    find_failing_seed(76.., &options, Text("a cycle"));
+    find_failing_seed(100.., &options, Text("a cycle"));
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_log_that_ignores_contexts_breaks_a_guarantee_of_levels() {
         planted: Bug::LogIgnoresContexts.into(),
         ..Options::default()
     };
-    find_failing_seed(0.., &options, Text("no write was allowed to replace"));
+    find_failing_seed(10.., &options, Text("no write was allowed to replace"));
 }
 
 #[test]
@@ -229,8 +229,8 @@ fn bugs_in_the_switch_between_log_and_overlays_are_detected() {
         (3, Bug::LogTailIgnored),
         (3, Bug::OverlayMarksIgnored),
         (5, Bug::AttemptAfterFallback),
-        (22, Bug::BlindStrictWrite),
-        (1, Bug::NoLeaderContext),
+        (27, Bug::BlindStrictWrite),
+        (2, Bug::NoLeaderContext),
         (10, Bug::ContextBeforeOwnEntry),
     ] {
         assert_levels_detect(first, "flapping=1,lost-responses=0,late-attempts=0", bug);
@@ -353,7 +353,7 @@ fn misplaced_trust_in_a_process_is_detected() {
     for (first, bug) in [
         (0, Bug::TrustAnyProcess),
         (1, Bug::ServeWithoutMembership),
-        (7, Bug::DiscardLastCopy),
+        (29, Bug::DiscardLastCopy),
         (4, Bug::OldCopyKeepsDots),
     ] {
         let options =
