@@ -40,7 +40,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         name: "expired-keys-stay-readable",
         issue: "A key means the same to every command",
         description: "Strong reads return an expired value until its removal, which has a fixed rate.",
-        text: "lingering (behind a backlog)",
+        text: "late-expiry (behind a backlog)",
     },
     KnownFailure {
         name: "session-write-trusts-gateway-clock",

@@ -65,7 +65,7 @@ impl<'a> KeyWrites<'a> {
         // An increment expires with its counter, and a loser with its winner.
         let is_shared = part.write.keeps_ttl
             || part.write.adds.is_some_and(|id| id < 0)
-            || self.record.shape.policy == ConflictPolicy::LastWriteWins;
+            || self.record.profile.policy == ConflictPolicy::LastWriteWins;
         let others = self.changes.iter().copied().filter(|_| is_shared);
         others.chain(self.touches(part)).map(own_end).fold(own_end(part), u64::min)
     }
@@ -83,7 +83,7 @@ impl<'a> KeyWrites<'a> {
     }
 
     fn may_replace(&self, new: Change<'_>, old: Change<'_>) -> bool {
-        let covers_loser = self.record.shape.policy == ConflictPolicy::LastWriteWins
+        let covers_loser = self.record.profile.policy == ConflictPolicy::LastWriteWins
             && matches!(new.write.replaces, Replaces::Context(_, at) if old.call.start <= at);
         let is_earlier = (1..old.call.revision).contains(&new.call.revision);
         (Self::is_in_scope(new.write, old.write) || covers_loser)
@@ -136,7 +136,7 @@ impl<'a> KeyWrites<'a> {
     /// Names the circumstance that the key may store values which no read shows.
     pub(super) fn losers(&self) -> &'static str {
         let is_concurrent = |it: &Change<'_>| !it.call.is_exact() && it.write.adds.is_some();
-        let has_losers = self.record.shape.policy == ConflictPolicy::LastWriteWins;
+        let has_losers = self.record.profile.policy == ConflictPolicy::LastWriteWins;
         if has_losers && self.changes.iter().any(is_concurrent) {
             " (beside a hidden loser)"
         } else {
@@ -184,14 +184,14 @@ impl<'a> KeyWrites<'a> {
                 (call.start + write.ttl_us).saturating_sub(error)..=end + error + write.ttl_us;
             if write.ttl_us == 0 { expires_at == 0 } else { times.contains(&expires_at) }
         };
-        if !self.record.shape.policy.is_typed()
+        if !self.record.profile.policy.is_typed()
             && !part.write.keeps_ttl
             && expires_at != NEVER
             && !explains(part)
             && !self.touches(part).any(explains)
         {
             return Err((
-                format!("misdated{}", self.losers()),
+                format!("wrong-expiry{}", self.losers()),
                 format!("no write made {id} expire at {expires_at}"),
             ));
         }
@@ -206,12 +206,12 @@ impl<'a> KeyWrites<'a> {
         let is_over = |end: u64| end + error + self.record.expiry_delay_us < read.start;
         if expires_at > 0 && is_over(expires_at.max(since)) {
             return Err((
-                format!("lingering{backlog}"),
+                format!("late-expiry{backlog}"),
                 format!("{id} is readable over a second after its expiry"),
             ));
         }
         if lease.is_some_and(|it| is_over(it.renewed.max(since) + it.ttl_us)) {
-            return Err((format!("lingering{backlog}"), format!("{id} outlives its lease")));
+            return Err((format!("late-expiry{backlog}"), format!("{id} outlives its lease")));
         }
         Ok(())
     }
@@ -221,7 +221,7 @@ impl<'a> KeyWrites<'a> {
     fn unexplained(&self, view: &Observation<'_>) -> Vec<Change<'a>> {
         let shown = Vec::from_iter(view.parts.iter().filter_map(|it| self.adding(it.id)));
         let loses_to = |part: Change<'_>, winner: &Change<'_>| {
-            self.record.shape.policy == ConflictPolicy::LastWriteWins
+            self.record.profile.policy == ConflictPolicy::LastWriteWins
                 && winner.call.end + self.record.clock_error_us + CLOCK_OFFSET_US >= part.call.start
         };
         let has_ended = |part: Change<'a>| {

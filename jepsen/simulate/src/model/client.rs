@@ -113,7 +113,7 @@ impl Generator {
     /// Any level at which the keyspace serves writes. A ladder suits only those of one key.
     pub(super) fn write_level(&mut self, allows_ladder: bool) -> Level {
         let allows_ladder = allows_ladder && !self.model.world.plan.corrupts_data();
-        match (self.model.shape.mode, self.random.below(10)) {
+        match (self.model.profile.mode, self.random.below(10)) {
             (Mode::Strong, _) | (Mode::Mixed, 0..4) => Level::Linearizable,
             (Mode::Mixed, 4) if allows_ladder => Level::Ladder,
             _ => self.eventual_level(),
@@ -127,7 +127,7 @@ impl Generator {
     }
 
     pub(super) fn read_level(&mut self) -> Level {
-        match (self.model.shape.mode, self.random.below(10)) {
+        match (self.model.profile.mode, self.random.below(10)) {
             (_, 0) => Level::Session,
             (Mode::Strong, _) | (Mode::Mixed, 1..6) => self.committed_level(),
             (Mode::Mixed, 6) => Level::Ladder,
@@ -141,7 +141,7 @@ impl Generator {
             self.session = (self.random.next(), SESSION_BEGIN);
         }
         let has_session =
-            level == Level::Session || self.random.percent(self.model.shape.session_percent);
+            level == Level::Session || self.random.percent(self.model.profile.session_percent);
         let session_token = if has_session { self.session.1.clone() } else { Bytes::new() };
         Some(v1::Consistency { session_token, no_session: !has_session, ..level.to_proto()? })
     }

@@ -56,7 +56,7 @@ impl Store<'_> {
         if part.expires_at > 0 {
             return part.expires_at <= time + self.record.clock_error_us;
         }
-        self.record.shape.policy.is_typed() && self.may_be_hidden(key, part, time)
+        self.record.profile.policy.is_typed() && self.may_be_hidden(key, part, time)
     }
 
     /// Whether a part that a version lacks may be stored in it, and only hidden by its expiry.
@@ -125,7 +125,7 @@ impl Store<'_> {
                 parts.iter().all(is_stored) && shown.eq(certain.iter().map(|it| it.id))
             }
             View::First(part, others) => {
-                let has_losers = self.record.shape.policy == ConflictPolicy::LastWriteWins;
+                let has_losers = self.record.profile.policy == ConflictPolicy::LastWriteWins;
                 is_stored(part)
                     && !certain.iter().skip(1).any(|it| it.id == part.id)
                     && others
@@ -262,7 +262,7 @@ impl Store<'_> {
         let is_replaced = |part: &Part| {
             writes.adding(part.id).is_some_and(|old| KeyWrites::is_in_scope(write, old.write))
         };
-        let is_typed = self.record.shape.policy.is_typed();
+        let is_typed = self.record.profile.policy.is_typed();
         let expiry = if write.ttl_us > 0 && !is_typed { revision + write.ttl_us } else { 0 };
         let mut expected =
             Vec::from_iter(before.parts.iter().copied().filter(|it| !is_replaced(it)));
@@ -303,8 +303,8 @@ impl Store<'_> {
 
     /// A linearizable write that increases the usage must leave it within the quota.
     fn check_quota(&self, call: &Call) -> Result<(), Problem> {
-        let (shape, revision, time) =
-            (&self.record.shape, call.revision, self.time_of(call.revision));
+        let (profile, revision, time) =
+            (&self.record.profile, call.revision, self.time_of(call.revision));
         // One entry may apply several operations of a batch.
         let changed = self.log.keys().filter(|key| self.at(key, revision).revision == revision);
         let written = |revision, time| -> u64 {
@@ -312,7 +312,7 @@ impl Store<'_> {
         };
         let may_shrink =
             changed.clone().any(|key| self.may_hide(key, self.at(key, revision - 1), None));
-        if shape.capacity_bytes == 0
+        if profile.capacity_bytes == 0
             || may_shrink
             || written(revision, time) <= written(revision - 1, 0)
         {
@@ -320,32 +320,32 @@ impl Store<'_> {
         }
         // Other ranges absorb eventual writes without asking this one.
         let is_ordered =
-            self.record.has_one_range || shape.mode == Mode::Strong && !shape.is_hashed;
+            self.record.has_one_range || profile.mode == Mode::Strong && !profile.is_hashed;
         let is_counted = |it: &Version| {
             it.revision == revision
-                || !shape.is_hashed
+                || !profile.is_hashed
                     && (is_ordered || self.time_of(it.revision) + QUOTA_LAG_US < call.start)
         };
         let versions = self.log.keys().map(|key| (key, self.at(key, revision)));
         let versions = Vec::from_iter(versions.filter(|(_, it)| is_counted(it)));
         let used: u64 = versions.iter().map(|(key, it)| self.bytes(key, it, time)).sum();
-        if used <= shape.capacity_bytes {
+        if used <= profile.capacity_bytes {
             return Ok(());
         }
         let has_siblings = versions.iter().any(|(_, it)| it.parts.len() > 1);
-        let is_plain = !shape.policy.is_typed() && !has_siblings && call.is_exact();
+        let is_plain = !profile.policy.is_typed() && !has_siblings && call.is_exact();
         let circumstance = if is_plain { "" } else { " (with updates, ladders or siblings)" };
         Err((
             format!("exceeded{circumstance}"),
-            format!("{used} of {} bytes", shape.capacity_bytes),
+            format!("{used} of {} bytes", profile.capacity_bytes),
         ))
     }
 
     /// A write of `bytes` that a quota refused between two times must have been too large at one of them.
     pub(super) fn check_refusal(&self, start: u64, end: u64, bytes: u64) -> Result<(), Problem> {
-        let (shape, error) = (&self.record.shape, self.record.clock_error_us);
+        let (profile, error) = (&self.record.profile, self.record.clock_error_us);
         // The sizes of siblings are not all visible, and several ranges refuse what may be too large.
-        if shape.mode != Mode::Strong || !self.record.has_one_range {
+        if profile.mode != Mode::Strong || !self.record.has_one_range {
             return Ok(());
         }
         let largest = |key: &String| {
@@ -356,12 +356,12 @@ impl Store<'_> {
             sizes.max().map_or(0, |it| it as u64 + KEY_OVERHEAD_BYTES)
         };
         let used: u64 = self.log.keys().map(largest).sum();
-        if used + bytes > shape.capacity_bytes {
+        if used + bytes > profile.capacity_bytes {
             return Ok(());
         }
         Err((
             "refused".into(),
-            format!("{bytes} bytes, with at most {used} of {}", shape.capacity_bytes),
+            format!("{bytes} bytes, with at most {used} of {}", profile.capacity_bytes),
         ))
     }
 }

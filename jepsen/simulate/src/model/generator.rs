@@ -14,8 +14,8 @@ use super::call::{
     value_of,
 };
 use super::client::Reply;
+use super::profile::{Step, TTLS_MS};
 use super::reads::first_of;
-use super::shape::{Step, TTLS_MS};
 use super::{Generator, Lease};
 use crate::node::node_id;
 use crate::request::Level;
@@ -57,7 +57,7 @@ impl Generator {
     /// Takes one random step.
     pub(crate) async fn step(&mut self) {
         let (model, key) = (self.model.clone(), self.key());
-        match *self.random.pick(&model.shape.steps) {
+        match *self.random.pick(&model.profile.steps) {
             Step::Get => _ = self.get_any(key).await,
             Step::Scan => _ = self.scan_any(key).await,
             Step::List => _ = self.list().await,
@@ -100,7 +100,7 @@ impl Generator {
     fn key(&mut self) -> String {
         let number = self.model.keys.key(&mut self.random);
         match self.random.below(10) {
-            _ if self.model.shape.spreads_keys => {
+            _ if self.model.profile.spreads_keys => {
                 format!("key-{}{number:07}", 10 + number * 37 % 89)
             }
             below @ 0..2 => format!("key-{number}/{below}"),
@@ -110,12 +110,12 @@ impl Generator {
 
     /// The TTL field of a request.
     fn ttl_ms(&mut self) -> u64 {
-        *self.random.pick(&TTLS_MS) * u64::from(self.random.percent(self.model.shape.ttl_percent))
+        *self.random.pick(&TTLS_MS) * u64::from(self.random.percent(self.model.profile.ttl_percent))
     }
 
     /// A put of a new value. The keyspace's TTL does not apply to a key with a lease.
     fn put_of(&self, key: String, ttl_ms: u64, lease: u64) -> Write {
-        let ttl_ms = if ttl_ms == 0 && lease == 0 { self.model.shape.ttl_ms } else { ttl_ms };
+        let ttl_ms = if ttl_ms == 0 && lease == 0 { self.model.profile.ttl_ms } else { ttl_ms };
         Write {
             adds: Some(self.model.keys.value()),
             ttl_us: ttl_ms * 1_000,
@@ -166,7 +166,7 @@ impl Generator {
 
     /// Puts a value, or updates a counter, set or map.
     async fn add(&mut self, key: String) -> Option<()> {
-        let (ttl_ms, policy) = (self.ttl_ms(), self.model.shape.policy);
+        let (ttl_ms, policy) = (self.ttl_ms(), self.model.profile.policy);
         let mut write = self.put_of(key.clone(), ttl_ms, 0);
         if !policy.is_typed() {
             return self.write(write, ttl_ms, None).await?.result.ok().map(drop);
@@ -219,13 +219,13 @@ impl Generator {
             }
             _ => (key, Replaces::Context(Vec::new(), 0)),
         };
-        let (ttl_ms, is_typed) = (self.ttl_ms(), self.model.shape.policy.is_typed());
+        let (ttl_ms, is_typed) = (self.ttl_ms(), self.model.profile.policy.is_typed());
         let write = if is_typed { delete_of(key) } else { self.put_or_delete(key, ttl_ms) };
         self.write(Write { replaces, ..write }, ttl_ms, None).await
     }
 
     async fn batch(&mut self, keys: Vec<String>, is_burst: bool) -> Option<()> {
-        let expires = is_burst && self.model.shape.ttl_percent > 0;
+        let expires = is_burst && self.model.profile.ttl_percent > 0;
         let ttl_ms = if expires { TTLS_MS[0] } else { self.ttl_ms() };
         let writes = Vec::from_iter(keys.into_iter().map(|key| self.put_or_delete(key, ttl_ms)));
         let operations = writes.iter().map(|it| operation_of(it, ttl_ms)).collect();
@@ -491,7 +491,7 @@ impl Generator {
             call.awaited =
                 call.awaited.or((call.session == Some(session)).then_some(reply.call.end));
         }
-        let has_log = self.model.shape.mode == Mode::Mixed && self.random.percent(30);
+        let has_log = self.model.profile.mode == Mode::Mixed && self.random.percent(30);
         self.get(key, if has_log { Level::Linearizable } else { Level::ONE }.to_proto(), 0).await
     }
 

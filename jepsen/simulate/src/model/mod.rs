@@ -1,7 +1,7 @@
 //! The model workload: one generator sends every kind of request, at every level, to the same few keys of a keyspace
 //! with random options. At the end of a run, all responses are compared with a reference model.
 //!
-//! `shape` draws the options, `generator` the requests, and `client` sends them and records each `call`. `watches`
+//! `profile` draws the options, `generator` the requests, and `client` sends them and records each `call`. `watches`
 //! reads the keyspace's log, against which `committed` checks strong requests. `causality` checks all reads.
 
 mod call;
@@ -9,8 +9,8 @@ mod causality;
 mod client;
 mod committed;
 mod generator;
+mod profile;
 mod reads;
-mod shape;
 mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +29,8 @@ use self::call::{Call, NEVER, View};
 use self::causality::{Change, KeyWrites, Observation};
 pub(crate) use self::client::Generator;
 use self::committed::{Log, Store, Version};
-pub(crate) use self::shape::Shape;
-use self::shape::Step;
+pub(crate) use self::profile::Profile;
+use self::profile::Step;
 use crate::cluster::READY_TIMEOUT;
 use crate::history::Violation;
 use crate::run::FINAL_CLIENTS;
@@ -67,7 +67,7 @@ struct Lease {
 
 /// Everything that the checks need to know of a run.
 struct Record {
-    shape: Shape,
+    profile: Profile,
     calls: Vec<Call>,
     /// The keys of all writes that have begun, with the number of their increments.
     keys: BTreeMap<String, i64>,
@@ -94,7 +94,7 @@ struct Record {
 pub(crate) struct Model {
     world: SharedWorld,
     workload: Workload,
-    shape: Shape,
+    profile: Profile,
     keys: Keys,
     /// An instant, and its true time.
     origin: (Instant, u64),
@@ -104,8 +104,8 @@ pub(crate) struct Model {
 impl Model {
     /// Creates the model of a workload, if it has one, and its index.
     pub(crate) async fn prepare(world: &SharedWorld, workload: Workload) -> Option<Arc<Model>> {
-        let (plan, shape) = (&world.plan, Shape::of(workload, world.plan.seed)?);
-        if shape.steps.contains(&Step::Query) {
+        let (plan, profile) = (&world.plan, Profile::of(workload, world.plan.seed)?);
+        if profile.steps.contains(&Step::Query) {
             let on = "split_part(value, ' ', 2)".to_owned();
             let index = Some(v1::Index { name: INDEX.to_owned(), on, ..v1::Index::default() });
             let request =
@@ -117,7 +117,7 @@ impl Model {
             }
         }
         let record = Record {
-            shape: shape.clone(),
+            profile: profile.clone(),
             calls: Vec::new(),
             keys: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -133,7 +133,7 @@ impl Model {
             expiry_delay_us: (EXPIRY_DELAY + plan.settings.sync_latency * EXPIRY_SYNCS).as_micros()
                 as u64,
         };
-        let keys = if shape.spreads_keys {
+        let keys = if profile.spreads_keys {
             Keys::new(6, 2)
         } else {
             Keys::new(plan.settings.keys as u64, CALLS_PER_KEY)
@@ -142,7 +142,7 @@ impl Model {
         Some(Arc::new(Model {
             world: world.clone(),
             workload,
-            shape,
+            profile,
             keys,
             origin,
             record: record.into(),
@@ -218,8 +218,8 @@ impl Record {
         }
         // An increment, a dot and a field's name take less than this.
         self.written_bytes += committed::bytes_of(writes) + 64 * writes.len() as u64;
-        let evicts = self.shape.mode == Mode::Eventual && self.shape.capacity_bytes > 0;
-        if evicts && self.written_bytes > self.shape.capacity_bytes / 2 {
+        let evicts = self.profile.mode == Mode::Eventual && self.profile.capacity_bytes > 0;
+        if evicts && self.written_bytes > self.profile.capacity_bytes / 2 {
             self.evicts_from = self.evicts_from.min(now);
         }
     }

@@ -63,8 +63,9 @@ impl Generator {
             Level::Linearizable.to_proto().is_some_and(|level| level.rungs == it.rungs)
         };
         if let Some(it) = consistency.as_mut().filter(is_linearizable) {
-            it.fence =
-                self.model.shape.mode == Mode::Mixed && at_revision == 0 && self.random.percent(25);
+            it.fence = self.model.profile.mode == Mode::Mixed
+                && at_revision == 0
+                && self.random.percent(25);
         }
         self.get(key, consistency, at_revision).await
     }
@@ -136,7 +137,7 @@ impl Generator {
                 all.call.read_point =
                     if points[0] == points[1] { points[0] } else { ReadPoint::Uncommitted };
             } else if points[0] != points[1] {
-                self.report(format!("mispaged: {} follows {}", call.text, all.call.text));
+                self.report(format!("inconsistent-pages: {} follows {}", call.text, all.call.text));
             }
             all.call.end = call.end;
             all.rows.extend(rows.into_iter().filter(|it| it.key != encode_key(PROBE_KEY)));
@@ -150,7 +151,7 @@ impl Generator {
 
     /// Scans, checks the order of the rows, and returns what they show.
     async fn scan(&mut self, request: v1::ScanRequest) -> Option<(Pages, BTreeMap<String, View>)> {
-        let (reverse, policy) = (request.reverse, self.model.shape.policy);
+        let (reverse, policy) = (request.reverse, self.model.profile.policy);
         let pages = self.read_pages(Request::Scan(request)).await?;
         let is_in_order = |one: &Bytes, next: &Bytes| if reverse { one > next } else { one < next };
         if !pages.rows.is_sorted_by(|one, next| is_in_order(&one.key, &next.key))
@@ -254,7 +255,7 @@ impl Generator {
 
     /// Records a plain value that a history or a watch has reported for an earlier revision.
     pub(super) fn record_version(&self, source: &str, entry: &v1::KeyValue, revision: u64) {
-        if !self.model.shape.policy.is_typed() {
+        if !self.model.profile.policy.is_typed() {
             let (reads, now) = (vec![(text(&entry.key), first_of(entry, None))], self.model.now());
             let (text, read_point) = (source.to_owned(), ReadPoint::Exactly(revision));
             self.record(Call { text, start: now, end: now, reads, read_point, ..Call::default() });
@@ -308,9 +309,9 @@ impl Generator {
         for key in partial {
             self.get(key, consistency.clone(), 0).await.ok_or(unreadable)?;
         }
-        if model.shape.mode == Mode::Eventual {
+        if model.profile.mode == Mode::Eventual {
             let used: usize = pages.rows.iter().map(|it| it.key.len() + it.value.len()).sum();
-            let is_too_large = (1..used as u64).contains(&model.shape.capacity_bytes);
+            let is_too_large = (1..used as u64).contains(&model.profile.capacity_bytes);
             return if is_too_large { Err(format!("eviction left {used} bytes")) } else { Ok(()) };
         }
         // This scan's revision is after those of all reads.

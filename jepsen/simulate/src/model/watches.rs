@@ -90,12 +90,12 @@ pub(super) fn check(
     if let Some((key, version)) = expected.iter().find(|it| !is_delivered(it)) {
         return Some((
             (*key).clone(),
-            ("unwatched".into(), format!("{version:?} is missing")),
+            ("missing-event".into(), format!("{version:?} is missing")),
             source,
         ));
     }
     (expected.len() != events.len() || !events.is_sorted_by_key(|it| it.1.revision))
-        .then(|| (events[0].0.clone(), ("miswatched".into(), format!("{events:?}")), source))
+        .then(|| (events[0].0.clone(), ("unexpected-event".into(), format!("{events:?}")), source))
 }
 
 impl Generator {

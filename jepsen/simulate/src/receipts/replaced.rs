@@ -8,7 +8,7 @@ use quorate_types::Reason;
 
 use super::ledger::RecordedWrite;
 use crate::exemptions::Exemption;
-use crate::model::Shape;
+use crate::model::Profile;
 use crate::request::decode_value;
 use crate::situations::Situation;
 use crate::workload::{FINAL_READ_TIMEOUT, Workload};
@@ -29,7 +29,7 @@ impl World {
             let keys: Vec<_> = ledger.writes.iter().collect();
             // The ledger has no updates of counters, sets and maps.
             let has_updates =
-                Shape::of(*workload, self.plan.seed).is_some_and(|it| it.policy.is_typed());
+                Profile::of(*workload, self.plan.seed).is_some_and(|it| it.policy.is_typed());
             let deletes = keys.iter().map(|(key, writes)| self.check_deletes(key, writes));
             results.extend(deletes.filter(|_| !has_updates));
             for chunk in keys.chunks(CONCURRENT_READS).filter(|_| workload.keeps_values()) {

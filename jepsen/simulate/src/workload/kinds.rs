@@ -10,7 +10,7 @@ use quorate_workloads::{
     sessions, set, siblings,
 };
 
-use crate::model::Shape;
+use crate::model::Profile;
 use crate::plan::Plan;
 use crate::request::{Level, PAGE_ROWS};
 use crate::settings::Settings;
@@ -222,12 +222,12 @@ impl Workload {
     }
 
     pub(crate) fn uses_model(self) -> bool {
-        Shape::of(self, 0).is_some()
+        Profile::of(self, 0).is_some()
     }
 
     /// Whether its clients split ranges.
     pub(crate) fn splits_ranges(self, seed: u64) -> bool {
-        Shape::of(self, seed).is_some_and(|shape| shape.splits_ranges())
+        Profile::of(self, seed).is_some_and(|profile| profile.splits_ranges())
     }
 
     /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
@@ -237,9 +237,9 @@ impl Workload {
 
     /// The request that creates the keyspace, without its geography.
     pub(crate) fn create_request(self, plan: &Plan) -> v1::CreateKeyspaceRequest {
-        let (settings, shape) = (&plan.settings, Shape::of(self, plan.seed));
-        let partitioning = match &shape {
-            Some(shape) if shape.is_hashed => format!("hash({})", settings.ranges.max(3)),
+        let (settings, profile) = (&plan.settings, Profile::of(self, plan.seed));
+        let partitioning = match &profile {
+            Some(profile) if profile.is_hashed => format!("hash({})", settings.ranges.max(3)),
             _ => self.partitioning(settings.ranges),
         };
         let splits = settings.split_bytes > 0 && self.may_split() && partitioning == "ordered";
@@ -257,7 +257,7 @@ impl Workload {
             }),
             ..v1::CreateKeyspaceRequest::default()
         };
-        shape.inspect(|shape| shape.configure(&mut request));
+        profile.inspect(|profile| profile.configure(&mut request));
         request
     }
 

@@ -79,7 +79,7 @@ const STEPS: &[Step] = {
 
 /// The keyspace and the requests of one run.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct Profile {
     pub(super) mode: Mode,
     pub(crate) policy: ConflictPolicy,
     pub(crate) is_hashed: bool,
@@ -94,13 +94,13 @@ pub(crate) struct Shape {
     pub(super) spreads_keys: bool,
 }
 
-impl Shape {
-    /// The shape of a workload, or `None` if it does not use the model.
-    pub(crate) fn of(workload: Workload, seed: u64) -> Option<Shape> {
+impl Profile {
+    /// The profile of a workload, or `None` if it does not use the model.
+    pub(crate) fn of(workload: Workload, seed: u64) -> Option<Profile> {
         use ConflictPolicy::{Counter, LastWriteWins, Map, Set, Siblings};
         use Step::*;
         let mut random = Random::new(seed, 0x5a9e);
-        let plain = Shape {
+        let plain = Profile {
             mode: workload.mode().parse().expect("workloads name valid modes"),
             policy: Siblings,
             is_hashed: false,
@@ -111,7 +111,7 @@ impl Shape {
             session_percent: 100,
             spreads_keys: false,
         };
-        let only = |steps: &[Step]| Shape { steps: steps.to_vec(), ..plain.clone() };
+        let only = |steps: &[Step]| Profile { steps: steps.to_vec(), ..plain.clone() };
         Some(match workload {
             Workload::Model | Workload::StrongModel | Workload::EventualModel => {
                 let policies =
@@ -119,7 +119,7 @@ impl Shape {
                 let policy = *random.pick(&policies);
                 let omitted = Vec::from_iter(STEPS.iter().filter(|_| random.percent(15)));
                 let steps = STEPS.iter().filter(|it| !omitted.contains(it));
-                let shape = Shape {
+                let profile = Profile {
                     policy: if plain.mode == Mode::Strong { Siblings } else { policy },
                     is_hashed: random.percent(30),
                     ttl_ms: *random.pick(&TTLS_MS) * u64::from(random.percent(25)),
@@ -133,28 +133,31 @@ impl Shape {
                     session_percent: *random.pick(&[0, 50, 90]),
                     ..plain
                 };
-                let steps = shape.steps.iter().copied().filter(|it| shape.supports(*it)).collect();
-                Shape { steps, ..shape }
+                let steps =
+                    profile.steps.iter().copied().filter(|it| profile.supports(*it)).collect();
+                Profile { steps, ..profile }
             }
             Workload::Tokens => {
                 let steps = [[Put; 9].as_slice(), &[Delete, Split, Split, Split]].concat();
-                Shape { spreads_keys: true, ..only(&steps) }
+                Profile { spreads_keys: true, ..only(&steps) }
             }
             Workload::Await => only(&[Await, Await, Await, Await, WatchTentative]),
             Workload::Outcomes => only(&[Outcome, Outcome, Outcome, Scan]),
             Workload::Prefixes => {
-                Shape { is_hashed: true, ..only(&[Put, Burst, DeletePrefix, List, Scan]) }
+                Profile { is_hashed: true, ..only(&[Put, Burst, DeletePrefix, List, Scan]) }
             }
-            Workload::Maps => Shape { policy: Map, ..only(&[Update, Update, Update, Get]) },
+            Workload::Maps => Profile { policy: Map, ..only(&[Update, Update, Update, Get]) },
             Workload::LastWriteWins => {
-                Shape { policy: LastWriteWins, is_hashed: true, ..only(&[Put, Merge, Get]) }
+                Profile { policy: LastWriteWins, is_hashed: true, ..only(&[Put, Merge, Get]) }
             }
-            Workload::Counters => Shape { policy: Counter, ttl_ms: 700, ..only(&[Update, Get]) },
-            Workload::Leases => Shape { ttl_ms: 700, ..only(&[Lease, Get, Get]) },
-            Workload::Quota => Shape { capacity_bytes: 300, ..only(&[Put, Put, Batch, Delete]) },
-            Workload::Cache => Shape { capacity_bytes: 1_000, spreads_keys: true, ..only(&[Put]) },
+            Workload::Counters => Profile { policy: Counter, ttl_ms: 700, ..only(&[Update, Get]) },
+            Workload::Leases => Profile { ttl_ms: 700, ..only(&[Lease, Get, Get]) },
+            Workload::Quota => Profile { capacity_bytes: 300, ..only(&[Put, Put, Batch, Delete]) },
+            Workload::Cache => {
+                Profile { capacity_bytes: 1_000, spreads_keys: true, ..only(&[Put]) }
+            }
             Workload::Sequential => {
-                Shape { is_hashed: true, spreads_keys: true, ..only(&[WriteDuringScan]) }
+                Profile { is_hashed: true, spreads_keys: true, ..only(&[WriteDuringScan]) }
             }
             _ => return None,
         })
