@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use quorate_client::{InProcess, Request, Response};
 use quorate_gateway::request::deadline;
+use quorate_gateway::request::handler::Handler;
 use quorate_gateway::{WatchService, status_of};
 use quorate_proto::v1::watch_server::WatchServer;
 use quorate_workloads::Random;
@@ -26,7 +27,6 @@ use tonic::metadata::MetadataMap;
 
 use crate::client_faults::{BREAK_DELAY_MAX, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::{connection_reset, until_broken};
-use crate::node::Process;
 use crate::request::Failure;
 use crate::situations::Situation;
 use crate::world::SharedWorld;
@@ -90,8 +90,14 @@ fn encode(message: &impl Message) -> http::Response<Body> {
     http::Response::new(Body::new(body))
 }
 
-async fn watch(mut process: Process, call: http::Request<Body>) -> Option<http::Response<Body>> {
-    let mut server = WatchServer::new(WatchService::new(process.gateway.watches().clone()));
+async fn watch(
+    world: &SharedWorld,
+    at: usize,
+    call: http::Request<Body>,
+) -> Option<http::Response<Body>> {
+    let mut process = world.process(at)?;
+    let server = WatchServer::new(WatchService::new(process.gateway.watches().clone()));
+    let mut server = world.check_services(at, Handler::from_service(server));
     let Ok(response) = process.run_while_alive(server.call(call)).await?;
     let stopped = async move { _ = process.alive.changed().await };
     Some(until_broken(response, Box::pin(stopped)))
@@ -137,9 +143,8 @@ impl LoadBalancer {
             let (mut random, (min, max)) = (self.random.lock(), self.timeouts);
             (*random.pick(&self.nodes), random.between(min, max))
         };
-        let process = || self.world.process(at).ok_or_else(connection_reset);
         if call.uri().path() == "/quorate.v1.Watch/Watch" {
-            return watch(process()?, call).await.ok_or_else(connection_reset);
+            return watch(&self.world, at, call).await.ok_or_else(connection_reset);
         }
         let ((head, body), now) = (call.into_parts(), Instant::now());
         let deadline = deadline::for_call(&MetadataMap::from_headers(head.headers), now)?;
@@ -160,10 +165,12 @@ impl LoadBalancer {
         }
         macro_rules! administer {
             ($method:ident) => {{
-                let (mut process, gateway) = process().map(|it| (it.clone(), it.gateway))?;
+                let mut process = self.world.process(at).ok_or_else(connection_reset)?;
+                let gateway = process.gateway.clone();
                 let served =
                     process.run_while_alive(gateway.boxed().$method(decode(&frame), deadline));
-                Ok(encode(&served.await.ok_or_else(connection_reset)??))
+                let served = served.await.ok_or_else(connection_reset)?.map_err(Status::from);
+                Ok(encode(&served.inspect_err(|it| self.world.check_status(at, now, None, it))?))
             }};
         }
         match method.trim_start_matches("/quorate.v1.") {

@@ -16,7 +16,6 @@ use crate::world::{SharedWorld, World};
 const PREVIOUS_VERSION: ClusterVersion = ClusterVersion(CLUSTER_VERSION.0 - 1);
 /// The catalog's setting with the version to which a new cluster rises by itself.
 const SETTING_BOOTSTRAP_VERSION: &str = "founded-at-version";
-const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl World {
@@ -57,10 +56,9 @@ pub(crate) async fn finish_upgrade(world: SharedWorld, delay_max: Duration) {
     sleep(Duration::from_millis(rng.below(delay_max.as_millis() as u64))).await;
     world.trace.line(|| "the operator finishes the upgrade".to_owned());
     while !world.all_have_version(CLUSTER_VERSION) {
-        if let Some(mut process) = world.process(rng.below(world.len() as u64) as usize) {
-            let raft = process.raft.clone();
+        if let Some(process) = world.process(rng.below(world.len() as u64) as usize) {
             // It fails while a node is unreachable.
-            process.run_while_alive(raft.finish_upgrade(Instant::now() + FINISH_TIMEOUT)).await;
+            _ = world.administer(&process, |it| process.gateway.boxed().finish_upgrade(it)).await;
         }
         sleep(POLL_INTERVAL).await;
     }

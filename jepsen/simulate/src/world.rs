@@ -250,19 +250,15 @@ impl World {
 
     async fn create_keyspaces(&self) -> Result<(), String> {
         self.await_keyspace(DEFAULT_KEYSPACE).await?;
+        let is_known = |it: Process| it.raft.catalog().cluster_version() >= REGIONS_VERSION;
+        let has_version = || self.process(0).is_some_and(is_known);
+        self.eventually("the cluster supports all options", READY_TIMEOUT, has_version).await?;
         for work in &self.plan.workloads {
             let name = work.keyspace();
             if self.process(0).is_some_and(|it| it.raft.catalog().keyspace(name).is_some()) {
                 continue;
             }
             let geography = self.geography(*work);
-            let is_known =
-                |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
-            self.eventually("all nodes support regions and splits", READY_TIMEOUT, || {
-                geography.is_none() && self.plan.settings.split_bytes == 0 && !work.uses_model()
-                    || self.process(0).is_some_and(is_known)
-            })
-            .await?;
             let request =
                 v1::CreateKeyspaceRequest { geography, ..work.create_request(&self.plan) };
             self.create_keyspace(request).await?;

@@ -15,7 +15,6 @@ use quorate_proto::v1;
 use quorate_raft::{Departure, Redundancy};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::SeededRng;
-use quorate_types::chain;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::load::Load;
@@ -269,12 +268,12 @@ impl Run<'_> {
 
     /// Recovers all ranges that have no majority, through a member that is not in `except`.
     async fn recover_ranges(&self, except: &[usize]) -> Result<(), String> {
-        let gateway = self.processes(except).swap_remove(0).gateway;
+        let process = self.processes(except).swap_remove(0);
         let request = v1::RecoverRangesRequest { ranges: Vec::new(), confirm: true };
-        let recovered =
-            gateway.admin().recover_ranges(&request, Instant::now() + READY_TIMEOUT).await;
-        let recovered =
-            recovered.map_err(|error| format!("failed to recover ranges: {}", chain(&error)))?;
+        let send =
+            |_| process.gateway.admin().recover_ranges(&request, Instant::now() + READY_TIMEOUT);
+        let recovered = self.world.administer(&process, send).await;
+        let recovered = recovered.map_err(|error| format!("failed to recover ranges: {error}"))?;
         self.world.trace.line(|| format!("recovered {:?}", recovered.ranges));
         Ok(())
     }

@@ -109,17 +109,22 @@ impl Generator {
         let at = self.node();
         let mut process = self.model.world.process(at)?;
         let service = WatchService::new(process.gateway.watches().clone());
-        let (keyspace, until) = (self.keyspace(), Instant::now() + time);
+        let (keyspace, started) = (self.keyspace(), Instant::now());
+        let until = started + time;
         let request = WatchRequest { keyspace, progress_interval_ms: 200, ..request };
         let opened = timeout_at(until, service.watch(tonic::Request::new(request)));
         let mut messages = match process.run_while_alive(opened).await?.ok()? {
-            Ok(response) => response.into_inner(),
-            Err(status) => return Some(Err(status)),
+            Ok(response) => response.into_inner().boxed(),
+            Err(status) => futures::stream::iter([Err(status)]).boxed(),
         };
         loop {
             match process.run_while_alive(timeout_at(until, messages.next())).await?.ok()?? {
                 Ok(message) if receive(&message) => {}
-                result => return Some(result.map(drop)),
+                Ok(_) => return Some(Ok(())),
+                Err(status) => {
+                    self.model.world.check_watch(at, started, self.keyspace(), &status);
+                    return Some(Err(status));
+                }
             }
             if time == WATCH_TIME && self.random.percent(20) {
                 sleep(self.random.between(Duration::ZERO, PAUSE_MAX)).await;

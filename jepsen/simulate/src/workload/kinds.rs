@@ -221,10 +221,6 @@ impl Workload {
             && !settings.upgrades
     }
 
-    pub(crate) fn uses_model(self) -> bool {
-        Profile::of(self, 0).is_some()
-    }
-
     /// Whether its clients split ranges.
     pub(crate) fn splits_ranges(self, seed: u64) -> bool {
         Profile::of(self, seed).is_some_and(|profile| profile.splits_ranges())

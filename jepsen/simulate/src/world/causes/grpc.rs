@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use http_body_util::BodyExt;
 use prost::Message;
 use quorate_gateway::request::handler::Handler;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::Reason;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::codegen::http;
+use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use crate::world::World;
@@ -26,9 +27,17 @@ const ETCD_REASONS: [(&str, Reason); 6] = [
     ("etcdserver: corrupt cluster", Reason::DataLoss),
 ];
 
+/// A watch depends on the same ranges and the same history as a scan of its keyspace.
+fn scan_of(keyspace: String) -> Request {
+    Request::Scan(v1::ScanRequest { keyspace, ..v1::ScanRequest::default() })
+}
+
 /// `None` for an operator's request.
 fn decode(path: &str, frame: &[u8]) -> Option<Request> {
     let message = frame.get(FRAME_HEADER_BYTES..)?;
+    if path == "/quorate.v1.Watch/Watch" {
+        return v1::WatchRequest::decode(message).ok().map(|it| scan_of(it.keyspace));
+    }
     macro_rules! decode {
         ($($method:literal => $variant:ident,)*) => {
             match path.strip_prefix("/quorate.v1.")? {
@@ -65,25 +74,41 @@ impl World {
         self.check_error(node, started, request, &error);
     }
 
-    /// Wraps the gRPC services of a node, to check the errors of their unary calls.
+    /// Like [`World::check_status`], for the error that refuses or ends a watch.
+    pub(crate) fn check_watch(
+        &self,
+        node: usize,
+        opened: Instant,
+        keyspace: String,
+        status: &Status,
+    ) {
+        self.check_status(node, opened, Some(&scan_of(keyspace)), status);
+    }
+
+    /// Wraps the gRPC services of a node, to check the errors of their calls, also those that end a stream.
     pub(crate) fn check_services(self: &Arc<Self>, node: usize, services: Handler) -> Handler {
         let world = Arc::downgrade(self);
         Handler::new(move |call| {
             let (world, services) = (world.clone(), services.clone());
-            if call.uri().path().starts_with("/quorate.v1.Watch/") {
-                return services.run(call);
-            }
             Box::pin(async move {
                 let ((head, body), started) = (call.into_parts(), Instant::now());
                 let frame = body.collect().await.map(|it| it.to_bytes()).unwrap_or_default();
                 let request = decode(head.uri.path(), &frame);
                 let response = services.run(http::Request::from_parts(head, frame.into())).await;
-                if let Some((world, status)) =
-                    world.upgrade().zip(Status::from_header_map(response.headers()))
-                {
-                    world.check_status(node, started, request.as_ref(), &status);
-                }
-                response
+                let check = move |headers: &http::HeaderMap| {
+                    let failure =
+                        Status::from_header_map(headers).filter(|it| it.code() != Code::Ok);
+                    if let Some((world, status)) = world.upgrade().zip(failure) {
+                        world.check_status(node, started, request.as_ref(), &status);
+                    }
+                };
+                check(response.headers());
+                response.map(|body| {
+                    Body::new(body.map_frame(move |frame| {
+                        frame.trailers_ref().into_iter().for_each(&check);
+                        frame
+                    }))
+                })
             })
         })
     }

@@ -137,9 +137,11 @@ impl World {
         {
             ranges = vec![RangeId(named)];
         }
-        let evidence = self.evidence(Some(node), &ranges, started.elapsed());
+        // An operator's request can also depend on nodes without a replica.
+        let evidence = self.evidence(request.and(Some(node)), &ranges, started.elapsed());
+        let evidence = Evidence { node: Some(node), ..evidence };
         let is_operator_error = request.is_none()
-            && error.reason == Reason::FieldInvalid.as_str()
+            && matches!(error.reason.parse(), Ok(Reason::FieldInvalid | Reason::IndexNotFound))
             && evidence.justifies_refusal(&error.message).is_none();
         if error.reason == Reason::Overloaded.as_str() && evidence.is_calm() {
             self.count_calm_refusal(&error.message);

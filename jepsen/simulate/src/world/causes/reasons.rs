@@ -126,8 +126,10 @@ impl Evidence {
     /// Whether the state that the refusal of an operator's request names is true. `None` if it names none.
     pub(super) fn justifies_refusal(&self, message: &str) -> Option<bool> {
         let is_changing = has!(self, Condition::Changing(_));
+        let has_failed_node =
+            has!(self, Condition::Down(_)) || self.slowest_step() >= FAILURE_DELAY;
         let claims = [
-            ("unreachable", self.is_disrupted()),
+            ("unreachable", self.is_disrupted() || has_failed_node),
             ("no majority", self.is_disrupted()),
             ("no disk space", has!(self, Condition::DiskFull(_))),
             ("is being split", is_changing),
