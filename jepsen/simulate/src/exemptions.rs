@@ -21,8 +21,8 @@ macro_rules! exemptions {
 }
 
 exemptions! {
-    CorruptNode => "no liveness check, catch-up check or range change: a node with a corrupt disk may stop at any time",
-    CorruptAbort => "the process may abort on a corrupt disk: redb panics while it unwinds",
+    CorruptNode => "no liveness check, catch-up check or range change: a node with a corrupt disk may stop or abort at any time",
+    UndetectableRollback => "no bit flips in a log's last 4 KiB, and no link between two restored nodes that are cut off: no node can detect that loss",
     ChangingRange => "no check of liveness, copies or estimates: the range's replicas are changing",
     FaultEndedEarly => "no liveness check with a wrong clock, a failing or full disk, or a long delay: it has no rules for them",
     UncertainPrediction => "no check of `explain` or readiness: messages are lost or delayed, or a stalled disk is out of sight",

@@ -51,13 +51,13 @@ impl InvariantChecker {
 
     /// State machine safety: replicas at the same applied index have the same state.
     fn check_state(&mut self, range: RangeId, group: &Group) -> Result<(), String> {
-        // Skip a table that cannot be read because its disk is failing, and one that awaits its snapshot.
-        let (Ok((position, hash)), false) = (group.table().hash(), group.is_filling()) else {
+        // A read error is a disk fault, not a violation.
+        let Ok((position, hash)) = group.table().hash() else {
             return Ok(());
         };
         let index = position.index;
         match *self.states.entry((range, index)).or_insert(hash) {
-            // Until its snapshot arrives, a replica that has missed a split lacks the rows that the others inherited.
+            // Index 0 is no position in the log: a replica has either inherited its rows, or awaits a snapshot of them.
             known if known == hash || index == 0 => Ok(()),
             _ => Err(format!("state at entry {index} differs from the one seen before")),
         }

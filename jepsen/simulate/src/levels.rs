@@ -20,7 +20,7 @@ use quorate_types::chain;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use tokio::time::{Instant, sleep};
 
-use crate::client_faults::{ClockError, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
+use crate::client_faults::{ClockError, DISGUISED_NOTE, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::ClientNetwork;
 use crate::exemptions::Exemption;
 use crate::faults::inject;
@@ -204,7 +204,7 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
             it.calls.iter().any(|it| run.cluster.disguised.lock().contains(&it.start_ns));
         let note = match (is_disguised, it.summary.ends_with("restored a value") && run.has_crashed)
         {
-            (true, _) => " (with a late attempt that looked prompt)",
+            (true, _) => DISGUISED_NOTE,
             (false, true) => " (after a crash)",
             (false, false) => "",
         };

@@ -108,7 +108,7 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
         .unwrap_or_else(|| {
             // A real server would abort too. That is not a violation if the plan corrupts a disk.
             if plan.corrupts_data() {
-                let exemptions = [(Exemption::CorruptAbort, 1)].into();
+                let exemptions = [(Exemption::CorruptNode, 1)].into();
                 return Outcome { exemptions, ..aborted_outcome(&handle.trace, Vec::new()) };
             }
             aborted_outcome(&handle.trace, vec![Violation::other("the process aborted".to_owned())])
@@ -183,6 +183,7 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         calls,
     };
     violations.extend(world.violations().into_iter().map(Violation::other));
+    violations.iter_mut().for_each(|it| world.held_attempts.lock().annotate(it));
     let exemptions = world.exemptions.lock().clone();
     world.stop_all();
     violations.extend(leaked_tasks(world).await.map(Violation::other));
@@ -253,7 +254,7 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
         world.report_inconclusive("only the initial data was written".to_owned());
     }
     world.heal_all().await;
-    let held_until = *world.held_until.lock();
+    let held_until = world.held_attempts.lock().end;
     if let Some(time) = held_until {
         tokio::time::sleep_until(time).await;
     }

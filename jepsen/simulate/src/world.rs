@@ -28,8 +28,9 @@ use quorate_types::{NodeId, RangeId, batches};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::client_faults::HeldAttempts;
 use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
-use crate::exemptions::ExemptionCounts;
+use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::known_failures::{self, KNOWN_FAILURES};
@@ -100,8 +101,7 @@ pub(crate) struct World {
     pub(crate) lost: OnceLock<usize>,
     /// When all nodes had finished the upgrade, in a run that has one.
     pub(crate) upgraded_at: OnceLock<Instant>,
-    /// When the last attempt that a load balancer holds will have ended.
-    pub(crate) held_until: Mutex<Option<Instant>>,
+    pub(crate) held_attempts: Mutex<HeldAttempts>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
     snapshots: Snapshots,
@@ -226,7 +226,7 @@ impl World {
             exemptions: Mutex::default(),
             lost: OnceLock::new(),
             upgraded_at: OnceLock::new(),
-            held_until: Mutex::default(),
+            held_attempts: Mutex::default(),
             inconclusive: Mutex::default(),
             snapshots,
             partitions: Mutex::default(),
@@ -636,7 +636,8 @@ impl World {
             let data = disk.read_whole(&path).ok()?;
             let used = data.iter().rposition(|byte| *byte != 0)? as u64;
             // Corruption at the very end of a log is indistinguishable from a torn write.
-            let is_end = part == Part::Log && Some(name) == last;
+            let is_end = self
+                .exempt(Exemption::UndetectableRollback, part == Part::Log && Some(name) == last);
             let used = if is_end { used.saturating_sub(LOG_END_BYTES) } else { used };
             (used > 0).then_some((path, used))
         };

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::load::Load;
 use crate::cluster::{Cluster, READY_TIMEOUT};
+use crate::exemptions::Exemption;
 use crate::node::{NodeSettings, Process, node_id, node_index};
 use crate::plan::one_of;
 use crate::situations::Situation;
@@ -206,6 +207,7 @@ impl Run<'_> {
         }
         if is_cut_off {
             // Old copies that reach only each other can form a majority, which no node can detect.
+            self.world.exempt(Exemption::UndetectableRollback, can_lose_two);
             restored.iter().for_each(|at| self.world.isolate(*at));
         }
         for at in &restored {
