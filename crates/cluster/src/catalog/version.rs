@@ -39,7 +39,7 @@ impl fmt::Display for ClusterVersion {
 
 /// The newest version that this binary supports. A release must increase it if it adds a log
 /// command, or a field that must not be lost.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(11);
+pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(12);
 /// From this version on all nodes support replacing lost disks.
 pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 /// From this version on all nodes support transactions across ranges.
