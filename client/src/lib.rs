@@ -280,6 +280,7 @@ mod links;
 mod liveness;
 mod lock_waiter;
 mod locks;
+mod merge_read;
 mod merges;
 #[doc(hidden)]
 pub mod observer;
@@ -320,6 +321,7 @@ pub use indexes::IndexOptions;
 pub use leases::{Granted, LeaseKeeper, LeaseListed, LeaseLost, LeaseShown, Revoked};
 pub use level::level_from_wire;
 pub use locks::{Fence, Fenced, HeldLock};
+pub use merge_read::MergeRead;
 pub use operation::{Compare, Expect, Operation, Txn};
 pub use options::{ClientOptions, ReadOptions, ScanOptions, TlsOptions, WriteOptions};
 pub use pipeline::Pipeline;

@@ -1,7 +1,7 @@
 //! Read, merge, write: replaces all values of a key with one that the caller computes from them.
 
 use bytes::Bytes;
-use quorate_types::{Ack, Copies, Ladder, Level, Reason, Rung};
+use quorate_types::Reason;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -9,32 +9,22 @@ use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX};
-use crate::operation::Expect;
-use crate::options::{ReadOptions, WriteOptions};
-use crate::response::{CasOutcome, Entry, Written};
-
-const DEFAULT_LEVEL: Level =
-    Level::Eventual { copies: Copies::Quorum, strict: false, ack: Ack::Disk };
-
-/// The result of the read, and the write that it calls for.
-struct PendingMerge {
-    values: Vec<Entry>,
-    options: WriteOptions,
-    /// The condition of the write, in a `strong` keyspace.
-    expect: Option<Expect>,
-}
+use crate::merge_read::MergeRead;
+use crate::options::WriteOptions;
+use crate::response::{Entry, Written};
 
 impl Client {
     /// Reads all values of a key and replaces them with the result of `merge`, at any level or ladder.
     /// `merge` receives no entries if the key does not exist, and several if writes were concurrent.
     ///
-    /// The write carries the causal context of the read (not that of `options`), so a value written
-    /// meanwhile is kept as a sibling for the next merge. In a `strong` keyspace the write is a
-    /// compare-and-set: after a conflict, the key is read and `merge` is called again, until the timeout.
-    /// Each request also has that timeout.
+    /// At `linearizable`, and in a `strong` keyspace, the call is atomic. The write is a compare-and-set: after a
+    /// conflict, the key is read and `merge` is called again, until the timeout. Each request also has that timeout.
+    /// At other levels and with ladders, the write carries the causal context of the read (not that of `options`), so
+    /// a value written meanwhile is kept as a sibling for the next merge.
     ///
-    /// The default level is `eventual:quorum`. It is `linearizable` in a `strong` keyspace, and with a lease
-    /// or a fence. Unless `options` has a TTL, the result expires with the last of the merged values.
+    /// The result keeps the expiry and the lease of the merged values, as [`MergeRead`] describes. The default level
+    /// is `eventual:quorum`. It is `linearizable` in a `strong` keyspace, if the key has a lease, and if `options` has
+    /// a lease or a fence.
     ///
     /// ```no_run
     /// use quorate_client::{Client, WriteOptions};
@@ -56,7 +46,8 @@ impl Client {
     /// # Errors
     ///
     /// The error of `merge`, after which nothing is written. Otherwise as [`get_with`](Self::get_with) and
-    /// [`put_with`](Self::put_with); reason `COMPARE_FAILED` if conflicts lasted until the timeout.
+    /// [`put_with`](Self::put_with); reason `COMPARE_FAILED` if conflicts lasted until the timeout, and
+    /// `FIELD_INVALID` if the key has a lease and the level is or includes an eventual one.
     pub async fn try_read_modify_write<V: Into<Bytes>, E: From<ClientError>>(
         &self,
         key: impl Into<Bytes>,
@@ -67,9 +58,12 @@ impl Client {
         let timeout = options.timeout.unwrap_or(self.timeout());
         let mut backoff = BACKOFF_FIRST;
         loop {
-            let pending = self.read_for_merge(&key, &mut options).await?;
-            let value = merge(&pending.values)?.into();
-            if let Some(written) = self.write_merged(&key, value, pending).await? {
+            let read = self.read_for_merge(key.clone(), options).await?;
+            let value: Bytes = merge(&values_of(&read))?.into();
+            if !read.is_strong() && !read.is_linearizable() {
+                return Ok(read.put(value).await?);
+            }
+            if let Some(written) = read.compare_and_set(value).await? {
                 return Ok(written);
             }
             let pause = environment::jittered(backoff);
@@ -78,104 +72,39 @@ impl Client {
             }
             tokio::time::sleep(pause).await;
             backoff = BACKOFF_MAX.min(backoff * 2);
-            // The refused write has used up the caller's request ID.
-            options.request_id = None;
+            options = read.into_retry_options();
         }
     }
 
     /// Like [`try_read_modify_write`](Self::try_read_modify_write), for a `merge` that cannot fail and is
-    /// called only once.
+    /// called only once. In a `mixed` keyspace it is therefore not atomic, even at `linearizable`: a value written
+    /// meanwhile is kept as a sibling. For a counter, use [`try_read_modify_write`](Self::try_read_modify_write).
     ///
     /// # Errors
     ///
     /// As [`get_with`](Self::get_with) and [`put_with`](Self::put_with). In a `strong` keyspace, reason
-    /// `COMPARE_FAILED` after the first conflict; nothing was written.
+    /// `COMPARE_FAILED` after the first conflict; nothing was written. In a `mixed` one, as [`MergeRead::put`].
     pub async fn read_modify_write<V: Into<Bytes>>(
         &self,
         key: impl Into<Bytes>,
-        mut options: WriteOptions,
+        options: WriteOptions,
         merge: impl FnOnce(&[Entry]) -> V,
     ) -> Result<Written, ClientError> {
-        let key = key.into();
-        let pending = self.read_for_merge(&key, &mut options).await?;
-        let value = merge(&pending.values).into();
-        self.write_merged(&key, value, pending).await?.ok_or_else(conflict)
+        let read = self.read_for_merge(key, options).await?;
+        let value: Bytes = merge(&values_of(&read)).into();
+        if read.is_strong() {
+            read.compare_and_set(value).await?.ok_or_else(conflict)
+        } else {
+            read.put(value).await
+        }
     }
+}
 
-    /// Reads the key. If `options` has no ladder, sets the one that the keyspace serves.
-    async fn read_for_merge(
-        &self,
-        key: &Bytes,
-        options: &mut WriteOptions,
-    ) -> Result<PendingMerge, ClientError> {
-        let tries_default = options.ladder.is_none() && options.lease.is_none() && !options.fence;
-        let level = if tries_default { DEFAULT_LEVEL } else { Level::Linearizable };
-        options.ladder.get_or_insert_with(|| level.into());
-        let got = match self.get_with(key.clone(), read_options(options)).await {
-            Err(error) if tries_default && error.reason() == Some(Reason::LevelNotServed) => {
-                options.ladder = Some(Level::Linearizable.into());
-                self.get_with(key.clone(), read_options(options)).await?
-            }
-            got => got?,
-        };
-        let values: Vec<Entry> = got.values_by_dot().into_iter().cloned().collect();
-        let ttl = options.ttl.or_else(|| got.remaining_ttl(&values));
-        // Other keyspaces return a context at every level, even for a missing key.
-        let is_strong = got.receipt.context.is_empty()
-            && !matches!(got.receipt.level, Some(Level::Eventual { .. }));
-        let expect = got.entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
-        Ok(PendingMerge {
-            values,
-            options: WriteOptions { context: Some(got.receipt.context), ttl, ..options.clone() },
-            expect: is_strong.then_some(expect),
-        })
-    }
-
-    /// Returns `None` after a conflict.
-    async fn write_merged(
-        &self,
-        key: &Bytes,
-        value: Bytes,
-        pending: PendingMerge,
-    ) -> Result<Option<Written>, ClientError> {
-        let Some(expect) = pending.expect else {
-            return self.put_with(key.clone(), value, pending.options).await.map(Some);
-        };
-        Ok(match self.compare_and_set(key.clone(), expect, value, pending.options).await? {
-            CasOutcome::Done(written) => Some(written),
-            CasOutcome::Refused { .. } => None,
-        })
-    }
+fn values_of(read: &MergeRead<'_>) -> Vec<Entry> {
+    read.got().values_by_dot().into_iter().cloned().collect()
 }
 
 fn conflict() -> ClientError {
     let message = "failed to merge: the key was changed after it was read; nothing was written";
     ClientError::refused(Code::FailedPrecondition, Reason::CompareFailed, message)
-}
-
-fn read_options(write: &WriteOptions) -> ReadOptions {
-    ReadOptions {
-        ladder: write.ladder.as_ref().map(read_ladder),
-        at: None,
-        token: write.token.clone(),
-        best_available: write.best_available,
-        fence: write.fence,
-        timeout: write.timeout,
-    }
-}
-
-/// The same levels for a read, without the write-only settings `strict` and `ack`.
-fn read_ladder(write: &Ladder) -> Ladder {
-    let rungs = write.rungs().iter().map(|rung| Rung {
-        level: match rung.level {
-            Level::Eventual { copies, .. } => {
-                Level::Eventual { copies, strict: false, ack: Ack::Disk }
-            }
-            level @ (Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale) => {
-                level
-            }
-        },
-        budget: rung.budget,
-    });
-    Ladder(rungs.collect())
 }

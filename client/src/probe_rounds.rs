@@ -74,6 +74,7 @@ impl RungProbe {
                 ..v1::Consistency::default()
             }),
             at_revision: 0,
+            with_lease: false,
         };
         Self { get, budget }
     }

@@ -35,14 +35,24 @@ impl Client {
         key: impl Into<Bytes>,
         options: ReadOptions,
     ) -> Result<Got, ClientError> {
+        Ok(self.run_get(key.into(), &options, false).await?.into())
+    }
+
+    pub(crate) async fn run_get(
+        &self,
+        key: Bytes,
+        options: &ReadOptions,
+        with_lease: bool,
+    ) -> Result<v1::GetResponse, ClientError> {
         let request = Request::Get(v1::GetRequest {
             keyspace: self.keyspace.to_string(),
-            key: key.into(),
+            key,
             consistency: options.consistency()?,
             at_revision: options.at.unwrap_or(Revision::ZERO).0,
+            with_lease,
         });
         match self.run(request, CallOptions::read(options.timeout)).await? {
-            Response::Get(response) => Ok(response.into()),
+            Response::Get(response) => Ok(response),
             _ => Err(ClientError::malformed("a get response")),
         }
     }

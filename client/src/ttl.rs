@@ -13,6 +13,7 @@ use crate::operation::{Expect, ttl_millis};
 use crate::options::WriteOptions;
 use crate::request::{Request, Response};
 use crate::response::{CasOutcome, Receipt, Written, receipt};
+use crate::writes::Expiry;
 
 /// The result of [`Client::touch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +80,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<Written, ClientError> {
-        self.run_put(key.into(), value.into(), options, true).await
+        self.run_put(key.into(), value.into(), options, Expiry::Kept).await
     }
 
     /// Like [`compare_and_set`](Self::compare_and_set), with the TTL of [`put_keeping_ttl`](Self::put_keeping_ttl).
@@ -94,6 +95,6 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<CasOutcome, ClientError> {
-        self.run_compare_and_set(key.into(), expect, value.into(), options, true).await
+        self.run_compare_and_set(key.into(), expect, value.into(), options, Expiry::Kept).await
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::{Effect, Revision};
+use quorate_types::{Effect, Revision, Timestamp};
 
 use crate::attempts::CallOptions;
 use crate::client::Client;
@@ -14,6 +14,27 @@ use crate::request::{Request, Response};
 use crate::response::{
     BatchDone, CasOutcome, Deleted, OperationDone, TxnOutcome, Written, receipt,
 };
+
+/// Where the value of a put gets its expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    /// From the TTL of the options, or else the keyspace's.
+    Ttl,
+    /// From the key's current value, along with its lease.
+    Kept,
+    /// From a read; `None`: never. Servers up to 0.5.0 use the TTL instead.
+    At(Option<Timestamp>),
+}
+
+impl Expiry {
+    /// The field `expires_at`.
+    fn to_wire(self) -> Option<u64> {
+        match self {
+            Self::Ttl | Self::Kept => None,
+            Self::At(at) => Some(at.map_or(0, |at| at.0)),
+        }
+    }
+}
 
 impl Client {
     /// Writes a key at the keyspace's default level.
@@ -41,7 +62,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<Written, ClientError> {
-        self.run_put(key.into(), value.into(), options, false).await
+        self.run_put(key.into(), value.into(), options, Expiry::Ttl).await
     }
 
     pub(crate) async fn run_put(
@@ -49,7 +70,7 @@ impl Client {
         key: Bytes,
         value: Bytes,
         options: WriteOptions,
-        keep_ttl: bool,
+        expiry: Expiry,
     ) -> Result<Written, ClientError> {
         let request = Request::Put(v1::PutRequest {
             keyspace: self.keyspace.to_string(),
@@ -60,7 +81,8 @@ impl Client {
             request_id: None,
             context: options.context.clone(),
             lease: options.lease.map_or(0, |id| id.0),
-            keep_ttl,
+            keep_ttl: expiry == Expiry::Kept,
+            expires_at: expiry.to_wire(),
         });
         match self.run(request, CallOptions::write(&options)).await? {
             Response::Put(response) => Ok(response.into()),
@@ -144,7 +166,7 @@ impl Client {
         value: impl Into<Bytes>,
         options: WriteOptions,
     ) -> Result<CasOutcome, ClientError> {
-        self.run_compare_and_set(key.into(), expect, value.into(), options, false).await
+        self.run_compare_and_set(key.into(), expect, value.into(), options, Expiry::Ttl).await
     }
 
     pub(crate) async fn run_compare_and_set(
@@ -153,14 +175,15 @@ impl Client {
         expect: Expect,
         value: Bytes,
         options: WriteOptions,
-        keep_ttl: bool,
+        expiry: Expiry,
     ) -> Result<CasOutcome, ClientError> {
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: self.keyspace.to_string(),
             key,
             expect: Some(expect.into_wire()),
             value,
-            keep_ttl,
+            keep_ttl: expiry == Expiry::Kept,
+            expires_at: expiry.to_wire(),
             ttl_ms: ttl_millis(options.ttl)?,
             consistency: options.consistency()?,
             request_id: None,

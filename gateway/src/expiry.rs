@@ -21,8 +21,8 @@ fn writes_with_ttl(request: &Request, has_default: bool) -> bool {
         })
     };
     match request {
-        Request::Put(put) => has_ttl(put.ttl_ms, put.lease),
-        Request::CompareAndSet(cas) => has_ttl(cas.ttl_ms, cas.lease),
+        Request::Put(put) => put.expires_at != Some(0) && has_ttl(put.ttl_ms, put.lease),
+        Request::CompareAndSet(cas) => cas.expires_at != Some(0) && has_ttl(cas.ttl_ms, cas.lease),
         Request::Touch(_) => true,
         Request::Update(update) => has_ttl(update.ttl_ms, 0),
         Request::Batch(batch) => any_has_ttl(&batch.operations),

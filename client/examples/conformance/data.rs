@@ -1,13 +1,14 @@
 //! The commands that read and write keys.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::{
-    Change, Client, ClientError, Compare, Entry, Expect, FieldValue, Operation, QueryOptions,
-    ReadOptions, Txn, TypedValue, WriteOptions,
+    Change, Client, Compare, Entry, Expect, FieldValue, Operation, QueryOptions, ReadOptions, Txn,
+    TypedValue, WriteOptions,
 };
 use quorate_types::Revision;
 use quorate_types::query::{Term, TermSpan};
@@ -30,11 +31,14 @@ pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
             None => json!(client.get_with(key, read).await?.receipt.rung),
         },
         "merge" => {
-            let mut written = String::new();
-            let merge = |values: &[Entry]| {
+            let (mut written, mut gate) = (String::new(), command.gate);
+            let merge = |values: &[Entry]| -> Outcome<String> {
+                gate.take().as_deref().map(wait_at).transpose()?;
                 written = union(values, &value);
-                Ok::<_, ClientError>(written.clone())
+                Ok(written.clone())
             };
+            let options =
+                WriteOptions { ttl: command.ttl_ms.map(Duration::from_millis), ..options };
             client.try_read_modify_write(key, options, merge).await?;
             json!(written)
         }
@@ -61,6 +65,15 @@ pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
         }
         other => return Err(format!("unknown command {other}").into()),
     })
+}
+
+/// Creates a file, and blocks until the test removes it.
+fn wait_at(gate: &Path) -> std::io::Result<()> {
+    std::fs::write(gate, "")?;
+    while gate.exists() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
 }
 
 /// The sorted union of comma-separated lists.

@@ -5,6 +5,7 @@ mod config;
 mod data;
 
 use std::error::Error;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,7 @@ struct Command {
     value: Option<String>,
     level: Option<String>,
     ttl_ms: Option<u64>,
+    gate: Option<PathBuf>,
     endpoints: Vec<String>,
     certs_dir: String,
     token: String,

@@ -1,4 +1,4 @@
-//! Read, merge, write: with a causal context, or by compare-and-set in a `strong` keyspace.
+//! Read, merge, write: with a causal context, or by compare-and-set at `linearizable`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -39,12 +39,39 @@ async fn a_merge_sees_all_values_and_puts_with_their_context() {
 }
 
 #[tokio::test]
-async fn a_linearizable_merge_of_a_missing_key_puts_with_the_context() {
+async fn a_linearizable_merge_that_runs_once_puts_with_the_context() {
     let cluster = Cluster::start(1);
     let count = |values: &[Entry]| values.len().to_string();
     cluster.client().read_modify_write("k", at("linearizable"), count).await.unwrap();
     let put = last_put(&cluster);
     assert_eq!((&put.value[..], put.context.as_deref()), (&b"0"[..], Some(CONTEXT)));
+}
+
+#[tokio::test]
+async fn a_merge_sends_the_permanence_of_its_values_unless_it_has_a_ttl() {
+    let cluster = Cluster::start(1);
+    for (ttl, sent) in [(None, (Some(0), 0)), (Some(Duration::from_secs(2)), (None, 2_000))] {
+        let options = WriteOptions { ttl, ..WriteOptions::default() };
+        cluster.client().read_modify_write("k", options, joined).await.unwrap();
+        let put = last_put(&cluster);
+        assert_eq!((put.expires_at, put.ttl_ms), sent);
+    }
+}
+
+#[tokio::test]
+async fn a_linearizable_merge_in_a_mixed_keyspace_runs_again_after_a_conflict() {
+    let cluster = Cluster::start(1);
+    let mut calls = 0;
+    let count = |_: &[Entry]| {
+        calls += 1;
+        if calls == 1 {
+            cluster.faults([Fault::Overwrite("k")]);
+        }
+        Ok::<_, ClientError>(calls.to_string())
+    };
+    let client = cluster.client_with(|options| options.timeout = Duration::from_secs(30));
+    client.try_read_modify_write("k", at("linearizable"), count).await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().entry.unwrap().value, "2");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 pub(crate) mod key_view;
 pub(crate) mod session;
 pub(crate) mod typed;
+pub(crate) mod value_lease;
 pub(crate) mod write_context;
 pub(crate) mod write_ids;
 

@@ -47,7 +47,7 @@ pub(crate) enum ReadRequirement {
 }
 
 /// Polling interval while waiting for a replica's log.
-const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Most ranges whose inherited writes one request asks for at the same time.
 const LEARN_CONCURRENCY: usize = 16;

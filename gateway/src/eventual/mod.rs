@@ -23,7 +23,7 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
-use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision, Timestamp};
+use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
@@ -34,6 +34,7 @@ use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, range_of};
+use crate::request::put_expiry::Expiry;
 use crate::request::receipt::as_micros;
 use crate::request::request_ids::{WriteId, forwarded_request_id};
 use crate::request::response::OperationResponse;
@@ -51,8 +52,7 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) update: Update,
     /// The encoded causal context, if the client sent one.
     pub(crate) context: Option<&'a Bytes>,
-    /// The TTL in microseconds; zero: none.
-    pub(crate) ttl: u64,
+    pub(crate) expiry: Expiry,
     pub(crate) request_id: WriteId,
     /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
     pub(crate) is_at_most_once: bool,
@@ -203,7 +203,7 @@ impl EventualPath {
         let shown = write.context.and_then(|sealed| self.causality.shown_dot_of_context(sealed));
         self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
-        let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
+        let expiry = write.expiry.to_stored(now, &self.node);
         // A rung whose budget was spent in the queue would fall back, and add to the overload.
         let mut deadline = context.arrived + permit.as_ref().map_or(Duration::ZERO, |it| it.waited);
         let mut until = |budget: Option<Duration>| {
@@ -340,7 +340,7 @@ impl EventualPath {
         &self,
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
-        ttl: u64,
+        expiry: Expiry,
         request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
@@ -350,7 +350,7 @@ impl EventualPath {
             plan,
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
-            ttl,
+            expiry,
             request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
@@ -379,7 +379,7 @@ impl EventualPath {
             plan,
             update: Update::Delete,
             context: request.context.as_ref(),
-            ttl: 0,
+            expiry: Expiry::Never,
             request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
@@ -413,7 +413,7 @@ impl EventualPath {
             plan,
             update,
             context: request.context.as_ref(),
-            ttl,
+            expiry: Expiry::from_ttl(ttl),
             request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
@@ -434,6 +434,7 @@ impl EventualPath {
         &self,
         key_ref: &KeyRef<'_>,
         read: &Views<'_>,
+        with_lease: bool,
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
@@ -455,7 +456,12 @@ impl EventualPath {
         };
         let done = self.eventual_store.read(request).await;
         let done = done.map_err(|error| self.router.convert_read_error(error, key_ref.range.id))?;
-        self.eventual_get_response(key_ref, read, &done, context)
+        let mut response = self.eventual_get_response(key_ref, read, &done, context)?;
+        if with_lease {
+            response.lease =
+                self.causality.await_lease(key_ref, &response, context.deadline).await?;
+        }
+        Ok(response)
     }
 
     fn eventual_get_response(

@@ -164,6 +164,7 @@ impl Operations {
                     context: None,
                     lease: put.lease,
                     keep_ttl: false,
+                    expires_at: None,
                 };
                 let done: v1::PutResponse =
                     self.execute_as_request(Request::Put(put), context).await?;
@@ -191,7 +192,13 @@ impl Operations {
                 Ok((result, done.receipt))
             }
             Some(Op::Get(get)) => {
-                let get = v1::GetRequest { keyspace, key: get.key, consistency, at_revision: 0 };
+                let get = v1::GetRequest {
+                    keyspace,
+                    key: get.key,
+                    consistency,
+                    at_revision: 0,
+                    with_lease: false,
+                };
                 let mut response: v1::GetResponse =
                     self.execute_as_request(Request::Get(get), context).await?;
                 if !response.siblings.is_empty() || response.typed.is_some() {

@@ -9,6 +9,7 @@ use crate::operations::touch::check_ttl_change;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
+use crate::request::put_expiry::Expiry;
 use crate::request::validate;
 use crate::strong::write::{check_put_allowed, write_context};
 
@@ -42,15 +43,23 @@ impl Operations {
             })
             .await?;
         validate::expect("expect", request.expect.as_ref())?;
-        let ttl =
-            validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
+        let expiry = match request.expires_at {
+            Some(at) => Expiry::from_request(at, request.keep_ttl, self.node.expiry_clock())?,
+            None => Expiry::from_ttl(validate::put_ttl(
+                "ttl_ms",
+                request.ttl_ms,
+                &request.key,
+                request.lease,
+                options,
+            )?),
+        };
         let consistency = request.consistency.as_ref();
         if request.keep_ttl {
             check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
-        self.strong.compare_and_set(keyspace, ttl, &request, value, siblings, context).await
+        self.strong.compare_and_set(keyspace, expiry, &request, value, siblings, context).await
     }
 }
 

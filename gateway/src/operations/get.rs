@@ -30,12 +30,12 @@ impl Operations {
         let consistency = request.consistency.as_ref();
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let read = self.strong.read_params(keyspace, &request.key, at, consistency, &context)?;
-        let (request, read) = (&request.key, &read);
+        let (request, with_lease, read) = (&request.key, request.with_lease, &read);
         let name = &keyspace.name;
         run_ladder(&read.plan, &context, |rung, context| async move {
             let level = rung.level;
             match read.eventual_copies(&self.node, level) {
-                None => self.strong.get(keyspace, request, read, level, context).await,
+                None => self.strong.get(keyspace, request, read, level, with_lease, context).await,
                 Some(copies) => {
                     let key_ref = KeyRef {
                         keyspace,
@@ -49,10 +49,11 @@ impl Operations {
                             key: request.clone(),
                             consistency: read.consistency(level),
                             at_revision: 0,
+                            with_lease,
                         })
                     };
                     let eventual_read = Views { level, copies, session: &read.session };
-                    self.eventual.get(&key_ref, &eventual_read, &context, resend).await
+                    self.eventual.get(&key_ref, &eventual_read, with_lease, &context, resend).await
                 }
             }
         })

@@ -9,6 +9,7 @@ use crate::request::consistency::{self, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
+use crate::request::put_expiry::Expiry;
 use crate::request::{lease, validate};
 use crate::strong::write::check_put_allowed;
 
@@ -36,8 +37,16 @@ impl Operations {
                 checker.value("value", &request.key, &request.value)
             })
             .await?;
-        let ttl =
-            validate::put_ttl("ttl_ms", request.ttl_ms, &request.key, request.lease, options)?;
+        let expiry = match request.expires_at {
+            Some(at) => Expiry::from_request(at, request.keep_ttl, self.node.expiry_clock())?,
+            None => Expiry::from_ttl(validate::put_ttl(
+                "ttl_ms",
+                request.ttl_ms,
+                &request.key,
+                request.lease,
+                options,
+            )?),
+        };
         if request.keep_ttl {
             check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;
         }
@@ -46,11 +55,11 @@ impl Operations {
         match consistency::write_plan(&keyspace.name, options.mode, Operation::Write, consistency)?
         {
             WritePlan::Strong(budget) => {
-                self.strong.put(keyspace, ttl, request, context.within(budget)).await
+                self.strong.put(keyspace, expiry, request, context.within(budget)).await
             }
             WritePlan::Eventual(plan) => {
                 lease::reject_eventual(request.lease)?;
-                self.eventual.put(keyspace, &plan, ttl, request, context).await
+                self.eventual.put(keyspace, &plan, expiry, request, context).await
             }
         }
     }

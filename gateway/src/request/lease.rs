@@ -31,7 +31,7 @@ pub(crate) fn reject_eventual(lease: u64) -> Result<(), GatewayError> {
         0 => Ok(()),
         _ => Err(GatewayError::field(
             "lease",
-            "a write at an eventual level cannot have a lease, because only the log tracks which leases are live; write at level linearizable (`--level linearizable`), or without a lease",
+            "a write at an eventual level cannot have a lease or keep that of its key, because only the log tracks which leases are live; write at level linearizable (`--level linearizable`), or put the key without a lease",
         )),
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod lease;
 pub(crate) mod list_limit;
 pub(crate) mod opaque;
 pub(crate) mod page_token;
+pub(crate) mod put_expiry;
 pub(crate) mod receipt;
 pub mod request_ids;
 pub mod response;

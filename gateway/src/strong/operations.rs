@@ -87,6 +87,7 @@ impl EncodedOperation {
                     lease_granted: self.attach.granted,
                     keeps_unseen: false,
                     keeps_ttl: false,
+                    expires_at: 0,
                 }))
             }
             Some(Op::Delete(_)) => Some(Operation::Delete(key)),

@@ -9,6 +9,7 @@ use quorate_raft::{Group, RaftNode};
 use quorate_types::{Copies, Mode, Operation, ReadLevel, Revision};
 
 use crate::causality::session::{Observed, ReadRequirement, Session, consistency_of};
+use crate::causality::value_lease::committed_lease;
 use crate::request::consistency::{self, ReadPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -77,6 +78,7 @@ impl StrongPath {
         user_key: &Bytes,
         read: &ReadParams<'_>,
         level: ReadLevel,
+        with_lease: bool,
         context: Context,
     ) -> Result<v1::GetResponse, GatewayError> {
         let serve_local = |group: Arc<Group>| async move {
@@ -92,7 +94,12 @@ impl StrongPath {
             let snapshot = waiting.await?;
             let key_ref = KeyRef { keyspace, range: read.range, user_key, key: read.key.clone() };
             let response = self.get_response(read, &key_ref, &group, snapshot, level, &context);
-            response.map_err(AttemptError::Rejected)
+            let mut response = response.map_err(AttemptError::Rejected)?;
+            if with_lease {
+                let lease = committed_lease(&group, &key_ref, &response);
+                response.lease = lease.map_err(AttemptError::Rejected)?;
+            }
+            Ok(response)
         };
         let resend = || {
             Request::Get(v1::GetRequest {
@@ -100,6 +107,7 @@ impl StrongPath {
                 key: user_key.clone(),
                 consistency: read.consistency(level),
                 at_revision: read.at.0,
+                with_lease,
             })
         };
         let route = RouteParams {

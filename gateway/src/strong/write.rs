@@ -28,6 +28,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::{from_engine_error, prefix_quota_message, unexpected_outcome};
 use crate::request::key::{KeyRef, identity_of, range_of};
+use crate::request::put_expiry::{Expiry, LogExpiry};
 use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
 use crate::request::response::{OperationResponse, key_value};
@@ -291,11 +292,11 @@ impl StrongPath {
         Ok(CommittedWrite { group, proposed, receipt })
     }
 
-    /// Puts a key through its range's log. `ttl` is in microseconds; zero: none.
+    /// Puts a key through its range's log.
     pub(crate) async fn put(
         &self,
         keyspace: &KeyspaceView,
-        ttl: u64,
+        expiry: Expiry,
         request: &v1::PutRequest,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
@@ -307,10 +308,12 @@ impl StrongPath {
             self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &mut write)?;
         let keeps_unseen = self.keeps_unseen(request.context.as_ref());
         let operation = || {
+            let LogExpiry { ttl_us, expires_at } = expiry.to_log(&self.node);
             command::Operation::Put(internal::Write {
                 key: write.key.clone(),
                 value: request.value.clone(),
-                ttl,
+                ttl: ttl_us,
+                expires_at,
                 seen: seen.clone(),
                 lease: attach.lease,
                 lease_granted: attach.granted,
@@ -329,6 +332,7 @@ impl StrongPath {
                 context: request.context.clone(),
                 lease: request.lease,
                 keep_ttl: request.keep_ttl,
+                expires_at: request.expires_at,
             })
         };
         let respond = |mut committed: CommittedWrite<'_>| {
@@ -392,7 +396,7 @@ impl StrongPath {
     pub(crate) async fn compare_and_set(
         &self,
         keyspace: &KeyspaceView,
-        ttl: u64,
+        expiry: Expiry,
         request: &v1::CompareAndSetRequest,
         value: Bytes,
         siblings: Vec<v1::SavedValue>,
@@ -405,11 +409,13 @@ impl StrongPath {
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let operation = || {
             let (key, value) = (write.key.clone(), value.clone());
+            let LogExpiry { ttl_us, expires_at } = expiry.to_log(&self.node);
             command::Operation::Conditional(internal::Conditional {
                 write: Some(internal::Write {
                     key,
                     value,
-                    ttl,
+                    ttl: ttl_us,
+                    expires_at,
                     seen: Bytes::new(),
                     lease: attach.lease,
                     lease_granted: attach.granted,
@@ -432,6 +438,7 @@ impl StrongPath {
                 request_id: write.request_id(),
                 lease: request.lease,
                 keep_ttl: request.keep_ttl,
+                expires_at: request.expires_at,
             })
         };
         let respond = |committed: CommittedWrite<'_>| {

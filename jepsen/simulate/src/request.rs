@@ -116,6 +116,7 @@ pub(crate) fn get_request(keyspace: &str, key: i64, level: Level) -> v1::GetRequ
         key: encode_key(key),
         consistency: level.to_proto(),
         at_revision: 0,
+        with_lease: false,
     }
 }
 

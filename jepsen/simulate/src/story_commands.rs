@@ -235,7 +235,13 @@ impl StoryCluster {
         let (keyspace, key) = (command.keyspace.to_owned(), key.to_owned().into_bytes().into());
         let consistency = Some(command.consistency);
         let request = match name {
-            "get" => Request::Get(v1::GetRequest { keyspace, key, consistency, at_revision: 0 }),
+            "get" => Request::Get(v1::GetRequest {
+                keyspace,
+                key,
+                consistency,
+                at_revision: 0,
+                with_lease: false,
+            }),
             "put" => Request::Put(v1::PutRequest {
                 keyspace,
                 key,

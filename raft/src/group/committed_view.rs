@@ -8,8 +8,8 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
-use quorate_types::causal::{Actor, Dots, KeyState};
-use quorate_types::{RequestId, Timestamp};
+use quorate_types::causal::{Actor, Dot, Dots, KeyState};
+use quorate_types::{LeaseId, RequestId, Timestamp};
 
 use crate::group::Group;
 use crate::machine::{Applied, ApplyOutcome, live_values};
@@ -77,6 +77,19 @@ impl Group {
         let version = self.shared.table.get(key)?;
         let seen = machine.causal().seen(machine.last_revision(), key);
         Ok((version, seen))
+    }
+
+    /// Returns the lease of the value with the log's `dot`, which this replica must have applied. The value may
+    /// have been replaced or removed recently.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the stored data cannot be read.
+    pub fn lease_of_value(&self, key: &Bytes, dot: Dot) -> Result<Option<LeaseId>, EngineError> {
+        let machine = self.shared.machine.lock();
+        let live = live_values(key, self.shared.table.get(key)?)?;
+        let is_live = live.iter().any(|(other, _)| *other == dot);
+        let at = if is_live { Revision::MAX } else { Revision(dot.counter) };
+        Ok(machine.leases().lease_at(key, at))
     }
 
     /// Returns those of `dots` that the log has not absorbed, as applied on this replica: for `key`, or for

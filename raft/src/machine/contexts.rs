@@ -9,6 +9,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Author, ConflictPolicy, Revision, Timestamp};
 
+use super::operations::expiry_of;
 use super::ttl::inherit_ttl;
 use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
 
@@ -54,7 +55,7 @@ impl Machine {
         }
         self.record_replaced(revision, &write.key, &write.seen);
         self.leases.record_write(&write);
-        let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
+        let expiry = expiry_of(&write, revision).map(Timestamp);
         let value = Value {
             payload: write.value,
             timestamp: now,

@@ -218,7 +218,7 @@ impl Machine {
         store: &mut dyn Store,
     ) {
         self.leases.record_write(&write);
-        let expiry = (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl));
+        let expiry = expiry_of(&write, revision);
         if let Some(at) = expiry {
             self.expiry.insert(at, write.key.clone());
         }
@@ -422,6 +422,14 @@ impl Machine {
             }
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
+    }
+}
+
+/// When the value that `write` puts at `revision` expires; `None`: never.
+pub(super) fn expiry_of(write: &Write, revision: Revision) -> Option<u64> {
+    match write.expires_at {
+        0 => (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl)),
+        at => Some(at),
     }
 }
 

@@ -125,6 +125,9 @@ pub const LOG_CONTEXTS_VERSION: ClusterVersion = ClusterVersion(11);
 /// From this version, the log can change a key's TTL without its value, and its value without its TTL.
 pub const TOUCH_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version, a write of the log can have an absolute expiry.
+pub const ABSOLUTE_EXPIRY_VERSION: ClusterVersion = ClusterVersion(12);
+
 /// From this version, the losers of a last-write-wins register are removed when its winner expires.
 pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
 

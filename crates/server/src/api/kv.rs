@@ -35,6 +35,7 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
         key: key.clone(),
         consistency: Some(request.consistency()?),
         at_revision: request.parameter("revision")?.unwrap_or(0),
+        with_lease: false,
     });
     let got: v1::GetResponse = request.serve(get, request.context()?).await?;
     let entry = got.entry.unwrap_or_else(|| v1::KeyValue { key, ..v1::KeyValue::default() });

@@ -69,6 +69,7 @@ pub(super) async fn evaluate(request: ApiRequest, body: Body) -> Response {
             key: [flags.prefix, key].concat().into(),
             consistency: flags.consistency,
             at_revision: 0,
+            with_lease: false,
         });
         let got: v1::GetResponse = request.serve(get, request.context()?).await?;
         let (name, definition) = (name.clone(), got.entry.map(|entry| entry.value));

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
+use quorate_client::WriteOptions;
 use quorate_client::flags::Flag;
-use quorate_client::{CasOutcome, Expect, ReadOptions, WriteOptions};
 use quorate_documents::text_of;
 use quorate_proto::v1;
 use quorate_types::Level;
@@ -55,21 +55,18 @@ pub(super) async fn toggle(request: ConsoleRequest) -> Response {
 async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
     let (client, key, expected_revision) =
         (request.client()?, request.query.bytes("key"), request.number("seen")?);
-    let read = ReadOptions { ladder: Some(Level::Linearizable.into()), ..ReadOptions::default() };
-    let got = client.get_with(key.clone(), read).await.map_err(client_error_status)?;
+    let options =
+        WriteOptions { ladder: Some(Level::Linearizable.into()), ..WriteOptions::default() };
+    let read = client.read_for_merge(key, options).await.map_err(client_error_status)?;
+    let got = read.got();
     let entry = got
         .entry
+        .as_ref()
         .filter(|entry| Some(entry.revision.0) == expected_revision && got.siblings.is_empty());
     let entry = entry.ok_or_else(|| conflict_error("The flag"))?;
     let (is_on, value) = toggle_definition(&entry.value)
         .ok_or_else(|| Status::invalid_argument("the key's value is not a valid flag"))?;
-    let set = client.compare_and_set(
-        key,
-        Expect::Revision(entry.revision),
-        value,
-        WriteOptions::default(),
-    );
-    if matches!(set.await.map_err(client_error_status)?, CasOutcome::Refused { .. }) {
+    if read.compare_and_set(value).await.map_err(client_error_status)?.is_none() {
         return Err(conflict_error("The flag"));
     }
     Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))

@@ -39,19 +39,21 @@ impl ConsoleRequest {
         }
     }
 
-    async fn read(&self) -> Result<v1::GetResponse, Status> {
+    async fn read(&self, with_lease: bool) -> Result<v1::GetResponse, Status> {
         let request = Asked::Get(v1::GetRequest {
             keyspace: self.keyspace.clone(),
             key: self.query.bytes("key"),
             consistency: Some(self.consistency(false)?),
             at_revision: 0,
+            with_lease,
         });
         served(&self.gateway, &self.principal, request, self.context).await
     }
 
-    /// Replaces the siblings `seen` with the sibling `pick`. Both parameters identify values by their dots.
+    /// Replaces the siblings `seen` with the sibling `pick`, which keeps its expiry and its lease. Both parameters
+    /// identify values by their dots.
     async fn resolve(&self) -> Result<Value, Status> {
-        let response = self.read().await?;
+        let response = self.read(true).await?;
         let values = || response.entry.iter().chain(&response.siblings);
         let (seen, pick) = (self.query.text("seen"), self.query.text("pick"));
         let has_seen_all = values().all(|one| seen.split(',').any(|dot| dot == one.dot));
@@ -75,6 +77,8 @@ impl ConsoleRequest {
                 ..v1::Consistency::default()
             }),
             ttl_ms: if picked.expires_at == 0 { 0 } else { (left_micros / 1_000).max(1) },
+            expires_at: Some(picked.expires_at),
+            lease: if picked.dot.starts_with("log:") { response.lease } else { 0 },
             // With this context, a write made after the read is kept as a sibling.
             context: Some(receipt.context),
             ..v1::PutRequest::default()
@@ -85,7 +89,7 @@ impl ConsoleRequest {
     }
 
     async fn get(&self) -> Result<Value, Status> {
-        let mut response = self.read().await?;
+        let mut response = self.read(false).await?;
         self.mask(response.entry.iter_mut().chain(&mut response.siblings));
         let to_json = |entry: &v1::KeyValue| entry_to_json(entry, VALUE_DISPLAY_MAX_BYTES);
         Ok(json!({

@@ -245,7 +245,7 @@ impl Transactions {
         let (key, at) = (&operation.user_key(), Revision(at_revision));
         let read = self.strong.read_params(keyspace, key, at, consistency.as_ref(), &context)?;
         run_ladder(&read.plan, &context, |rung, context| {
-            self.strong.get(keyspace, key, &read, rung.level, context)
+            self.strong.get(keyspace, key, &read, rung.level, false, context)
         })
         .await
     }

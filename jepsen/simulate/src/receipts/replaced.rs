@@ -66,6 +66,7 @@ impl World {
             key: key.clone(),
             consistency: workload.strongest_level().for_reads().to_proto(),
             at_revision: 0,
+            with_lease: false,
         });
         let response = self.serve(self.healthy_node(), self.scaled(FINAL_READ_TIMEOUT), request);
         let got = match response.await {

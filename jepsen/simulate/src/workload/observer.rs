@@ -39,6 +39,7 @@ impl Client {
             key,
             consistency: level.to_proto(),
             at_revision: 0,
+            with_lease: false,
         }))
         .await
         .ok();

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::merge_values;
-use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
+use quorate_client::{Client, Entry, Got, MergeRead, ReadOptions};
 use quorate_documents::{Form, Node, line, parse, text_of, write_like};
 use quorate_transfer::display_key;
 use quorate_types::Revision;
@@ -42,7 +42,9 @@ writes the same format. Comments are lost, except for YAML comments on unchanged
 accepted. If two values change a field differently, the conflicts are listed, nothing is written,
 and the exit code is 4.
 
-A picked value keeps its expiry. Any other result expires with the last of the values.
+A picked value keeps its expiry and its lease. Any other result expires with the last of the values,
+and keeps the lease of any of them. The level is eventual:quorum by default, or linearizable if the
+key has a lease, which an eventual level cannot keep.
 
 If there is nothing to resolve, the command reports that and exits with 0.")]
 pub(in crate::cli) struct ResolveArgs {
@@ -82,16 +84,18 @@ struct ChoiceArgs {
 }
 
 /// What a resolution writes.
-enum Choice {
+enum Choice<'a> {
+    /// One of the siblings.
+    Picked(&'a Entry),
     Value(Bytes),
     Delete,
 }
 
 impl ChoiceArgs {
     /// Returns the chosen resolution; `None` to only print the siblings.
-    fn to_choice(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
+    fn to_choice<'a>(&self, siblings: &[&'a Entry]) -> Result<Option<Choice<'a>>, CliError> {
         Ok(Some(if let Some(wanted) = &self.pick {
-            Choice::Value(pick_sibling(siblings, wanted)?.value.clone())
+            Choice::Picked(pick_sibling(siblings, wanted)?)
         } else if let Some(value) = &self.value {
             Choice::Value(input::argument(value))
         } else if let Some(file) = &self.file {
@@ -128,14 +132,14 @@ fn pick_sibling<'a>(siblings: &[&'a Entry], wanted: &str) -> Result<&'a Entry, C
 pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
-    let (read, write) = args.level.resolve()?;
-    let got = client.get_with(key.clone(), read).await?;
+    let read = client.read_for_merge(key.clone(), args.level.write()?).await?;
+    let got = read.got();
     args.level.save_token(&got.receipt)?;
     let Some(first) = &got.entry else {
         return Err(not_found(&key, client.keyspace_name(), None));
     };
     if got.siblings.is_empty() {
-        return nothing_to_do(&mut output, &key, &got);
+        return nothing_to_do(&mut output, &key, got);
     }
     let siblings = got.values_by_dot();
     let choice = if args.choice.merge {
@@ -144,7 +148,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         args.choice.to_choice(&siblings)?
     };
     let Some(choice) = choice else {
-        print(&mut output, first, &got, false)?;
+        print(&mut output, first, got, false)?;
         output.flush()?;
         if !output.is_json() {
             output
@@ -152,12 +156,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         }
         return Ok(());
     };
-    let ttl = match &args.choice.pick {
-        Some(wanted) => got.remaining_ttl([pick_sibling(&siblings, wanted)?]),
-        None => got.remaining_ttl(siblings),
-    };
-    let write = WriteOptions { context: Some(got.receipt.context.clone()), ttl, ..write };
-    write_resolution(&client, &mut output, key, choice, &args.level, write).await
+    write_resolution(&read, &mut output, &key, choice, &args.level).await
 }
 
 /// Merges all siblings into one value, or prints the conflicts and fails.
@@ -166,7 +165,7 @@ async fn merged(
     args: &ResolveArgs,
     siblings: &[&Entry],
     output: &mut Output,
-) -> Result<Choice, CliError> {
+) -> Result<Choice<'static>, CliError> {
     let form = format_for_key(&args.key);
     let base = match args.base {
         Some(revision) => {
@@ -245,27 +244,21 @@ fn written(
 }
 
 async fn write_resolution(
-    client: &Client,
+    read: &MergeRead<'_>,
     output: &mut Output,
-    key: Bytes,
-    choice: Choice,
+    key: &[u8],
+    choice: Choice<'_>,
     level: &LevelArgs,
-    options: WriteOptions,
 ) -> Result<(), CliError> {
     let (dot, receipt) = match choice {
-        Choice::Value(value) => {
-            let written = client.put_with(key.clone(), value, options).await?;
-            (written.dot, written.receipt)
-        }
-        Choice::Delete => {
-            let deleted = client.delete_with(key.clone(), options).await?;
-            (deleted.dot, deleted.receipt)
-        }
+        Choice::Picked(sibling) => read.keep(sibling).await.map(|it| (it.dot, it.receipt))?,
+        Choice::Value(value) => read.put(value).await.map(|it| (it.dot, it.receipt))?,
+        Choice::Delete => read.delete().await.map(|it| (it.dot, it.receipt))?,
     };
     level.save_token(&receipt)?;
     if output.is_json() {
         let mut object = Map::new();
-        put_bytes(&mut object, "key", &key);
+        put_bytes(&mut object, "key", key);
         object.insert("resolved".to_owned(), json!(true));
         object.insert("dot".to_owned(), json!(dot));
         output.object(object, &receipt)?;

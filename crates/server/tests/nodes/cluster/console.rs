@@ -1,4 +1,4 @@
-//! The console shows a user with limited permissions no more data than gRPC does.
+//! The console shows a user with limited permissions no more data than gRPC does, and its changes are safe.
 
 use quorate_client::{Client, ClientOptions};
 use quorate_cluster::environment::{Clock, SystemClock};
@@ -9,6 +9,7 @@ use tonic::Code;
 
 use crate::cluster::access::{AuthCluster, role_grant};
 use crate::cluster::cross_site;
+use crate::requests::{Leveled, get, lease_grant, put};
 
 /// Returns the HTTP status and the JSON body of a console endpoint.
 async fn fetch(guarded: &AuthCluster, page: &str, token: &str) -> (u16, Value) {
@@ -99,5 +100,28 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
         assert_eq!(client.config("own").unwrap().steps(1).await.unwrap()[0].author, "ben");
         assert_eq!(fetch(&guarded, "do/switch?key=own%2Fk&seen=1", limited_user).await.0, 409);
         assert_eq!(fetch(&guarded, "do/resolve?key=own%2Fk", limited_user).await.0, 409);
+    });
+}
+
+#[test]
+fn a_picked_value_keeps_its_expiry_and_its_lease() {
+    AuthCluster::run(78, async |guarded| {
+        let world = &guarded.world;
+        world.call(0, lease_grant("default", 9, 600_000)).await;
+        world
+            .call(0, v1::PutRequest { lease: 9, ttl_ms: 600_000, ..put("default", "k", "a") })
+            .await;
+        let stray =
+            v1::PutRequest { context: Some(Default::default()), ..put("default", "k", "b") };
+        world.call(0, stray.at("eventual:all")).await;
+        let read = v1::GetRequest { with_lease: true, ..get("default", "k") };
+        let read = read.at("linearizable,fenced");
+        let before = world.call(0, read.clone()).await;
+        let (stray, leased) = (before.entry.unwrap(), &before.siblings[0]);
+        let path = format!("do/resolve?key=k&seen={0},{1}&pick={1}", stray.dot, leased.dot);
+        assert_eq!(fetch(&guarded, &path, &guarded.root).await.0, 200);
+        let after = world.call(0, read).await;
+        assert_eq!((after.siblings.len(), after.lease), (0, 9));
+        assert_eq!(after.entry.unwrap().expires_at, leased.expires_at);
     });
 }

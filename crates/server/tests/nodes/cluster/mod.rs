@@ -33,6 +33,7 @@ mod leases;
 mod level_matrix;
 mod levels;
 mod long_lineages;
+mod merge_lifetimes;
 mod merges;
 mod missed_splits;
 mod mixed_merges;

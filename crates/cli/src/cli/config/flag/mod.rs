@@ -15,10 +15,10 @@ use quorate_client::flags::{
     Evaluation, EvaluationContext, FLAGS_PREFIX, Flag, FlagError, FlagType, Rule, evaluate_one,
     rounded,
 };
-use quorate_client::{CasOutcome, Client, Entry, Expect, Receipt, ScanOptions, WriteOptions};
+use quorate_client::{Client, Entry, Receipt, ScanOptions, WriteOptions};
 use quorate_documents::{Form, Node, line, parse, text_of};
 use quorate_transfer::display_key;
-use quorate_types::Revision;
+use quorate_types::{Level, Revision};
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
@@ -232,21 +232,18 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         return Err(CliError::usage("a flag name must not be empty or contain `/`", ""));
     }
     let key = args.at.key(&args.name);
-    let existing = client.get(key.clone()).await?.entry;
-    let (flag, source) = wanted(&args, existing.as_ref())?;
+    let options =
+        WriteOptions { ladder: Some(Level::Linearizable.into()), ..WriteOptions::default() };
+    let read = client.read_for_merge(key, options).await?;
+    let (flag, source) = wanted(&args, read.got().entry.as_ref())?;
     flag.validate().map_err(|error| invalid_flag_error(&args.name, &error))?;
     let text = format_full_precision(&json!(flag), source.as_ref());
-    let expect = existing.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
-    let set = client.compare_and_set(key, expect, text, WriteOptions::default());
-    let written = match set.await? {
-        CasOutcome::Done(written) => written,
-        CasOutcome::Refused { .. } => {
-            return Err(CliError::refused(
-                Exit::Condition,
-                format!("flag {:?} was modified concurrently", args.name),
-                "check its current state with `quorate flag list`",
-            ));
-        }
+    let Some(written) = read.compare_and_set(text).await? else {
+        return Err(CliError::refused(
+            Exit::Condition,
+            format!("flag {:?} was modified concurrently", args.name),
+            "check its current state with `quorate flag list`",
+        ));
     };
     if !flag.enabled && !args.disable {
         output.notice(

@@ -1,0 +1,197 @@
+//! A read of all values of a key, and the writes that replace them and keep their lifetime. `merges` repeats the two.
+
+use bytes::Bytes;
+use quorate_types::{Ack, Copies, Effect, Ladder, LeaseId, Level, Reason, Rung};
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::operation::Expect;
+use crate::options::{ReadOptions, WriteOptions};
+use crate::response::{CasOutcome, Deleted, Entry, Got, Written};
+use crate::writes::Expiry;
+
+const DEFAULT_LEVEL: Level =
+    Level::Eventual { copies: Copies::Quorum, strict: false, ack: Ack::Disk };
+
+/// The values of a key, read in order to replace them. See [`Client::read_for_merge`].
+///
+/// The new value expires with the last of the values that it is made from, never if one of them is permanent, and with
+/// the lease of any of them. The TTL of the options replaces that expiry, and their lease that lease. Servers up to
+/// 0.5.0 keep only the remaining TTL.
+#[derive(Debug)]
+pub struct MergeRead<'a> {
+    client: &'a Client,
+    key: Bytes,
+    got: Got,
+    /// The lease of the value that the log wrote.
+    lease: Option<LeaseId>,
+    /// The caller's options, with the level of the read if they had none.
+    options: WriteOptions,
+}
+
+impl Client {
+    /// Reads a key at the level of the write that will replace its values. The default is `eventual:quorum`. It is
+    /// `linearizable` in a `strong` keyspace, if the key has a lease, and if `options` has a lease or a fence.
+    ///
+    /// # Errors
+    ///
+    /// As [`get_with`](Self::get_with).
+    pub async fn read_for_merge(
+        &self,
+        key: impl Into<Bytes>,
+        mut options: WriteOptions,
+    ) -> Result<MergeRead<'_>, ClientError> {
+        let (key, mut fence) = (key.into(), options.fence);
+        let mut tries_default = options.ladder.is_none() && options.lease.is_none() && !fence;
+        let level = if tries_default { DEFAULT_LEVEL } else { Level::Linearizable };
+        options.ladder.get_or_insert_with(|| level.into());
+        loop {
+            match self.run_get(key.clone(), &read_options(&options, fence), true).await {
+                Err(error) if tries_default && error.reason() == Some(Reason::LevelNotServed) => {}
+                // With a fence, the second read misses no value that a quorum read returns.
+                Ok(response) if tries_default && response.lease != 0 => fence = true,
+                response => {
+                    let response = response?;
+                    let lease = (response.lease != 0).then_some(LeaseId(response.lease));
+                    return Ok(MergeRead {
+                        client: self,
+                        key,
+                        got: response.into(),
+                        lease,
+                        options,
+                    });
+                }
+            }
+            (options.ladder, tries_default) = (Some(Level::Linearizable.into()), false);
+        }
+    }
+}
+
+impl MergeRead<'_> {
+    /// The result of the read.
+    pub fn got(&self) -> &Got {
+        &self.got
+    }
+
+    /// Replaces the values that were read with `value`. A value that was written since remains as a sibling.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::put_with`], with reason `FIELD_INVALID` in a `strong` keyspace, or if the level cannot keep the
+    /// lease; `LEASE_NOT_FOUND` if the lease has ended.
+    pub async fn put(&self, value: impl Into<Bytes>) -> Result<Written, ClientError> {
+        self.put_from(value.into(), &self.got.values_by_dot()).await
+    }
+
+    /// Like [`put`](Self::put), for one of the values that were read, which keeps its own lifetime.
+    ///
+    /// # Errors
+    ///
+    /// As [`put`](Self::put).
+    pub async fn keep(&self, picked: &Entry) -> Result<Written, ClientError> {
+        self.put_from(picked.value.clone(), &[picked]).await
+    }
+
+    /// Deletes the values that were read.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::delete_with`].
+    pub async fn delete(&self) -> Result<Deleted, ClientError> {
+        let context = Some(self.got.receipt.context.clone());
+        self.client
+            .delete_with(self.key.clone(), WriteOptions { context, ..self.options.clone() })
+            .await
+    }
+
+    /// Replaces the values with `value`, unless the key has changed since the read, which must be linearizable.
+    /// Returns `None` if it has, or if its lease has ended; nothing was written then.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::compare_and_set`].
+    pub async fn compare_and_set(
+        &self,
+        value: impl Into<Bytes>,
+    ) -> Result<Option<Written>, ClientError> {
+        let (key, entry) = (self.key.clone(), self.got.entry.as_ref());
+        let expect = entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
+        let (options, expiry) = self.lifetime_of(&self.got.values_by_dot());
+        match self.client.run_compare_and_set(key, expect, value.into(), options, expiry).await {
+            Ok(CasOutcome::Done(written)) => Ok(Some(written)),
+            Ok(CasOutcome::Refused { .. }) => Ok(None),
+            // The lease has ended in another range, and its value is about to be removed.
+            Err(error)
+                if error.reason() == Some(Reason::LeaseNotFound)
+                    && error.effect() == Effect::None
+                    && self.options.lease.is_none() =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether the keyspace is `strong`. The others return a context at every level, even for a missing key.
+    pub(crate) fn is_strong(&self) -> bool {
+        let receipt = &self.got.receipt;
+        receipt.context.is_empty() && !matches!(receipt.level, Some(Level::Eventual { .. }))
+    }
+
+    /// Whether the level is `linearizable`, without a weaker one to fall back to.
+    pub(crate) fn is_linearizable(&self) -> bool {
+        let mut rungs = self.options.ladder.iter().flat_map(Ladder::rungs);
+        rungs.all(|rung| rung.level == Level::Linearizable)
+    }
+
+    /// The options for another attempt. The refused write has used up the caller's request ID.
+    pub(crate) fn into_retry_options(self) -> WriteOptions {
+        WriteOptions { request_id: None, ..self.options }
+    }
+
+    async fn put_from(&self, value: Bytes, sources: &[&Entry]) -> Result<Written, ClientError> {
+        let (mut options, expiry) = self.lifetime_of(sources);
+        options.context = Some(self.got.receipt.context.clone());
+        self.client.run_put(self.key.clone(), value, options, expiry).await
+    }
+
+    /// The options and the expiry of a write whose value is made from `sources`.
+    fn lifetime_of(&self, sources: &[&Entry]) -> (WriteOptions, Expiry) {
+        let mut options = self.options.clone();
+        let is_from_log = |value: &&Entry| value.dot.is_empty() || value.dot.starts_with("log:");
+        options.lease = options.lease.or(self.lease.filter(|_| sources.iter().any(is_from_log)));
+        if options.ttl.is_some() || sources.is_empty() {
+            return (options, Expiry::Ttl);
+        }
+        options.ttl = self.got.remaining_ttl(sources.iter().copied());
+        let expiries: Option<Vec<_>> = sources.iter().map(|value| value.expires_at).collect();
+        (options, Expiry::At(expiries.and_then(|all| all.into_iter().max())))
+    }
+}
+
+fn read_options(write: &WriteOptions, fence: bool) -> ReadOptions {
+    ReadOptions {
+        ladder: write.ladder.as_ref().map(read_ladder),
+        at: None,
+        token: write.token.clone(),
+        best_available: write.best_available,
+        fence,
+        timeout: write.timeout,
+    }
+}
+
+/// The same levels for a read, without `ack`, which only writes have.
+fn read_ladder(write: &Ladder) -> Ladder {
+    let rungs = write.rungs().iter().map(|rung| Rung {
+        level: match rung.level {
+            Level::Eventual { copies, strict, .. } => {
+                Level::Eventual { copies, strict, ack: Ack::Disk }
+            }
+            level @ (Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale) => {
+                level
+            }
+        },
+        budget: rung.budget,
+    });
+    Ladder(rungs.collect())
+}

@@ -1,0 +1,129 @@
+//! What a client needs to keep the lifetime of the values that it merges: absolute expiries, and the lease in a get.
+
+use std::time::Duration;
+
+use quorate_cluster::version::ClusterVersion;
+use quorate_proto::v1::{self, expect::State};
+use quorate_types::Effect;
+use tokio::time::sleep;
+
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Leveled, ONE, compare_and_set, get, in_mode, lease_grant, mixed, put, sorted_values,
+};
+
+const ALL: &str = "eventual:all";
+const LEVELS: [&str; 4] =
+    ["linearizable", "linearizable@2000 > eventual:all", "eventual:quorum", ALL];
+
+/// Reads the key `k` of `ks`, and replaces its values with one that expires at `expires_at`.
+async fn replace(world: &TestCluster, node: usize, level: &str, expires_at: u64) {
+    let context = Some(world.call(node, get("ks", "k").at(ALL)).await.receipt.unwrap().context);
+    let expires_at = Some(expires_at);
+    let write = v1::PutRequest { context, expires_at, ttl_ms: 500_000, ..put("ks", "k", level) };
+    world.call(node, write.at(level)).await;
+}
+
+async fn expiry(world: &TestCluster, keyspace: &str, level: &str) -> Option<u64> {
+    world.call(0, get(keyspace, "k").at(level)).await.entry.map(|it| it.expires_at)
+}
+
+async fn create_with_default_ttl(world: &TestCluster) {
+    world.create("ks", v1::KeyspaceOptions { ttl_ms: Some(3_600_000), ..mixed("siblings") }).await;
+    world.await_filled("ks").await;
+}
+
+fn with_lease(keyspace: &str, key: &str) -> v1::GetRequest {
+    v1::GetRequest { with_lease: true, ..get(keyspace, key) }
+}
+
+#[test]
+fn a_put_has_its_exact_expiry_at_every_level_and_through_every_node() {
+    with_cluster(1, async |world| {
+        create_with_default_ttl(&world).await;
+        let now = world.call(0, put("ks", "k", "v")).await.revision;
+        for (level, node) in LEVELS.into_iter().flat_map(|it| (0..4).map(move |node| (it, node))) {
+            for expires_at in [now + 60_000_000, 0] {
+                replace(&world, node, level, expires_at).await;
+                assert_eq!(expiry(&world, "ks", ALL).await, Some(expires_at), "{level} at {node}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_put_whose_expiry_has_passed_leaves_no_value() {
+    with_cluster(2, async |world| {
+        create_with_default_ttl(&world).await;
+        for level in LEVELS {
+            let written = world.call(0, put("ks", "k", "v")).await.revision;
+            replace(&world, 1, level, written).await;
+            sleep(Duration::from_secs(2)).await;
+            for at in ["linearizable", ALL] {
+                assert_eq!(expiry(&world, "ks", at).await, None, "{level}, read at {at}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_compare_and_set_keeps_the_expiry_and_nearly_so_before_the_upgrade() {
+    with_cluster(3, async |world| {
+        world.create("strong", in_mode("strong")).await;
+        let at = world.call(0, put("strong", "k", "v")).await.revision + 60_000_000;
+        let swap = compare_and_set("strong", "k", State::Present(true), "v");
+        let swap = v1::CompareAndSetRequest { expires_at: Some(at), ttl_ms: 500_000, ..swap };
+        let mut delays_us = Vec::new();
+        for version in [12, 11] {
+            set_cluster_version(&world, ClusterVersion(version)).await;
+            for node in 0..4 {
+                sleep(Duration::from_secs(1)).await;
+                assert!(world.call(node, swap.clone()).await.succeeded);
+                let expiry = expiry(&world, "strong", "linearizable").await.unwrap();
+                delays_us.push(expiry.abs_diff(at));
+            }
+        }
+        assert_eq!(delays_us[..4], [0; 4]);
+        assert!(delays_us.iter().all(|delay| *delay < 50_000), "{delays_us:?}");
+    });
+}
+
+#[test]
+fn a_get_reports_the_lease_of_a_value_that_it_returns() {
+    for (conflict, lease) in [("siblings", 9), ("last_write_wins", 0)] {
+        with_cluster(4, async |world| {
+            world.create("ks", mixed(conflict)).await;
+            world.await_filled("ks").await;
+            world.call(0, lease_grant("ks", 9, 60_000)).await;
+            // A follower has not applied the put when the read arrives.
+            for node in 0..4 {
+                let key = format!("key-{node}");
+                world.call(0, v1::PutRequest { lease: 9, ..put("ks", &key, "leased") }).await;
+                assert_eq!(world.call(node, with_lease("ks", &key).at(ALL)).await.lease, 9);
+            }
+            let stray =
+                v1::PutRequest { context: Some(Default::default()), ..put("ks", "key-0", "stray") };
+            world.call(0, stray.at(ALL)).await;
+            world.call(0, put("ks", "key-1", "detached")).await;
+            sleep(Duration::from_secs(1)).await;
+            for (level, node) in ["linearizable", "stale", ONE, ALL].into_iter().zip(0..) {
+                let got = world.call(node, with_lease("ks", "key-0").at(level)).await;
+                assert_eq!(got.lease, lease, "{:?} at {level}", sorted_values(&got));
+                assert_eq!(world.call(node, with_lease("ks", "key-1").at(level)).await.lease, 0);
+            }
+        });
+    }
+}
+
+#[test]
+fn an_invalid_expiry_is_refused_without_effect() {
+    with_cluster(5, async |world| {
+        for (keep_ttl, expires_at) in [(true, Some(0)), (false, Some(u64::MAX))] {
+            let write = v1::PutRequest { keep_ttl, expires_at, ..put("default", "k", "v") };
+            let error = world.request(0, write).await.unwrap_err();
+            assert!(error.to_string().contains("expires_at"), "{error}");
+            assert_eq!(error.effect(), Effect::None);
+        }
+    });
+}

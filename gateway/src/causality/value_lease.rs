@@ -1,0 +1,66 @@
+//! The lease of the values that a get returns. Only a value that the log wrote can have one, and only the log knows it.
+
+use quorate_proto::v1;
+use quorate_raft::Group;
+use quorate_types::Revision;
+use quorate_types::causal::{Dot, Dots, log_dot};
+use tokio::time::Instant;
+
+use super::Causality;
+use super::session::COMMIT_POLL_INTERVAL;
+use crate::request::errors::GatewayError;
+use crate::request::errors::range::from_engine_error;
+use crate::request::key::KeyRef;
+
+/// The dot of the newest value of a response that the log wrote. A leased key has no other.
+fn log_value(response: &v1::GetResponse) -> Option<Dot> {
+    let values = response.entry.iter().chain(&response.siblings);
+    let revisions = values.filter_map(|value| match value.dot.as_str() {
+        "" => response.typed.is_none().then_some(value.revision),
+        dot => dot.strip_prefix("log:")?.parse().ok(),
+    });
+    revisions.max().map(|revision| log_dot(Revision(revision)))
+}
+
+/// The `lease` of a response whose values from the log `group` has applied.
+///
+/// # Errors
+///
+/// The key cannot be read.
+pub(crate) fn committed_lease(
+    group: &Group,
+    key_ref: &KeyRef<'_>,
+    response: &v1::GetResponse,
+) -> Result<u64, GatewayError> {
+    let Some(dot) = log_value(response) else { return Ok(0) };
+    let lease = group.lease_of_value(&key_ref.key, dot).map_err(from_engine_error)?;
+    Ok(lease.map_or(0, |id| id.0))
+}
+
+impl Causality {
+    /// The `lease` of the response to an eventual read. Another replica may have contributed a value whose entry
+    /// this one has not applied yet.
+    ///
+    /// # Errors
+    ///
+    /// This node has no replica of the range, or fails to apply that entry by `deadline`.
+    pub(crate) async fn await_lease(
+        &self,
+        key_ref: &KeyRef<'_>,
+        response: &v1::GetResponse,
+        deadline: Instant,
+    ) -> Result<u64, GatewayError> {
+        let Some(dot) = log_value(response) else { return Ok(0) };
+        let (range, dots) = (key_ref.range.id, Dots::from_iter([dot]));
+        loop {
+            let group = self.node.group(range).ok_or(GatewayError::RangeMoved { range })?;
+            if group.uncommitted(Some(&key_ref.key), &dots).is_empty() {
+                return committed_lease(&group, key_ref, response);
+            }
+            if Instant::now() + COMMIT_POLL_INTERVAL >= deadline {
+                return Err(GatewayError::TimedOut);
+            }
+            tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        }
+    }
+}
