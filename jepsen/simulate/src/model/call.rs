@@ -97,6 +97,8 @@ pub(super) struct Write {
     pub(super) replaces: Replaces,
     /// The TTL in microseconds, with the keyspace's default applied. 0: none.
     pub(super) ttl_us: u64,
+    /// The absolute expiry that the request has instead of relying on its TTL.
+    pub(super) expires_at: Option<u64>,
     pub(super) lease: u64,
     pub(super) keeps_ttl: bool,
     pub(super) is_touch: bool,

@@ -264,6 +264,7 @@ impl Store<'_> {
         };
         let is_typed = self.record.profile.policy.is_typed();
         let expiry = if write.ttl_us > 0 && !is_typed { revision + write.ttl_us } else { 0 };
+        let expiry = write.expires_at.unwrap_or(expiry);
         let mut expected =
             Vec::from_iter(before.parts.iter().copied().filter(|it| !is_replaced(it)));
         let certain = self.certain(key, before, time);

@@ -124,6 +124,12 @@ impl Generator {
         }
     }
 
+    /// The absolute expiry of a put that starts now, as a merge sends it. Every other value has one.
+    fn absolute_expiry(&self, write: &Write) -> Option<u64> {
+        let at = if write.ttl_us == 0 { 0 } else { self.model.now() + write.ttl_us };
+        (write.adds? % 2 == 0 && !write.keeps_ttl && self.is_upgraded()).then_some(at)
+    }
+
     fn put_or_delete(&mut self, key: String, ttl_ms: u64) -> Write {
         if self.random.percent(75) { self.put_of(key, ttl_ms, 0) } else { delete_of(key) }
     }
@@ -142,12 +148,12 @@ impl Generator {
         }
         let consistency =
             if context.is_some() { level.to_proto() } else { self.consistency(level) };
-        let Write { lease, keeps_ttl: keep_ttl, .. } = write;
+        let Write { lease, keeps_ttl: keep_ttl, expires_at, .. } = write;
         let key = write.key.clone().into();
         let request = match write.adds.map(value_of) {
             Some(value) => {
                 let put = v1::PutRequest { key, value, consistency, context, ..Default::default() };
-                Request::Put(v1::PutRequest { ttl_ms, lease, keep_ttl, ..put })
+                Request::Put(v1::PutRequest { ttl_ms, lease, keep_ttl, expires_at, ..put })
             }
             None => Request::Delete(v1::DeleteRequest {
                 key,
@@ -221,7 +227,8 @@ impl Generator {
         };
         let (ttl_ms, is_typed) = (self.ttl_ms(), self.model.profile.policy.is_typed());
         let write = if is_typed { delete_of(key) } else { self.put_or_delete(key, ttl_ms) };
-        self.write(Write { replaces, ..write }, ttl_ms, None).await
+        let expires_at = self.absolute_expiry(&write);
+        self.write(Write { replaces, expires_at, ..write }, ttl_ms, None).await
     }
 
     async fn batch(&mut self, keys: Vec<String>, is_burst: bool) -> Option<()> {
@@ -314,6 +321,7 @@ impl Generator {
             })
         } else if other == key || self.random.percent(40) {
             then[0].keeps_ttl = self.is_upgraded() && self.random.percent(20);
+            then[0].expires_at = self.absolute_expiry(&then[0]);
             let (value, expect) = (value_of(then[0].adds?), expect_of(expect));
             let request = v1::CompareAndSetRequest {
                 value,
@@ -321,6 +329,7 @@ impl Generator {
                 ttl_ms,
                 lease,
                 keep_ttl: then[0].keeps_ttl,
+                expires_at: then[0].expires_at,
                 consistency,
                 ..Default::default()
             };

@@ -76,15 +76,20 @@ impl Generator {
         consistency: Option<v1::Consistency>,
         at_revision: u64,
     ) -> Option<()> {
+        let with_lease = self.lease.is_some() && at_revision == 0;
         let request = v1::GetRequest {
             key: key.clone().into(),
             consistency,
             at_revision,
+            with_lease,
             ..Default::default()
         };
         let Reply { mut call, result } = self.send(Request::Get(request)).await;
         let Ok(Response::Get(got)) = result else { return None };
         let parts = Part::all(got.entry.as_ref(), &got.siblings, got.typed.as_ref());
+        if with_lease {
+            self.check_lease(&key, &parts, got.lease);
+        }
         if at_revision > 0 {
             (call.read_point, call.served) = (ReadPoint::Exactly(at_revision), Served::Other);
         } else {
@@ -99,6 +104,21 @@ impl Generator {
         }
         self.record(Call { reads: vec![(key, View::All(parts))], ..call });
         Some(())
+    }
+
+    /// Checks that a get which shows the value of a put with a lease reports that lease.
+    fn check_lease(&self, key: &str, parts: &[Part], reported: u64) {
+        let record = self.model.record.lock();
+        let is_shown = |id| parts.iter().any(|it| Some(it.id) == id);
+        let mut writes = record.calls.iter().flat_map(|it| &it.writes);
+        let leased = writes.find(|it| it.lease != 0 && it.key == key && is_shown(it.adds));
+        let expected = leased.map_or(reported, |it| it.lease);
+        drop(record);
+        if reported != expected {
+            self.report(format!(
+                "wrong-lease: {key} has lease {expected}, but a get reports {reported}"
+            ));
+        }
     }
 
     /// Sends a scan or a query until its last page. The call promises only what all pages do.
