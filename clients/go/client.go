@@ -102,7 +102,7 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...O
 func (c *Client) put(ctx context.Context, key string, value []byte, set *settings) (*Written, error) {
 	request := &pb.PutRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Value: value, TtlMs: set.ttlMillis, Context: set.seen,
-		KeepTtl: set.keepTTL, Lease: set.lease, Consistency: c.consistency(set, false),
+		KeepTtl: set.keepTTL, ExpiresAt: set.expiresAtMicros, Lease: set.lease, Consistency: c.consistency(set, false),
 	}
 	response, err := run(ctx, c, request, set.requestID, services.Put)
 	if err != nil {
@@ -193,7 +193,7 @@ func (c *Client) compareAndSet(
 ) (*Swapped, error) {
 	request := &pb.CompareAndSetRequest{
 		Keyspace: c.keyspace, Key: []byte(key), Expect: expect.state(), Value: value, TtlMs: set.ttlMillis,
-		KeepTtl: set.keepTTL, Lease: set.lease, Consistency: c.consistency(set, false),
+		KeepTtl: set.keepTTL, ExpiresAt: set.expiresAtMicros, Lease: set.lease, Consistency: c.consistency(set, false),
 	}
 	response, err := run(ctx, c, request, set.requestID, services.CompareAndSet)
 	if err != nil {

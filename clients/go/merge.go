@@ -4,7 +4,9 @@ package quorate
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -16,12 +18,13 @@ import (
 // the key does not exist, and several after concurrent writes. If it returns an error, nothing is written, and that
 // error is returned. The timeout applies to the whole call.
 //
-// A value that is written in the meantime remains as a sibling, for the next merge. A strong keyspace has no siblings:
-// there, merge is called again with the new value, until the timeout ends the call with the reason COMPARE_FAILED.
+// At linearizable, the call is atomic: after a conflict, merge is called again with the new values, until the timeout
+// ends the call with the reason COMPARE_FAILED. At other levels and with ladders, a value that is written in the
+// meantime remains as a sibling, for the next merge.
 //
-// The default level is eventual:quorum, or linearizable in a strong keyspace. By default, the result expires with the
-// last of the merged values. If one of them is permanent, or there are none, it is permanent unless the keyspace has a
-// TTL. It is not attached to a lease.
+// By default, the result expires with the last of the merged values, and never if one of them is permanent. A new key
+// gets the keyspace's TTL. The result keeps the key's lease, so an eventual level then fails with the reason
+// FIELD_INVALID. The default level is eventual:quorum, or linearizable in a strong keyspace and for a key with a lease.
 //
 // Options: Level, TTL.
 func (c *Client) ReadModifyWrite(
@@ -44,11 +47,13 @@ func (c *Client) ReadModifyWrite(
 		if err != nil {
 			return nil, err
 		}
-		write := &settings{rungs: set.rungs, ttlMillis: set.ttlMillis}
-		if write.ttlMillis == 0 {
-			write.ttlMillis = remainingTTLMillis(read)
+		write := &settings{rungs: set.rungs, ttlMillis: set.ttlMillis, lease: read.Lease}
+		if write.ttlMillis == 0 && got.Found {
+			expiry := lastExpiryMicros(read)
+			write.expiresAtMicros, write.ttlMillis = &expiry, remainingTTLMillis(expiry, read.ReadAt)
 		}
-		if len(got.Receipt.Context) > 0 { // Only a strong keyspace returns none.
+		// Only a strong keyspace returns no context.
+		if len(got.Receipt.Context) > 0 && slices.ContainsFunc(set.rungs, isNotLinearizable) {
 			write.seen = got.Receipt.Context
 			return c.put(ctx, key, value, write)
 		}
@@ -57,10 +62,10 @@ func (c *Client) ReadModifyWrite(
 			expect = Revision(got.Revision)
 		}
 		swapped, err := c.compareAndSet(ctx, key, expect, value, write)
-		if err != nil {
+		if err != nil && !hasLeaseEnded(err) {
 			return nil, err
 		}
-		if swapped.Succeeded {
+		if err == nil && swapped.Succeeded {
 			return &Written{Revision: swapped.Revision, Receipt: swapped.Receipt}, nil
 		}
 		pause := jittered(backoff(conflicts))
@@ -75,21 +80,34 @@ func (c *Client) ReadModifyWrite(
 	}
 }
 
-// readToMerge reads a key at the level of a write. If that has no level, it sets the default for the keyspace.
+func isNotLinearizable(rung *pb.Rung) bool { return rung.Level != pb.Level_LEVEL_LINEARIZABLE }
+
+// hasLeaseEnded reports whether a write had no effect because the key's lease has ended in another range. The key's
+// value is then about to be removed.
+func hasLeaseEnded(err error) bool {
+	var failure *Error
+	return errors.As(err, &failure) && failure.Reason == "LEASE_NOT_FOUND" && failure.Effect == EffectNone
+}
+
+// readToMerge reads a key at the level of a write. If that has no level, it sets the default for the key.
 func (c *Client) readToMerge(ctx context.Context, key string, write *settings) (*pb.GetResponse, error) {
+	read := &settings{}
 	if len(write.rungs) == 0 {
 		write.rungs = []*pb.Rung{{Level: pb.Level_LEVEL_EVENTUAL, Copies: pb.Copies_COPIES_QUORUM}}
 		response, err := c.readToMerge(ctx, key, write)
-		if !hasReason(err, "LEVEL_NOT_SERVED") {
+		// With a fence, the second read misses no value that a quorum read returns.
+		read.fence = err == nil && response.Lease != 0
+		if !read.fence && !hasReason(err, "LEVEL_NOT_SERVED") {
 			return response, err
 		}
 		write.rungs = []*pb.Rung{{Level: pb.Level_LEVEL_LINEARIZABLE}}
 	}
-	read := &settings{}
 	for _, rung := range write.rungs {
 		read.rungs = append(read.rungs, readRung(rung))
 	}
-	request := &pb.GetRequest{Keyspace: c.keyspace, Key: []byte(key), Consistency: c.consistency(read, true)}
+	request := &pb.GetRequest{
+		Keyspace: c.keyspace, Key: []byte(key), Consistency: c.consistency(read, true), WithLease: true,
+	}
 	return run(ctx, c, request, RequestID{}, services.Get)
 }
 
@@ -100,9 +118,8 @@ func readRung(rung *pb.Rung) *pb.Rung {
 	return rung
 }
 
-// remainingTTLMillis returns the TTL with which a write expires with the last value of a read. It returns 0 if there
-// are no values, or one never expires.
-func remainingTTLMillis(read *pb.GetResponse) uint64 {
+// lastExpiryMicros returns when the last value of a read expires, or 0 if one never does.
+func lastExpiryMicros(read *pb.GetResponse) uint64 {
 	var lastMicros uint64
 	for _, entry := range append([]*pb.KeyValue{read.Entry}, read.Siblings...) {
 		if entry.GetExpiresAt() == 0 {
@@ -110,9 +127,16 @@ func remainingTTLMillis(read *pb.GetResponse) uint64 {
 		}
 		lastMicros = max(lastMicros, entry.ExpiresAt)
 	}
-	nowMicros := read.ReadAt
+	return lastMicros
+}
+
+// remainingTTLMillis converts an expiry to a TTL, for servers up to 0.5.0, which ignore the expiry of a write.
+func remainingTTLMillis(expiryMicros, nowMicros uint64) uint64 {
+	if expiryMicros == 0 {
+		return 0
+	}
 	if nowMicros == 0 { // Servers before 0.5.0 do not report it.
 		nowMicros = uint64(time.Now().UnixMicro())
 	}
-	return max(1, (lastMicros-min(nowMicros, lastMicros))/1000)
+	return max(1, (expiryMicros-min(nowMicros, expiryMicros))/1000)
 }

@@ -60,6 +60,22 @@ func TestConcurrentMergesLoseNothing(t *testing.T) {
 	}
 }
 
+func TestALinearizableMergeRunsAgainAfterAConflict(t *testing.T) {
+	t.Parallel()
+	client, ctx, calls := connect(t), t.Context(), 0
+	_, err := client.ReadModifyWrite(ctx, "merge-atomic", func(values [][]byte) ([]byte, error) {
+		if calls++; calls == 1 {
+			_, err := client.Put(ctx, "merge-atomic", []byte("a"))
+			must(t, err)
+		}
+		return addLetter('b')(values)
+	}, Level("linearizable"))
+	must(t, err)
+	got, err := client.Get(ctx, "merge-atomic")
+	must(t, err)
+	equal(t, words(calls, string(got.Value), got.Siblings), "2 ab 0")
+}
+
 func TestAWriteDuringAMergeRemainsAsASibling(t *testing.T) {
 	t.Parallel()
 	client, ctx := connect(t), t.Context()

@@ -59,6 +59,9 @@ type settings struct {
 	previous      bool
 	perRange      bool
 	positions     []Position
+
+	// The absolute expiry of a merged value, which overrides ttlMillis; 0: never.
+	expiresAtMicros *uint64
 }
 
 func readOptions(method methods, options []Option) (*settings, error) {

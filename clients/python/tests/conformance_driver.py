@@ -2,9 +2,18 @@
 
 import json
 import sys
+import time
+from pathlib import Path
 
 import quorate
 from quorate import Change, Compare, FieldValue
+
+
+def wait_at(gate):
+    """Creates a file, and waits until the test removes it."""
+    gate.touch()
+    while gate.exists():
+        time.sleep(0.005)
 
 
 class Driver:
@@ -32,15 +41,17 @@ class Driver:
         )
         return done.receipt.rung
 
-    def merge(self, key, value, level=None):
+    def merge(self, key, value, level=None, ttl_ms=None, gate=None):
         merged = []
 
         def union(values):
+            if gate and not merged:
+                wait_at(Path(gate))
             items = {item for text in (value, *map(bytes.decode, values)) for item in text.split(",")}
             merged.append(",".join(sorted(items - {""})))
             return merged[-1]
 
-        self.client.read_modify_write(key, union, level=level)
+        self.client.read_modify_write(key, union, level=level, ttl=ttl_ms and ttl_ms / 1000)
         return merged[-1]
 
     def typed(self, key):

@@ -21,7 +21,7 @@ import { type RpcResponse, Link } from "./link.js";
 import { list } from "./list.js";
 import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
 import { type ConsistencySchema, type GetResponse, Kv } from "./proto/quorate/v1/kv_pb.js";
-import { type Merge, readModifyWrite, type ReadModifyWriteOptions } from "./read-modify-write.js";
+import { type Merge, readModifyWrite, type ReadModifyWriteOptions, type Store } from "./read-modify-write.js";
 import { Scan } from "./scan.js";
 import { encodeMatch, type Match } from "./terms.js";
 import {
@@ -154,12 +154,17 @@ abstract class Operations {
 
   /** Writes a key. */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<Written> {
+    return this.#put(key, value, options);
+  }
+
+  async #put(key: Data, value: Data, options: PutOptions, expiresAt?: bigint): Promise<Written> {
     const request = {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       value: data(value, "value"),
       ttlMs: ttlMillis(options, { allowsKeepTtl: true }),
       keepTtl: options.keepTtl,
+      expiresAt,
       lease: leaseId(options.lease),
       context: options.context,
       requestId: options.requestId,
@@ -205,6 +210,10 @@ abstract class Operations {
    * of them. If the comparison fails, the result has the current entry.
    */
   async compareAndSet(key: Data, value: Data, options: CompareAndSetOptions): Promise<Swapped> {
+    return this.#compareAndSet(key, value, options);
+  }
+
+  async #compareAndSet(key: Data, value: Data, options: CompareAndSetOptions, expiresAt?: bigint): Promise<Swapped> {
     const request = {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
@@ -212,6 +221,7 @@ abstract class Operations {
       expect: encodeExpected(options),
       ttlMs: ttlMillis(options, { allowsKeepTtl: true }),
       keepTtl: options.keepTtl,
+      expiresAt,
       lease: leaseId(options.lease),
       requestId: options.requestId,
       consistency: this.consistency(options.level, options),
@@ -221,22 +231,27 @@ abstract class Operations {
   }
 
   /**
-   * Reads all values of a key, and replaces them with the result of `merge`. A value that is written in the meantime
-   * remains as a sibling for the next merge. In a strong keyspace, `merge` is called again instead, until the timeout;
-   * the call then rejects with the reason `COMPARE_FAILED`. If `merge` throws, the call rejects and writes nothing.
+   * Reads all values of a key, and replaces them with the result of `merge`. If `merge` throws, the call rejects and
+   * writes nothing.
    *
-   * The level defaults to `eventual:quorum`, or to `linearizable` in a strong keyspace. Without a TTL or a lease, the
-   * result expires with the last of the merged values. If one of them is permanent, or there are none, the keyspace's
-   * TTL applies.
+   * At `linearizable`, the call is atomic: after a conflict, `merge` is called again, until the timeout; the call then
+   * rejects with the reason `COMPARE_FAILED`. At other levels and with ladders, a value that is written in the meantime
+   * remains as a sibling for the next merge.
+   *
+   * Without a TTL or a lease in the options, the result expires with the last of the merged values, and never if one of
+   * them is permanent. A new key gets the keyspace's TTL. The result keeps the key's lease, so an eventual level then
+   * fails with the reason `FIELD_INVALID`. The level defaults to `eventual:quorum`, or to `linearizable` in a strong
+   * keyspace, with a lease and with a fence.
    */
   async readModifyWrite(key: Data, merge: Merge, options: ReadModifyWriteOptions = {}): Promise<Written> {
-    const { fence, signal, timeout = this.link.settings.timeout } = options;
-    const store = {
-      read: (level: string, timeout: number) => this.#read(key, { level, timeout, fence, signal }),
-      put: this.put.bind(this),
-      compareAndSet: this.compareAndSet.bind(this),
+    const { signal, timeout = this.link.settings.timeout } = options;
+    const name = data(key, "key");
+    const store: Store = {
+      read: (level, timeout, fence) => this.#read(name, { level, timeout, fence, signal }, true),
+      put: this.#put.bind(this, name),
+      compareAndSet: this.#compareAndSet.bind(this, name),
     };
-    return readModifyWrite(store, data(key, "key"), merge, { ...options, timeout });
+    return readModifyWrite(store, merge, { ...options, timeout });
   }
 
   /**
@@ -332,11 +347,12 @@ abstract class Operations {
     return { typed: readTyped(typed) ?? new Typed({}), receipt: readReceipt(receipt) };
   }
 
-  #read(key: Data, options: GetOptions): Promise<GetResponse> {
+  #read(key: Data, options: GetOptions, withLease = false): Promise<GetResponse> {
     const request = {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       atRevision: options.at,
+      withLease,
       consistency: this.consistency(options.level ?? this.levelOfReads, options),
     };
     return this.run(Kv.method.get, request, options);

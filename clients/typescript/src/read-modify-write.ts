@@ -1,11 +1,12 @@
-// Reads all values of a key, merges them, and writes the result. In keyspaces with siblings, the write carries the
-// read's causal context. Strong keyspaces have no contexts, and use a compare-and-set loop.
+// Reads all values of a key, merges them, and writes the result with their lifetime. At `linearizable`, this is a
+// compare-and-set loop. At other levels, the write carries the read's causal context.
 import { setTimeout as pause } from "node:timers/promises";
 import { backoff, checkTimeout, jittered, RETRY_MS_MIN } from "./attempts.js";
-import type { Client, PutOptions } from "./client.js";
+import type { CompareAndSetOptions, PutOptions } from "./client.js";
 import { QuorateError } from "./errors.js";
-import type { GetResponse } from "./proto/quorate/v1/kv_pb.js";
-import { Got, type Written } from "./responses.js";
+import { parseLadder } from "./levels.js";
+import { type GetResponse, Level } from "./proto/quorate/v1/kv_pb.js";
+import { Got, type Swapped, type Written } from "./responses.js";
 import { type Data, ttlMillis } from "./values.js";
 
 /** The parts of a level that are meant for the write. */
@@ -17,15 +18,16 @@ export type Merge = (values: Uint8Array[]) => Data | Promise<Data>;
 /** The options of a put. The timeout covers the whole call. */
 export type ReadModifyWriteOptions = Omit<PutOptions, "context" | "keepTtl" | "requestId" | "ttl">;
 
-/** The requests that the algorithm needs. */
-interface Store extends Pick<Client, "put" | "compareAndSet"> {
-  read(level: string, timeout: number): Promise<GetResponse>;
+/** The requests that the algorithm needs. `expiresAt` is in microseconds since the epoch; 0: never. */
+export interface Store {
+  read(level: string, timeout: number, fence: boolean | undefined): Promise<GetResponse>;
+  put(value: Data, options: PutOptions, expiresAt: bigint | undefined): Promise<Written>;
+  compareAndSet(value: Data, options: CompareAndSetOptions, expiresAt: bigint | undefined): Promise<Swapped>;
 }
 
 /** Implements `Client.readModifyWrite`. */
 export async function readModifyWrite(
   store: Store,
-  key: Uint8Array,
   merge: Merge,
   options: ReadModifyWriteOptions & { timeout: number },
 ): Promise<Written> {
@@ -33,25 +35,31 @@ export async function readModifyWrite(
   const givenTtlMs = Number(ttlMillis(options));
   const deadline = performance.now() + checkTimeout(timeout);
   const left = () => Math.max(1, Math.min(timeout, deadline - performance.now()));
-  let level = options.level ?? "eventual:quorum";
+  let level = options.level ?? (lease !== undefined || fence ? "linearizable" : undefined);
   for (let conflicts = 0; ; conflicts++) {
     const startedAt = performance.now();
-    const response = await store.read(level.replace(WRITE_SUFFIXES, ""), left()).catch((error: QuorateError) => {
-      if (options.level !== undefined || error.reason !== "LEVEL_NOT_SERVED") throw error;
-      level = "linearizable";
-      return store.read(level, left());
-    });
+    let response: GetResponse;
+    if (level === undefined) ({ response, level } = await readAtDefaultLevel(store, left));
+    else response = await store.read(level.replace(WRITE_SUFFIXES, ""), left(), fence);
     const got = new Got(response);
     const value = await merge(got.values);
     if (performance.now() >= deadline) throw notWritten("TIMED_OUT", `the read and merge took over ${timeout} ms`);
-    const ttlMs = givenTtlMs || (lease === undefined ? remainingTtlMs(response) : undefined);
-    const write = { level, ttlMs, lease, fence, signal, timeout: left() };
+    const expiresAt = givenTtlMs || lease !== undefined ? undefined : lastExpiry(response);
+    const ttlMs = givenTtlMs || remainingTtlMs(expiresAt, response);
+    const write = { level, ttlMs, lease: lease ?? response.lease, fence, signal, timeout: left() };
+    // Only a strong keyspace returns no context.
     const { context } = got.receipt;
-    if (context.length > 0) return store.put(key, value, { ...write, context });
+    if (context.length > 0 && parseLadder(level).some((rung) => rung.level !== Level.LINEARIZABLE)) {
+      return store.put(value, { ...write, context }, expiresAt);
+    }
 
     const expected = response.found ? { revision: got.revision } : { absent: true as const };
-    const { succeeded, revision, receipt } = await store.compareAndSet(key, value, { ...write, ...expected });
-    if (succeeded) return { revision, dot: "", receipt };
+    const swapping = store.compareAndSet(value, { ...write, ...expected }, expiresAt);
+    const swapped = await swapping.catch((error: QuorateError) => {
+      // The key's lease has ended in another range, and its value is about to be removed.
+      if (lease !== undefined || error.reason !== "LEASE_NOT_FOUND" || error.effect !== "none") throw error;
+    });
+    if (swapped?.succeeded) return { revision: swapped.revision, dot: "", receipt: swapped.receipt };
     const delay = jittered(backoff(conflicts));
     // A write that runs out of time would have an unknown effect.
     if (delay + (performance.now() - startedAt) + RETRY_MS_MIN >= left()) {
@@ -62,13 +70,29 @@ export async function readModifyWrite(
   }
 }
 
-/** The time until the last value of a read expires. Undefined if there are no values, or one is permanent. */
-function remainingTtlMs({ found, entry, siblings, readAt }: GetResponse): number | undefined {
-  const expiriesUs = [entry, ...siblings].map((item) => Number(item?.expiresAt ?? 0n));
-  if (!found || expiriesUs.includes(0)) return undefined;
+/** Reads at `eventual:quorum`, or at `linearizable` in a strong keyspace and for a key with a lease. */
+async function readAtDefaultLevel(store: Store, left: () => number): Promise<{ response: GetResponse; level: string }> {
+  const response = await store.read("eventual:quorum", left(), false).catch((error: QuorateError) => {
+    if (error.reason !== "LEVEL_NOT_SERVED") throw error;
+  });
+  if (response?.lease === 0n) return { response, level: "eventual:quorum" };
+  // With a fence, the second read misses no value that a quorum read returns.
+  return { response: await store.read("linearizable", left(), response !== undefined), level: "linearizable" };
+}
+
+/** When the last value of a read expires; 0 if one is permanent. Undefined if there are no values. */
+function lastExpiry({ entry, siblings }: GetResponse): bigint | undefined {
+  if (entry === undefined) return undefined;
+  const expiries = [entry, ...siblings].map((item) => item.expiresAt);
+  return expiries.includes(0n) ? 0n : expiries.reduce((last, at) => (at > last ? at : last));
+}
+
+/** Converts an expiry to a TTL, for servers up to 0.5.0, which ignore the expiry of a write. */
+function remainingTtlMs(expiresAt: bigint | undefined, { readAt }: GetResponse): number | undefined {
+  if (!expiresAt) return undefined;
   // Servers before 0.5.0 do not report the time of the read.
   const nowUs = Number(readAt) || Date.now() * 1000;
-  return Math.max(1, (Math.max(...expiriesUs) - nowUs) / 1000);
+  return Math.max(1, (Number(expiresAt) - nowUs) / 1000);
 }
 
 function notWritten(reason: string, problem: string): QuorateError {

@@ -1,5 +1,7 @@
 // The TypeScript driver of the clients' conformance scenario. clients/conformance/README.md defines its commands.
+import { existsSync, writeFileSync } from "node:fs";
 import { createInterface } from "node:readline";
+import { setTimeout as pause } from "node:timers/promises";
 import { inspect } from "node:util";
 import * as quorate from "../src/index.js";
 
@@ -16,6 +18,7 @@ interface Command extends Omit<quorate.Transaction, "compare"> {
   timeout_ms: number;
   level?: string;
   ttl_ms?: number;
+  gate?: string;
   compare?: [string, string | number | boolean][];
   change: quorate.Change;
   spans: (quorate.Term | null)[][];
@@ -100,13 +103,21 @@ async function onChange(values: quorate.ConfigValues): Promise<void> {
   if (values.bytes("reject")) throw new Error(values.text("reject"));
 }
 
-async function merge(client: quorate.Client, { key, value }: Command, level: string | undefined): Promise<string> {
+/** Creates a file, and waits until the test removes it. */
+async function waitAt(gate: string): Promise<void> {
+  writeFileSync(gate, "");
+  while (existsSync(gate)) await pause(5);
+}
+
+async function merge(client: quorate.Client, command: Command, level: string | undefined): Promise<string> {
+  const { key, value, gate, ttl_ms: ttlMs } = command;
   let written = "";
-  const union = (values: Uint8Array[]) => {
+  const union = async (values: Uint8Array[]) => {
+    if (gate && !written) await waitAt(gate);
     const items = [...values, value].flatMap((list) => Buffer.from(list).toString().split(","));
     return (written = [...new Set(items.filter(Boolean))].sort().join(","));
   };
-  await client.readModifyWrite(key, union, { level });
+  await client.readModifyWrite(key, union, { level, ttlMs });
   return written;
 }
 

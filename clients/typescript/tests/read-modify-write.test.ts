@@ -32,6 +32,7 @@ describe("read, merge, write", { skip }, () => {
   for (const [keyspace, level, achieved] of [
     ["default", undefined, "eventual:quorum"],
     ["default", LADDER, "linearizable"],
+    ["default", "linearizable", "linearizable"],
     ["eventual", undefined, "eventual:quorum"],
     ["strong", undefined, "linearizable"],
     ["strong", "linearizable", "linearizable"],
@@ -70,6 +71,15 @@ describe("read, merge, write", { skip }, () => {
     await client.readModifyWrite("mixed", union);
     const { text, expiresAt } = await client.get("mixed", { level: "eventual:quorum" });
     assert.deepEqual([text, expiresAt], ["a,b", undefined]);
+  });
+
+  test("a lease in the options needs no level, and later merges keep it", async () => {
+    const lease = await client.lease({ ttlSeconds: 60 });
+    await client.readModifyWrite("leased", adding("a"), { lease });
+    await client.readModifyWrite("leased", adding("b"));
+    assert.equal((await client.get("leased")).text, "a,b");
+    await lease.revoke();
+    assert.equal((await client.get("leased")).text, undefined);
   });
 
   test("nothing is written if merge fails, or the key keeps changing", async () => {

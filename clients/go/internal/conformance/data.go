@@ -3,8 +3,10 @@ package main
 import (
 	"context"
 	"errors"
+	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"quorate"
 )
@@ -31,12 +33,7 @@ func runData(ctx context.Context, client *quorate.Client, c command) (any, error
 	case "served":
 		return served(ctx, client, c, level)
 	case "merge":
-		var union string
-		_, err := client.ReadModifyWrite(ctx, c.Key, func(values [][]byte) ([]byte, error) {
-			union = unionOf(append(values, []byte(c.Value)))
-			return []byte(union), nil
-		}, level...)
-		return union, err
+		return merge(ctx, client, c, level)
 	case "put":
 		written, err := client.Put(ctx, c.Key, []byte(c.Value), level...)
 		if err != nil {
@@ -213,4 +210,30 @@ func valueOf(entry *quorate.Entry) any {
 		return nil
 	}
 	return string(entry.Value)
+}
+
+func merge(ctx context.Context, client *quorate.Client, c command, options []quorate.Option) (string, error) {
+	if c.TTLMillis > 0 {
+		options = append(options, quorate.TTL(time.Duration(c.TTLMillis)*time.Millisecond))
+	}
+	var union string
+	_, err := client.ReadModifyWrite(ctx, c.Key, func(values [][]byte) (_ []byte, err error) {
+		if c.Gate != "" {
+			err, c.Gate = waitAt(c.Gate), ""
+		}
+		union = unionOf(append(values, []byte(c.Value)))
+		return []byte(union), err
+	}, options...)
+	return union, err
+}
+
+// waitAt creates a file, and waits until the test removes it.
+func waitAt(gate string) error {
+	if err := os.WriteFile(gate, nil, 0o600); err != nil {
+		return err
+	}
+	for _, err := os.Stat(gate); err == nil; _, err = os.Stat(gate) {
+		time.Sleep(5 * time.Millisecond)
+	}
+	return nil
 }

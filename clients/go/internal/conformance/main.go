@@ -19,6 +19,7 @@ import (
 
 type command struct {
 	Op, Keyspace, Key, Value, Prefix, Context, Token, Level string
+	Gate                                                    string
 	Endpoints                                               []string
 	CertsDir                                                string `json:"certs_dir"`
 	TokenFile                                               string `json:"token_file"`

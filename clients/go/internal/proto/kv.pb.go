@@ -1086,7 +1086,9 @@ type GetRequest struct {
 	// The level and session; absent: the keyspace's default level.
 	Consistency *Consistency `protobuf:"bytes,3,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Read as of this revision; 0: the latest.
-	AtRevision    uint64 `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	AtRevision uint64 `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
+	// Sets `lease` in the response. At an eventual level, the replica may have to wait for the range's log.
+	WithLease     bool `protobuf:"varint,5,opt,name=with_lease,json=withLease,proto3" json:"with_lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1149,6 +1151,13 @@ func (x *GetRequest) GetAtRevision() uint64 {
 	return 0
 }
 
+func (x *GetRequest) GetWithLease() bool {
+	if x != nil {
+		return x.WithLease
+	}
+	return false
+}
+
 type GetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the key exists. A missing key is not an error.
@@ -1168,7 +1177,10 @@ type GetResponse struct {
 	PartsExpireAt []uint64 `protobuf:"fixed64,7,rep,packed,name=parts_expire_at,json=partsExpireAt,proto3" json:"parts_expire_at,omitempty"`
 	// If a value expires: the cluster's time of the read, in microseconds since the epoch. A client computes
 	// the remaining TTL from it, not from its own clock. Otherwise, and before 0.5.0: 0.
-	ReadAt        uint64 `protobuf:"fixed64,8,opt,name=read_at,json=readAt,proto3" json:"read_at,omitempty"`
+	ReadAt uint64 `protobuf:"fixed64,8,opt,name=read_at,json=readAt,proto3" json:"read_at,omitempty"`
+	// With `with_lease`: the lease of the value whose dot is empty or starts with `log:`; 0: none. Servers up to 0.5.0
+	// report none.
+	Lease         uint64 `protobuf:"varint,9,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1255,6 +1267,13 @@ func (x *GetResponse) GetPartsExpireAt() []uint64 {
 func (x *GetResponse) GetReadAt() uint64 {
 	if x != nil {
 		return x.ReadAt
+	}
+	return 0
+}
+
+func (x *GetResponse) GetLease() uint64 {
+	if x != nil {
+		return x.Lease
 	}
 	return 0
 }
@@ -1382,7 +1401,11 @@ type PutRequest struct {
 	Lease uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
 	// An existing key keeps its expiry, and its lease unless `lease` is set. `ttl_ms` then applies only to a new key.
 	// Linearizable only. Servers before 0.5.0 ignore it.
-	KeepTtl       bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	KeepTtl bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	// The expiry, as a get reports it, for a write that replaces what it has read; 0: never. It overrides `ttl_ms` and the
+	// keyspace's default. If it has passed, the write still replaces values, but its own has expired. Not with
+	// `keep_ttl`. Servers up to 0.5.0 ignore it, so also send the remaining time in `ttl_ms`.
+	ExpiresAt     *uint64 `protobuf:"fixed64,10,opt,name=expires_at,json=expiresAt,proto3,oneof" json:"expires_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1478,6 +1501,13 @@ func (x *PutRequest) GetKeepTtl() bool {
 		return x.KeepTtl
 	}
 	return false
+}
+
+func (x *PutRequest) GetExpiresAt() uint64 {
+	if x != nil && x.ExpiresAt != nil {
+		return *x.ExpiresAt
+	}
+	return 0
 }
 
 type PutResponse struct {
@@ -3553,7 +3583,9 @@ type CompareAndSetRequest struct {
 	// As in PutRequest.
 	Lease uint64 `protobuf:"varint,8,opt,name=lease,proto3" json:"lease,omitempty"`
 	// As in PutRequest.
-	KeepTtl       bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	KeepTtl bool `protobuf:"varint,9,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	// As in PutRequest.
+	ExpiresAt     *uint64 `protobuf:"fixed64,10,opt,name=expires_at,json=expiresAt,proto3,oneof" json:"expires_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3649,6 +3681,13 @@ func (x *CompareAndSetRequest) GetKeepTtl() bool {
 		return x.KeepTtl
 	}
 	return false
+}
+
+func (x *CompareAndSetRequest) GetExpiresAt() uint64 {
+	if x != nil && x.ExpiresAt != nil {
+		return *x.ExpiresAt
+	}
+	return 0
 }
 
 type CompareAndSetResponse struct {
@@ -6737,14 +6776,16 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\x04R\texpiresAt\x12\x10\n" +
 	"\x03dot\x18\x05 \x01(\tR\x03dot\x12\x1a\n" +
-	"\bsiblings\x18\x06 \x01(\rR\bsiblings\"\x96\x01\n" +
+	"\bsiblings\x18\x06 \x01(\rR\bsiblings\"\xb5\x01\n" +
 	"\n" +
 	"GetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x129\n" +
 	"\vconsistency\x18\x03 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vat_revision\x18\x04 \x01(\x04R\n" +
-	"atRevision\"\xb9\x02\n" +
+	"atRevision\x12\x1d\n" +
+	"\n" +
+	"with_lease\x18\x05 \x01(\bR\twithLease\"\xcf\x02\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12*\n" +
 	"\x05entry\x18\x02 \x01(\v2\x14.quorate.v1.KeyValueR\x05entry\x120\n" +
@@ -6753,7 +6794,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05typed\x18\x05 \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12\x18\n" +
 	"\apartial\x18\x06 \x01(\bR\apartial\x12&\n" +
 	"\x0fparts_expire_at\x18\a \x03(\x06R\rpartsExpireAt\x12\x17\n" +
-	"\aread_at\x18\b \x01(\x06R\x06readAt\"\xa4\x03\n" +
+	"\aread_at\x18\b \x01(\x06R\x06readAt\x12\x14\n" +
+	"\x05lease\x18\t \x01(\x04R\x05lease\"\xa4\x03\n" +
 	"\n" +
 	"TypedValue\x12\x1a\n" +
 	"\acounter\x18\x01 \x01(\x12H\x00R\acounter\x12.\n" +
@@ -6771,7 +6813,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x06fields\x18\x05 \x03(\v2\x1c.quorate.v1.TypedValue.FieldR\x06fieldsB\n" +
 	"\n" +
 	"\b_counterB\a\n" +
-	"\x05value\"\xb4\x02\n" +
+	"\x05value\"\xe7\x02\n" +
 	"\n" +
 	"PutRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -6783,9 +6825,13 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x06 \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\x12\x1d\n" +
 	"\acontext\x18\a \x01(\fH\x00R\acontext\x88\x01\x01\x12\x14\n" +
 	"\x05lease\x18\b \x01(\x04R\x05lease\x12\x19\n" +
-	"\bkeep_ttl\x18\t \x01(\bR\akeepTtlB\n" +
+	"\bkeep_ttl\x18\t \x01(\bR\akeepTtl\x12\"\n" +
 	"\n" +
-	"\b_context\"j\n" +
+	"expires_at\x18\n" +
+	" \x01(\x06H\x01R\texpiresAt\x88\x01\x01B\n" +
+	"\n" +
+	"\b_contextB\r\n" +
+	"\v_expires_at\"j\n" +
 	"\vPutResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12-\n" +
 	"\areceipt\x18\x02 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12\x10\n" +
@@ -6969,7 +7015,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fH\x00R\x05value\x12\x18\n" +
 	"\x06absent\x18\x03 \x01(\bH\x00R\x06absent\x12\x1a\n" +
 	"\apresent\x18\x04 \x01(\bH\x00R\apresentB\a\n" +
-	"\x05state\"\xbf\x02\n" +
+	"\x05state\"\xf2\x02\n" +
 	"\x14CompareAndSetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12*\n" +
@@ -6980,7 +7026,11 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\a \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\x12\x14\n" +
 	"\x05lease\x18\b \x01(\x04R\x05lease\x12\x19\n" +
-	"\bkeep_ttl\x18\t \x01(\bR\akeepTtl\"\xb0\x01\n" +
+	"\bkeep_ttl\x18\t \x01(\bR\akeepTtl\x12\"\n" +
+	"\n" +
+	"expires_at\x18\n" +
+	" \x01(\x06H\x00R\texpiresAt\x88\x01\x01B\r\n" +
+	"\v_expires_at\"\xb0\x01\n" +
 	"\x15CompareAndSetResponse\x12\x1c\n" +
 	"\tsucceeded\x18\x01 \x01(\bR\tsucceeded\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12.\n" +
@@ -7520,6 +7570,7 @@ func file_quorate_v1_kv_proto_init() {
 		(*Expect_Absent)(nil),
 		(*Expect_Present)(nil),
 	}
+	file_quorate_v1_kv_proto_msgTypes[32].OneofWrappers = []any{}
 	file_quorate_v1_kv_proto_msgTypes[56].OneofWrappers = []any{
 		(*PipelineRequest_Get)(nil),
 		(*PipelineRequest_Put)(nil),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
@@ -406,20 +405,6 @@ def got(key: bytes, wire: kv.GetResponse) -> Got:
         typed=typed(wire.typed),
         partial=wire.partial,
     )
-
-
-def remaining_ttl(wire: kv.GetResponse) -> float | None:
-    """Returns the TTL in seconds with which a write expires with the last value of this read.
-
-    Returns None if there are no values, or one never expires.
-    """
-    expiries_us = [item.expires_at for item in (wire.entry, *wire.siblings)]
-    if not wire.found or not all(expiries_us):
-        return None
-    # Servers before 0.5.0 do not report the time of the read.
-    now_us = wire.read_at or time.time_ns() // 1000
-    # A TTL of 0 ms would select the keyspace's default.
-    return max(max(expiries_us) - now_us, 1000) / 10**6
 
 
 def transaction_result(request: kv.TxnRequest, wire: kv.TxnResponse) -> TransactionResult:

@@ -13,9 +13,7 @@ def append(item):
     return lambda values: b"".join(sorted(values)) + item
 
 
-@pytest.mark.parametrize(
-    "level", [None, "linearizable", "linearizable@5s > eventual:one", "eventual:all,strict,memory"]
-)
+@pytest.mark.parametrize("level", [None, "linearizable@5s > eventual:one", "eventual:all,strict,memory"])
 async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
     key = f"merging/{level}"
 
@@ -32,9 +30,11 @@ async def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, l
             assert (await client.get(key, level="eventual:all")).values == (b"abc",)
 
 
-@pytest.mark.parametrize("level", [None, "linearizable"])
-async def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
-    key, seen = f"merging/{level}", []
+@pytest.mark.parametrize(
+    ("mode", "level"), [("strong", None), ("strong", "linearizable"), ("mixed", "linearizable")]
+)
+async def test_a_linearizable_merge_runs_again_after_a_conflict(request, mode, level):
+    key, seen, arguments = f"merging/{level}", [], request.getfixturevalue(mode)
 
     def interrupted(values):
         seen.append(values)
@@ -42,13 +42,25 @@ async def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
             other.put(key, str(len(seen)), ttl=600)
         return append(b"!")(values)
 
-    with quorate.connect(**strong, timeout=30) as other:
-        async with quorate.aio.connect(**strong, timeout=30) as client:
+    with quorate.connect(**arguments, timeout=30) as other:
+        async with quorate.aio.connect(**arguments, timeout=30) as client:
             written = await client.read_modify_write(key, interrupted, level=level)
             got = await client.get(key)
     assert seen == [[], [b"1"], [b"2"]]
     assert (got.text, got.revision) == ("2!", written.revision)
     assert got.expires_at.timestamp() - time.time() == pytest.approx(600, abs=60)
+
+
+async def test_a_merge_keeps_the_lease_or_is_refused(mixed):
+    key = "merging/leased"
+    async with quorate.aio.connect(**mixed, timeout=30) as client:
+        async with await client.lease(60) as lease:
+            await client.put(key, "a", lease=lease)
+            assert (await client.read_modify_write(key, append(b"b"))).receipt.level == "linearizable"
+            with pytest.raises(quorate.ServerError, match="lease"):
+                await client.read_modify_write(key, append(b"c"), level="eventual:quorum")
+            assert (await client.get(key)).text == "ab"
+        assert not await client.get(key)
 
 
 async def test_conflicts_end_with_the_timeout(node, monkeypatch):

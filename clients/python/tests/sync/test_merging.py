@@ -14,9 +14,7 @@ def append(item):
     return lambda values: b"".join(sorted(values)) + item
 
 
-@pytest.mark.parametrize(
-    "level", [None, "linearizable", "linearizable@5s > eventual:one", "eventual:all,strict,memory"]
-)
+@pytest.mark.parametrize("level", [None, "linearizable@5s > eventual:one", "eventual:all,strict,memory"])
 def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
     key = f"merging/{level}"
 
@@ -33,9 +31,11 @@ def test_a_concurrent_value_is_kept_as_a_sibling_and_merged_later(mixed, level):
             assert (client.get(key, level="eventual:all")).values == (b"abc",)
 
 
-@pytest.mark.parametrize("level", [None, "linearizable"])
-def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
-    key, seen = f"merging/{level}", []
+@pytest.mark.parametrize(
+    ("mode", "level"), [("strong", None), ("strong", "linearizable"), ("mixed", "linearizable")]
+)
+def test_a_linearizable_merge_runs_again_after_a_conflict(request, mode, level):
+    key, seen, arguments = f"merging/{level}", [], request.getfixturevalue(mode)
 
     def interrupted(values):
         seen.append(values)
@@ -43,13 +43,25 @@ def test_a_strong_keyspace_merges_again_after_a_conflict(strong, level):
             other.put(key, str(len(seen)), ttl=600)
         return append(b"!")(values)
 
-    with quorate.connect(**strong, timeout=30) as other:
-        with quorate.connect(**strong, timeout=30) as client:
+    with quorate.connect(**arguments, timeout=30) as other:
+        with quorate.connect(**arguments, timeout=30) as client:
             written = client.read_modify_write(key, interrupted, level=level)
             got = client.get(key)
     assert seen == [[], [b"1"], [b"2"]]
     assert (got.text, got.revision) == ("2!", written.revision)
     assert got.expires_at.timestamp() - time.time() == pytest.approx(600, abs=60)
+
+
+def test_a_merge_keeps_the_lease_or_is_refused(mixed):
+    key = "merging/leased"
+    with quorate.connect(**mixed, timeout=30) as client:
+        with client.lease(60) as lease:
+            client.put(key, "a", lease=lease)
+            assert (client.read_modify_write(key, append(b"b"))).receipt.level == "linearizable"
+            with pytest.raises(quorate.ServerError, match="lease"):
+                client.read_modify_write(key, append(b"c"), level="eventual:quorum")
+            assert (client.get(key)).text == "ab"
+        assert not client.get(key)
 
 
 def test_conflicts_end_with_the_timeout(node, monkeypatch):

@@ -143,7 +143,7 @@ def test_merged_value_expires_with_the_last_of_its_values(eventual, ttls):
     assert (len(merged.value), merged.siblings) == (len(ttls), ())
     assert merged.expires_at is not None
     last = max(item.expires_at for item in (before, *before.siblings))
-    assert abs((merged.expires_at - last).total_seconds()) < 30
+    assert merged.expires_at == last
 
 
 @pytest.mark.parametrize("ttls", [(), (600, None), (None, 600)])

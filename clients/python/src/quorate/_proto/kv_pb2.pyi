@@ -194,19 +194,21 @@ class KeyValue(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., expires_at: _Optional[int] = ..., dot: _Optional[str] = ..., siblings: _Optional[int] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "consistency", "at_revision")
+    __slots__ = ("keyspace", "key", "consistency", "at_revision", "with_lease")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     AT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    WITH_LEASE_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     consistency: Consistency
     at_revision: int
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., at_revision: _Optional[int] = ...) -> None: ...
+    with_lease: bool
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., at_revision: _Optional[int] = ..., with_lease: bool = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial", "parts_expire_at", "read_at")
+    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial", "parts_expire_at", "read_at", "lease")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     SIBLINGS_FIELD_NUMBER: _ClassVar[int]
@@ -215,6 +217,7 @@ class GetResponse(_message.Message):
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     PARTS_EXPIRE_AT_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     found: bool
     entry: KeyValue
     siblings: _containers.RepeatedCompositeFieldContainer[KeyValue]
@@ -223,7 +226,8 @@ class GetResponse(_message.Message):
     partial: bool
     parts_expire_at: _containers.RepeatedScalarFieldContainer[int]
     read_at: int
-    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ..., parts_expire_at: _Optional[_Iterable[int]] = ..., read_at: _Optional[int] = ...) -> None: ...
+    lease: int
+    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ..., parts_expire_at: _Optional[_Iterable[int]] = ..., read_at: _Optional[int] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class TypedValue(_message.Message):
     __slots__ = ("counter", "set", "map")
@@ -259,7 +263,7 @@ class TypedValue(_message.Message):
     def __init__(self, counter: _Optional[int] = ..., set: _Optional[_Union[TypedValue.Set, _Mapping]] = ..., map: _Optional[_Union[TypedValue.Map, _Mapping]] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "value", "consistency", "ttl_ms", "request_id", "context", "lease", "keep_ttl")
+    __slots__ = ("keyspace", "key", "value", "consistency", "ttl_ms", "request_id", "context", "lease", "keep_ttl", "expires_at")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -269,6 +273,7 @@ class PutRequest(_message.Message):
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     value: bytes
@@ -278,7 +283,8 @@ class PutRequest(_message.Message):
     context: bytes
     lease: int
     keep_ttl: bool
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., context: _Optional[bytes] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    expires_at: int
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., context: _Optional[bytes] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ..., expires_at: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("revision", "receipt", "dot")
@@ -642,7 +648,7 @@ class Expect(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., value: _Optional[bytes] = ..., absent: bool = ..., present: bool = ...) -> None: ...
 
 class CompareAndSetRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "expect", "value", "ttl_ms", "consistency", "request_id", "lease", "keep_ttl")
+    __slots__ = ("keyspace", "key", "expect", "value", "ttl_ms", "consistency", "request_id", "lease", "keep_ttl", "expires_at")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     EXPECT_FIELD_NUMBER: _ClassVar[int]
@@ -652,6 +658,7 @@ class CompareAndSetRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_AT_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     expect: Expect
@@ -661,7 +668,8 @@ class CompareAndSetRequest(_message.Message):
     request_id: RequestId
     lease: int
     keep_ttl: bool
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., expect: _Optional[_Union[Expect, _Mapping]] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    expires_at: int
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., expect: _Optional[_Union[Expect, _Mapping]] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., keep_ttl: bool = ..., expires_at: _Optional[int] = ...) -> None: ...
 
 class CompareAndSetResponse(_message.Message):
     __slots__ = ("succeeded", "revision", "current", "receipt")

@@ -17,6 +17,7 @@ from .._config_copy import ConfigCopy
 from .._config_state import ConfigValues, normalize_prefix
 from .._errors import ClientError, InvalidError, RequestId, ServerError
 from .._levels import drop_write_settings, sessionless
+from .._merging import merged_write
 from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
 from .._options import Path_, check_keyspace, read_options
 from .._proto import kv_pb2 as kv
@@ -432,47 +433,38 @@ class Operations:
         """Reads all values of a key and replaces them with the result of `merge`.
 
         `merge` receives an empty list if the key does not exist, and several values after concurrent writes.
-        A value written in the meantime is kept as a sibling for the next merge. If `merge` raises, nothing is
-        written.
+        If it raises, nothing is written.
 
-        A strong keyspace has no siblings. There, the write is a compare-and-set, and `merge` is called again
+        At `linearizable`, the call is atomic: the write is a compare-and-set, and `merge` is called again
         after each conflict. When the timeout expires, this raises ServerError with the reason
-        `COMPARE_FAILED`. In other keyspaces, the read and the write each have the timeout.
+        `COMPARE_FAILED`. At other levels and with ladders, a value written in the meantime is kept as a
+        sibling for the next merge, and the read and the write each have the timeout.
 
         level: the level or ladder of both the read and the write. Defaults to `eventual:quorum`, or to
-            `linearizable` in a strong keyspace.
-        ttl: the time to live in seconds. By default, the result expires with the last of the merged values.
-            If one of them is permanent, or there are none, it is permanent unless the keyspace has a TTL.
+            `linearizable` in a strong keyspace and for a key with a lease. The result keeps that lease, so an
+            eventual level fails with the reason `FIELD_INVALID`.
+        ttl: the time to live in seconds. By default, the result expires with the last of the merged values,
+            and never if one of them is permanent. A new key gets the keyspace's TTL.
         """
         name, conflicts = data(key, "key"), 0
         left = self._link.options.timeout if timeout is None else timeout
         until = time.monotonic() + left
         while True:
+            read, level = self._read_for_merge(name, level, left)
+            value = data(merge(list(responses.got(name, read).values)))
+            write = merged_write(read, self._consistency(level), ttl)
+            write.keyspace, write.key, write.value = self._keyspace, name, value
+            if isinstance(write, kv.PutRequest):
+                put: kv.PutResponse = self._run(write, timeout)
+                return Written(put.revision, put.dot, responses.receipt(put.receipt))
             try:
-                response = self._read_for_write(name, level or MERGE_LEVEL_DEFAULT, left)
+                swapped: kv.CompareAndSetResponse = self._run(write, left)
+                if swapped.succeeded:
+                    return Written(swapped.revision, "", responses.receipt(swapped.receipt))
             except ServerError as error:
-                if level or error.reason != "LEVEL_NOT_SERVED":
+                # The lease has ended in another range, and its value is about to be removed.
+                if error.reason != "LEASE_NOT_FOUND" or error.effect != "none":
                     raise
-                level = "linearizable"
-                continue
-            got = responses.got(name, response)
-            value = merge(list(got.values))
-            new_ttl = responses.remaining_ttl(response) if ttl is None else ttl
-            # Only a strong keyspace returns no context.
-            if got.receipt.context or got.receipt.level != "linearizable":
-                level, context = level or MERGE_LEVEL_DEFAULT, got.receipt.context
-                return self.put(name, value, level=level, ttl=new_ttl, context=context, timeout=timeout)
-            swapped = self.cas(
-                name,
-                value,
-                revision=got.revision if got else None,
-                absent=not got,
-                level=level,
-                ttl=new_ttl,
-                timeout=max(until - time.monotonic(), RETRY_SECONDS_MIN),
-            )
-            if swapped:
-                return Written(swapped.revision, "", swapped.receipt)
             delay, conflicts = jittered(backoff(conflicts)), conflicts + 1
             left = until - time.monotonic() - delay
             if left < RETRY_SECONDS_MIN:
@@ -480,8 +472,28 @@ class Operations:
                 raise ServerError(message, code="FAILED_PRECONDITION", reason="COMPARE_FAILED")
             _io.pause(delay)
 
-    def _read_for_write(self, key: bytes, level: str, timeout: float) -> kv.GetResponse:
-        request = kv.GetRequest(keyspace=self._keyspace, key=key, consistency=self._consistency(level))
+    def _read_for_merge(
+        self, key: bytes, level: str | None, timeout: float
+    ) -> tuple[kv.GetResponse, str]:
+        """Returns the key's values and the level of the write, which by default depends on the key."""
+        if level:
+            return self._read_for_write(key, level, timeout), level
+        try:
+            read = self._read_for_write(key, MERGE_LEVEL_DEFAULT, timeout)
+            if not read.lease:
+                return read, MERGE_LEVEL_DEFAULT
+            fence = True  # The second read must miss no value that a quorum read returns.
+        except ServerError as error:
+            if error.reason != "LEVEL_NOT_SERVED":
+                raise
+            fence = False
+        return self._read_for_write(key, "linearizable", timeout, fence), "linearizable"
+
+    def _read_for_write(
+        self, key: bytes, level: str, timeout: float, fence: bool = False
+    ) -> kv.GetResponse:
+        consistency = self._consistency(level, fence)
+        request = kv.GetRequest(keyspace=self._keyspace, key=key, consistency=consistency, with_lease=True)
         for rung in request.consistency.rungs:
             drop_write_settings(rung)
         response: kv.GetResponse = self._run(request, timeout)

@@ -1,0 +1,35 @@
+"""The write of a read-modify-write: its kind, and the lifetime that it keeps."""
+
+from __future__ import annotations
+
+import time
+
+from ._operations import expect, ttl_millis
+from ._proto import kv_pb2 as kv
+
+
+def merged_write(
+    read: kv.GetResponse, consistency: kv.Consistency, ttl: float | None
+) -> kv.PutRequest | kv.CompareAndSetRequest:
+    """Returns the request that replaces the values of `read`, without its keyspace, key and value.
+
+    The new value has their lease. It expires after `ttl` seconds, or else with the last of them.
+    """
+    request: kv.PutRequest | kv.CompareAndSetRequest
+    # Only a strong keyspace returns no context.
+    is_strong = not read.receipt.context and read.receipt.level.level == kv.LEVEL_LINEARIZABLE
+    if is_strong or all(rung.level == kv.LEVEL_LINEARIZABLE for rung in consistency.rungs):
+        expected = expect(revision=read.entry.revision) if read.found else expect(absent=True)
+        request = kv.CompareAndSetRequest(consistency=consistency, expect=expected)
+    else:
+        request = kv.PutRequest(consistency=consistency, context=read.receipt.context)
+    request.lease, request.ttl_ms = read.lease, ttl_millis(ttl)
+    if ttl is None and read.found:
+        expiries_us = [item.expires_at for item in (read.entry, *read.siblings)]
+        request.expires_at = max(expiries_us) if all(expiries_us) else 0
+        if request.expires_at:
+            # Servers up to 0.5.0 ignore `expires_at`, and those before it do not report the time of the read.
+            now_us = read.read_at or time.time_ns() // 1000
+            # A TTL of 0 ms would select the keyspace's default.
+            request.ttl_ms = max((request.expires_at - now_us) // 1000, 1)
+    return request
