@@ -286,9 +286,12 @@ impl Replica {
             Step::Join { key, state: peer } => {
                 let peer = KeyState::decode(peer)?;
                 let before = row_before.map_or_else(|| self.row(key), Ok)?;
-                // A replica that is being filled receives mostly old values.
+                // A replica that is being filled receives mostly old values. But a retry always counts: this may be
+                // the only node that knows its first attempt.
                 let is_news = |dot| state.filled && !before.record.knows(&state.clock, dot);
-                let values = peer.live().filter(|(dot, _)| is_news(*dot));
+                let values = peer.live().filter(|(dot, value)| {
+                    is_news(*dot) || value.attempt.is_some_and(|it| it.is_retry())
+                });
                 self.attempts.record_values(key, values.map(|(dot, it)| (*dot, it.attempt)));
                 let dots = peer.live().map(|(dot, _)| *dot);
                 let new = state.visible.new_dots(&before.record, &state.clock, dots);

@@ -40,3 +40,31 @@ impl Replica {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::causal::{Actor, Attempt, Delta, Dot, WriteTag};
+
+    use super::*;
+    use crate::attempts::KnownAttempt;
+    use crate::replica::transfer::tests::replicas;
+
+    /// The only node that knew the first attempt had missed a split, and ignored the retry while it was being filled.
+    #[tokio::test]
+    async fn a_retry_that_arrives_during_a_fill_is_removed_afterwards() {
+        let ((_, replica), key, tag) = (replicas(false), Bytes::from("k"), WriteTag::new(7));
+        let [first, retry] = [2, 3].map(|disk| Dot::new(Actor { disk, start: 1 }, 1));
+        replica.attempts.record(&key, tag, KnownAttempt::of_value(first, false));
+        let (attempt, context) = (Some(Attempt { tag, delay_ms: 1 }), Dots::from_iter([first]));
+        let delta = Delta { value: Some("v".into()), attempt, context, ..Delta::no_op(retry) };
+        replica.receive(&[Step::Join { key: key.clone(), state: delta.state().encode() }]).unwrap();
+        let is_live = || {
+            let read = replica.read_key(&replica.state.lock(), &key, &Dots::new());
+            read.unwrap().state.is_live(retry)
+        };
+        assert!(!replica.is_filled() && is_live());
+        replica.state.lock().filled = true;
+        replica.check_suspect(&key);
+        assert!(!is_live());
+    }
+}
