@@ -23,6 +23,7 @@ mod group_requests;
 mod groups;
 pub(crate) mod handlers;
 mod health;
+mod initial_members;
 mod log_compaction;
 pub(crate) mod lost_ranges;
 pub(crate) mod maintenance;
@@ -41,7 +42,6 @@ pub(crate) mod status;
 mod successors;
 mod write_pauses;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
@@ -614,6 +614,9 @@ impl Inner {
                 .await
                 .map_err(restore)?;
         }
+        if initial_members.contains(&id) && table.durable().is_none() {
+            initial_members::append_if_only_voted(&log, initial_members).await.map_err(restore)?;
+        }
         let mut store = LogStore::new(log);
         store.member = id;
         store.check_no_gap(table.durable()).map_err(restore)?;
@@ -709,26 +712,5 @@ impl Inner {
         self.groups.insert(group.clone());
         self.initialize_group(group, initial_members.to_vec());
         Ok(())
-    }
-
-    /// Initializes a new group. Any initial member may do this, since all pass the same membership. The first
-    /// does it immediately so that it becomes leader; the others wait, in case the first is down.
-    fn initialize_group(self: &Arc<Self>, group: Arc<Group>, initial_members: Vec<u64>) {
-        let Some(rank) = initial_members.iter().position(|r| *r == group.id) else {
-            return;
-        };
-        let disk_margin = self.peers.sync_times().margin(self.node);
-        let turn = Duration::from_millis(self.options.election_max_ms * 3) + disk_margin;
-        let delay = turn * rank as u32;
-        tokio::spawn(async move {
-            tokio::time::sleep(delay).await;
-            if !matches!(group.raft.is_initialized().await, Ok(false)) {
-                return;
-            }
-            let members: BTreeSet<u64> = initial_members.iter().copied().collect();
-            if let Err(error) = group.raft.initialize(members).await {
-                tracing::debug!(range = %group.range, %error, "failed to initialize Raft group");
-            }
-        });
     }
 }

@@ -184,6 +184,10 @@ impl Inner {
                 }
             };
             loop {
+                if let Err(error) = self.reopen_voters_without_members(&view).await {
+                    tracing::error!(error = %chain(&error), "failed to reopen a new replica");
+                    break;
+                }
                 self.create_initial_catalog().await;
                 self.register().await;
                 self.updater.raise_version().await;
