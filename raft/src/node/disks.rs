@@ -35,6 +35,8 @@ const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
 /// A peer that looks like an old copy is rejected immediately, but logged only after this long. A killed
 /// process's heartbeats may arrive after its successor's, and look like an old copy until the next heartbeat.
 const LOG_AFTER: Duration = Duration::from_secs(1);
+/// The same for a process that has never responded to this one. Its successor may be silent for longer.
+const LOG_UNVERIFIED_AFTER: Duration = Duration::from_secs(15);
 
 /// Why a node's data directory must not participate in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -200,8 +202,16 @@ impl Disks {
             *barred = fresh();
         }
         self.any_barred.store(true, Ordering::Relaxed);
+    }
+
+    /// Logs once that a peer is barred, unless its heartbeats may only be late.
+    fn log_barred(&self, peer: NodeId, is_verified: bool) {
+        let mut peer_disks = self.peer_disk.lock();
+        let Some(barred) = peer_disks.barred.get_mut(&peer) else { return };
+        let fault = barred.fault;
         let may_be_late = matches!(fault, DiskFault::OldCopy { .. });
-        let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= LOG_AFTER;
+        let delay = if is_verified { LOG_AFTER } else { LOG_UNVERIFIED_AFTER };
+        let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= delay;
         if barred.unlogged_since.take_if(is_due).is_some() {
             drop(peer_disks);
             tracing::error!(%peer, "peer is barred from the cluster: {fault}");
@@ -380,6 +390,9 @@ impl Inner {
             ),
             None => true,
         };
+        if !is_valid {
+            self.disks.log_barred(from, is_verified);
+        }
         let own = self.disks.own();
         let fault = heartbeat.met.and_then(|peer_disks| check_disk(&own, &peer_disks));
         // Ignore reports from a peer whose own disk is invalid.
@@ -502,11 +515,16 @@ mod tests {
         for _ in 0..3 {
             assert!(disks.check_peer(peer, RECORDED, 120, true));
             assert!(!disks.check_peer(peer, killed, 100, true));
+            disks.log_barred(peer, true);
             assert!(disks.peer_fault(peer).is_some() && !is_logged());
             tokio::time::sleep(LOG_AFTER).await;
         }
+        // They can be seconds apart, while its successor is cut off.
+        disks.log_barred(peer, false);
+        assert!(!is_logged());
         // If the heartbeats continue, they are not merely late: a running machine was rolled back.
         assert!(!disks.check_peer(peer, killed, 101, true));
+        disks.log_barred(peer, true);
         assert!(is_logged());
     }
 }
