@@ -91,7 +91,7 @@ pub(super) async fn serve(
         Call::Command(command) => propose(group, command.clone(), deadline).await?,
         Call::Range(request) | Call::Page(request) => {
             if !request.serializable {
-                group.read_barrier(deadline).await?;
+                group.read_barrier_or_redirect(None, deadline).await?;
             } else if group.is_filling() {
                 return Err(Unserved::Elsewhere { hint: None });
             }
@@ -200,7 +200,7 @@ async fn read_state(
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
     if query.linearizable {
-        group.read_barrier(deadline).await?;
+        group.read_barrier_or_redirect(None, deadline).await?;
     } else if group.is_filling() {
         return Err(Unserved::Elsewhere { hint: None });
     }

@@ -81,7 +81,7 @@ impl ReadPoints {
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
                 self.confirm_read(group, key, timing, deadline).await
             }
-            ReadRequirement::Level(..) if group.is_filling() => {
+            ReadRequirement::Level(..) if group.is_filling() && !self.is_last_resort(group) => {
                 Err(AttemptError::Redirect { hint: None })
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
@@ -120,10 +120,9 @@ impl ReadPoints {
             None => None,
         };
         let by_lease = leased.is_some();
-        let point = match (leased, key) {
-            (Some(point), _) => point?,
-            (None, Some(key)) => group.read_barrier_for_key(key, limit).await?,
-            (None, None) => group.read_barrier(limit).await?,
+        let point = match leased {
+            Some(point) => point?,
+            None => group.read_barrier_or_redirect(key, limit).await?,
         };
         Ok(ReadSnapshot {
             at: None,
@@ -217,9 +216,12 @@ impl ReadPoints {
         if is_fresh(&snapshot) {
             return Ok(snapshot);
         }
-        if closed.is_ok() {
-            // Closing a timestamp takes longer than the bound allows, so only a confirmed read can meet it.
-            return self.confirm_read(group, key, timing, deadline).await;
+        if matches!(closed, Ok(()) | Err(ReadError::TimedOut))
+            && self.reaches_majority(group)
+            // Closing a timestamp takes too long, as on slow disks. A confirmed read needs no sync.
+            && let Ok(snapshot) = self.confirm_read(group, key, timing, deadline).await
+        {
+            return Ok(snapshot);
         }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
             && leader != self.node.node_id()
@@ -232,6 +234,21 @@ impl ReadPoints {
             wanted: age,
             best: snapshot.staleness.filter(|_| group.closed() != Revision::ZERO),
         }))
+    }
+
+    /// Whether a filling replica serves weak reads, because it cannot expect a leader to fill it.
+    fn is_last_resort(&self, group: &Group) -> bool {
+        let catalog = self.node.catalog();
+        let range = catalog.range(group.range_id());
+        range.is_some_and(|(_, range)| group.may_serve_unfilled(range))
+            && !self.reaches_majority(group)
+    }
+
+    /// Whether this node reaches a majority of a range's replicas, directly or through relays.
+    fn reaches_majority(&self, group: &Group) -> bool {
+        let catalog = self.node.catalog();
+        let replicas = catalog.replicas(group.range_id());
+        replicas.iter().filter(|node| self.node.is_routable(**node)).count() * 2 > replicas.len()
     }
 
     /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.

@@ -83,6 +83,8 @@ pub(crate) struct ReplicationState {
     pub(crate) is_muted: AtomicBool,
     /// Set by check-quorum: the ID of the leader's node if it is unreachable from here, or 0.
     pub(crate) unreachable_leader: AtomicU64,
+    /// The highest read index that this replica, as a follower, has failed to apply in time for a read.
+    pub(crate) missed_read_index: AtomicU64,
 }
 
 /// The work that a replica has queued. Followers report it in their responses.

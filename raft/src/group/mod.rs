@@ -11,6 +11,7 @@ pub(crate) mod expired_values;
 mod faulty_leases;
 mod filling;
 mod flush_ahead;
+mod lagging;
 mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod lease_renewals;
