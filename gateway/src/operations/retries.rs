@@ -71,7 +71,7 @@ impl Operations {
         Ok(response)
     }
 
-    /// Executes a request, and retries it if its range is split or merged meanwhile.
+    /// Executes a request, and retries it if its range is split or merged meanwhile, or the cluster has been upgraded.
     ///
     /// # Errors
     ///
@@ -94,6 +94,7 @@ impl Operations {
         }
         let mut retries_left = SNAPSHOT_RETRIES_MAX;
         loop {
+            let version = self.node.catalog().cluster_version();
             let result = match self.execute(request, context).await {
                 Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
                     probe!("split: request retried in the successors");
@@ -104,6 +105,11 @@ impl Operations {
             match result {
                 Err(error) if retries_left > 0 && has_lost_own_snapshot(request, &error) => {
                     retries_left -= 1
+                }
+                Err(error) if error.asks_for_upgrade() => {
+                    if !self.router.learn_upgrade(version, context.deadline).await? {
+                        return Err(error);
+                    }
                 }
                 result => return result,
             }

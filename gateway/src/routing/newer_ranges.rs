@@ -15,6 +15,7 @@ use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::request::context::Context;
+use crate::request::errors::GatewayError;
 use crate::routing::Router;
 
 /// Maximum time that a request waits for this node to learn of a range, among near nodes.
@@ -70,6 +71,24 @@ impl Router {
         ranges.iter().copied().find(|id| is_newer(&catalog, *id))
     }
 
+    /// Waits until this node knows that a range serves, has ended or does not exist.
+    ///
+    /// # Errors
+    ///
+    /// `RANGE_MOVED`: other nodes may know more about the range, and this node failed to catch up.
+    pub(crate) async fn learn_range(&self, range: RangeId) -> Result<(), GatewayError> {
+        self.refresh_for_range(range).await?;
+        let awaits_parents = || {
+            let catalog = self.node.catalog();
+            catalog.range(range).is_some() && is_newer(&catalog, range)
+        };
+        if awaits_parents() {
+            let deadline = Instant::now() + 2 * self.node.scaled_timeout(LEARN_TIMEOUT);
+            self.learn_ranges(&[range], deadline).await;
+        }
+        if awaits_parents() { Err(GatewayError::RangeMoved { range }) } else { Ok(()) }
+    }
+
     /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
     #[boxed_future]
     pub(crate) async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
@@ -81,7 +100,7 @@ impl Router {
         let polling = async {
             while let Some(range) = self.first_newer(ranges) {
                 // On failure the loop asks again.
-                let _ = self.learn_range(range).await;
+                let _ = self.refresh_for_range(range).await;
                 self.probe_parent_ended(range, timeout).await;
                 tokio::time::sleep(LEARN_PAUSE).await;
             }

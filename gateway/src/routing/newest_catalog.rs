@@ -1,11 +1,12 @@
-//! Refreshes the catalog when a request refers to a keyspace or range that the local copy lacks. It may have
-//! just been created through another node, or this node may be new. The gateway asks the leader of the meta
-//! range before it rejects the request.
+//! Refreshes the catalog when a request needs a keyspace, range or cluster version that the local copy lacks. It
+//! may have just been created through another node, or this node may be new. The gateway asks the leader of the
+//! meta range before it rejects the request.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_cluster::version::ClusterVersion;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_raft::UpdateError;
 use quorate_types::{RangeId, boxed_future, validate_keyspace_name};
@@ -39,13 +40,33 @@ impl Router {
     /// # Errors
     ///
     /// `RANGE_MOVED`: the range may be newer than the local catalog, and the refresh failed.
-    pub(crate) async fn learn_range(&self, range: RangeId) -> Result<(), GatewayError> {
+    pub(super) async fn refresh_for_range(&self, range: RangeId) -> Result<(), GatewayError> {
         if range.0 < self.node.catalog().wire().next_range {
             return Ok(());
         }
         let deadline = Instant::now() + self.node.scaled_timeout(RANGE_WAIT_MAX);
         let newest = self.newest_catalog(deadline).await;
         newest.map(drop).ok_or(GatewayError::RangeMoved { range })
+    }
+
+    /// Whether the cluster has a higher version than `known`. A node can miss the end of an upgrade.
+    ///
+    /// # Errors
+    ///
+    /// `NO_LEADER`: the meta range did not respond.
+    #[boxed_future]
+    pub(crate) async fn learn_upgrade(
+        &self,
+        known: ClusterVersion,
+        deadline: Instant,
+    ) -> Result<bool, GatewayError> {
+        let until = deadline.min(Instant::now() + self.node.scaled_timeout(NEWEST_WAIT_MAX));
+        let Some(newest) = self.newest_catalog(until).await else {
+            let mut missing = self.node.catalog().replicas(RangeId::META).to_vec();
+            missing.retain(|node| !self.node.peer_reachable(*node));
+            return Err(GatewayError::NoLeader { range: RangeId::META, missing, hint: None });
+        };
+        Ok(newest.cluster_version() > known)
     }
 
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.

@@ -439,6 +439,16 @@ impl GatewayError {
         Self::Internal { what: what.into(), effect: Effect::None }
     }
 
+    /// Whether the request was refused only for the cluster version. Such an error names the command that raises it.
+    pub(crate) fn asks_for_upgrade(&self) -> bool {
+        let remedy = match self {
+            Self::Field { problem, .. } => problem.as_str(),
+            Self::NotImplemented { alternative, .. } => alternative,
+            _ => return false,
+        };
+        remedy.contains("`quorate upgrade finish`")
+    }
+
     /// The gRPC code.
     pub fn code(&self) -> Code {
         match self {
