@@ -56,7 +56,6 @@ impl Operations {
         let (plan, session, at) =
             self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, spans) = (&session, &spans);
-        let lacks_snapshot = !request.page_token.is_empty() && at.is_none();
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {
             let scan = Scan {
@@ -74,10 +73,7 @@ impl Operations {
             }
             let (mut page, left) =
                 self.queries.aggregate_page(&scan, aggregation, (bounds, spans), at).await?;
-            // A later page must not report a snapshot that the earlier rows are not from.
-            if lacks_snapshot {
-                page.at_revision = 0;
-            }
+            page.at_revision = earlier.reported_snapshot(Revision(page.at_revision)).0;
             let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
             if !spans.is_empty() {
                 let token = PageToken {

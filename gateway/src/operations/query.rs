@@ -61,7 +61,6 @@ impl Operations {
         let (plan, session, at) =
             self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, from) = (&session, &from);
-        let lacks_snapshot = !request.page_token.is_empty() && at.is_none();
         let plan = &plan;
         let mut page = run_ladder(plan, &context, |rung, context| async move {
             let scan = Scan {
@@ -76,10 +75,7 @@ impl Operations {
             }
             let (mut page, next) =
                 self.queries.merge_range_rows(&scan, lookup, (from, at), limit).await?;
-            // A later page must not report a snapshot that the earlier rows are not from.
-            if lacks_snapshot {
-                page.at_revision = 0;
-            }
+            page.at_revision = earlier.reported_snapshot(Revision(page.at_revision)).0;
             if let Some(next) = next {
                 let token = PageToken {
                     fingerprint,

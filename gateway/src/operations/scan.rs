@@ -46,7 +46,6 @@ impl Operations {
         let (plan, session, at) =
             self.scanner.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, bounds) = (&session, &bounds);
-        let is_resumed = !request.page_token.is_empty();
         let others = &request.snapshot_with[..];
         if others.len() > SNAPSHOT_INTERVALS_MAX {
             let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
@@ -77,12 +76,12 @@ impl Operations {
                 };
                 let listing = if delimiter.delimiter.is_empty() {
                     Listing::flat(
-                        self.scanner.gather(&scan, bounds, at, is_resumed, limit).await?,
+                        self.scanner.gather(&scan, bounds, at, earlier, limit).await?,
                         bounds,
                     )
                 } else {
                     self.scanner
-                        .gather_level(&scan, bounds, delimiter, (at, is_resumed), limit)
+                        .gather_level(&scan, bounds, delimiter, (at, earlier), limit)
                         .await?
                 };
                 let rung = earlier.next_rung(plan, level);

@@ -5,6 +5,7 @@ use quorate_types::limits::SCAN_ROWS_MAX;
 use quorate_types::{Revision, boxed_future, prefix_end};
 use tokio::time::Instant;
 
+use super::page_level::EarlierPages;
 use super::{PageRows, Scanner};
 use crate::request::errors::GatewayError;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
@@ -60,7 +61,7 @@ impl Scanner {
         scan: &Scan<'_>,
         bounds: &Bounds,
         delimiter: &Delimiter<'_>,
-        (at, is_resumed): (Option<Revision>, bool),
+        (at, mut earlier): (Option<Revision>, EarlierPages),
         limit: PageLimit,
     ) -> Result<Listing, GatewayError> {
         let now = Instant::now();
@@ -74,11 +75,11 @@ impl Scanner {
         } else {
             PageLimit { rows: SCAN_ROWS_MAX, bytes: PAGE_MAX_BYTES }
         };
-        for seeks in 0..SEEKS_MAX {
+        for _ in 0..SEEKS_MAX {
             let Some(bounds) = page.rest.clone() else { break };
             let at = Some(page.rows.at).filter(|at| !at.is_none());
-            let read = self.gather(scan, &bounds, at, is_resumed || seeks > 0, step).await?;
-            page.rows.at = read.at;
+            let read = self.gather(scan, &bounds, at, earlier, step).await?;
+            (page.rows.at, earlier) = (read.at, earlier.with_rows_at(read.at));
             page.rows.receipts.extend(read.receipts);
             let (rows_before, is_last) = (page.len(), !read.has_more || read.entries.is_empty());
             for entry in read.entries {

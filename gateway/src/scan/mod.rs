@@ -43,6 +43,7 @@ use crate::request::{consistency, receipt, validate};
 use crate::routing::leader::AttemptError;
 use crate::routing::{RANGE_CONCURRENCY_MAX, Router};
 use crate::scan::merge::{Merge, Next};
+use crate::scan::page_level::EarlierPages;
 use crate::scan::surplus::Surplus;
 use crate::strong::StrongPath;
 use crate::strong::linearizable_snapshot::LinearizableSnapshots;
@@ -133,20 +134,19 @@ impl Scanner {
         scan: &Scan<'_>,
         bounds: &Bounds,
         at: Option<Revision>,
-        is_resumed: bool,
+        earlier: EarlierPages,
         limit: PageLimit,
     ) -> Result<PageRows, GatewayError> {
         let ranges = ranges_within(scan.keyspace, bounds);
         // Stale and eventual scans do not need a snapshot.
         let stale = scan.level == ReadLevel::Stale || scan.is_eventual();
-        if !scan.keeps_history() && !stale && (at.is_some() || is_resumed || ranges.len() > 1) {
+        let is_single_read = at.is_none() && !earlier.lacks_snapshot && ranges.len() <= 1;
+        if !scan.keeps_history() && !stale && !is_single_read {
             return Err(no_history(scan));
         }
         if ranges.is_empty() {
             return Ok(PageRows::new(at));
         }
-        // A later page must not report a snapshot that the earlier rows are not from.
-        let lacks_snapshot = is_resumed && at.is_none();
         let at = match at {
             None if ranges.len() > 1 && scan.keeps_history() && !scan.is_eventual() => {
                 self.snapshot(scan, &ranges).await?
@@ -161,9 +161,7 @@ impl Scanner {
                 self.gather_sequentially(scan, &ranges, bounds, at, limit).await?
             }
         };
-        if lacks_snapshot {
-            page_rows.at = Revision::ZERO;
-        }
+        page_rows.at = earlier.reported_snapshot(page_rows.at);
         if scan.keeps_history() || stale {
             page_rows.has_more |= PageBudget::truncate(&mut page_rows.entries);
         } else if page_rows.has_more {

@@ -16,15 +16,28 @@ pub(crate) struct EarlierPages {
     pub(crate) at: Revision,
     /// The rung that chose it. Eventual rungs are not counted, because later pages omit them.
     rung: u16,
+    /// Whether there are earlier pages, and they have no snapshot.
+    pub(crate) lacks_snapshot: bool,
 }
 
 impl From<&PageToken> for EarlierPages {
     fn from(token: &PageToken) -> EarlierPages {
-        EarlierPages { at: token.at, rung: if token.at.is_none() { 0 } else { token.bucket } }
+        let rung = if token.at.is_none() { 0 } else { token.bucket };
+        EarlierPages { rung, ..EarlierPages::default() }.with_rows_at(token.at)
     }
 }
 
 impl EarlierPages {
+    /// The state after rows were read at the snapshot `at`; zero: none.
+    pub(crate) fn with_rows_at(self, at: Revision) -> EarlierPages {
+        EarlierPages { at, lacks_snapshot: at.is_none(), ..self }
+    }
+
+    /// The snapshot to report for a page that was read at `at`. It must be one that the earlier rows are from.
+    pub(crate) fn reported_snapshot(self, at: Revision) -> Revision {
+        if self.lacks_snapshot { Revision::ZERO } else { at }
+    }
+
     /// The level at which to read a page for a rung at `level`: never stronger than that of its snapshot.
     pub(crate) fn level(self, plan: &ReadPlan, level: ReadLevel) -> ReadLevel {
         if self.at.is_none() {
