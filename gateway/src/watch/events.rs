@@ -133,7 +133,8 @@ impl<'a> RangeRead<'a> {
             interval: &self.interval,
             events_max: self.request.events_max,
             bytes_max: self.request.bytes_max,
-            no_puts: self.request.no_puts,
+            // A version that the log absorbs after its expiry becomes a delete event.
+            no_puts: self.request.no_puts && self.keyspace.options.mode == Mode::Strong,
             no_deletes: self.request.no_deletes,
         }
     }

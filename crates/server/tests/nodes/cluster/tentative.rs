@@ -236,6 +236,8 @@ fn a_value_that_is_absorbed_after_its_expiry_is_no_put_event() {
         let mut all = start_watch(&world, leader, watch("default", "t/")).await;
         let only_puts = v1::WatchRequest { no_deletes: true, ..watch("default", "t/") };
         let mut puts = start_watch(&world, leader, only_puts).await;
+        let only_deletes = v1::WatchRequest { no_puts: true, ..watch("default", "t/") };
+        let mut deletes = start_watch(&world, leader, only_deletes).await;
         world.isolate(isolated);
         let expiring = v1::PutRequest { ttl_ms: 300, ..put("default", "t/k", "new") };
         world.call(isolated, expiring.at(ONE)).await;
@@ -245,6 +247,10 @@ fn a_value_that_is_absorbed_after_its_expiry_is_no_put_event() {
             all.receive().await;
         }
         assert_eq!(all.events[0].kind(), Kind::Delete, "{:?}", all.events);
+        while deletes.events.is_empty() {
+            deletes.receive().await;
+        }
+        assert_eq!(deletes.events[0], all.events[0]);
         let revision = world.call(leader, put("default", "t/other", "x")).await.revision;
         puts.events_until(revision).await;
         assert!(puts.events.iter().all(|it| it.entry.as_ref().unwrap().key == "t/other"));
