@@ -67,6 +67,12 @@ impl EventualNode {
         (self.parts.replicas.sum_hints(Hints::len), self.parts.replicas.hint_bytes())
     }
 
+    /// The ranges for which this node keeps hints, including ranges that have ended.
+    pub fn hinted_ranges(&self) -> Vec<RangeId> {
+        let replicas = self.parts.replicas.including_ended().into_iter();
+        replicas.filter(|it| !it.with_hints(Hints::is_empty)).map(|it| it.range).collect()
+    }
+
     /// The primaries that have not received some hint stored on this node.
     pub fn hint_targets(&self) -> BTreeSet<NodeId> {
         let mut targets = BTreeSet::new();

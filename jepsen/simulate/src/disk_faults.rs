@@ -1,7 +1,9 @@
 //! Finite disks that another program fills, and disks that lose a synced write.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_storage::disk::{BALLAST_FILE, Disk, OpenMode};
 use quorate_types::chain;
 
 use crate::draws::stream;
@@ -80,6 +82,13 @@ impl World {
             self.disk(at).leave_free(u64::MAX);
             self.change_truth(|_| ());
         }
+    }
+
+    /// Whether a node's start has failed on a full disk without any ballast to release, as that of a new node.
+    pub(crate) fn lacks_space_to_start(&self, at: usize, problem: &str) -> bool {
+        let path = PathBuf::from(format!("/node{}/{BALLAST_FILE}", node_id(at)));
+        let ballast = || self.disk(at).open(&path, OpenMode::ReadOnly).and_then(|it| it.len());
+        problem.contains("os error 28") && self.is_disk_full(at) && ballast().unwrap_or(0) == 0
     }
 
     /// Reports a node that has stopped for lack of space, unless the plan makes all its writes fail.

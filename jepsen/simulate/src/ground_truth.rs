@@ -150,6 +150,7 @@ impl World {
         if self.truth.lock().nodes[at].clock_offset_ms == offset_ms {
             return;
         }
+        self.sample_conditions();
         self.clock(at).set_offset(offset_ms * 1_000);
         self.change_truth(|truth| {
             for node in &truth.nodes {

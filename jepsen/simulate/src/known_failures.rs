@@ -66,18 +66,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         description: "The retry of a rejected write fails with BELOW_WINDOW, although the node knows the first reason.",
         text: "rejection replaced by BELOW_WINDOW",
     },
-    KnownFailure {
-        name: "retry-outlives-its-replacement",
-        issue: "Fewer ways to write",
-        description: "The copy of a retry stays if the node that replaced the first attempt crashes, and misses splits.",
-        text: "a retry restored a value (after a crash)",
-    },
-    KnownFailure {
-        name: "slow-disks-refuse-bounded-reads",
-        issue: "Overload ends when its cause does",
-        description: "If closing a timestamp times out, a bounded read is refused although the leader could confirm it.",
-        text: " (a bound on slow disks)",
-    },
 ];
 
 /// A violation that a known failure explains.

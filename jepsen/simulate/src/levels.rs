@@ -162,7 +162,6 @@ struct Run {
     rng: SeededRng,
     /// Chooses the workers' clocks, so that they do not affect other choices.
     clocks: SeededRng,
-    has_crashed: bool,
 }
 
 /// Runs the scenario. Returns the number of successful calls, and the violations.
@@ -179,16 +178,8 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     });
     let workload = Arc::new(Workload::new(&[one_of(&mut rng, &Keyspace::OPTIONAL)]));
     let clocks = SeededRng::new(world.plan.execution_seed ^ 0xc11e);
-    let mut run = Run {
-        world: world.clone(),
-        cluster,
-        network,
-        workload,
-        workers: Vec::new(),
-        rng,
-        clocks,
-        has_crashed: false,
-    };
+    let mut run =
+        Run { world: world.clone(), cluster, network, workload, workers: Vec::new(), rng, clocks };
     if let Err(problem) = run.episodes().await {
         world.report_violation(problem);
     }
@@ -202,12 +193,7 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
         let calls: Vec<_> = it.calls.iter().map(ToString::to_string).collect();
         let is_disguised =
             it.calls.iter().any(|it| run.cluster.disguised.lock().contains(&it.start_ns));
-        let note = match (is_disguised, it.summary.ends_with("restored a value") && run.has_crashed)
-        {
-            (true, _) => DISGUISED_NOTE,
-            (false, true) => " (after a crash)",
-            (false, false) => "",
-        };
+        let note = if is_disguised { DISGUISED_NOTE } else { "" };
         Violation::other(format!(
             "{}: {}{note}\n    {}",
             it.guarantee.name(),
@@ -327,7 +313,6 @@ impl Run {
     }
 
     fn crash(&mut self, at: usize) {
-        self.has_crashed = true;
         self.network.close(&address(node_id(at).0));
         if self.rng.percent(50) {
             self.world.kill(at);

@@ -260,12 +260,7 @@ impl World {
             }
         }
         match (result, must_serve) {
-            (Err(error), true) => {
-                let is_slow = self.scaled(PROBE_TIMEOUT) > PROBE_TIMEOUT;
-                let is_too_old = error.reason == Some(Reason::StalenessExceeded);
-                let note = if is_slow && is_too_old { " (a bound on slow disks)" } else { "" };
-                return Err(format!("refused {subject}{note}: {}", error.message));
-            }
+            (Err(error), true) => return Err(format!("refused {subject}: {}", error.message)),
             (Ok(_), false) => return Err(format!("served {subject}, which is impossible")),
             (Ok(_), true) | (Err(_), false) => {}
         }

@@ -80,9 +80,6 @@ impl World {
             !process.eventual.is_filled(range.id)
                 || process.raft.group(range.id).is_none_or(|it| it.closed().is_none())
         });
-        // A replica of a new range is empty too if it loses power before it knows of any commit.
-        let group = self.process(at).and_then(|it| it.raft.group(range.id));
-        let is_blank = group.is_some_and(|it| it.is_filling() && it.closed().is_none());
-        is_cut_off && (is_blank || is_empty && !range.lineage.ancestors.is_empty())
+        is_cut_off && is_empty && !range.lineage.ancestors.is_empty()
     }
 }

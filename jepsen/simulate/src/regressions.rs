@@ -1,6 +1,8 @@
 //! The bugs that seeds have found, as scripts. A seed's run changes with any change of timing, so each test performs
 //! the steps itself, and asserts that they have reached the situation in question.
 
+mod lagging_nodes;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;

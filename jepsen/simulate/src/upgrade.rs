@@ -15,7 +15,7 @@ use crate::world::{SharedWorld, World};
 
 const PREVIOUS_VERSION: ClusterVersion = ClusterVersion(CLUSTER_VERSION.0 - 1);
 /// The catalog's setting with the version to which a new cluster rises by itself.
-const SETTING_BOOTSTRAP_VERSION: &str = "founded-at-version";
+pub(crate) const SETTING_BOOTSTRAP_VERSION: &str = "founded-at-version";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl World {

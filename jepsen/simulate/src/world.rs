@@ -554,7 +554,10 @@ impl World {
                 self.trace.line(|| format!("node {name} refuses to start: {problem}"));
             }
             // Act as an operator who repairs the disk and restarts the server.
-            Err(_) if self.members[at].lock().had_disk_errors => {
+            Err(problem)
+                if self.lacks_space_to_start(at, &problem)
+                    || self.members[at].lock().had_disk_errors =>
+            {
                 self.kill(at);
                 self.restart_after(at, RESTART_DELAY);
             }

@@ -1,18 +1,20 @@
 //! Records when each adverse condition last held. Conditions are measured on links, disks and processes, and not taken
 //! from the plan, so a fault that has no effect justifies nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::placement::all_ranges;
 use quorate_storage::disk::Disk;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
-use crate::node::{Process, node_index};
+use super::reasons::FAILURE_DELAY;
+use crate::node::{Process, node_id, node_index};
 use crate::world::World;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,10 +32,17 @@ pub(super) enum Condition {
     Running(usize),
     DiskFailed(usize),
     DiskCorrupt(usize),
+    /// The disk is full, or messages that say so are still in flight.
     DiskFull(usize),
     /// Unflushed writes take enough of the node's memory to start a flush.
     Backlog(usize),
     WrongClock(usize),
+    /// The node has heard nothing from some peer since that peer's clock was wrong.
+    OldClockReading(usize),
+    /// The node has hints for the range, which may be the only copies of their writes.
+    Hints(usize, RangeId),
+    /// The node's replica of the range is not open, or has not received its data yet.
+    Filling(usize, RangeId),
     /// A message between two nodes, or a sync if both are the same, took up to this many milliseconds.
     Delay(usize, usize, u64),
     /// The range is being created, moved, split or merged, or nodes disagree about it.
@@ -44,6 +53,17 @@ pub(super) enum Condition {
 
 /// When each condition last held.
 pub(super) type Conditions = BTreeMap<Condition, Instant>;
+
+/// The effects of conditions that have ended, and what a node keeps while it is down.
+#[derive(Default)]
+pub(super) struct Retained {
+    /// By node, the ranges that it has hints for.
+    hinted_ranges: BTreeMap<usize, Vec<RangeId>>,
+    /// The links, as sender and receiver, whose last message may have come from a wrong clock.
+    wrong_readings: BTreeSet<(usize, usize)>,
+    /// By node, when the last message arrives that it has sent while its disk was full.
+    reported_full_until: BTreeMap<usize, Instant>,
+}
 
 /// Rounds a delay up to a power of two, so that there are few distinct conditions.
 fn delay(from: usize, to: usize, time: Duration) -> Condition {
@@ -80,6 +100,61 @@ impl World {
         space.is_some_and(|it| it.free_bytes * 100 < it.total_bytes * FULL_BELOW_PERCENT)
     }
 
+    /// The conditions of the ranges at one node.
+    fn range_conditions(&self, at: usize, catalog: &CatalogView) -> Vec<Condition> {
+        let mut retained = self.causes.retained.lock();
+        let (hinted, process) = (retained.hinted_ranges.entry(at).or_default(), self.process(at));
+        if let Some(process) = &process {
+            *hinted = process.eventual.hinted_ranges();
+        }
+        let mut found = Vec::new();
+        for range in catalog.keyspaces().iter().flat_map(|it| &it.ranges) {
+            if hinted.iter().any(|it| *it == range.id || range.lineage.ancestors.contains(it)) {
+                found.push(Condition::Hints(at, range.id));
+            }
+            let is_filling =
+                |it: &Process| it.raft.group(range.id).is_none_or(|it| it.is_filling());
+            if range.replicas.contains(&node_id(at)) && process.as_ref().is_some_and(is_filling) {
+                found.push(Condition::Filling(at, range.id));
+            }
+        }
+        found
+    }
+
+    /// Each [`Condition::OldClockReading`], given the other conditions of a sample.
+    fn old_clock_readings(&self, sample: &[Condition]) -> Vec<Condition> {
+        let readings = &mut self.causes.retained.lock().wrong_readings;
+        for condition in sample {
+            match *condition {
+                Condition::Delay(from, to, millis)
+                    if Duration::from_millis(millis) < FAILURE_DELAY =>
+                {
+                    readings.remove(&(from, to));
+                }
+                Condition::WrongClock(from) => readings.extend(self.all().map(|to| (from, to))),
+                _ => {}
+            }
+        }
+        readings.retain(|(from, to)| from != to && self.process(*to).is_some());
+        readings.iter().map(|(_, to)| Condition::OldClockReading(*to)).collect()
+    }
+
+    /// The disks that delayed messages report as full, given the other conditions of a sample.
+    fn late_space_reports(&self, sample: &[Condition]) -> Vec<Condition> {
+        let (arrivals, now) =
+            (&mut self.causes.retained.lock().reported_full_until, Instant::now());
+        for condition in sample {
+            if let Condition::Delay(from, _, millis @ ..FOREVER_MS) = *condition
+                && sample.contains(&Condition::DiskFull(from))
+            {
+                let last = arrivals.entry(from).or_insert(now);
+                *last = (*last).max(now + Duration::from_millis(millis));
+            }
+        }
+        arrivals.retain(|_, last| *last > now);
+        arrivals.keys().copied().map(Condition::DiskFull).collect()
+    }
+
     /// Records the conditions that hold now. Call it before ending one that may be younger than the last sample.
     pub(crate) fn sample_conditions(&self) {
         let links = self.network.take_delays().into_iter();
@@ -111,7 +186,10 @@ impl World {
                 (true, delay(at, at, disk.sync_latency())),
             ];
             found.extend(states.into_iter().filter_map(|(holds, it)| holds.then_some(it)));
+            found.extend(self.range_conditions(at, &newest));
         }
+        found.extend(self.old_clock_readings(&found));
+        found.extend(self.late_space_reports(&found));
         found.extend(
             self.causes.has_impostor.load(Ordering::Relaxed).then_some(Condition::Impostor),
         );
@@ -120,7 +198,10 @@ impl World {
         catalogs.push(std::mem::replace(&mut last, newest.clone()));
         for catalog in catalogs.iter().filter(|it| it.epoch() != newest.epoch()) {
             let ranges = all_ranges(catalog).into_iter().chain(all_ranges(&newest));
-            let changed = ranges.filter(|it| catalog.replicas(*it) != newest.replicas(*it));
+            let changed = ranges.filter(|it| {
+                catalog.replicas(*it) != newest.replicas(*it)
+                    || catalog.serves(*it) != newest.serves(*it)
+            });
             found.extend(changed.map(Condition::Changing));
         }
         let ranges = newest.keyspaces().iter().flat_map(|it| it.all_ranges());

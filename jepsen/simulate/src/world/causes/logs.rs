@@ -75,7 +75,7 @@ fn justifies(evidence: &Evidence, line: &str) -> bool {
     let has_corrupt_disk = has!(evidence, Condition::DiskCorrupt(_));
     let has_wrong_disk = has_corrupt_disk || has!(evidence, Condition::Impostor);
     let table = [
-        ("alarm=\"clock\"", evidence.has_wrong_clock()),
+        ("alarm=\"clock\"", evidence.has_read_wrong_clock()),
         ("alarm=\"disk-full\"", has!(evidence, Condition::DiskFull(_))),
         (
             "alarm=\"disk-stalled\"",

@@ -23,7 +23,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::{RangeId, Reason, Timestamp};
 use tokio::time::Instant;
 
-use self::conditions::{Condition, Conditions};
+use self::conditions::{Condition, Conditions, Retained};
 pub(crate) use self::logs::ErrorLog;
 use self::reasons::Evidence;
 use crate::exemptions::Exemption;
@@ -47,6 +47,7 @@ pub(crate) struct Causes {
     pub(crate) attempts: AtomicU64,
     calm_refusals: AtomicU64,
     conditions: Mutex<Conditions>,
+    retained: Mutex<Retained>,
     /// By node, at the last sample.
     flushed_bytes: Mutex<BTreeMap<usize, u64>>,
     /// The newest catalog so far.
@@ -90,13 +91,20 @@ impl World {
                 || node.is_none_or(|it| it == at)
                 || replicas.iter().any(|it| it.contains(&at))
         };
+        let unfiltered = Evidence { conditions: recent.clone(), ..Evidence::default() };
+        let is_cut_off =
+            |at| replicas.iter().flatten().any(|it| !unfiltered.are_connected([at, *it]));
         recent.retain(|condition| match *condition {
             Condition::Down(at)
             | Condition::Running(at)
             | Condition::DiskFailed(at)
             | Condition::DiskCorrupt(at)
             | Condition::DiskFull(at)
-            | Condition::Backlog(at) => concerns(at),
+            | Condition::Backlog(at)
+            | Condition::OldClockReading(at) => concerns(at),
+            // Hints matter only while they cannot be delivered.
+            Condition::Hints(at, range) => ranges.contains(&range) && is_cut_off(at),
+            Condition::Filling(at, range) => ranges.contains(&range) && node == Some(at),
             Condition::Delay(from, to, _) => concerns(from) && concerns(to),
             // Every clock moves the cluster's time.
             Condition::WrongClock(_) | Condition::Impostor => true,

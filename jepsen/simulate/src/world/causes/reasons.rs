@@ -15,7 +15,7 @@ use crate::node::EPOCH;
 /// A request waits for at most this many messages and syncs in sequence.
 const STEPS_MAX: u32 = 16;
 /// A node whose messages or syncs take this long can be taken for failed.
-const FAILURE_DELAY: Duration = Duration::from_millis(256);
+pub(super) const FAILURE_DELAY: Duration = Duration::from_millis(256);
 
 /// Links and disks are fast if no message or sync takes longer.
 const FAST_DELAY: Duration = Duration::from_millis(4);
@@ -65,7 +65,7 @@ impl Evidence {
     }
 
     /// Whether both nodes, their disks and the links between them worked. A node is connected to itself if it worked.
-    fn are_connected(&self, pair: [usize; 2]) -> bool {
+    pub(super) fn are_connected(&self, pair: [usize; 2]) -> bool {
         !self.conditions.iter().any(|condition| match *condition {
             Condition::Down(at) | Condition::DiskFailed(at) | Condition::DiskFull(at) => {
                 pair.contains(&at)
@@ -123,6 +123,12 @@ impl Evidence {
         has!(self, Condition::WrongClock(_)) && self.clock_spread > CLOCK_OFFSET_MAX
     }
 
+    /// Whether a node has reason to believe that a clock is wrong, even if that has been corrected since.
+    pub(super) fn has_read_wrong_clock(&self) -> bool {
+        has!(self, Condition::WrongClock(_) | Condition::OldClockReading(_))
+            && self.clock_spread > CLOCK_OFFSET_MAX
+    }
+
     /// Whether the state that the refusal of an operator's request names is true. `None` if it names none.
     pub(super) fn justifies_refusal(&self, message: &str) -> Option<bool> {
         let is_changing = has!(self, Condition::Changing(_));
@@ -167,15 +173,29 @@ impl Evidence {
         let is_eventual = has(&|it| it.options.mode != Mode::Strong);
         let needs_only_leader = has(&|it| it.options.mode == Mode::Strong) && !has_token;
         let number = |name| error.metadata.get(name).and_then(|it| it.parse::<u64>().ok());
+        // A stand-in may have the only copy of a write that the request must follow.
+        let lacks_hint = (has_token || awaits) && has!(self, Condition::Hints(..));
+        let needs_only_local_replica = matches!(request, Some(Request::Get(it)) if it.at_revision == 0)
+            && asks_for(v1::Level::Stale)
+            && !has_token
+            && self.replicas.iter().all(|it| self.node.is_some_and(|node| it.contains(&node)));
         match reason {
+            Reason::NoLeader if needs_only_local_replica => {
+                is_late
+                    && has!(
+                        self,
+                        Condition::Filling(..) | Condition::Changing(_) | Condition::Down(_)
+                    )
+            }
             Reason::NoMajority => self.lacks_majority(),
             Reason::NoLeader | Reason::TimedOut if needs_only_leader => {
                 self.may_lack_leader() || self.is_slow()
             }
-            Reason::NoLeader | Reason::TimedOut => is_late,
+            Reason::NoLeader => is_late,
+            Reason::TimedOut => is_late || lacks_hint,
             Reason::HoldersMissing => is_eventual && is_late,
-            Reason::NotCaughtUp => (has_token || is_write || awaits) && is_late,
-            Reason::NotConverged => awaits && is_late,
+            Reason::NotCaughtUp => (has_token || is_write || awaits) && is_late || lacks_hint,
+            Reason::NotConverged => awaits && (is_late || lacks_hint),
             Reason::StalenessExceeded => asks_for(v1::Level::Bounded) && is_late,
             Reason::RangeMoved => has!(self, Condition::Changing(_)),
             Reason::NodeStopping => {
@@ -184,7 +204,7 @@ impl Evidence {
             Reason::Overloaded => has!(self, Condition::Backlog(_) | Condition::Changing(_)),
             Reason::DiskFull => has!(self, Condition::DiskFull(_)),
             Reason::DataLoss => has!(self, Condition::DiskCorrupt(_)),
-            Reason::ClockOffset => self.has_wrong_clock(),
+            Reason::ClockOffset => self.has_read_wrong_clock(),
             Reason::ClockSkew => id.is_some_and(|id| {
                 let sent = id.first_tried + id.retry_age_us.unwrap_or(0);
                 let error = Duration::from_micros(sent.abs_diff(self.now.0)) + self.elapsed;

@@ -65,6 +65,55 @@ fn a_fault_justifies_only_the_errors_that_it_can_cause() {
 }
 
 #[test]
+fn a_stand_in_justifies_a_session_error_only_while_it_withholds_hints() {
+    let found = violations(async |world, mut put| {
+        let catalog = world.newest_catalog();
+        let replicas = &catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas;
+        let replicas = Vec::from_iter(replicas.iter().copied().map(node_index));
+        let stand_in = world.others(&replicas)[0];
+        let Request::Put(fields) = &mut put else { unreachable!() };
+        fields.consistency.as_mut().unwrap().session_token = "token".into();
+        world.isolate(stand_in);
+        sleep(RECOVERY_TIME).await;
+        refuse(world, replicas[0], &put, Reason::TimedOut);
+        let hinted = Request::Put(put_request(DEFAULT_KEYSPACE, 1, 1, Level::ONE));
+        world.serve(stand_in, RECOVERY_TIME, hinted).await.unwrap();
+        refuse(world, replicas[0], &put, Reason::NotCaughtUp);
+    });
+    assert_eq!(found, ["unjustified TIMED_OUT"]);
+}
+
+#[test]
+fn a_corrected_clock_justifies_errors_until_its_node_is_heard() {
+    let found = violations(async |world, put| {
+        world.set_clock_offset(1, 60_000);
+        sleep(RECOVERY_TIME).await;
+        world.isolate(0);
+        world.set_clock_offset(1, 0);
+        sleep(RECOVERY_TIME * 2).await;
+        refuse(world, 0, &put, Reason::ClockOffset);
+        assert_eq!(world.violations(), [""; 0]);
+        world.network.heal();
+        sleep(RECOVERY_TIME * 2).await;
+        refuse(world, 0, &put, Reason::ClockOffset);
+    });
+    assert_eq!(found, ["unjustified CLOCK_OFFSET"]);
+}
+
+#[test]
+fn a_partition_does_not_justify_refusing_a_stale_read_at_a_filled_replica() {
+    let found = violations(async |world, _| {
+        let catalog = world.newest_catalog();
+        let node = node_index(catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas[0]);
+        world.isolate(node);
+        sleep(RECOVERY_TIME).await;
+        let get = Request::Get(get_request(DEFAULT_KEYSPACE, 1, Level::Stale));
+        refuse(world, node, &get, Reason::NoLeader);
+    });
+    assert_eq!(found, ["unjustified NO_LEADER"]);
+}
+
+#[test]
 fn error_logs_overload_and_changed_results_are_reported() {
     let found = violations(async |world, put| {
         let _log = world.causes.log.collect();

@@ -1,0 +1,213 @@
+//! Scripts of requests at a node that lacks data, a split or an upgrade, or whose disk is slow or full.
+
+use quorate_cluster::catalog::next_epoch;
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, SETTING_VERSION, TOUCH_VERSION};
+
+use super::*;
+
+impl Cluster {
+    async fn get(
+        &self,
+        at: usize,
+        keyspace: &str,
+        level: Level,
+        timeout: Duration,
+    ) -> Result<v1::GetResponse, Failure> {
+        match self.serve(at, timeout, Request::Get(get_request(keyspace, 0, level))).await? {
+            Response::Get(got) => Ok(got),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Keeps a node's Raft groups from receiving entries, and from winning elections.
+    fn withhold_log(&self, at: usize) {
+        let is_lost = |body: &Body| match body {
+            Body::Append(append) => !append.entries.is_empty(),
+            other => matches!(other, Body::Snapshot(_) | Body::VoteResponse(_)),
+        };
+        self.network.lose_matching(node_id(at), is_lost, 6 * TIMEOUT);
+    }
+
+    /// Sets the cluster version, and keeps it from rising by itself.
+    async fn set_version(&self, version: ClusterVersion) {
+        let raft = self.process(0).unwrap().raft;
+        let updated = raft.update_catalog(Instant::now() + TIMEOUT, |base| {
+            let mut next = next_epoch(base);
+            for setting in [SETTING_VERSION, crate::upgrade::SETTING_BOOTSTRAP_VERSION] {
+                next.settings.insert(setting.to_owned(), version.to_string());
+            }
+            Ok(next)
+        });
+        updated.await.unwrap();
+    }
+}
+
+/// The read waited for the local replica until its deadline (`raft/src/group/lagging.rs`).
+#[test]
+fn lagging_follower_forwards_linearizable_reads() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.put(0, 0, 1).await;
+        let leader = world.leader(world.locate(0).0).unwrap();
+        let follower = (leader + 1) % 3;
+        world.withhold_log(follower);
+        let revision = world.put(leader, 0, 2).await;
+        let timeout = Duration::from_millis(800);
+        // Only the first read waits for the follower.
+        for time_max in [timeout, timeout / 10] {
+            let started = Instant::now();
+            let got = world.get(follower, world.keyspace(), Level::Linearizable, timeout).await;
+            assert_eq!(got.unwrap().entry.unwrap().revision, revision);
+            assert!(started.elapsed() < time_max, "{:?}", started.elapsed());
+        }
+    });
+}
+
+/// The read was refused if closing a timestamp timed out (`gateway/src/strong/read_point.rs`).
+#[test]
+fn bounded_read_is_served_on_slow_disks() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.put(0, 0, 1).await;
+        world.all().for_each(|at| world.disk(at).set_sync_latency(Duration::from_millis(700)));
+        sleep(DETECTION_TIME).await;
+        for at in world.all() {
+            let level = Level::Bounded { staleness_ms: 600 };
+            assert!(world.get(at, world.keyspace(), level, TIMEOUT).await.unwrap().found);
+        }
+    });
+}
+
+/// It refused them, although the range had begun empty (`raft/src/group/filling.rs`).
+#[test]
+fn initial_replica_without_entries_serves_stale_reads_once_it_is_alone() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.withhold_log(2);
+        sleep(DETECTION_TIME).await;
+        let (gateway, keyspace) = (world.process(0).unwrap().gateway, Workload::Quota.keyspace());
+        let request = Workload::Quota.create_request(&world.plan);
+        gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT).await.unwrap();
+        let put = Request::Put(put_request(keyspace, 0, 1, Level::Linearizable));
+        // Node 3 may be the first candidate, which delays the election.
+        world.serve(0, 2 * TIMEOUT, put).await.unwrap();
+        sleep(DETECTION_TIME).await;
+        assert!(world.get(2, keyspace, Level::Stale, TIMEOUT).await.unwrap().found);
+        world.isolate(2);
+        sleep(DETECTION_TIME).await;
+        assert!(!world.get(2, keyspace, Level::Stale, TIMEOUT).await.unwrap().found);
+        let scan = v1::ScanRequest {
+            keyspace: keyspace.to_owned(),
+            consistency: Level::Stale.to_proto(),
+            ..v1::ScanRequest::default()
+        };
+        world.serve(2, TIMEOUT, Request::Scan(scan)).await.unwrap();
+    });
+}
+
+#[test]
+fn empty_replica_on_a_new_disk_refuses_stale_reads_even_if_it_is_alone() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.put(0, 0, 1).await;
+        sleep(DETECTION_TIME).await;
+        world.stop(2, |_| SimDisk::new());
+        world.withhold_log(2);
+        world.restart(2).await;
+        let range = world.locate(0).0;
+        world.until("the new replica is open", || world.group(2, range).is_some()).await;
+        world.isolate(2);
+        sleep(DETECTION_TIME).await;
+        let failure = world.get(2, world.keyspace(), Level::Stale, TIMEOUT).await.unwrap_err();
+        assert_eq!(failure.reason, Some(Reason::NoLeader), "{}", failure.message);
+    });
+}
+
+/// The node knew the new range's ID, but not that it served (`gateway/src/routing/newer_ranges.rs`).
+#[test]
+fn node_that_missed_the_end_of_a_split_does_not_call_a_handle_invalid() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.put(0, 0, 1).await;
+        let parent = world.locate(0).0;
+        let lagging = if world.leader(parent) == Some(2) { 1 } else { 2 };
+        let raft = world.process(lagging).unwrap().raft;
+        let isolate = async {
+            drop(raft.watch_catalog().wait_for(|it| !it.splitting().is_empty()).await.unwrap());
+            world.isolate(lagging);
+        };
+        let split = world.request_split(world.process(0).unwrap(), world.keyspace(), encode_key(5));
+        tokio::join!(isolate, split);
+        world.until("the range splits", || world.locate(0).0 != parent).await;
+        let range = world.locate(0).0;
+        assert!(raft.catalog().range(range).is_some() && !raft.catalog().serves(range));
+        let handle = format!("r{range}-0000000000000007-1");
+        let outcome = Request::Outcome(v1::OutcomeRequest { handle });
+        let failure = world.serve(lagging, TIMEOUT, outcome.clone()).await.unwrap_err();
+        assert_eq!(failure.reason, Some(Reason::RangeMoved), "{}", failure.message);
+        world.network.heal();
+        world.serve(lagging, TIMEOUT, outcome).await.unwrap();
+    });
+}
+
+/// The error was final, and asked for an upgrade that had finished (`gateway/src/operations/retries.rs`).
+#[test]
+fn node_that_missed_an_upgrade_does_not_refuse_its_features() {
+    script(plan(3, Workload::Registers), async |world| {
+        world.put(0, 0, 1).await;
+        world.set_version(ClusterVersion(TOUCH_VERSION.0 - 1)).await;
+        sleep(DETECTION_TIME).await;
+        let touch = Request::Touch(v1::TouchRequest {
+            keyspace: world.keyspace().to_owned(),
+            key: encode_key(0),
+            ttl_ms: 60_000,
+            ..v1::TouchRequest::default()
+        });
+        let mut process = world.process(2).unwrap();
+        let mut reason = async || process.serve(touch.clone(), TIMEOUT).await?.err()?.reason();
+        assert_eq!(reason().await, Some(Reason::FieldInvalid));
+        world.isolate(2);
+        world.set_version(CLUSTER_VERSION).await;
+        assert_eq!(reason().await, Some(Reason::NoLeader));
+        world.network.heal();
+        sleep(DETECTION_TIME).await;
+        assert_eq!(reason().await, None);
+    });
+}
+
+/// The voters had no members, so they never campaigned (`raft/src/node/initial_members.rs`).
+#[test]
+fn new_range_elects_a_leader_after_its_first_candidate_has_failed() {
+    script(plan(3, Workload::Registers), async |world| {
+        let (raft, keyspace) = (world.process(0).unwrap().raft, Workload::Quota.keyspace());
+        let is_response = |body: &Body| matches!(body, Body::VoteResponse(_));
+        for at in world.all() {
+            world.network.lose_matching(node_id(at), is_response, DETECTION_TIME);
+        }
+        let gateway = world.process(0).unwrap().gateway;
+        let request = Workload::Quota.create_request(&world.plan);
+        let created = gateway.boxed().create_keyspace(request, Instant::now() + TIMEOUT);
+        _ = tokio::time::timeout(Duration::from_millis(500), created).await;
+        let range = raft.catalog().keyspace(keyspace).unwrap().ranges[0].clone();
+        let nodes = Vec::from_iter(range.replicas.iter().copied().map(node_index));
+        for voter in &nodes[1..] {
+            let log = world.process(*voter).unwrap().raft.log().group(range.id.0);
+            assert!(log.vote().is_some() && log.last().is_none(), "{:?}", log.last());
+        }
+        world.kill(nodes[0]);
+        let put = Request::Put(put_request(keyspace, 0, 1, Level::Linearizable));
+        world.serve(nodes[1], TIMEOUT, put).await.unwrap();
+    });
+}
+
+/// A new node has no ballast to release. The simulator took its failure to start for a violation.
+#[test]
+fn new_node_starts_once_its_disk_has_space() {
+    let mut plan = plan(4, Workload::Registers);
+    let (at, duration) = (Duration::ZERO, Duration::ZERO);
+    let scheduled = |fault| ScheduledFault { number: 0, at, duration, fault };
+    plan.faults = [Fault::Join, Fault::FillDisks(0, 0)].map(scheduled).into();
+    script(plan, async |world| {
+        world.disk(3).leave_free(0);
+        world.join();
+        sleep(DETECTION_TIME).await;
+        assert!(world.process(3).is_none());
+        world.free_disk(3);
+        world.until("the node starts", || world.process(3).is_some()).await;
+    });
+}
