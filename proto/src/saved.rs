@@ -1,7 +1,7 @@
 //! A key's live values in backup form. Their dots are omitted, because they are meaningless in another
 //! cluster. Also the digests by which a backup is compared with its source.
 
-use quorate_types::causal::Value;
+use quorate_types::causal::{Amendments, Value};
 use quorate_types::{Actor, Author, Dot, Timestamp, stable_hash};
 
 use crate::v1::{ContentDigest, SavedValue};
@@ -29,6 +29,7 @@ impl From<SavedValue> for Value {
             expiry: (saved.expires_at != 0).then_some(Timestamp(saved.expires_at)),
             author: Author(saved.author),
             attempt: None,
+            amendments: Amendments::NONE,
         }
     }
 }

@@ -12,7 +12,7 @@ use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Catalog, command};
-use quorate_raft::{UpdateError, adds_data};
+use quorate_raft::{Footprint, UpdateError};
 use tokio::time::Instant;
 use tonic::Status;
 use tracing_mutex::parkinglot::Mutex;
@@ -142,7 +142,7 @@ impl EtcdStore {
         if is_raised(AlarmType::Corrupt) && !is_read_only(operation) {
             return Err(errors::corrupt());
         }
-        if is_raised(AlarmType::Nospace) && adds_data(operation) {
+        if is_raised(AlarmType::Nospace) && Footprint::of(operation).adds_data() {
             Err(errors::no_space())
         } else {
             Ok(())

@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
+use quorate_cluster::version::KEY_EVALUATION_VERSION;
 use quorate_gateway::keyring::settings::needed_keys;
 use quorate_gateway::request::key::keyspace;
 use quorate_gateway::request::secret_marks::is_secret;
 use quorate_gateway::{Context, Gateway, GatewayError};
+use quorate_proto::internal::Rewrite;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::sealed::key_id;
 use quorate_types::{
     Author, KeyInterval, Mode, Partitioning, RESERVED_PREFIX, key_at, position_of, prefix_end,
-    user_interval,
+    stable_hash, user_interval,
 };
 use tokio::time::Instant;
 use tonic::Code;
@@ -170,7 +172,11 @@ impl Rewriter<'_> {
     async fn rewrite(&self, row: &v1::SavedRow) -> Result<Outcome, GatewayError> {
         let Rewriter { gateway, keyspace, deadline } = *self;
         let skipped = |problem: &str| Ok(Outcome::Skipped(problem.to_owned()));
-        if row.values.len() > 1 && row.lease != 0 {
+        // Only the eventual store and contexts refer to the identity of a value.
+        let keeps_identity = keyspace.options.mode == Mode::Mixed
+            && !keyspace.options.conflict.is_typed()
+            && gateway.node().catalog().cluster_version() >= KEY_EVALUATION_VERSION;
+        if row.values.len() > 1 && row.lease != 0 && !keeps_identity {
             return skipped("it has both a lease and siblings; write the value that should remain");
         }
         let (keyring, mut values) = (gateway.keyring(), row.values.clone());
@@ -194,17 +200,28 @@ impl Rewriter<'_> {
                     keyring.seal(&active, &row.key, &value.payload, gateway.random_bytes())?;
             }
         }
+        let rewrite = if keeps_identity {
+            let amendments = row.values.iter().zip(values).map(|(old, new)| v1::ValueAmendment {
+                written_at: old.written_at,
+                payload_hash: stable_hash(&old.payload),
+                payload: Some(new.payload),
+                ..v1::ValueAmendment::default()
+            });
+            Rewrite { amendments: amendments.collect(), ..Rewrite::default() }
+        } else {
+            Rewrite { values, ..Rewrite::default() }
+        };
         let request = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: keyspace.name.clone(),
             key: row.key.clone(),
             expect: Some(v1::Expect { state: Some(v1::expect::State::Revision(row.revision)) }),
-            value: v1::SavedRow { values, ..v1::SavedRow::default() }.encode_to_vec().into(),
+            value: rewrite.encode_to_vec().into(),
             ttl_ms: row
                 .values
                 .first()
                 .and_then(|stored| self.remaining_ms(row.revision, stored))
                 .map_or(0, |ms| ms.max(1)),
-            lease: row.lease,
+            lease: if keeps_identity { 0 } else { row.lease },
             ..v1::CompareAndSetRequest::default()
         });
         let context = Context {

@@ -17,6 +17,7 @@
 //! An actor implicitly belongs to the range whose clock contains it. Every encoding starts with a version
 //! byte, so actors of other ranges can be added later.
 
+mod amendment;
 mod attempt;
 mod basis;
 mod batch;
@@ -47,6 +48,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ParseError;
 
+pub use amendment::{Amendments, share_amendments};
 pub use attempt::{Attempt, WriteTag, count_writes, hidden_copies, with_copies};
 pub use basis::narrow_contexts;
 pub use batch::accept_all;

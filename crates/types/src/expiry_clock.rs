@@ -33,6 +33,9 @@ impl From<Timestamp> for ExpiryClock {
 }
 
 impl ExpiryClock {
+    /// A clock by which no value has expired.
+    pub const BEFORE_ALL: ExpiryClock = ExpiryClock { now: Timestamp::ZERO, lead: Duration::ZERO };
+
     /// The clock whose revision time is `lead` ahead of `wall`.
     pub fn from_wall(wall: Timestamp, lead: Duration) -> ExpiryClock {
         let now = wall.saturating_add(lead);

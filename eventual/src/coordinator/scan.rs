@@ -479,6 +479,7 @@ mod tests {
             expiry: None,
             author: Author::NONE,
             attempt: None,
+            amendments: Default::default(),
         };
         KeyState::new([(dot(counter), value)], Dots::new())
     }

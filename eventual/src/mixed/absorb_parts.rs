@@ -134,6 +134,7 @@ mod tests {
                 expiry: None,
                 author: Author::NONE,
                 attempt: None,
+                amendments: Default::default(),
             };
             (Dot::new(ACTOR, u64::from(counter)), value)
         });

@@ -74,6 +74,7 @@ mod tests {
                 expiry: None,
                 author: Author::NONE,
                 attempt: None,
+                amendments: Default::default(),
             };
             let values = [dot(1), dot(2)].into_iter().zip(timestamps.map(value));
             KeyState::new(values, Dots::new())

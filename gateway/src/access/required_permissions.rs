@@ -192,7 +192,12 @@ impl RequiresPermissions for v1::LinkStepRequest {
         use v1::link_step_request::Step;
         let permission = match self.step {
             Some(
-                Step::Describe(_) | Step::List(_) | Step::Sum(_) | Step::Read(_) | Step::Leases(_),
+                Step::Describe(_)
+                | Step::List(_)
+                | Step::Sum(_)
+                | Step::Read(_)
+                | Step::Leases(_)
+                | Step::Expired(_),
             ) => Read,
             Some(Step::Join(_) | Step::Leave(_) | Step::Write(_)) | None => Admin,
         };

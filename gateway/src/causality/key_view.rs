@@ -11,8 +11,8 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::version::CONTEXT_SOURCE_VERSION;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
-use quorate_raft::Group;
 use quorate_raft::machine::live_values;
+use quorate_raft::{CommittedReader, Group};
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
     Context as Seen, ContextSource, Dot, Dots, KeyState, Value, part_expiries,
@@ -24,7 +24,9 @@ use crate::causality::{Causality, typed};
 use crate::planted_bugs;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
+use crate::request::errors::range::from_engine_error;
 use crate::request::key::{KeyRef, range_of};
+use crate::request::response::key_value;
 
 /// A key as it is returned to clients.
 #[derive(Default)]
@@ -35,7 +37,7 @@ pub(crate) struct KeyView {
     pub(crate) sibling_count: usize,
     pub(crate) typed: Option<v1::TypedValue>,
     /// See `GetResponse::parts_expire_at`.
-    parts_expire_at: Vec<u64>,
+    pub(crate) parts_expire_at: Vec<u64>,
     pub(crate) context: Bytes,
     /// The dots of the context, if the key was read from committed state.
     pub(crate) seen: Option<Dots>,
@@ -155,14 +157,12 @@ impl Causality {
         &self,
         key_ref: &KeyRef<'_>,
         group: &Group,
+        reader: &CommittedReader<'_>,
     ) -> Result<KeyView, GatewayError> {
-        let (version, seen) = group
-            .version_and_seen(&key_ref.key)
-            .map_err(crate::request::errors::range::from_engine_error)?;
-        let live = live_values(&key_ref.key, version.clone())
-            .map_err(crate::request::errors::range::from_engine_error)?;
+        let (version, seen) = group.version_and_seen(&key_ref.key).map_err(from_engine_error)?;
+        let live = live_values(&key_ref.key, version.clone()).map_err(from_engine_error)?;
         let source = self.context_source(group.range_id(), live.iter());
-        let mut view = self.version_view(key_ref, version)?;
+        let mut view = self.version_view(key_ref, version, reader)?;
         view.context = self.seal_context(key_ref, &seen, source);
         view.seen = Some(seen);
         Ok(view)
@@ -192,34 +192,36 @@ impl Causality {
         })
     }
 
-    /// The client's view of a version of a key.
+    /// The client's view of a committed version of a key.
     pub(crate) fn version_view(
         &self,
         key_ref: &KeyRef<'_>,
         version: Option<Version>,
-    ) -> Result<KeyView, GatewayError> {
-        self.version_view_at(key_ref, version, || self.node.expiry_clock())
-    }
-
-    /// Like `version_view`, evaluated at the time `now`, which a plain value does not need.
-    pub(crate) fn version_view_at(
-        &self,
-        key_ref: &KeyRef<'_>,
-        version: Option<Version>,
-        now: impl FnOnce() -> ExpiryClock,
+        reader: &CommittedReader<'_>,
     ) -> Result<KeyView, GatewayError> {
         let Some(version) = version else {
             return Ok(KeyView::default());
         };
         if version.causal.is_none() {
-            let entry = crate::request::response::key_value(key_ref.user_key.clone(), version);
-            return Ok(KeyView { entry: Some(entry), ..KeyView::default() });
+            let shown =
+                reader.first_value(&key_ref.key, Some(version)).map_err(from_engine_error)?;
+            let entry = shown.map(|it| key_value(key_ref.user_key.clone(), it));
+            return Ok(KeyView { entry, ..KeyView::default() });
         }
         let revision = version.revision;
-        let live = live_values(&key_ref.key, Some(version))
-            .map_err(crate::request::errors::range::from_engine_error)?;
-        let state = KeyState::new(live, Dots::new());
-        let mut view = self.key_view_at(key_ref, &state, now())?;
+        let live = reader.values(&key_ref.key, version).map_err(from_engine_error)?;
+        self.values_view(key_ref, revision, live, ExpiryClock::BEFORE_ALL)
+    }
+
+    /// The client's view of those values of the version at `revision` that have not expired at `now`.
+    pub(crate) fn values_view(
+        &self,
+        key_ref: &KeyRef<'_>,
+        revision: u64,
+        live: Vec<(Dot, Value)>,
+        now: ExpiryClock,
+    ) -> Result<KeyView, GatewayError> {
+        let mut view = self.key_view_at(key_ref, &KeyState::new(live, Dots::new()), now)?;
         // All values are stored in one version, so compares use that version's revision.
         for value in view.entry.iter_mut().chain(&mut view.siblings) {
             value.revision = revision;
@@ -247,7 +249,8 @@ impl Causality {
         let reading = quorate_types::causal::evaluate(policy, &state, now);
         let reading = reading.map_err(EventualError::from)?;
         let typed = typed::value(&reading);
-        let expiries = part_expiries(policy, &state, &reading, now).into_iter();
+        let expiries =
+            part_expiries(policy, &state, &reading, now, || self.node.expiry_clock()).into_iter();
         let mut values = typed::values(key_ref.user_key, &reading).into_iter();
         let entry = values.next().or_else(|| {
             typed
@@ -300,14 +303,15 @@ impl Causality {
         reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
     }
 
-    /// The resulting value of a typed key, as far as its coordinator knows.
+    /// The resulting value of a typed key at `now`, as far as its coordinator knows.
     pub(crate) fn resulting_typed_value(
         &self,
         keyspace: &KeyspaceView,
         state: &KeyState,
+        now: ExpiryClock,
     ) -> Result<Option<v1::TypedValue>, GatewayError> {
         let policy = keyspace.options.conflict;
-        let reading = quorate_types::causal::evaluate(policy, state, self.node.expiry_clock());
+        let reading = quorate_types::causal::evaluate(policy, state, now);
         let typed = typed::value(&reading.map_err(EventualError::from)?);
         // The write has succeeded, and a key that exceeds a message must not make it look failed.
         Ok(typed.filter(|typed| typed.encoded_len() <= RESPONSE_MAX_BYTES))

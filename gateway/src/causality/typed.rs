@@ -29,23 +29,14 @@ pub(crate) fn update_ttl(
 
 /// The plain values of a key, the newest first.
 pub fn values(key: &Bytes, reading: &Reading) -> Vec<v1::KeyValue> {
-    match reading {
-        Reading::Siblings(shown) => {
-            let mut shown: Vec<&VisibleValue> = shown.iter().collect();
-            shown.sort_by_key(|value| std::cmp::Reverse((value.timestamp, value.dot)));
-            shown.into_iter().map(|value| entry(key, value)).collect()
-        }
-        // The losing values stay live until a write that has seen them replaces them. Receipts count them.
-        Reading::Latest { shown, .. } => vec![entry(key, shown)],
-        Reading::Absent | Reading::Counter(_) | Reading::Set(_) | Reading::Map(_) => Vec::new(),
-    }
+    reading.values().into_iter().map(|value| entry(key, value)).collect()
 }
 
 fn entry(key: &Bytes, shown: &VisibleValue) -> v1::KeyValue {
     v1::KeyValue {
         key: key.clone(),
         value: shown.value.clone(),
-        revision: shown.timestamp.0,
+        revision: shown.changed_at.0,
         expires_at: shown.expiry.map_or(0, |expiry| expiry.0),
         dot: shown.dot.to_string(),
         siblings: 0,

@@ -421,7 +421,11 @@ impl EventualPath {
             |request_id| Request::Update(v1::UpdateRequest { request_id, ..request.clone() });
         let respond = |written: EventualWriteResult| {
             Ok(v1::UpdateResponse {
-                typed: self.causality.resulting_typed_value(keyspace, &written.state)?,
+                typed: self.causality.resulting_typed_value(
+                    keyspace,
+                    &written.state,
+                    self.node.expiry_clock(),
+                )?,
                 receipt: Some(written.receipt),
                 dot: written.dot,
             })

@@ -198,10 +198,13 @@ impl RaftCommittedState {
             let reason = "this replica is not the leader".to_owned();
             return Err(EventualError::NotCommitted { range, reason });
         }
-        match group.propose(command, deadline).await {
-            Ok(proposed) => Ok((group, proposed)),
-            Err(error) => Err(EventualError::NotCommitted { range, reason: error.to_string() }),
-        }
+        let is_ladder = matches!(&command.operation, Some(command::Operation::Update(it)) if !it.is_majority_write);
+        let checker = (is_ladder && group.has_quotas()).then(|| self.0.quota_checker()).flatten();
+        let proposed = match checker {
+            Some(checker) => checker.propose(&group, command, deadline).await,
+            None => group.propose(command, deadline).await.map_err(|error| error.to_string()),
+        };
+        Ok((group, proposed.map_err(|reason| EventualError::NotCommitted { range, reason })?))
     }
 
     /// Whether a replica may have less committed state than an earlier replica of its range on this node.

@@ -188,6 +188,7 @@ impl Gateway {
         let handler = peer_handler(&gateway);
         gateway.node().set_forward_handler(handler);
         let shared = &gateway.shared;
+        shared.node.set_quota_checker(Arc::<StrongPath>::downgrade(&shared.strong));
         tokio::spawn(clock_check::run(Arc::downgrade(&shared.lifecycle)));
         tokio::spawn(foreign_leases::run(Arc::downgrade(&shared.strong)));
         tokio::spawn(transactions::run(Arc::downgrade(&shared.strong)));

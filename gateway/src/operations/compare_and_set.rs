@@ -1,6 +1,7 @@
 //! Compare-and-set: a conditional write, which only the log can serve.
 
 use bytes::Bytes;
+use quorate_proto::internal::Rewrite;
 use quorate_proto::v1;
 use quorate_types::{Operation, boxed_future};
 
@@ -29,10 +30,10 @@ impl Operations {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let relaxed = context.is_rewrite.then(|| validate::for_rewrite(&keyspace.options));
         let options = relaxed.as_ref().unwrap_or(&keyspace.options);
-        let (value, siblings) = if context.is_rewrite {
+        let (value, rewrite) = if context.is_rewrite {
             rewritten_values(&request.value)?
         } else {
-            (request.value.clone(), Vec::new())
+            (request.value.clone(), Rewrite::default())
         };
         validate::key("key", &request.key, options)?;
         validate::value("value", &value, options)?;
@@ -59,16 +60,18 @@ impl Operations {
         }
         self.causality.fence(keyspace, &request.key, consistency, &context).await?;
         let context = write_context(keyspace, Operation::CompareAndSet, consistency, context)?;
-        self.strong.compare_and_set(keyspace, expiry, &request, value, siblings, context).await
+        self.strong.compare_and_set(keyspace, expiry, &request, value, rewrite, context).await
     }
 }
 
-/// Decodes the value of a [rewrite](Context::is_rewrite) into either a single value or siblings.
-fn rewritten_values(row: &Bytes) -> Result<(Bytes, Vec<v1::SavedValue>), GatewayError> {
-    let row: v1::SavedRow = prost::Message::decode(row.clone()).unwrap_or_default();
-    match row.values.len() {
-        0 => Err(GatewayError::internal("invalid values in a rewrite")),
-        1 => Ok((row.values[0].payload.clone(), Vec::new())),
-        _ => Ok((Bytes::new(), row.values)),
+/// Decodes the value of a [rewrite](Context::is_rewrite) into either a single value, or siblings or amendments.
+fn rewritten_values(encoded: &Bytes) -> Result<(Bytes, Rewrite), GatewayError> {
+    let rewrite: Rewrite = prost::Message::decode(encoded.clone()).unwrap_or_default();
+    match &rewrite.values[..] {
+        [] if rewrite.amendments.is_empty() => {
+            Err(GatewayError::internal("invalid values in a rewrite"))
+        }
+        [only] => Ok((only.payload.clone(), Rewrite::default())),
+        _ => Ok((Bytes::new(), rewrite)),
     }
 }

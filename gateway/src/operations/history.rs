@@ -12,7 +12,7 @@ use quorate_raft::Group;
 use quorate_raft::machine::ByteBudget;
 use quorate_storage::engine::{HistoryEntry, Version};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{Api, Effect, Revision, boxed_future};
+use quorate_types::{Api, Effect, KeyspaceOptions, Revision, boxed_future};
 
 use crate::causality::session::Observed;
 use crate::operations::Operations;
@@ -24,7 +24,7 @@ use crate::request::key::any_keyspace;
 use crate::request::ladder::run_ladder;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::response::key_value;
+use crate::request::response::earlier_key_value;
 use crate::request::{consistency, validate};
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::{AttemptError, RouteParams};
@@ -88,7 +88,7 @@ impl Operations {
                 let (session, snapshot) = (&read.session, waiting.await?);
                 let catalog = self.node.catalog();
                 let to_entry =
-                    |entry| history_entry(user_key, keyspace.options.api, catalog.access(), entry);
+                    |entry| history_entry(user_key, &keyspace.options, catalog.access(), entry);
                 let (entries, next) =
                     page.read(&group, &read.key, to_entry).map_err(AttemptError::Rejected)?;
                 let token = next.filter(|_| has_pages).map(|at| PageToken {
@@ -185,20 +185,20 @@ impl HistoryPage {
 
 fn history_entry(
     user_key: &Bytes,
-    api: Api,
+    options: &KeyspaceOptions,
     access: &AccessView,
     entry: HistoryEntry,
 ) -> Result<v1::history_response::Entry, GatewayError> {
     let deleted = entry.value.is_none();
     let mut version = match entry.value {
-        Some(version) => key_value(user_key.clone(), version),
+        Some(version) => earlier_key_value(options.conflict, user_key.clone(), version)?,
         None => v1::KeyValue {
             key: user_key.clone(),
             revision: entry.revision,
             ..v1::KeyValue::default()
         },
     };
-    if api == Api::Etcd {
+    if options.api == Api::Etcd {
         // Values written through the etcd API are stored together with their counters.
         let decoded = mvccpb::KeyValue::decode(version.value);
         version.value = decoded.map_err(|error| GatewayError::internal(error.to_string()))?.value;

@@ -27,6 +27,7 @@ use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::receipt;
+use crate::request::response::key_value;
 use crate::routing::leader::AttemptError;
 use crate::scan::row_bytes;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
@@ -281,6 +282,7 @@ impl Queries {
     ) -> Result<v1::QueryResponse, GatewayError> {
         let (scan, lookup, table, at) = (builder.scan, builder.lookup, group.table(), snapshot.at);
         group.count_request(None);
+        let reader = &snapshot.reader(group, scan.keyspace.options.conflict, scan.level);
         while let Some(request) = builder.next_request(at) {
             let found = table.index_page(&request).map_err(|error| match error {
                 EngineError::IndexNotBuilt { .. } => {
@@ -295,10 +297,13 @@ impl Queries {
                     None => table.get(&key_ref.key),
                 };
                 let mut version = version.map_err(from_engine_error)?;
-                if let Some(version) = version.as_mut().filter(|_| lookup.first_values) {
-                    version.causal = None;
+                if lookup.first_values {
+                    version =
+                        reader.first_value(&key_ref.key, version).map_err(from_engine_error)?;
+                    let entry = version.map(|it| key_value(key_ref.user_key.clone(), it));
+                    return Ok(KeyView { entry, ..KeyView::default() });
                 }
-                self.causality.version_view(key_ref, version)
+                self.causality.version_view(key_ref, version, reader)
             })?;
             if has_more {
                 tokio::task::yield_now().await;

@@ -4,11 +4,13 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_raft::machine::evaluate_key;
 use quorate_storage::engine::Version;
-use quorate_types::Effect;
+use quorate_types::{ConflictPolicy, Effect};
 
 use crate::request::budget::is_omitted;
 use crate::request::errors::GatewayError;
+use crate::request::errors::range::from_engine_error;
 
 /// The result of a request inside the gateway. A response has over 500 bytes and a request almost 300, and every
 /// `async fn` that takes or returns one by value copies it. Requests are therefore borrowed, and responses boxed.
@@ -236,7 +238,17 @@ pub(crate) fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect
     }
 }
 
-/// Converts a version of a key to protobuf.
+/// Converts a stored version to protobuf, as a get showed it before any of its values expired.
+pub(crate) fn earlier_key_value(
+    policy: ConflictPolicy,
+    key: Bytes,
+    version: Version,
+) -> Result<v1::KeyValue, GatewayError> {
+    let shown = evaluate_key(policy, &key, version, |_| false).map_err(from_engine_error)?;
+    Ok(shown.map(|it| key_value(key, it.version)).unwrap_or_default())
+}
+
+/// Converts a plain or evaluated version of a key to protobuf.
 pub(crate) fn key_value(key: Bytes, version: Version) -> v1::KeyValue {
     v1::KeyValue {
         key,

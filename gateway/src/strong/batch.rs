@@ -204,7 +204,13 @@ impl StrongPath {
             let revision = Revision(committed.receipt.revision);
             let outcome = committed.proposed.applied.outcome;
             Ok(v1::BatchResponse {
-                results: results(outcome, revision, &part.operations, committed.group)?,
+                results: results(
+                    outcome,
+                    revision,
+                    &part.operations,
+                    committed.group,
+                    batch.keyspace.options.conflict,
+                )?,
                 receipt: Some(committed.receipt),
             })
         };
@@ -231,8 +237,11 @@ impl StrongPath {
                     context.deadline,
                 );
                 let snapshot = waiting.await?;
-                let results =
-                    read_atomically(&part.operations, &group).map_err(AttemptError::Rejected)?;
+                let policy = batch.keyspace.options.conflict;
+                let reader_at =
+                    |newest| snapshot.clone().including([newest]).reader(&group, policy, level);
+                let results = read_atomically(&part.operations, &group, reader_at)
+                    .map_err(AttemptError::Rejected)?;
                 let entries = results.iter().filter_map(|result| result.entry.as_ref());
                 let snapshot = snapshot.including(entries.map(|entry| entry.revision));
                 let receipt =

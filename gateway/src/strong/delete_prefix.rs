@@ -17,6 +17,7 @@ use crate::request::errors::range::unexpected_outcome;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::strong::StrongPath;
+use crate::strong::range_page::MORE;
 use crate::strong::write::{CommittedWrite, Write};
 
 /// Maximum number of keys that one call deletes from one range. A call ends once its total reaches this.
@@ -89,7 +90,8 @@ impl StrongPath {
                     step.revision = step.revision.max(part.revision);
                     tokens.extend(part.receipt.iter().map(|receipt| receipt.session_token.clone()));
                     step.receipt = part.receipt.or(step.receipt);
-                    if part.deleted >= u64::from(STEP_KEYS_MAX) {
+                    if part.deleted >= u64::from(STEP_KEYS_MAX) || !part.next_page_token.is_empty()
+                    {
                         step.next_page_token = self.step_token(keyspace, range, request);
                         break;
                     }
@@ -178,10 +180,9 @@ impl StrongPath {
 }
 
 fn delete_response(committed: CommittedWrite<'_>) -> Result<v1::DeleteResponse, GatewayError> {
-    let deleted = match &committed.proposed.applied.outcome {
-        ApplyOutcome::Written { deleted, .. } | ApplyOutcome::Deduplicated { deleted, .. } => {
-            *deleted
-        }
+    let (deleted, expired) = match &committed.proposed.applied.outcome {
+        ApplyOutcome::Written { deleted, unseen } => (*deleted, *unseen),
+        ApplyOutcome::Deduplicated { deleted, .. } => (*deleted, 0),
         ApplyOutcome::Compared { .. }
         | ApplyOutcome::Transacted { .. }
         | ApplyOutcome::Updated { .. }
@@ -190,10 +191,12 @@ fn delete_response(committed: CommittedWrite<'_>) -> Result<v1::DeleteResponse, 
         | ApplyOutcome::Refused(_)
         | ApplyOutcome::Nothing => return Err(unexpected_outcome(&committed.proposed)),
     };
+    // Expired keys are not reported, but they too fill a step.
+    let has_more = deleted + expired >= u64::from(STEP_KEYS_MAX);
     Ok(v1::DeleteResponse {
         deleted,
         revision: committed.receipt.revision,
-        next_page_token: Bytes::new(),
+        next_page_token: if has_more { Bytes::from_static(MORE) } else { Bytes::new() },
         receipt: Some(committed.receipt),
         dot: String::new(),
     })

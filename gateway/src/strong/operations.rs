@@ -7,10 +7,11 @@ use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::internal::{TransactionOperation, Write, transaction_operation};
 use quorate_proto::v1::{self, operation::Operation as Op};
-use quorate_raft::Group;
 use quorate_raft::machine::{ApplyOutcome, GetReader, Results, TxnResult};
+use quorate_raft::{CommittedReader, Group};
 use quorate_storage::engine::Version;
-use quorate_types::{KeyspaceOptions, Revision};
+use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{ConflictPolicy, KeyspaceOptions, Revision};
 
 use crate::request::budget::omitted_result;
 use crate::request::errors::GatewayError;
@@ -99,20 +100,33 @@ impl EncodedOperation {
 }
 
 /// Reads all gets from the table atomically, so no log entry is seen in part. Gets beyond the response's
-/// budget are omitted.
-pub(crate) fn read_atomically(
+/// budget are omitted. `reader_at` returns a reader of a state that includes a revision.
+pub(crate) fn read_atomically<'a>(
     gets: &[EncodedOperation],
     group: &Group,
+    reader_at: impl FnOnce(u64) -> CommittedReader<'a>,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     // The reader asks for each key once, in this order.
     let mut seen = HashSet::with_capacity(gets.len());
     let keys = gets.iter().map(|get| &get.key[..]);
     let keys: Vec<&[u8]> = keys.filter(|key| seen.insert(*key)).collect();
     let mut versions = group.table().multi_get_iter(&keys).map_err(from_engine_error)?;
+    // All keys are evaluated as of the newest version among them.
+    let (mut first, mut bytes, mut newest) = (Vec::new(), 0, 0);
+    while bytes <= RESPONSE_MAX_BYTES
+        && let Some(version) = versions.next()
+    {
+        if let Ok(Some(found)) = &version {
+            (bytes, newest) = (bytes + found.bytes(), found.revision.max(newest));
+        }
+        first.push(version);
+    }
+    let (mut versions, state) = (first.into_iter().chain(versions), reader_at(newest));
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
-        let result = reader.get(&get.key, || versions.next().unwrap_or(Ok(None)));
+        let result = reader
+            .get(&get.key, || state.first_value(&get.key, versions.next().unwrap_or(Ok(None))?));
         Ok(get.result(result.map_err(from_engine_error)?))
     });
     results.collect()
@@ -125,13 +139,14 @@ pub(crate) fn results(
     revision: Revision,
     operations: &[EncodedOperation],
     group: &Group,
+    policy: ConflictPolicy,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     match outcome {
         ApplyOutcome::Transacted { results, .. } if results.len() == operations.len() => {
             let pairs = results.into_iter().zip(operations);
             Ok(pairs.map(|(result, operation)| result_of(result, operation)).collect())
         }
-        _ => reconstruct_results(operations, revision, group),
+        _ => reconstruct_results(operations, revision, group, policy),
     }
 }
 
@@ -154,9 +169,13 @@ fn reconstruct_results(
     operations: &[EncodedOperation],
     revision: Revision,
     group: &Group,
+    policy: ConflictPolicy,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
-    let version_at =
-        |key: &Bytes, revision| group.table().get_at(key, revision).map_err(from_engine_error);
+    let state = group.reader(policy, revision);
+    let version_at = |key: &Bytes, revision| {
+        let version = group.table().get_at(key, revision);
+        version.and_then(|it| state.first_value(key, it)).map_err(from_engine_error)
+    };
     let mut reader = GetReader::new(Results::Wanted);
     // The final version of each key that the list puts, without its value.
     let mut final_versions: HashMap<&Bytes, Option<Version>> = HashMap::new();
@@ -169,11 +188,8 @@ fn reconstruct_results(
             Some(Op::Put(put)) => {
                 // Only the last put of a key is stored. Use that version with this put's value.
                 let current = final_versions.entry(key).or_insert_with(|| {
-                    version_at(key, revision.0).ok().flatten().map(|current| Version {
-                        value: Bytes::new(),
-                        causal: None,
-                        ..current
-                    })
+                    let current = version_at(key, revision.0).ok().flatten();
+                    current.map(|current| Version { value: Bytes::new(), ..current })
                 });
                 let value = put.value.clone();
                 reader.set(key, current.clone().map(|current| Version { value, ..current }));

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1;
-use quorate_raft::Group;
-use quorate_raft::machine::live_values;
-use quorate_storage::engine::ScanRequest;
+use quorate_raft::{CommittedReader, Group};
+use quorate_storage::engine::{ScanRequest, Version};
 use quorate_types::{
     ConflictPolicy, Copies, KeyInterval, Mode, Partitioning, ReadLevel, Revision, user_interval,
 };
@@ -31,6 +30,8 @@ pub(crate) const MORE: &[u8] = &[1];
 const SHARE_MIN_BYTES: usize = 4 << 10;
 /// Rows requested from each range beyond its even share, so that most pages need one fetch per range.
 const SHARE_ROWS_SPARE: usize = 8;
+/// Rows that a scan reads at once while it skips expired keys.
+const SKIP_STEP_ROWS: usize = 256;
 
 /// The interval of user keys that a scan reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,7 +196,8 @@ impl Scan<'_> {
             at: at.map(|at| at.0),
             rows_max: limit.rows,
             bytes_max: limit.bytes,
-            keys_only: self.keys_only,
+            // Whether a map's parts have expired depends on their fields.
+            keys_only: self.keys_only && self.keyspace.options.conflict != ConflictPolicy::Map,
         }
     }
 
@@ -248,6 +250,35 @@ impl StrongPath {
         Ok(snapshot)
     }
 
+    /// A scan's row: the first value that a get would return, a counter's sum, or only the key of a set or map.
+    fn committed_row(
+        &self,
+        scan: &Scan<'_>,
+        range: &RangeView,
+        key: Bytes,
+        version: Version,
+        reader: &CommittedReader<'_>,
+    ) -> Result<Option<v1::KeyValue>, GatewayError> {
+        let (keyspace, options) = (scan.keyspace, &scan.keyspace.options);
+        let user_key = key.slice(options.partitioning.prefix_bytes().min(key.len())..);
+        let is_typed = options.conflict.is_typed();
+        if is_typed && !scan.keys_only {
+            let key_ref = KeyRef { keyspace, range, user_key: &user_key, key };
+            let view = self.causality.version_view(&key_ref, Some(version), reader)?;
+            return Ok(view.entry.is_some().then(|| view.into_row()));
+        }
+        let shown = reader.evaluate(&key, Some(version)).map_err(from_engine_error)?;
+        Ok(shown.map(|shown| {
+            let mut row = key_value(user_key, shown.version);
+            row.siblings =
+                if is_typed { 0 } else { u32::try_from(shown.siblings).unwrap_or(u32::MAX) };
+            if scan.keys_only {
+                row.value = Bytes::new();
+            }
+            row
+        }))
+    }
+
     pub(crate) async fn read_local_page(
         &self,
         scan: &Scan<'_>,
@@ -259,45 +290,33 @@ impl StrongPath {
     ) -> Result<v1::ScanResponse, GatewayError> {
         group.count_request(None);
         let mut request = scan.table_request(range, bounds, snapshot.at, limit);
-        // The table ends a page early after skipping many deleted or newer keys. The client's next page
-        // starts after the last row, so this page needs at least one.
-        let page = loop {
-            let mut page = group.table().scan(&request).map_err(from_engine_error)?;
-            match page.resume.take_if(|_| page.rows.is_empty()) {
-                Some(resume) if bounds.reverse => request.end = resume,
-                Some(resume) => request.start = resume,
-                None => break page,
+        // The table ends a page early after skipping many deleted or newer keys, and all its rows may have expired.
+        // The client's next page starts after the last row, so this page needs at least one.
+        let (mut entries, resume) = loop {
+            let page = group.table().scan(&request).map_err(from_engine_error)?;
+            let read = snapshot.clone().including(page.rows.iter().map(|(_, it)| it.revision));
+            let reader = read.reader(group, scan.keyspace.options.conflict, scan.level);
+            let mut entries = Vec::with_capacity(page.rows.len());
+            for (key, version) in page.rows {
+                entries.extend(self.committed_row(scan, range, key, version, &reader)?);
             }
+            match page.resume {
+                Some(resume) if entries.is_empty() && bounds.reverse => request.end = resume,
+                Some(resume) if entries.is_empty() => request.start = resume,
+                resume => break (entries, resume),
+            }
+            if scan.context.is_expired() {
+                return Err(GatewayError::TimedOut);
+            }
+            request.rows_max = request.rows_max.max(SKIP_STEP_ROWS);
             tokio::task::yield_now().await;
         };
-        let prefix_bytes = scan.keyspace.options.partitioning.prefix_bytes();
-        let entries = page.rows.into_iter().map(|(key, version)| {
-            let user_key = key.slice(prefix_bytes.min(key.len())..);
-            let policy = scan.keyspace.options.conflict;
-            if policy == ConflictPolicy::Siblings && version.causal.is_some() {
-                let live = live_values(&key, Some(version.clone())).map_err(from_engine_error)?;
-                return Ok(v1::KeyValue {
-                    siblings: u32::try_from(
-                        quorate_types::causal::count_writes(&live).saturating_sub(1),
-                    )
-                    .unwrap_or(u32::MAX),
-                    ..key_value(user_key, version)
-                });
-            }
-            if scan.keys_only || !policy.is_typed() {
-                return Ok(key_value(user_key, version));
-            }
-            let (revision, keyspace) = (version.revision, scan.keyspace);
-            let key_ref = KeyRef { keyspace, range, user_key: &user_key, key };
-            let view = self.causality.version_view(&key_ref, Some(version))?;
-            let row = view.into_row();
-            Ok(v1::KeyValue { revision, key: user_key, ..row })
-        });
-        let entries: Result<Vec<_>, GatewayError> = entries.collect();
+        let has_more = resume.is_some() || entries.len() > limit.rows.max(1);
+        entries.truncate(limit.rows.max(1));
         let context = &scan.context;
         Ok(v1::ScanResponse {
-            entries: entries?,
-            next_page_token: page.resume.map_or_else(Bytes::new, |_| Bytes::from_static(MORE)),
+            entries,
+            next_page_token: if has_more { Bytes::from_static(MORE) } else { Bytes::new() },
             at_revision: snapshot.at.map_or(0, |at| at.0),
             receipt: Some(self.read_receipt(
                 scan.session,

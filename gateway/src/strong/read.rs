@@ -151,16 +151,19 @@ impl StrongPath {
         let applied = (level != ReadLevel::Linearizable && at.is_none()).then(|| group.applied());
         let reserved_above =
             applied.filter(|it| it.may_write && group.is_reserved(&read.key)).map(|it| it.closed.0);
+        let reader = &snapshot.reader(group, key_ref.keyspace.options.conflict, level);
         let view = match at {
             None if key_ref.keyspace.options.mode == Mode::Mixed => {
-                self.causality.committed_key_view(key_ref, group)?
+                self.causality.committed_key_view(key_ref, group, reader)?
             }
-            None => self
-                .causality
-                .version_view(key_ref, table.get(&read.key).map_err(from_engine_error)?)?,
+            None => self.causality.version_view(
+                key_ref,
+                table.get(&read.key).map_err(from_engine_error)?,
+                reader,
+            )?,
             Some(at) => {
                 let version = table.get_at(&read.key, at.0).map_err(from_engine_error)?;
-                self.causality.version_view(key_ref, version)?
+                self.causality.version_view(key_ref, version, reader)?
             }
         };
         // The receipt must be built after the table was read.

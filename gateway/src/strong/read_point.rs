@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_raft::{Group, RaftNode, ReadError};
+use quorate_raft::{CommittedReader, Group, RaftNode, ReadError};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{ReadLevel, Revision, Timestamp, boxed_future};
+use quorate_types::{ConflictPolicy, ReadLevel, Revision, Timestamp, boxed_future};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
@@ -42,6 +42,18 @@ pub(crate) struct ReadSnapshot {
 }
 
 impl ReadSnapshot {
+    /// Evaluates the versions that a read at `level` finds at this point. A weak read of the newest state also goes
+    /// by its node's clock. A read at a revision never does, so that all its pages agree.
+    pub(crate) fn reader<'a>(
+        &self,
+        group: &'a Group,
+        policy: ConflictPolicy,
+        level: ReadLevel,
+    ) -> CommittedReader<'a> {
+        let uses_clock = self.at.is_none() && level != ReadLevel::Linearizable;
+        group.reader(policy, self.at.unwrap_or(self.revision)).with_clock(uses_clock)
+    }
+
     /// Advances to the revisions of the versions that an atomic read has returned, which may be newer.
     pub(crate) fn including(self, revisions: impl IntoIterator<Item = u64>) -> ReadSnapshot {
         let revision = revisions.into_iter().map(Revision).fold(self.revision, Revision::max);

@@ -7,14 +7,15 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::transaction_answer::Answer;
 use quorate_proto::internal::transaction_step::Step;
-use quorate_proto::internal::{QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage};
+use quorate_proto::internal::{Command, QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage};
 use quorate_raft::machine::PrefixFull;
-use quorate_raft::{AllowanceState, Group, QuotaClaim, WriteSizes};
+use quorate_raft::{AllowanceState, CommittedProposal, Footprint, Group, QuotaChecker, QuotaClaim};
 use quorate_types::config_keys::PlannedWrite;
 use quorate_types::{KeyInterval, boxed_future, probe};
 use tokio::time::Instant;
@@ -103,6 +104,24 @@ impl Total {
     }
 }
 
+/// For the linearizable attempts of ladders, which the eventual store proposes.
+impl QuotaChecker for StrongPath {
+    fn propose<'a>(
+        &'a self,
+        group: &'a Group,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<CommittedProposal, String>> {
+        Box::pin(async move {
+            if !self.needs_check(group) {
+                return group.propose(command, deadline).await.map_err(|error| error.to_string());
+            }
+            let proposed = self.propose_checked(group, command, deadline).await;
+            proposed.map_err(|_| "failed to commit the write with a quota check".to_owned())
+        })
+    }
+}
+
 impl StrongPath {
     /// Claims the capacity for a write, and returns the check for its entry. `None`: back off and retry.
     ///
@@ -115,12 +134,13 @@ impl StrongPath {
         request: &QuotaRequest<'_>,
         claim: &mut QuotaClaim<'_>,
     ) -> Result<Option<QuotaCheck>, AttemptError> {
-        let sizes = WriteSizes::new(request.operation);
         let mut query = QuotaQuery::default();
         if let Operation::Decide(decide) = request.operation {
             (query.attempt, query.limits) = (decide.attempt, request.limits.clone());
-            return self.check_exactly(request, query, sizes, claim).await;
+            return self.check_exactly(request, query, claim).await;
         }
+        let sizes = request.group.largest_write_sizes(&Footprint::of(request.operation));
+        let sizes = sizes.map_err(|error| AttemptError::Retryable(from_engine_error(error)))?;
         let ranges = u32::try_from(request.keyspace.ranges.len()).unwrap_or(u32::MAX);
         let lifetime = self.node.scaled_timeout(ALLOWANCE_LIFETIME_PER_RANGE * ranges);
         for limit in &request.limits {
@@ -142,7 +162,7 @@ impl StrongPath {
         if query.limits.is_empty() {
             return Ok(Some(QuotaCheck { term: claim.term(), ..QuotaCheck::default() }));
         }
-        self.check_exactly(request, query, sizes, claim).await
+        self.check_exactly(request, query, claim).await
     }
 
     /// Why a quota would reject these writes now, if one would. Reserves nothing. `group` is any local replica
@@ -193,11 +213,10 @@ impl StrongPath {
         &self,
         request: &QuotaRequest<'_>,
         mut query: QuotaQuery,
-        mut sizes: WriteSizes,
         claim: &mut QuotaClaim<'_>,
     ) -> Result<Option<QuotaCheck>, AttemptError> {
-        let current = sizes.read_current(|key| request.group.table().get(key));
-        let current = current.map_err(|error| AttemptError::Retryable(from_engine_error(error)))?;
+        let sizes = request.group.write_sizes(&Footprint::of(request.operation));
+        let sizes = sizes.map_err(|error| AttemptError::Retryable(from_engine_error(error)))?;
         for limit in &query.limits {
             claim.set(limit, sizes.growth_max(limit));
         }
@@ -220,9 +239,9 @@ impl StrongPath {
                 }
                 return Ok(Some(QuotaCheck {
                     term: claim.term(),
-                    sizes: current,
                     then,
                     otherwise,
+                    ..sizes.to_check()
                 }));
             }
             if query.revokes || totals.iter().all(|total| total.usage.allowance == 0) {

@@ -4,6 +4,7 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::internal::{self, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::ApplyOutcome;
+use quorate_types::Mode;
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -25,7 +26,10 @@ impl StrongPath {
         write.reads_state = true;
         let operation = || {
             let conflict = keyspace.options.conflict.to_string();
-            command::Operation::Touch(internal::Touch { key: write.key.clone(), ttl, conflict })
+            // Only the eventual store and contexts refer to the identity of a value.
+            let keeps_identity = keyspace.options.mode == Mode::Mixed;
+            let key = write.key.clone();
+            command::Operation::Touch(internal::Touch { key, ttl, conflict, keeps_identity })
         };
         let resend = || {
             let (consistency, request_id) = (write.consistency(), write.request_id());

@@ -18,18 +18,16 @@ use quorate_cluster::indexes::IndexView;
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::transaction_answer::Answer;
 use quorate_proto::internal::transaction_step::Step;
-use quorate_proto::internal::{
-    self as wire, Command, FindHolders, Holder, TransactionOperation, UniqueCheck,
-    transaction_operation,
-};
+use quorate_proto::internal::{self as wire, Command, FindHolders, Holder, UniqueCheck};
 use quorate_proto::query::{term_from_wire, term_to_wire};
+use quorate_raft::machine::footprint::Access;
 use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
-use quorate_raft::{Claim, CommittedProposal, Group, ProposeError};
+use quorate_raft::{Claim, CommittedProposal, CommittedReader, Footprint, Group, ProposeError};
 use quorate_storage::engine::{EngineError, IndexRequest};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
-use quorate_types::{KeyInterval, boxed_future};
+use quorate_types::{ConflictPolicy, KeyInterval, boxed_future};
 use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
@@ -50,41 +48,26 @@ const STEP_CLAIMS: usize = 64;
 const TERM_DISPLAY_MAX_CHARACTERS: usize = 80;
 
 /// For each of a command's two lists, the final value of each key that it writes; `None`: deleted.
+/// An update counts as an empty value: it is subject to quotas, and only `strong` keyspaces have unique indexes.
 #[derive(Default)]
 pub(crate) struct BranchWrites([BTreeMap<Bytes, Option<Bytes>>; 2]);
 
 impl BranchWrites {
     pub(crate) fn from_operation(operation: Option<&Operation>) -> BranchWrites {
         let mut writes = BranchWrites::default();
-        match operation {
-            Some(Operation::Put(write)) => writes.put(0, write),
-            Some(Operation::Conditional(conditional)) if !conditional.delete => {
-                conditional.write.iter().for_each(|write| writes.put(0, write));
+        let footprint = operation.map(Footprint::of).unwrap_or_default();
+        for (branch, written) in writes.0.iter_mut().enumerate() {
+            for (key, access) in footprint.branch(branch) {
+                let value = match access {
+                    Access::Put(write) => Some(write.value.clone()),
+                    Access::Update(_) if access.adds_data() => Some(Bytes::new()),
+                    Access::Delete => None,
+                    Access::Read | Access::Update(_) | Access::Modify => continue,
+                };
+                written.insert(key.clone(), value);
             }
-            Some(Operation::Batch(batch)) => writes.add_operations(0, &batch.operations),
-            Some(Operation::Transaction(transaction)) => {
-                writes.add_operations(0, &transaction.then);
-                writes.add_operations(1, &transaction.otherwise);
-            }
-            _ => {}
         }
         writes
-    }
-
-    fn put(&mut self, list: usize, write: &wire::Write) {
-        self.0[list].insert(write.key.clone(), Some(write.value.clone()));
-    }
-
-    fn add_operations(&mut self, list: usize, operations: &[TransactionOperation]) {
-        for operation in operations.iter().filter_map(|it| it.operation.as_ref()) {
-            match operation {
-                transaction_operation::Operation::Put(write) => self.put(list, write),
-                transaction_operation::Operation::Delete(key) => {
-                    self.0[list].insert(key.clone(), None);
-                }
-                transaction_operation::Operation::Get(_) => {}
-            }
-        }
     }
 
     /// Whether either list puts a key with this encoded prefix.
@@ -275,6 +258,11 @@ impl StrongPath {
             claim.set_in_flight(true);
             quota_claim = Some(claim);
         }
+        // After its deadline, a ladder has gone on to its next rung.
+        if Instant::now() >= deadline {
+            quota_claim.iter_mut().for_each(|claim| claim.set_in_flight(false));
+            return Ok(None);
+        }
         command.checked = Some(Box::new(UniqueCheck { guard, ..check }));
         claimed.iter_mut().for_each(|found| found.set_in_flight(true));
         let proposed = group.propose(command, deadline).await;
@@ -365,18 +353,19 @@ impl StrongPath {
             let mut reserving =
                 reserved.get(&(own_claim.index, own_claim.term.clone())).into_iter().flatten();
             let is_pending = is_claimed || reserving.any(|key| **key != own_claim.key);
-            let keys =
-                other_keys_with_term(group, index, (term, &own_claim)).map_err(
-                    |error| match error {
-                        EngineError::IndexNotBuilt { .. } => AttemptError::Retryable(
-                            GatewayError::IndexBuilding(index.descriptor.name.clone()),
-                        ),
-                        EngineError::Ended { .. } | EngineError::Dropped { .. } => {
-                            AttemptError::Redirect { hint: None }
-                        }
-                        error => AttemptError::Rejected(from_engine_error(error)),
-                    },
-                )?;
+            // The keys of a `strong` keyspace have one value, so the policy has no effect.
+            let reader = group.reader(ConflictPolicy::Siblings, group.applied_revision());
+            let keys = other_keys_with_term(group, &reader, index, (term, &own_claim)).map_err(
+                |error| match error {
+                    EngineError::IndexNotBuilt { .. } => AttemptError::Retryable(
+                        GatewayError::IndexBuilding(index.descriptor.name.clone()),
+                    ),
+                    EngineError::Ended { .. } | EngineError::Dropped { .. } => {
+                        AttemptError::Redirect { hint: None }
+                    }
+                    error => AttemptError::Rejected(from_engine_error(error)),
+                },
+            )?;
             let keys = keys.into_iter().chain(is_pending.then(Bytes::new));
             holders.extend(keys.map(|key| Holder { claim, key }));
             if claim as usize % STEP_CLAIMS == STEP_CLAIMS - 1 {
@@ -400,6 +389,7 @@ fn find_holders_step(new_terms: &[NewTerm<'_>], attempt: Option<Attempt>, epoch:
 /// The other keys of a range that currently have the term of a claim.
 fn other_keys_with_term(
     group: &Group,
+    reader: &CommittedReader<'_>,
     index: &IndexView,
     (term, own_claim): (Term, &Claim),
 ) -> Result<Vec<Bytes>, EngineError> {
@@ -418,7 +408,7 @@ fn other_keys_with_term(
         for IndexPlace { key, .. } in
             page.entries.into_iter().filter(|entry| entry.key != own_claim.key)
         {
-            let version = group.table().get(&key)?;
+            let version = reader.first_value(&key, group.table().get(&key)?)?;
             let current_term = version.and_then(|version| term_of(index, &key, &version.value));
             if current_term.is_some_and(|current_term| current_term.encode() == own_claim.term) {
                 keys.push(key);

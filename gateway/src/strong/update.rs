@@ -7,7 +7,7 @@ use quorate_proto::changes;
 use quorate_proto::internal::{Update, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Dots;
-use quorate_types::{Effect, Revision, boxed_future};
+use quorate_types::{Effect, ExpiryClock, Revision, boxed_future};
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -94,6 +94,7 @@ impl StrongPath {
         let CommittedWrite { group, proposed, mut receipt } = committed;
         group.count_request(Some(&key_ref.key));
         let dot = write_id_of(proposed.applied.revision);
+        // The log has left out the parts that had expired.
         let state = match group.state_after(&key_ref.key, proposed.applied) {
             Some(state) => state,
             // A later sum could be another increment's result too.
@@ -111,7 +112,11 @@ impl StrongPath {
         receipt.siblings = u32::try_from(self.causality.count_siblings(key_ref.keyspace, &state))
             .unwrap_or(u32::MAX);
         Ok(v1::UpdateResponse {
-            typed: self.causality.resulting_typed_value(key_ref.keyspace, &state)?,
+            typed: self.causality.resulting_typed_value(
+                key_ref.keyspace,
+                &state,
+                ExpiryClock::BEFORE_ALL,
+            )?,
             receipt: Some(receipt),
             dot,
         })

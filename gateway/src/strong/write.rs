@@ -387,19 +387,19 @@ impl StrongPath {
                 &write.key_ref(keyspace, &request.key),
                 request.context.as_ref(),
             )?;
-            deleted(committed, &write.key, expected)
+            deleted(committed, &write.key_ref(keyspace, &request.key), expected)
         };
         self.commit_write(&write, operation, respond, resend).await
     }
 
-    /// Writes `value`, or the `siblings` of a rewrite, if the key is in the state that the request expects.
+    /// Writes `value`, or else the changes of `rewrite`, if the key is in the state that the request expects.
     pub(crate) async fn compare_and_set(
         &self,
         keyspace: &KeyspaceView,
         expiry: Expiry,
         request: &v1::CompareAndSetRequest,
         value: Bytes,
-        siblings: Vec<v1::SavedValue>,
+        rewrite: internal::Rewrite,
         context: Context,
     ) -> Result<v1::CompareAndSetResponse, GatewayError> {
         let consistency = request.consistency.as_ref();
@@ -424,7 +424,8 @@ impl StrongPath {
                 }),
                 expect: request.expect.clone(),
                 delete: false,
-                siblings: siblings.clone(),
+                siblings: rewrite.values.clone(),
+                amendments: rewrite.amendments.clone(),
             })
         };
         let resend = || {
@@ -442,7 +443,7 @@ impl StrongPath {
             })
         };
         let respond = |committed: CommittedWrite<'_>| {
-            compare_and_set_response(committed, &write.key, &request.key)
+            compare_and_set_response(committed, &write.key_ref(keyspace, &request.key))
         };
         self.commit_write(&write, operation, respond, resend).await
     }
@@ -519,6 +520,7 @@ fn delete_operation(write: internal::Write, expected: Revision) -> command::Oper
         expect: Some(v1::Expect { state: Some(v1::expect::State::Revision(expected.0)) }),
         delete: true,
         siblings: Vec::new(),
+        amendments: Vec::new(),
     })
 }
 
@@ -540,7 +542,7 @@ fn replaced_unseen(proposed: &CommittedProposal) -> u32 {
 
 fn deleted(
     committed: CommittedWrite<'_>,
-    key: &[u8],
+    key: &KeyRef<'_>,
     expected: Revision,
 ) -> Result<v1::DeleteResponse, GatewayError> {
     let deleted = match &committed.proposed.applied.outcome {
@@ -586,20 +588,20 @@ fn deleted(
 /// current one.
 fn compared_version(
     committed: &CommittedWrite<'_>,
-    key: &[u8],
+    key_ref: &KeyRef<'_>,
 ) -> Result<Option<Version>, GatewayError> {
-    let table = committed.group.table();
-    match table.get_at(key, committed.receipt.revision) {
-        Err(EngineError::BelowFloor { .. }) => table.get(key),
+    let (group, key, at) = (committed.group, &key_ref.key, committed.receipt.revision);
+    let version = match group.table().get_at(key, at) {
+        Err(EngineError::BelowFloor { .. }) => group.table().get(key),
         version => version,
-    }
-    .map_err(from_engine_error)
+    };
+    let reader = group.reader(key_ref.keyspace.options.conflict, Revision(at));
+    version.and_then(|it| reader.first_value(key, it)).map_err(from_engine_error)
 }
 
 fn compare_and_set_response(
     committed: CommittedWrite<'_>,
-    key: &[u8],
-    user_key: &Bytes,
+    key: &KeyRef<'_>,
 ) -> Result<v1::CompareAndSetResponse, GatewayError> {
     let (succeeded, current) = match &committed.proposed.applied.outcome {
         ApplyOutcome::Compared { succeeded, current } => (*succeeded, current.clone()),
@@ -618,7 +620,7 @@ fn compare_and_set_response(
     Ok(v1::CompareAndSetResponse {
         succeeded,
         revision: if succeeded { committed.receipt.revision } else { 0 },
-        current: current.map(|version| key_value(user_key.clone(), version)),
+        current: current.map(|version| key_value(key.user_key.clone(), version)),
         receipt: Some(committed.receipt),
     })
 }

@@ -29,7 +29,7 @@ use super::{MESSAGE_BYTES_MAX, interval_within, position_from_wire, position_to_
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
-use crate::request::response::key_value;
+use crate::request::response::{earlier_key_value, key_value};
 use crate::watch::Watches;
 
 /// Maximum time that a peer may ask this node to wait for events.
@@ -466,11 +466,11 @@ impl Watches {
                     key: key.clone(),
                 };
                 // Evaluate it at its commit time, even if values have expired since.
+                let now = self.node.expiry_clock().rewound_to(revision.into());
+                let live = live_values(&key, Some(version)).map_err(from_engine_error)?;
                 let view = self
                     .causality
-                    .version_view_at(&key_ref, Some(version), || {
-                        self.node.expiry_clock().rewound_to(revision.into())
-                    })?
+                    .values_view(&key_ref, revision.0, live, now)?
                     .truncate_for_event();
                 // The log can absorb a value after its expiry. The key is then absent, not empty.
                 if view.entry.is_none() {
@@ -487,7 +487,7 @@ impl Watches {
             }
         }
         if range_read.request.previous && !is_oldest_in_etcd(range_read.keyspace, group, revision) {
-            size += previous(group, &mut wire_event, &key, size)?;
+            size += previous(group, range_read.keyspace, &mut wire_event, &key, size)?;
         }
         Ok((wire_event, size))
     }
@@ -523,6 +523,7 @@ fn new_dots(group: &Group, key: &Bytes, version: &Version) -> Result<Vec<String>
 /// Adds the previous value to an event, and returns its size in bytes.
 fn previous(
     group: &Group,
+    keyspace: &KeyspaceView,
     wire_event: &mut v1::WatchEvent,
     key: &Bytes,
     size: usize,
@@ -539,7 +540,8 @@ fn previous(
         }
         Ok(Some(version)) => {
             let bytes = version.value.len();
-            wire_event.previous = Some(key_value(user_key, version));
+            wire_event.previous =
+                Some(earlier_key_value(keyspace.options.conflict, user_key, version)?);
             Ok(bytes)
         }
         Err(EngineError::BelowFloor { .. }) => {

@@ -357,6 +357,7 @@ impl RangeMachine {
         self.applied_since_start = self.applied_since_start.saturating_add(batch.len());
         let mut machine = self.shared.machine.lock();
         let complete_before = machine.complete_revision();
+        let deadline_before = machine.deadlines().last_revision();
         let feed = &self.shared.feed;
         let mut key_counts = self.shared.key_counts.lock();
         let mut store = StagedStore::new(&self.shared.table, feed.is_active());
@@ -403,7 +404,7 @@ impl RangeMachine {
         );
         self.shared.overlay.add_attempts(std::mem::take(&mut store.attempts));
         store.publish();
-        let changed = store.changed;
+        let changed = store.changed || machine.deadlines().last_revision() != deadline_before;
         if let Some(events) = store.events {
             feed.push(events, machine.complete_revision());
         }

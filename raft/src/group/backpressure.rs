@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use quorate_proto::internal::command::Operation;
 use quorate_storage::engine::Engine;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -214,49 +213,6 @@ impl RateState {
         let weight = (elapsed / FLUSH_RATE_WINDOW_SECONDS).min(0.5);
         self.rate = (self.rate + (rate - self.rate) * weight).max(FLUSH_RATE_MIN);
         self.last_flush = (now, flushed);
-    }
-}
-
-/// Whether an operation is subject to backpressure: true for client and eventual store writes, which fill
-/// memory. Lease expiry, garbage collection and closing requests are small and must not be delayed.
-pub(crate) fn is_throttled(operation: Option<&Operation>) -> bool {
-    match operation {
-        Some(
-            Operation::Put(_)
-            | Operation::Delete(_)
-            | Operation::Conditional(_)
-            | Operation::Touch(_)
-            | Operation::Transaction(_)
-            | Operation::Batch(_)
-            | Operation::DeleteInterval(_)
-            | Operation::Absorb(_)
-            | Operation::Tentative(_)
-            | Operation::Update(_)
-            | Operation::Etcd(_)
-            | Operation::Load(_)
-            | Operation::Prepare(_)
-            | Operation::Decide(_),
-        ) => true,
-        Some(
-            Operation::Expire(_)
-            | Operation::CollectBelow(_)
-            | Operation::Ceiling(_)
-            | Operation::CloseRequest(_)
-            | Operation::Options(_)
-            | Operation::End(_)
-            | Operation::Hold(_)
-            | Operation::Guard(_)
-            | Operation::ReadLease(_)
-            | Operation::LeaseGrant(_)
-            | Operation::LeaseRenew(_)
-            | Operation::LeaseRevoke(_)
-            | Operation::LeaseExpire(_)
-            | Operation::LeaseCheckpoint(_)
-            | Operation::LeaseCut(_)
-            | Operation::Finish(_)
-            | Operation::Forget(_),
-        )
-        | None => false,
     }
 }
 

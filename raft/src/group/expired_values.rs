@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::internal::expire;
 use quorate_storage::engine::Version;
-use quorate_types::batches::Batch;
 use quorate_types::causal::ExpiryRule;
 use quorate_types::expiry_clock::ExpirySweep;
 use quorate_types::{ExpiryClock, Timestamp, probe};
@@ -14,8 +13,6 @@ use quorate_types::{ExpiryClock, Timestamp, probe};
 use crate::group::Group;
 use crate::machine::live_values;
 
-/// Maximum keys expired per entry.
-const EXPIRE_KEYS_MAX: usize = 1_000;
 /// With a lead, every round checks the entries that the revision time has passed within this long.
 const RECENT: Duration = Duration::from_secs(5);
 
@@ -23,43 +20,44 @@ const RECENT: Duration = Duration::from_secs(5);
 pub(crate) type IndexSweep = ExpirySweep<(u64, Bytes)>;
 
 impl Group {
-    /// The next entries of the TTL index that are due.
+    /// The removals for those of these index entries that are due.
     pub(crate) fn expired_values(
         &self,
+        candidates: &[(u64, Bytes)],
         clock: ExpiryClock,
         rule: ExpiryRule,
-        sweep: &mut IndexSweep,
     ) -> Vec<expire::Item> {
-        let candidates = self.expiry_candidates(clock, sweep).into_iter();
-        let items = candidates.filter_map(|(at, key)| {
+        let items = candidates.iter().cloned().filter_map(|(at, key)| {
             let current = self.shared.table.get(&key).ok()?;
             let matching = current.as_ref().filter(|version| version.expiry == Some(at));
             let revision = matching.map_or(0, |version| version.revision);
             let item = expire::Item { key, revision, at };
             (at <= clock.wall().0 || is_due(&item, current, clock, rule)).then_some(item)
         });
-        items.take(Batch::Expiry.size(EXPIRE_KEYS_MAX)).collect()
+        items.collect()
     }
 
-    fn expiry_candidates(
+    /// The first `limit` entries of the TTL index that the wall clock has passed. With a lead, also up to twice as
+    /// many that may be due by the revision time.
+    pub(crate) fn expiry_candidates(
         &self,
         clock: ExpiryClock,
         sweep: &mut IndexSweep,
+        limit: usize,
     ) -> BTreeSet<(u64, Bytes)> {
         let machine = self.shared.machine.lock();
         let index = machine.expiry();
-        let mut found =
-            BTreeSet::from_iter(index.due(clock.wall().0, Batch::Expiry.size(EXPIRE_KEYS_MAX)));
+        let mut found = BTreeSet::from_iter(index.due(clock.wall().0, limit));
         if !clock.has_lead() {
             return found;
         }
         let recent = (clock.now.saturating_sub(RECENT).0, Bytes::new());
         let newest_first = index.between(recent, clock.now.0).rev();
-        found.extend(newest_first.take(Batch::Expiry.size(EXPIRE_KEYS_MAX)).cloned());
+        found.extend(newest_first.take(limit).cloned());
         if let Some(start) = sweep.start_round() {
             probe!("expiry: swept while revisions are ahead");
             let mut entries = index.between(start, clock.now.0).cloned();
-            found.extend(entries.by_ref().take(Batch::Expiry.size(EXPIRE_KEYS_MAX)));
+            found.extend(entries.by_ref().take(limit));
             sweep.end_round(entries.next());
         }
         found

@@ -9,14 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::internal::command::Operation;
-use quorate_proto::internal::{
-    EtcdCommand, Transaction, TransactionOperation, Write, etcd_command, transaction_operation,
-};
+use quorate_proto::internal::{EtcdCommand, etcd_command};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use super::Group;
+use crate::machine::footprint::{Access, Footprint, Lookup, Role};
 
 /// One request in `2^SAMPLED_BITS` is sampled.
 const SAMPLED_BITS: u32 = 4;
@@ -152,49 +150,22 @@ impl Load {
         find_split_key(keys)
     }
 
-    /// Counts the requests in a command. Writes absorbed from the eventual store were already counted where
-    /// they were written.
-    pub(crate) fn count_command(&self, operation: Option<&Operation>) {
-        let count = |write: &Write| self.count_key(|| copy_key(&write.key));
-        match operation {
-            Some(Operation::Put(write) | Operation::Delete(write)) => count(write),
-            Some(Operation::Conditional(conditional)) => conditional.write.iter().for_each(count),
-            Some(Operation::Touch(touch)) => self.count_key(|| copy_key(&touch.key)),
-            Some(Operation::Batch(batch)) => self.count_operations(&batch.operations),
-            Some(Operation::Transaction(part)) => self.count_transaction(part),
-            Some(Operation::Prepare(prepare)) => {
-                prepare.part.iter().for_each(|part| self.count_transaction(part));
-            }
-            Some(Operation::Decide(decide)) => {
-                decide.part.iter().for_each(|part| self.count_transaction(part));
-            }
-            Some(Operation::DeleteInterval(_)) => {
-                self.count();
-            }
-            Some(Operation::Etcd(command)) => self.count_etcd(command),
-            // Lease operations and internal commands are not counted.
-            _ => {}
+    /// Counts the requests in a command: the keys of its first branch, or else the compared keys. Updates and the
+    /// writes of the eventual store are counted where they are served.
+    pub(crate) fn count_command(&self, footprint: &Footprint<'_>) {
+        if !matches!(footprint.role, Role::Request | Role::Prepare | Role::Decide) {
+            return;
         }
-    }
-
-    /// Counts the keys of the `then` operations, or the compared keys if there are no such operations.
-    fn count_transaction(&self, part: &Transaction) {
-        if part.then.is_empty() {
-            let compared = part.compare.iter();
-            compared.for_each(|compare| self.count_key(|| copy_key(&compare.key)));
-        }
-        self.count_operations(&part.then);
-    }
-
-    fn count_operations(&self, operations: &[TransactionOperation]) {
-        use transaction_operation::Operation;
-        for item in operations {
-            match &item.operation {
-                Some(Operation::Put(write)) => self.count_key(|| copy_key(&write.key)),
-                Some(Operation::Delete(key) | Operation::Get(key)) => {
-                    self.count_key(|| copy_key(key))
-                }
-                None => {}
+        let count = |key: &Bytes| self.count_key(|| copy_key(key));
+        match footprint.lookup {
+            Some(Lookup::Etcd(command)) => self.count_etcd(command),
+            Some(_) => _ = self.count(),
+            None if footprint.branch(0).next().is_none() => {
+                footprint.conditions().for_each(|(key, _)| count(key));
+            }
+            None => {
+                let counted = footprint.branch(0).filter(|it| !matches!(it.1, Access::Update(_)));
+                counted.for_each(|(key, _)| count(key));
             }
         }
     }

@@ -4,6 +4,7 @@ pub(crate) mod backpressure;
 pub(crate) mod backup_pages;
 pub(crate) mod claims;
 mod closed_timestamp;
+pub(crate) mod committed_reader;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
 mod earlier_attempts;
@@ -19,7 +20,6 @@ pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod majority_writes;
 pub(crate) mod membership;
-pub(crate) mod new_quotas;
 pub(crate) mod proposals;
 pub(crate) mod quota_claims;
 pub(crate) mod read_index;
@@ -27,6 +27,7 @@ pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
 mod replace_voter;
 pub(crate) mod report;
+pub(crate) mod required_options;
 pub(crate) mod reservations;
 mod revision_time;
 pub(crate) mod space_gate;
@@ -63,7 +64,7 @@ use crate::consensus::recent_events::Subscriber;
 use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
 use crate::consensus::sync_times::SyncTimes;
 use crate::consensus::types::{CommandBytes, Consensus, LogId, Vote, vote_to_wire};
-use crate::group::backpressure::{RangePressure, WriteThrottle, is_throttled};
+use crate::group::backpressure::{RangePressure, WriteThrottle};
 use crate::group::claims::Claims;
 use crate::group::delegated_snapshots::DelegatedTransfers;
 use crate::group::leadership::Leadership;
@@ -77,9 +78,10 @@ use crate::group::rebalance_state::{
     IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
 };
 use crate::group::reservations::{QueueTicket, ReservationQueue};
-use crate::group::space_gate::{DiskFull, adds_data};
-use crate::group::write_gate::{WriteGate, is_gated};
+use crate::group::space_gate::DiskFull;
+use crate::group::write_gate::WriteGate;
 use crate::machine::etcd::Revisions;
+use crate::machine::footprint::Footprint;
 use crate::machine::leases::{Lease, LeaseKey};
 use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
 
@@ -218,8 +220,8 @@ pub struct Group {
     pub(crate) is_addition_applied: AtomicBool,
     /// The leader's commit index when this replica was still empty; see [`Group::is_filling`].
     pub(crate) fill_index: AtomicU64,
-    /// The range's options according to the catalog, if they contain a quota.
-    pub(crate) limited_options: Mutex<Option<Box<RangeOptions>>>,
+    /// The range's options according to the catalog, if writes depend on them; see `required_options`.
+    pub(crate) required_options: Mutex<Option<Box<RangeOptions>>>,
     /// Where the leader's requests come from.
     pub(crate) request_origins: RequestOrigins,
     /// Snapshots that this replica sends on the leader's behalf.
@@ -255,7 +257,7 @@ quorate_types::send_and_sync!(
     Group: range, node, id, new_voters, kept_learners, move_state, split_state, merge_state,
     merge_idleness, size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
     sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
-    fill_index, limited_options, request_origins, delegated_transfers, replication, leadership,
+    fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
     quota_claims, backlog, opened_at, activity,
 );
@@ -399,16 +401,16 @@ impl Group {
     ) -> impl Future<Output = Result<CommittedProposal, ProposeError>> + Send + '_ {
         let started = Instant::now();
         self.wake();
-        self.load.count_command(command.operation.as_ref());
         self.set_time(&mut command);
         // Encode before creating the future, so that it holds only the encoded bytes.
         let bytes = CommandBytes::encode(&command);
-        let is_throttled = self.range != RangeId::META && is_throttled(command.operation.as_ref());
+        let footprint = command.operation.as_ref().map(Footprint::of).unwrap_or_default();
+        self.load.count_command(&footprint);
+        let is_throttled = self.range != RangeId::META && footprint.is_throttled();
         let is_queued = self.queue.must_queue(command.operation.as_ref());
-        let is_gated = is_gated(command.operation.as_ref());
-        let needs_space = self.backlog.space.is_active()
-            && self.range != RangeId::META
-            && command.operation.as_ref().is_some_and(adds_data);
+        let is_gated = footprint.is_gated();
+        let needs_space =
+            self.backlog.space.is_active() && self.range != RangeId::META && footprint.adds_data();
         drop(command);
         let admission =
             Admission { needs_space, is_throttled, is_queued, is_gated, waits_for_keys };
@@ -450,9 +452,9 @@ impl Group {
         loop {
             let submit = async {
                 if admission.is_throttled
-                    && let Some(quotas) = self.missing_quotas()
+                    && let Some(options) = self.missing_options()
                 {
-                    Box::pin(self.submit(quotas, deadline)).await?;
+                    Box::pin(self.submit(options, deadline)).await?;
                 }
                 self.submit(bytes.clone(), deadline).await
             };

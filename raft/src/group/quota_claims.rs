@@ -9,9 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::internal::{Command, QuotaLimit, QuotaQuery, QuotaUsage, command};
+use quorate_storage::engine::EngineError;
+use quorate_types::Revision;
 use tokio::time::Instant;
 
 use super::{Group, ReadError};
+use crate::machine::footprint::Footprint;
+use crate::machine::shared_quota::WriteSizes;
 
 /// Identifies a limit by its prefix, and by whether it counts keys.
 type LimitKey = (Bytes, bool);
@@ -156,13 +160,36 @@ impl Drop for QuotaClaim<'_> {
 impl Group {
     /// Whether the range's keyspace has a quota.
     pub fn has_quotas(&self) -> bool {
-        self.limited_options.lock().is_some()
+        self.required_options.lock().as_deref().is_some_and(super::required_options::has_quotas)
+    }
+
+    /// The sizes of the keys that a command would write now.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the stored data cannot be read.
+    pub fn write_sizes(&self, footprint: &Footprint<'_>) -> Result<WriteSizes, EngineError> {
+        let machine = self.shared.machine.lock();
+        let next = Revision(machine.last_revision().0 + 1);
+        machine.write_sizes(next, footprint, &mut |key| self.shared.table.get(key))
+    }
+
+    /// Like [`Group::write_sizes`] if none of the keys existed. No state lets the command add more.
+    ///
+    /// # Errors
+    /// As [`Group::write_sizes`].
+    pub fn largest_write_sizes(
+        &self,
+        footprint: &Footprint<'_>,
+    ) -> Result<WriteSizes, EngineError> {
+        let machine = self.shared.machine.lock();
+        machine.write_sizes(Revision(machine.last_revision().0 + 1), footprint, &mut |_| Ok(None))
     }
 
     /// The limits of the keyspace's quotas whose encoded prefixes match `filter`.
     pub fn quota_limits(&self, filter: impl Fn(&Bytes) -> bool) -> Vec<QuotaLimit> {
-        let options = self.limited_options.lock();
-        let Some(options) = options.as_deref() else {
+        let options = self.required_options.lock();
+        let Some(options) = options.as_deref().filter(|it| super::required_options::has_quotas(it))
+        else {
             return Vec::new();
         };
         let whole = QuotaLimit { max: options.quota, ..QuotaLimit::default() };
@@ -218,10 +245,10 @@ impl Group {
                 query.limits.iter().map(|limit| claims.usage(limit, query.revokes)).collect();
             (usages, (claims.abandoned > claims.settled).then_some(claims.abandoned))
         };
-        let options = self.limited_options.lock().clone();
+        let options = self.required_options.lock().clone();
         // This entry follows the abandoned writes, and makes a new range count its usage.
         if let Some(options) =
-            options.filter(|_| unsettled.is_some() || self.missing_quotas().is_some())
+            options.filter(|_| unsettled.is_some() || self.missing_options().is_some())
         {
             let command = Command {
                 operation: Some(command::Operation::Options(*options)),

@@ -15,7 +15,8 @@ use tracing_mutex::parkinglot::Mutex;
 
 use super::{Group, ProposeError, ReadError, ReadPoint};
 use crate::consensus::state_machine::AppliedState;
-use crate::machine::transactions::{Attempt, Verdict, claims};
+use crate::machine::footprint::Footprint;
+use crate::machine::transactions::{Attempt, Verdict};
 
 /// The leader's FIFO queue for reserved keys. Without it, a series of read-only reservations could keep a key
 /// locked forever.
@@ -52,7 +53,7 @@ impl Drop for QueueTicket<'_> {
 impl ReservationQueue {
     fn join(&self, operation: Option<&Operation>) -> QueueTicket<'_> {
         self.length.fetch_add(1, Ordering::Relaxed);
-        let claims = operation.map(claims).unwrap_or_default().into_iter();
+        let claims = operation.map(Footprint::of).unwrap_or_default().claims();
         let claims = claims.map(|(key, writes)| (key.clone(), writes)).collect();
         let mut waiting = self.waiting.lock();
         let ticket = waiting.next;
@@ -64,7 +65,7 @@ impl ReservationQueue {
 
     /// Whether a waiter ahead of `ticket` conflicts with the operation.
     fn conflicts_with_earlier(&self, operation: &Operation, ticket: u64) -> bool {
-        let wanted = claims(operation);
+        let wanted = Vec::from_iter(Footprint::of(operation).claims());
         let waiting = self.waiting.lock();
         let earlier = waiting.claims.range(..ticket).flat_map(|(_, keys)| keys);
         earlier.into_iter().any(|(key, writes)| {
@@ -105,7 +106,7 @@ impl Group {
             let departed = self.queue.departed.notified();
             let must_wait = |operation| {
                 self.queue.conflicts_with_earlier(operation, queued.ticket)
-                    || self.shared.machine.lock().is_reserved(operation)
+                    || self.shared.machine.lock().is_reserved(&Footprint::of(operation))
             };
             if !operation.is_some_and(must_wait) {
                 return Ok(queued);

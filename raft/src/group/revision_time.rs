@@ -7,10 +7,15 @@ use quorate_types::Revision;
 use tokio::time::Instant;
 
 use crate::group::Group;
+use crate::machine::deadlines::clock_to_wire;
+use crate::machine::footprint::Footprint;
 
 impl Group {
     /// Sets the fields of a command that come from the leader's clock.
     pub(super) fn set_time(&self, command: &mut Command) {
+        if command.operation.as_ref().is_some_and(|it| Footprint::of(it).needs_clock) {
+            command.expiry_clock = self.clock.conservative_now().map(clock_to_wire);
+        }
         match &mut command.operation {
             Some(Operation::Update(update)) => {
                 update.lead = self.clock.expiry_clock().lead.as_micros() as u64;

@@ -10,13 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_cluster::replica_ids::node_of;
-use quorate_proto::changes;
-use quorate_proto::etcd::etcdserverpb::{TxnRequest, request_op};
-use quorate_proto::internal::command::Operation;
-use quorate_proto::internal::{
-    SpaceReport, Transaction, TransactionOperation, etcd_command, transaction_operation,
-};
-use quorate_types::causal::Update;
+use quorate_proto::internal::SpaceReport;
 use quorate_types::{NodeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -181,50 +175,4 @@ impl Group {
         }
         Ok(gate.admit(self.node, &voters, bytes, deadline).await?)
     }
-}
-
-/// Whether a client's operation may store new data. Operations that complete an admitted write do not count.
-pub fn adds_data(operation: &Operation) -> bool {
-    let is_put = |it: &TransactionOperation| {
-        matches!(it.operation, Some(transaction_operation::Operation::Put(_)))
-    };
-    let has_put = |it: &Transaction| it.then.iter().chain(&it.otherwise).any(is_put);
-    match operation {
-        Operation::Put(_) | Operation::LeaseGrant(_) => true,
-        Operation::Conditional(conditional) => !conditional.delete,
-        Operation::Transaction(transaction) => has_put(transaction),
-        Operation::Prepare(prepare) => prepare.part.as_ref().is_some_and(has_put),
-        Operation::Decide(decide) => decide.part.as_ref().is_some_and(has_put),
-        Operation::Batch(batch) => batch.operations.iter().any(is_put),
-        Operation::Load(load) => !load.rows.is_empty(),
-        Operation::Update(update) => {
-            let change = changes::from_wire(update.change.as_ref());
-            update.change.is_none() || change.is_ok_and(|it| update_adds_data(&it))
-        }
-        Operation::Etcd(command) => match &command.request {
-            Some(etcd_command::Request::Put(_)) => true,
-            Some(etcd_command::Request::Txn(txn)) => has_etcd_put(txn),
-            Some(etcd_command::Request::DeleteRange(_) | etcd_command::Request::Compact(_))
-            | None => false,
-        },
-        _ => false,
-    }
-}
-
-/// Whether an update may store new data.
-pub fn update_adds_data(update: &Update) -> bool {
-    match update {
-        Update::Delete | Update::Remove(_) => false,
-        Update::Fields(fields) => fields.iter().any(|(_, update)| update_adds_data(update)),
-        _ => true,
-    }
-}
-
-fn has_etcd_put(txn: &TxnRequest) -> bool {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    operations.any(|operation| match &operation.request {
-        Some(request_op::Request::RequestPut(_)) => true,
-        Some(request_op::Request::RequestTxn(inner)) => has_etcd_put(inner),
-        Some(_) | None => false,
-    })
 }

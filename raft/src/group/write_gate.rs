@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_proto::internal::command::Operation;
 use quorate_types::{Revision, probe};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -109,30 +108,6 @@ impl WriteGate {
             drained.await;
         }
     }
-}
-
-/// Whether a proposal waits for pauses. The steps of a transaction over several ranges do not: their
-/// callers hold a permit, and what is reserved must be able to finish.
-pub(super) fn is_gated(operation: Option<&Operation>) -> bool {
-    !matches!(
-        operation,
-        None | Some(
-            Operation::Prepare(_)
-                | Operation::Decide(_)
-                | Operation::Finish(_)
-                | Operation::Forget(_)
-                | Operation::CloseRequest(_)
-                | Operation::Ceiling(_)
-                | Operation::CollectBelow(_)
-                | Operation::Options(_)
-                | Operation::LeaseRenew(_)
-                | Operation::LeaseCheckpoint(_)
-                | Operation::End(_)
-                | Operation::Hold(_)
-                | Operation::Guard(_)
-                | Operation::ReadLease(_)
-        )
-    )
 }
 
 impl Group {

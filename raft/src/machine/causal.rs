@@ -5,13 +5,13 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use quorate_proto::internal::{Absorb, Tentative, expire};
+use quorate_proto::internal::{Absorb, Tentative};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Clock, CommittedState, Delta, Dot, Dots, ExpiryRule, KeyState, StoredValue, Value,
+    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value, share_amendments,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Revision, Timestamp};
+use quorate_types::{Author, ExpiryClock, Revision};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -146,6 +146,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         absorb: Absorb,
+        clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let items = absorb.items.iter();
@@ -161,13 +162,13 @@ impl Machine {
         };
         for (item, view) in absorb.items.into_iter().zip(views) {
             let Some(view) = view else { continue };
-            let live = live_values(&item.key, store.get(&item.key)?)?;
+            let live = self.current_values(&item.key, store.get(&item.key)?)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
             // Also those that were replaced before they arrived.
             report_attempts(&item.key, &before, view.live(), false, store);
             let joined =
                 self.causal.join_before_merge(revision, &item.key, live, &view, &next_base);
-            if let Some(live) = joined {
+            if let Some(live) = joined.and_then(|live| self.worth_storing(&before, live, clock)) {
                 store.set_author(author_of_new_values(&before, &live));
                 self.write_live_values(revision, item.key, &live, store)?;
             }
@@ -182,6 +183,7 @@ impl Machine {
         &mut self,
         revision: Revision,
         tentative: Tentative,
+        clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let deltas = tentative.deltas.iter().map(Delta::decode);
@@ -189,17 +191,33 @@ impl Machine {
             return Ok(ApplyOutcome::Nothing);
         };
         let key = tentative.key;
-        let mut live = live_values(&key, store.get(&key)?)?;
+        let mut live = self.current_values(&key, store.get(&key)?)?;
         if is_planted(Bug::TentativeAsPut) {
             live.clear();
         }
         let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
         if let Some((live, author)) = self.causal.accept_all(revision, &key, live, &deltas) {
             report_attempts(&key, &before, &live, false, store);
-            store.set_author(author);
-            self.write_live_values(revision, key, &live, store)?;
+            if let Some(live) = self.worth_storing(&before, live, clock) {
+                store.set_author(author);
+                self.write_live_values(revision, key, &live, store)?;
+            }
         }
         Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
+    }
+
+    /// The result of a join without the values that have expired by `clock`: an eventual write can reach the log
+    /// after its expiry. `None` if only the dots in `before` are left.
+    fn worth_storing(
+        &self,
+        before: &[Dot],
+        mut joined: Vec<(Dot, Value)>,
+        clock: Option<ExpiryClock>,
+    ) -> Option<Vec<(Dot, Value)>> {
+        share_amendments(&mut joined);
+        let count = joined.len();
+        self.drop_expired(&mut joined, clock);
+        (joined.len() == count || !joined.iter().map(|(dot, _)| dot).eq(before)).then_some(joined)
     }
 
     /// Writes a key's live values to the table.
@@ -241,7 +259,9 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<bool, EngineError> {
         let mut live = match store.get(&key)? {
-            Some(version) if version.causal.is_some() => live_values(&key, Some(version))?,
+            Some(version) if version.causal.is_some() => {
+                self.current_values(&key, Some(version))?
+            }
             // A plain version has no siblings, so the lease covers all of it.
             Some(_) | None => return self.remove(revision, key, store),
         };
@@ -250,34 +270,12 @@ impl Machine {
             if self.options.expires_with_winner {
                 live.retain(|other| (other.1.timestamp, other.0) > (value.timestamp, dot));
             }
-        } else {
+        } else if self.policy.is_none() || is_planted(Bug::EndSiblings) {
+            // Otherwise a deadline has hidden the leased value, and its siblings stay.
             live.clear();
         }
         let is_gone = live.is_empty();
         self.write_live_values(revision, key, &live, store)?;
         Ok(is_gone)
-    }
-
-    /// Removes the values of a version that expire at exactly `item.at`. With `whole_counters`, an increment
-    /// expires with its counter. Returns whether no value remains, or `None` if none expired.
-    pub(super) fn expire_values(
-        &mut self,
-        revision: Revision,
-        item: expire::Item,
-        whole_counters: bool,
-        version: Version,
-        store: &mut dyn Store,
-    ) -> Result<Option<bool>, EngineError> {
-        let expire::Item { key, at, .. } = item;
-        let mut live = live_values(&key, Some(version))?;
-        let before = live.len();
-        let rule = ExpiryRule { whole_counters, with_winner: self.options.expires_with_winner };
-        let mut lifetimes = rule.lifetimes(&live).into_iter();
-        live.retain(|_| lifetimes.next().is_none_or(|it| it.expiry != Some(Timestamp(at))));
-        if live.len() == before {
-            return Ok(None);
-        }
-        self.write_live_values(revision, key, &live, store)?;
-        Ok(Some(live.is_empty()))
     }
 }

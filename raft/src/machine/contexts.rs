@@ -2,16 +2,14 @@
 //! as eventual writes do. The others remain as siblings.
 
 use quorate_proto::internal::Write;
-use quorate_storage::engine::EngineError;
+use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Dot, Dots, KeyState, Limits, Update, Value, WriteContext, WriteError, WriteSource,
-    log_dot, plan,
+    Actor, Amendments, Dot, Dots, KeyState, Limits, Update, Value, WriteContext, WriteError,
+    WriteSource, log_dot, plan,
 };
-use quorate_types::{Author, ConflictPolicy, Revision, Timestamp};
+use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp};
 
-use super::operations::expiry_of;
-use super::ttl::inherit_ttl;
-use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
+use super::{ApplyOutcome, ApplyRefusal, Machine, Store};
 
 /// A key's values before a write, and those that the write's client has not seen.
 #[derive(Default)]
@@ -20,34 +18,66 @@ struct Unseen {
     values: Vec<(Dot, Value)>,
 }
 
-/// Empty if the write does not record what its client has seen.
-fn unseen(write: &Write, store: &mut dyn Store) -> Result<Unseen, EngineError> {
-    // The gateway has validated the dots. Invalid ones are ignored on all replicas alike.
-    let seen = (!write.seen.is_empty()).then(|| Dots::from_bytes(&write.seen));
-    let Some(Ok(seen)) = seen else { return Ok(Unseen::default()) };
-    let mut values = live_values(&write.key, store.get(&write.key)?)?;
-    let before = values.len();
-    let seen = quorate_types::causal::with_copies(&seen, values.iter());
-    values.retain(|(dot, _)| !seen.contains(*dot));
-    Ok(Unseen { before, values })
+/// The value that a put stores at `revision`.
+fn new_value(revision: Revision, write: &Write, expiry: Option<u64>) -> (Dot, Value) {
+    let value = Value {
+        payload: write.value.clone(),
+        timestamp: revision.into(),
+        expiry: expiry.map(Timestamp),
+        author: Author::NONE,
+        attempt: None,
+        amendments: Amendments::NONE,
+    };
+    (log_dot(revision), value)
 }
 
 impl Machine {
+    /// Empty if the write does not record what its client has seen. `get` reads its key.
+    fn unseen(
+        &self,
+        write: &Write,
+        get: impl FnOnce() -> Result<Option<Version>, EngineError>,
+    ) -> Result<Unseen, EngineError> {
+        // The gateway has validated the dots. Invalid ones are ignored on all replicas alike.
+        let seen = (!write.seen.is_empty()).then(|| Dots::from_bytes(&write.seen));
+        let Some(Ok(seen)) = seen else { return Ok(Unseen::default()) };
+        let mut values = self.current_values(&write.key, get()?)?;
+        let before = values.len();
+        let seen = quorate_types::causal::with_copies(&seen, values.iter());
+        values.retain(|(dot, _)| !seen.contains(*dot));
+        Ok(Unseen { before, values })
+    }
+
+    /// The values that a put with a context would leave at `revision`, apart from their expiry.
+    pub(super) fn try_put(
+        &self,
+        revision: Revision,
+        write: &Write,
+        current: Option<Version>,
+    ) -> Result<Vec<(Dot, Value)>, EngineError> {
+        let mut live = self.unseen(write, || Ok(current))?.values;
+        live.push(new_value(revision, write, None));
+        live.sort_by_key(|(dot, _)| *dot);
+        Ok(live)
+    }
+
     pub(super) fn apply_put(
         &mut self,
         revision: Revision,
         mut write: Write,
+        clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         if let Some(refusal) = self.leases.check_write(&write) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
-        inherit_ttl(revision, &mut write, store)?;
-        let (mut live, now) = (unseen(&write, store)?.values, Timestamp::from(revision));
+        let expiry = self.choose_expiry(revision, &mut write, store)?;
+        let mut live = self.unseen(&write, || store.get(&write.key))?.values;
+        let now = Timestamp::from(revision);
         if !write.keeps_unseen || live.is_empty() {
             let unseen = live.iter().filter(|(_, value)| value.is_visible(now)).count() as u64;
             self.record_replaced(revision, &write.key, &write.seen);
-            self.put(revision, revision, write, store);
+            self.put_unless_expired(revision, write, expiry, clock, store)?;
             return Ok(ApplyOutcome::Written { deleted: 0, unseen });
         }
         if let Err(error) = self.check_new_sibling(&write, &live, now) {
@@ -55,16 +85,9 @@ impl Machine {
         }
         self.record_replaced(revision, &write.key, &write.seen);
         self.leases.record_write(&write);
-        let expiry = expiry_of(&write, revision).map(Timestamp);
-        let value = Value {
-            payload: write.value,
-            timestamp: now,
-            expiry,
-            author: Author::NONE,
-            attempt: None,
-        };
-        live.push((log_dot(revision), value));
+        live.push(new_value(revision, &write, expiry));
         live.sort_by_key(|(dot, _)| *dot);
+        self.drop_expired(&mut live, clock);
         self.write_live_values(revision, write.key, &live, store)?;
         Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
     }
@@ -96,7 +119,11 @@ impl Machine {
         write: Write,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let kept = if write.keeps_unseen { unseen(&write, store)? } else { Unseen::default() };
+        let kept = if write.keeps_unseen {
+            self.unseen(&write, || store.get(&write.key))?
+        } else {
+            Unseen::default()
+        };
         self.record_replaced(revision, &write.key, &write.seen);
         let mut deleted = 0;
         if kept.values.is_empty() {

@@ -1,5 +1,5 @@
 //! The TTL index: (expiry, key) pairs of committed values. Every replica maintains it, and the leader uses it
-//! to propose expirations. Keys are deleted only through the log.
+//! to propose removals. Keys are deleted only through the log (`removal`).
 
 use std::collections::BTreeSet;
 
@@ -51,6 +51,16 @@ impl ExpiryIndex {
     ) -> impl DoubleEndedIterator<Item = &(u64, Bytes)> {
         let end = (end.saturating_add(1), Bytes::new());
         self.due.range(start.min(end.clone())..end)
+    }
+
+    /// The number of entries.
+    pub fn count(&self) -> usize {
+        self.due.len()
+    }
+
+    /// Whether it has this entry.
+    pub fn contains(&self, entry: &(u64, Bytes)) -> bool {
+        self.due.contains(entry)
     }
 
     /// The soonest expiry.

@@ -53,6 +53,8 @@ pub fn merged_meta(
     if is_planted(Bug::RevisionsOfLeft) {
         (right.last_revision, right.ceiling) = (0, 0);
     }
+    let has_policy = |it: &RangeMeta| it.options.as_ref().is_some_and(|it| !it.conflict.is_empty());
+    let takes_right_options = has_policy(&right) && !has_policy(&left);
     let span_pair = <[KeySpan; 2]>::try_from(spans).unwrap_or_default();
     let [left_span, right_span] = span_pair;
     let (parts, numbers) = merge_parts([(left_span, left.parts), (right_span, right.parts)]);
@@ -62,7 +64,9 @@ pub fn merged_meta(
         floor: left.floor.max(right.floor),
         window_floor: left.window_floor.max(right.window_floor),
         last_change: left.last_change.max(right.last_change),
-        options: left.options,
+        // Deadlines need the conflict policy, which only one of the ranges may have yet.
+        options: if takes_right_options { right.options } else { left.options },
+        expiry_deadlines: [left.expiry_deadlines, right.expiry_deadlines].concat(),
         guard: left.guard.max(right.guard),
         loaded: left.loaded.max(right.loaded),
         parts: if windows.is_empty() { Vec::new() } else { parts },
@@ -106,6 +110,7 @@ mod tests {
     fn with_request_id(sequence: u64, proposed: u64, operation: Operation) -> Command {
         Command {
             checked: None,
+            expiry_clock: None,
             digest: 0,
             client: 7,
             sequence,

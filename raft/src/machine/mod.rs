@@ -4,12 +4,18 @@
 //! accesses the range's keys through [`Store`]. `consensus::state_machine` decides when its metadata is
 //! persisted.
 
+#![deny(clippy::wildcard_enum_match_arm, reason = "a new command must be handled everywhere")]
+
+mod amendments;
 mod budget;
 mod causal;
 mod contexts;
+pub(crate) mod deadlines;
 pub mod dedup;
 pub mod etcd;
+mod evaluation;
 pub mod expiry;
+pub mod footprint;
 mod lease_history;
 pub mod leases;
 mod merge;
@@ -20,8 +26,10 @@ pub(crate) mod plain_store;
 mod quota;
 pub(crate) mod read_lease;
 mod rejections;
+mod removal;
 mod restore;
 pub(crate) mod shared_quota;
+mod sizes;
 mod store;
 mod successors;
 pub mod transactions;
@@ -38,20 +46,23 @@ use quorate_storage::engine::EngineError;
 use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    Author, ClientId, KeyInterval, RequestId, Revision, Timestamp, invariant, probe,
+    Author, ClientId, ConflictPolicy, KeyInterval, RequestId, Revision, Timestamp, invariant, probe,
 };
 
 pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
+use self::deadlines::{ExpiryDeadlines, clock_from_wire};
 use self::dedup::{DedupLookup, DedupRecord, DedupVerdict, DedupWindows, WINDOW_RESULTS_DEFAULT};
+pub use self::evaluation::{VisibleKey, evaluate_key, unexpired_values};
 use self::expiry::ExpiryIndex;
+use self::footprint::Footprint;
 use self::leases::Leases;
 pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
 use self::rejections::RecentRejections;
 pub use self::store::{AppliedAttempt, Store};
 pub use self::successors::successor_meta;
-use self::transactions::{Transactions, min_revision};
+use self::transactions::Transactions;
 
 /// Metadata key of the state machine's own record.
 const META_RECORD: &[u8] = b"m";
@@ -68,9 +79,13 @@ pub struct Machine {
     floor: Revision,
     last_change: Revision,
     options: RangeOptions,
+    /// The conflict policy in `options`, by which commands evaluate keys. `None`: they see each key as it is stored,
+    /// as before cluster version 12.
+    policy: Option<ConflictPolicy>,
     windows: DedupWindows,
     rejections: RecentRejections,
     expiry: ExpiryIndex,
+    deadlines: ExpiryDeadlines,
     leases: Leases,
     etcd: Option<Box<etcd::Revisions>>,
     usage: quota::Usage,
@@ -100,9 +115,11 @@ impl Default for Machine {
             floor: Revision::ZERO,
             last_change: Revision::ZERO,
             options,
+            policy: None,
             windows: DedupWindows::default(),
             rejections: RecentRejections::default(),
             expiry: ExpiryIndex::default(),
+            deadlines: ExpiryDeadlines::default(),
             leases: Leases::default(),
             etcd: None,
             usage: quota::Usage::default(),
@@ -144,6 +161,8 @@ impl Machine {
                 machine.floor = Revision(meta.floor);
                 machine.last_change = Revision(meta.last_change);
                 machine.options = meta.options.unwrap_or(machine.options);
+                machine.policy = machine.options.conflict.parse().ok();
+                machine.deadlines = ExpiryDeadlines::restore(meta.expiry_deadlines);
                 machine.usage =
                     quota::Usage::restore(meta.stored_bytes, meta.prefixes, &machine.options);
                 window_floor = Revision(meta.window_floor);
@@ -196,6 +215,7 @@ impl Machine {
             guard: self.guard,
             // Successors restart their terms, and applying the end has already waited out the lease.
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
+            expiry_deadlines: self.deadlines.to_wire(),
         };
         let mut records =
             vec![(Bytes::from_static(META_RECORD), Some(meta.encode_to_vec().into()))];
@@ -237,12 +257,15 @@ impl Machine {
     pub(crate) fn recorded_result(&self, command: &Command) -> Option<Applied> {
         let Command { client, sequence, first_tried: first_attempt, digest, .. } = *command;
         let write = DedupLookup { client: ClientId(client), sequence, first_attempt, digest };
-        let keys = || command.operation.as_ref().and_then(operations::partial_write_span);
+        let keys = || Footprint::of(command.operation.as_ref()?).partial_span();
         match self.windows.verdict(write, keys) {
             DedupVerdict::Committed(result) if self.ended.is_none() => {
                 Some(self.rejections.replay(result))
             }
-            _ => None,
+            DedupVerdict::Committed(_)
+            | DedupVerdict::New
+            | DedupVerdict::BelowWindow
+            | DedupVerdict::Reused => None,
         }
     }
 
@@ -282,6 +305,11 @@ impl Machine {
         &self.expiry
     }
 
+    /// The deadlines that hide expired values until they are removed.
+    pub(crate) fn deadlines(&self) -> &ExpiryDeadlines {
+        &self.deadlines
+    }
+
     /// Applies one command. Entries without a command (blank, membership) are not passed here.
     ///
     /// Fails only if the store does; the range then stops.
@@ -303,13 +331,22 @@ impl Machine {
         if self.ended.is_some() && !is_planted(Bug::ApplyAfterEnd) {
             return Ok(Applied::refused(self.last_revision, ApplyRefusal::Ended));
         }
-        let Command { client, sequence, first_tried, proposed, operation, author, checked, digest } =
-            command;
+        let Command {
+            client,
+            sequence,
+            first_tried,
+            proposed,
+            operation,
+            author,
+            checked,
+            digest,
+            expiry_clock,
+        } = command;
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
-        let min_revision = min_revision(operation.as_ref());
+        let footprint = operation.as_ref().map(Footprint::of).unwrap_or_default();
         let closed = self.closed();
-        let revision = self.next_revision(Revision(proposed).max(min_revision));
+        let revision = self.next_revision(Revision(proposed).max(footprint.min_revision));
         invariant!(
             revision > closed,
             "revisions increase: an entry must be above the closed timestamp"
@@ -322,8 +359,7 @@ impl Machine {
         let write =
             DedupLookup { client: ClientId(client), sequence, first_attempt: first_tried, digest };
         if has_request_id {
-            let keys = || operation.as_ref().and_then(operations::partial_write_span);
-            match self.windows.verdict(write, keys) {
+            match self.windows.verdict(write, || footprint.partial_span()) {
                 DedupVerdict::New => {}
                 DedupVerdict::Reused => return Ok(self.reject_reused(revision, write)),
                 DedupVerdict::Committed(result) => {
@@ -335,15 +371,17 @@ impl Machine {
                 }
             }
         }
-        let applied = match operation {
-            Some(operation) => match self.check_unique(&operation, checked.as_deref(), store)? {
-                Some(refusal) => {
-                    probe!("index: write refused by the unique check");
-                    Applied::refused(revision, refusal)
-                }
-                None => self.apply_operation(revision, operation, results, store)?,
-            },
-            None => Applied::nothing(revision),
+        let clock = expiry_clock.filter(|_| self.policy.is_some()).map(clock_from_wire);
+        let clock = clock.map(|it| it.rewound_to(it.now.min(revision.into())));
+        let applied = match (self.check_unique(&footprint, checked.as_deref(), store)?, operation) {
+            (Some(refusal), _) => {
+                probe!("index: write refused by the unique check");
+                Applied::refused(revision, refusal)
+            }
+            (None, Some(operation)) => {
+                self.apply_operation(revision, operation, clock, results, store)?
+            }
+            (None, None) => Applied::nothing(revision),
         };
         if has_request_id && applied.is_final() {
             let record = applied.to_dedup_record(digest);

@@ -2,45 +2,26 @@
 
 use bytes::Bytes;
 use quorate_proto::internal::{
-    Conditional, DeleteInterval, Expire, RangeOptions, Transaction, TransactionOperation, Write,
+    Conditional, DeleteInterval, RangeOptions, Transaction, TransactionOperation, Write,
     command::Operation, transaction_operation,
 };
-use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::causal::{StoredValue, Value, log_dot};
+use quorate_types::causal::{Amendments, StoredValue, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, KeyInterval, Revision, Timestamp, invariant, probe};
+use quorate_types::{Author, ExpiryClock, Revision, Timestamp, invariant, probe};
 
-use super::dedup::bounding_interval;
-use super::transactions::claims;
-use super::ttl::inherit_ttl;
-use super::{
-    Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult, live_values,
-};
-
-/// The key span of a write that may be one of several per-range parts, or `None` if it is applied as a whole.
-pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
-    match operation {
-        Operation::DeleteInterval(interval) => {
-            Some(KeyInterval::new(interval.start.clone(), interval.end.clone()))
-        }
-        Operation::Put(_)
-        | Operation::Delete(_)
-        | Operation::Conditional(_)
-        | Operation::Update(_)
-        | Operation::Touch(_)
-        | Operation::Batch(_) => {
-            bounding_interval(claims(operation).into_iter().map(|(key, _)| key))
-        }
-        _ => None,
-    }
-}
+use super::evaluation::holds;
+use super::footprint::{Footprint, Role};
+use super::ttl::expiry_of;
+use super::{Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult};
 
 impl Machine {
+    /// `clock` is the leader's, if the entry has it and the range evaluates keys.
     pub(super) fn apply_operation(
         &mut self,
         mut revision: Revision,
         operation: Operation,
+        clock: Option<ExpiryClock>,
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
@@ -48,56 +29,43 @@ impl Machine {
             self.ended.is_none() || is_planted(Bug::ApplyAfterEnd),
             "a range that has ended applies no more operations"
         );
-        if self.is_reserved(&operation) {
+        let footprint = Footprint::of(&operation);
+        if self.is_reserved(&footprint) {
             // Stop accepting reservations, or the range might never be free to end.
-            if matches!(operation, Operation::End(_)) {
+            if footprint.ends_range {
                 self.transactions.set_draining(true);
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
         }
+        let mut touched = None;
         // These steps check and count their local part against quotas themselves.
-        let operation = match operation {
-            Operation::Decide(decide) => return self.decide(revision, decide, results, store),
-            Operation::Prepare(prepare) => return self.prepare(revision, prepare, results, store),
-            operation => operation,
-        };
-        let touched = self.read_touched(&operation, store)?;
-        if let Some(touched) = &touched
-            && let Some(refusal) = self.exceeds_quota(&operation, touched, store)?
-        {
-            probe!("quota: write refused");
-            return Ok(Applied::refused(revision, refusal));
-        }
-        let is_maintenance = matches!(
-            operation,
-            Operation::CollectBelow(_)
-                | Operation::Ceiling(_)
-                | Operation::Options(_)
-                | Operation::LeaseGrant(_)
-                | Operation::LeaseRenew(_)
-                | Operation::LeaseCheckpoint(_)
-                | Operation::End(_)
-                | Operation::Forget(_)
-                | Operation::Hold(_)
-                | Operation::Guard(_)
-                | Operation::ReadLease(_)
-        );
-        if !is_maintenance {
-            self.last_change = revision;
+        if !matches!(footprint.role, Role::Prepare | Role::Decide) {
+            touched = self.read_touched(&footprint, store)?;
+            if let Some(touched) = &touched
+                && let Some(refusal) = self.exceeds_quota(&footprint, touched, store)?
+            {
+                probe!("quota: write refused");
+                return Ok(Applied::refused(revision, refusal));
+            }
+            if footprint.role != Role::Metadata {
+                self.last_change = revision;
+            }
         }
         let outcome = match operation {
-            Operation::Put(write) => self.apply_put(revision, write, store)?,
+            Operation::Decide(decide) => return self.decide(revision, decide, results, store),
+            Operation::Prepare(prepare) => return self.prepare(revision, prepare, results, store),
+            Operation::Put(write) => self.apply_put(revision, write, clock, store)?,
             Operation::Delete(write) => self.apply_delete(revision, write, store)?,
             Operation::Conditional(conditional) => {
                 let has_siblings = !conditional.siblings.is_empty();
-                let outcome = self.conditional(revision, conditional, store)?;
+                let outcome = self.conditional(revision, conditional, clock, store)?;
                 if has_siblings {
                     revision = self.last_revision;
                 }
                 outcome
             }
             Operation::Touch(touch) => {
-                let outcome = self.touch(revision, touch, store)?;
+                let outcome = self.touch(revision, touch, clock, store)?;
                 revision = revision.max(self.last_revision);
                 outcome
             }
@@ -125,7 +93,7 @@ impl Machine {
             {
                 ApplyOutcome::Nothing
             }
-            Operation::Expire(expire) => self.expire(revision, expire, store)?,
+            Operation::Expire(expire) => self.expire(revision, expire, clock, store)?,
             // In an etcd keyspace, only compaction removes history.
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
             Operation::CollectBelow(floor) => {
@@ -137,6 +105,7 @@ impl Machine {
                 self.floor = self.floor.max(floor);
                 store.collect_below(self.floor);
                 self.leases.past.prune(self.floor);
+                self.deadlines.prune(self.floor);
                 ApplyOutcome::Nothing
             }
             Operation::Ceiling(ceiling) => {
@@ -171,8 +140,8 @@ impl Machine {
                     super::read_lease::next_lease(self.read_lease, declared, store.term());
                 ApplyOutcome::Nothing
             }
-            Operation::Absorb(absorb) => self.absorb(revision, absorb, store)?,
-            Operation::Tentative(tentative) => self.tentative(revision, tentative, store)?,
+            Operation::Absorb(absorb) => self.absorb(revision, absorb, clock, store)?,
+            Operation::Tentative(tentative) => self.tentative(revision, tentative, clock, store)?,
             Operation::Update(update) => {
                 let outcome = self.update(revision, *update, results, store)?;
                 revision = self.last_revision;
@@ -188,9 +157,7 @@ impl Machine {
             Operation::Finish(finish) => self.finish(revision, &finish, store)?,
             Operation::Forget(forget) => self.forget(&forget),
             // Handled earlier.
-            Operation::CloseRequest(_) | Operation::Prepare(_) | Operation::Decide(_) => {
-                ApplyOutcome::Nothing
-            }
+            Operation::CloseRequest(_) => ApplyOutcome::Nothing,
         };
         if let Some(touched) = touched {
             self.update_usage(&touched, store)?;
@@ -200,25 +167,33 @@ impl Machine {
 
     fn set_options(
         &mut self,
-        options: RangeOptions,
+        mut options: RangeOptions,
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
         store.keep_history(options.history > 0);
+        if options.conflict.is_empty() {
+            // This leader has not learned of the upgrade yet.
+            options.conflict = std::mem::take(&mut self.options.conflict);
+        }
+        let policy = options.conflict.parse().ok();
+        if std::mem::replace(&mut self.policy, policy) != policy {
+            self.usage = Default::default();
+        }
         self.options = options;
         self.sync_usage_tracking(store)
     }
 
-    /// Puts a value at `revision`. `entry` is the revision of the applying entry, which becomes the value's
-    /// dot.
+    /// Puts a value at `revision`, with `expiry` in place of the write's TTL. `entry` is the revision of the
+    /// applying entry, which becomes the value's dot.
     pub(super) fn put(
         &mut self,
         revision: Revision,
         entry: Revision,
         write: Write,
+        expiry: Option<u64>,
         store: &mut dyn Store,
     ) {
         self.leases.record_write(&write);
-        let expiry = expiry_of(&write, revision);
         if let Some(at) = expiry {
             self.expiry.insert(at, write.key.clone());
         }
@@ -230,6 +205,7 @@ impl Machine {
                 expiry: expiry.map(Timestamp),
                 author: Author::NONE,
                 attempt: None,
+                amendments: Amendments::NONE,
             };
             StoredValue::pack(&[(log_dot(entry), value)], revision)
         });
@@ -248,11 +224,13 @@ impl Machine {
         &mut self,
         revision: Revision,
         conditional: Conditional,
+        clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let mut write = conditional.write.unwrap_or_default();
-        let current = store.get(&write.key)?;
+        let current = self.visible(&write.key, store)?;
         if !holds(conditional.expect.as_ref(), current.as_ref()) {
+            let current = current.map(|it| it.version);
             return Ok(ApplyOutcome::Compared { succeeded: false, current });
         }
         if let Some(refusal) = self.leases.check_write(&write) {
@@ -264,9 +242,11 @@ impl Machine {
                 self.leases.detach(&write.key);
                 store.delete(write.key, revision);
             }
+        } else if !conditional.amendments.is_empty() {
+            self.amend(revision, write.key, &conditional.amendments, store)?;
         } else if conditional.siblings.is_empty() {
-            inherit_ttl(revision, &mut write, store)?;
-            self.put(revision, revision, write, store);
+            let expiry = self.choose_expiry(revision, &mut write, store)?;
+            self.put_unless_expired(revision, write, expiry, clock, store)?;
         } else {
             // Each value needs a log dot of its own, which raises the entry's revision, as for an update.
             let mut live = Vec::new();
@@ -288,7 +268,8 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let succeeded = all_hold(&transaction.compare, store)?;
+        let footprint = Footprint::of_transaction(Role::Request, Some(&transaction));
+        let succeeded = self.all_hold(&footprint, store)?;
         let operations = if succeeded { transaction.then } else { transaction.otherwise };
         if let Some(refusal) = operations.iter().find_map(|one| self.check_lease(one)) {
             return Ok(ApplyOutcome::Refused(refusal));
@@ -316,10 +297,9 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<bool, EngineError> {
         self.leases.detach(&key);
-        let existed = store.get(&key)?.is_some();
-        if existed {
-            store.delete(key, revision);
-        }
+        let Some(version) = store.get(&key)? else { return Ok(false) };
+        let existed = !self.is_hidden(&key, version)?;
+        store.delete(key, revision);
         Ok(existed)
     }
 
@@ -330,12 +310,14 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let keys = store.keys(&interval.start, &interval.end, interval.limit as usize)?;
-        let deleted = keys.len() as u64;
+        let (all, mut expired) = (keys.len() as u64, 0);
+        let may_hide = self.expiry.next().is_some_and(|at| at <= self.deadlines.last_revision().0);
         for key in keys {
+            expired += u64::from(may_hide && self.visible(&key, store)?.is_none());
             self.leases.detach(&key);
             store.delete(key, revision);
         }
-        Ok(ApplyOutcome::Written { deleted, unseen: 0 })
+        Ok(ApplyOutcome::Written { deleted: all - expired, unseen: expired })
     }
 
     pub(super) fn run_operations(
@@ -364,7 +346,8 @@ impl Machine {
             let result = match operation.operation {
                 Some(transaction_operation::Operation::Put(write)) => {
                     reader.invalidate(&write.key);
-                    self.put(revision, entry, write, store);
+                    let expiry = expiry_of(revision, &write);
+                    self.put(revision, entry, write, expiry, store);
                     TxnResult { revision, ..TxnResult::default() }
                 }
                 Some(transaction_operation::Operation::Delete(key)) => {
@@ -376,7 +359,7 @@ impl Machine {
                     }
                 }
                 Some(transaction_operation::Operation::Get(key)) => {
-                    reader.get(&key, || store.get(&key))?
+                    reader.get(&key, || self.visible_version(&key, store))?
                 }
                 None => TxnResult::default(),
             };
@@ -384,85 +367,4 @@ impl Machine {
         }
         Ok(results)
     }
-
-    /// Deletes the listed values if they are unchanged and have expired as of the entry's revision.
-    fn expire(
-        &mut self,
-        revision: Revision,
-        expire: Expire,
-        store: &mut dyn Store,
-    ) -> Result<ApplyOutcome, EngineError> {
-        let mut deleted = 0;
-        for item in expire.items {
-            let is_reserved = self.is_key_reserved(&item.key) && !is_planted(Bug::ExpireReserved);
-            if item.at > revision.0 || is_reserved {
-                probe!("expiry: reserved or early key postponed");
-                continue;
-            }
-            self.expiry.remove(item.at, &item.key);
-            let current = store.get(&item.key)?;
-            let Some(current) = current else { continue };
-            if is_planted(Bug::ExpireNewer) {
-                self.leases.detach(&item.key);
-                store.delete(item.key, revision);
-                continue;
-            }
-            if current.causal.is_some() {
-                probe!("expiry: key with eventual writes");
-                let is_deleted =
-                    self.expire_values(revision, item, expire.whole_counters, current, store)?;
-                deleted += u64::from(is_deleted == Some(true));
-            } else if current.revision == item.revision && current.expiry == Some(item.at) {
-                self.leases.detach(&item.key);
-                store.delete(item.key, revision);
-                deleted += 1;
-            } else if current.expiry == Some(item.at) {
-                // A put has kept the expiry since the leader read the key. The leader must propose it again.
-                self.expiry.insert(item.at, item.key);
-            }
-        }
-        Ok(ApplyOutcome::Written { deleted, unseen: 0 })
-    }
-}
-
-/// When the value that `write` puts at `revision` expires; `None`: never.
-pub(super) fn expiry_of(write: &Write, revision: Revision) -> Option<u64> {
-    match write.expires_at {
-        0 => (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl)),
-        at => Some(at),
-    }
-}
-
-/// Whether all compares hold. Reads each key at most once, however many compares refer to it.
-pub(super) fn all_hold(compares: &[Compare], store: &mut dyn Store) -> Result<bool, EngineError> {
-    let mut by_key: Vec<&Compare> = compares.iter().collect();
-    by_key.sort_by_key(|compare| &compare.key);
-    for same_key in by_key.chunk_by(|left, right| left.key == right.key) {
-        let current = store.get(&same_key[0].key)?;
-        let is_met = |compare: &&Compare| holds(compare.expect.as_ref(), current.as_ref());
-        if !same_key.iter().all(is_met) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Whether a key's current state meets the expectation. An absent expectation always holds.
-pub(super) fn holds(expect: Option<&Expect>, current: Option<&Version>) -> bool {
-    match expect.and_then(|e| e.state.as_ref()) {
-        None => true,
-        Some(State::Revision(revision)) => current.is_some_and(|v| v.revision == *revision),
-        Some(State::Value(value)) => {
-            current.is_some_and(|v| v.value == *value && has_single_value(v))
-        }
-        Some(State::Absent(_)) => current.is_none(),
-        Some(State::Present(_)) => current.is_some(),
-    }
-}
-
-/// Whether a version has a single value, without siblings.
-fn has_single_value(version: &Version) -> bool {
-    version.causal.is_none()
-        || live_values(&[], Some(version.clone()))
-            .is_ok_and(|live| quorate_types::causal::count_writes(&live) == 1)
 }

@@ -26,7 +26,8 @@ pub enum ApplyOutcome {
     Written {
         /// The number of keys deleted.
         deleted: u64,
-        /// For a put with a causal context, the number of replaced values that its client had not seen.
+        /// For a put with a causal context, the number of replaced values that its client had not seen. For the
+        /// delete of an interval, the number of further keys that it removed, which had expired.
         unseen: u64,
     },
     /// A conditional write.
@@ -179,7 +180,7 @@ impl Applied {
 
     pub(super) fn to_dedup_record(&self, digest: u32) -> DedupRecord {
         let (succeeded, count) = match &self.outcome {
-            ApplyOutcome::Written { deleted, unseen } => (true, *deleted.max(unseen)),
+            ApplyOutcome::Written { deleted, unseen } => (true, deleted + unseen),
             ApplyOutcome::Compared { succeeded, .. } => (*succeeded, 0),
             ApplyOutcome::Transacted { succeeded, .. } => (*succeeded, 0),
             ApplyOutcome::Updated { is_linearizable, has_deleted_key, .. } => {

@@ -36,7 +36,8 @@ impl Store for PlainStore {
         _: Option<Revision>,
         visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        for (key, version) in self.0.range(start.clone()..end.clone()) {
+        let rows = self.0.range(start.clone()..);
+        for (key, version) in rows.take_while(|(key, _)| end.is_empty() || *key < end) {
             if visit(key.clone(), version.clone()).is_break() {
                 break;
             }

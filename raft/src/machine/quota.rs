@@ -3,20 +3,17 @@
 //! write is checked in log order, so two writers at the limit cannot both succeed. If a keyspace has been
 //! split, its leaders also check the sum of all ranges (`shared_quota`).
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_proto::internal::{
-    PrefixCount, PrefixLimits, RangeOptions, TransactionOperation, command::Operation,
-    transaction_operation,
-};
+use quorate_proto::internal::{PrefixCount, PrefixLimits, RangeOptions, TransactionOperation};
 use quorate_proto::v1::PrefixUse;
-use quorate_storage::engine::{EngineError, Version};
+use quorate_storage::engine::EngineError;
 use quorate_types::prefix_end;
 
-use super::operations::{all_hold, holds};
-use super::{ApplyRefusal, Machine, PrefixFull, Store, etcd};
+use super::footprint::{Footprint, Lookup};
+use super::sizes::{Sizes, total};
+use super::{ApplyRefusal, Machine, PrefixFull, Store};
 
 /// Usage by live keys and values, as far as quotas need it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,54 +38,9 @@ impl Usage {
     }
 }
 
-/// The size of each key plus its value, or `None` if the key does not exist.
-pub(super) type Sizes = BTreeMap<Bytes, Option<u64>>;
-
 /// The sizes of the keys that an operation touches, before it is applied.
 pub(super) struct TouchedKeys {
     before: Sizes,
-}
-
-/// The format of a range's rows.
-#[derive(Clone, Copy, Debug)]
-enum RowFormat {
-    /// Values as their clients wrote them.
-    Plain,
-    /// Encoded etcd records, of which only the value counts.
-    Etcd,
-}
-
-impl RowFormat {
-    /// Bytes of a key and its value.
-    fn size(self, key: &Bytes, version: &Version) -> u64 {
-        let value = match self {
-            RowFormat::Plain => version.value.len(),
-            RowFormat::Etcd => etcd::value_bytes(version),
-        };
-        (key.len() + value) as u64
-    }
-
-    /// Reads the current sizes of keys from the store.
-    fn sizes(
-        self,
-        keys: impl IntoIterator<Item = Bytes>,
-        store: &mut dyn Store,
-    ) -> Result<Sizes, EngineError> {
-        let mut sizes = Sizes::new();
-        for key in keys {
-            if sizes.contains_key(&key) {
-                continue;
-            }
-            let version = store.get(&key)?;
-            let size = version.map(|version| self.size(&key, &version));
-            sizes.insert(key, size);
-        }
-        Ok(sizes)
-    }
-}
-
-fn total(sizes: &Sizes) -> u64 {
-    sizes.values().flatten().sum()
 }
 
 impl Machine {
@@ -97,17 +49,38 @@ impl Machine {
         self.usage.bytes = match (self.options.quota, self.usage.bytes) {
             (0, _) => None,
             (_, Some(bytes)) => Some(bytes),
-            (_, None) => Some(store.stored_bytes()?),
+            (_, None) if self.policy.is_none() => Some(store.stored_bytes()?),
+            (_, None) => Some(self.count_prefix(&PrefixLimits::default(), store)?.bytes),
         };
         let mut known = std::mem::take(&mut self.usage.prefixes);
         for limits in &self.options.prefixes {
             let at = known.iter().position(|one| one.prefix == limits.prefix);
-            self.usage.prefixes.push(match at {
+            let count = match at {
                 Some(at) => known.swap_remove(at),
-                None => count_prefix(limits, self.row_format(), store)?,
-            });
+                None => self.count_prefix(limits, store)?,
+            };
+            self.usage.prefixes.push(count);
         }
         Ok(())
+    }
+
+    /// Scans a prefix to count its usage.
+    fn count_prefix(
+        &self,
+        limits: &PrefixLimits,
+        store: &mut dyn Store,
+    ) -> Result<PrefixCount, EngineError> {
+        let mut count = PrefixCount { prefix: limits.prefix.clone(), ..PrefixCount::default() };
+        let (end, mut failure) = (prefix_end(&limits.prefix), None);
+        store.scan(&limits.prefix, &end, None, &mut |key, version| {
+            match self.size(&key, version) {
+                Ok(size) => count.bytes += size.saturating_sub(u64::from(limits.unseen)),
+                Err(error) => failure = Some(error),
+            }
+            count.keys += 1;
+            ControlFlow::Continue(())
+        })?;
+        failure.map_or(Ok(count), Err)
     }
 
     /// The usage of each prefix that has a quota.
@@ -128,67 +101,23 @@ impl Machine {
     /// Reads the sizes of the keys that an operation touches. Returns `Ok(None)` if there is no quota.
     pub(super) fn read_touched(
         &self,
-        operation: &Operation,
+        footprint: &Footprint<'_>,
         store: &mut dyn Store,
     ) -> Result<Option<TouchedKeys>, EngineError> {
         if self.usage.bytes.is_none() && self.usage.prefixes.is_empty() {
             return Ok(None);
         }
-        let keys = match operation {
-            Operation::Put(write) | Operation::Delete(write) => vec![write.key.clone()],
-            Operation::Conditional(conditional) => conditional
-                .write
-                .iter()
-                .map(|write| write.key.clone())
-                .collect(),
-            Operation::Transaction(transaction) => {
-                let all = transaction.then.iter().chain(&transaction.otherwise);
-                all.filter_map(written_key).collect()
-            }
-            Operation::Batch(batch) => batch.operations.iter().filter_map(written_key).collect(),
-            Operation::Expire(expire) => expire.items.iter().map(|item| item.key.clone()).collect(),
-            Operation::DeleteInterval(interval) => {
-                store.keys(&interval.start, &interval.end, interval.limit as usize)?
-            }
-            Operation::Absorb(absorb) => absorb.items.iter().map(|item| item.key.clone()).collect(),
-            Operation::Tentative(tentative) => vec![tentative.key.clone()],
-            Operation::Update(update) => vec![update.key.clone()],
-            Operation::Touch(touch) => vec![touch.key.clone()],
-            Operation::LeaseRevoke(revoke) => self.keys_of_leases([revoke.id]),
-            Operation::LeaseExpire(expire) => {
-                self.keys_of_leases(expire.items.iter().map(|item| item.id))
-            }
-            Operation::LeaseCut(cut) => self.keys_of_foreign_leases(cut),
-            Operation::Finish(finish) => self.keys_of_attempt(finish.attempt.as_ref()),
-            Operation::CollectBelow(_)
-            | Operation::Ceiling(_)
-            | Operation::CloseRequest(_)
-            | Operation::LeaseGrant(_)
-            | Operation::LeaseRenew(_)
-            | Operation::LeaseCheckpoint(_)
-            | Operation::Options(_)
-            | Operation::End(_)
-            | Operation::Hold(_)
-            | Operation::Guard(_)
-            | Operation::ReadLease(_)
-            | Operation::Prepare(_)
-            | Operation::Decide(_)
-            | Operation::Forget(_)
-            // Counted after the last restore step.
-            | Operation::Load(_)
-            // Checked and counted in `charge_prefixes`, once its effects are known.
-            | Operation::Etcd(_) => Vec::new(),
+        let mut keys = match &footprint.lookup {
+            Some(Lookup::Interval(it)) => store.keys(&it.start, &it.end, it.limit as usize)?,
+            Some(Lookup::Expired(expire)) => expire.items.iter().map(|it| it.key.clone()).collect(),
+            Some(Lookup::Leases(ids)) => self.keys_of_leases(ids.iter().copied()),
+            Some(Lookup::ForeignLeases(cut)) => self.keys_of_foreign_leases(cut),
+            Some(Lookup::Reservation(attempt)) => self.keys_of_attempt(*attempt),
+            // An etcd request is checked and counted in `charge_prefixes`, once its effects are known.
+            Some(Lookup::Etcd(_)) | None => Vec::new(),
         };
-        let before = self.row_format().sizes(keys, store)?;
-        Ok(Some(TouchedKeys { before }))
-    }
-
-    /// The format of this range's rows.
-    fn row_format(&self) -> RowFormat {
-        match self.etcd {
-            Some(_) => RowFormat::Etcd,
-            None => RowFormat::Plain,
-        }
+        keys.extend(footprint.claims().filter(|(_, writes)| *writes).map(|(key, _)| key.clone()));
+        Ok(Some(TouchedKeys { before: self.sizes(keys, &mut |key| store.get(key))? }))
     }
 
     /// Counts an etcd change, given as stored keys and new value sizes, unless it would exceed a prefix
@@ -206,7 +135,7 @@ impl Machine {
             (key, size)
         });
         let after: Sizes = after.collect();
-        let before = self.row_format().sizes(after.keys().cloned(), store)?;
+        let before = self.sizes(after.keys().cloned(), &mut |key| store.get(key))?;
         if let Some(full) = self.full_prefix(&before, &after) {
             return Ok(Err(Box::new(full)));
         }
@@ -231,17 +160,20 @@ impl Machine {
         }
     }
 
-    /// The quota that an operation's puts would exceed in total, if any.
+    /// The quota that the command being applied would exceed, if any.
     pub(super) fn exceeds_quota(
         &self,
-        operation: &Operation,
+        footprint: &Footprint<'_>,
         touched: &TouchedKeys,
         store: &mut dyn Store,
     ) -> Result<Option<ApplyRefusal>, EngineError> {
-        if !puts_anything(operation) {
+        if !footprint.adds_data() {
             return Ok(None);
         }
-        let after = predict_sizes(operation, &touched.before, store)?;
+        let (branch, mut after) =
+            (usize::from(!self.all_hold(footprint, store)?), touched.before.clone());
+        let get = &mut |key: &[u8]| store.get(key);
+        after.extend(self.sizes_after(self.last_revision, footprint, branch, get)?);
         if let Some(now) = self.used_bytes() {
             let then = now.saturating_sub(total(&touched.before)) + total(&after);
             if grows_past(now, then, self.options.quota) {
@@ -267,13 +199,12 @@ impl Machine {
         let Some(now) = self.used_bytes() else {
             return Ok(Some(0));
         };
-        let mut growth = 0;
-        for branch in branches {
-            let mut sizes =
-                self.row_format().sizes(branch.iter().filter_map(written_key), store)?;
-            let before = total(&sizes);
-            simulate(&mut sizes, branch);
-            growth = growth.max(total(&sizes).saturating_sub(before));
+        let (footprint, mut growth) = (Footprint::of_lists(branches), 0);
+        let get = &mut |key: &[u8]| store.get(key);
+        for branch in [0, 1] {
+            let after = self.sizes_after(self.last_revision, &footprint, branch, get)?;
+            let before = self.sizes(after.keys().cloned(), get)?;
+            growth = growth.max(total(&after).saturating_sub(total(&before)));
         }
         Ok((!grows_past(now, now + growth, self.options.quota)).then_some(growth))
     }
@@ -285,7 +216,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
         let keys = touched.before.keys().cloned();
-        let after = self.row_format().sizes(keys, store)?;
+        let after = self.sizes(keys, &mut |key| store.get(key))?;
         if let Some(bytes) = &mut self.usage.bytes {
             *bytes = bytes.saturating_sub(total(&touched.before)) + total(&after);
         }
@@ -297,23 +228,6 @@ impl Machine {
 fn user_prefix(limits: &PrefixLimits) -> Bytes {
     let unseen = (limits.unseen as usize).min(limits.prefix.len());
     limits.prefix.slice(unseen..)
-}
-
-/// Scans a prefix to count its usage.
-fn count_prefix(
-    limits: &PrefixLimits,
-    rows: RowFormat,
-    store: &mut dyn Store,
-) -> Result<PrefixCount, EngineError> {
-    let mut count = PrefixCount { prefix: limits.prefix.clone(), ..PrefixCount::default() };
-    let end = prefix_end(&limits.prefix);
-    store.scan(&limits.prefix, &end, None, &mut |key, version| {
-        let size = rows.size(&key, &version);
-        count.keys += 1;
-        count.bytes += size.saturating_sub(u64::from(limits.unseen));
-        ControlFlow::Continue(())
-    })?;
-    Ok(count)
 }
 
 /// A prefix's usage after the touched keys change from `before` to `then`.
@@ -361,74 +275,6 @@ fn check_prefix_limits(
         max_keys: limits.max_keys,
         max_bytes: limits.max_bytes,
     })
-}
-
-pub(super) fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
-    Some((key.len() + value.len()) as u64)
-}
-
-/// Updates `sizes` to the state after a list of operations.
-pub(super) fn simulate(sizes: &mut Sizes, operations: &[TransactionOperation]) {
-    for operation in operations {
-        match operation.operation.as_ref() {
-            Some(transaction_operation::Operation::Put(write)) => {
-                sizes.insert(write.key.clone(), size(&write.key, &write.value));
-            }
-            Some(transaction_operation::Operation::Delete(key)) => {
-                sizes.insert(key.clone(), None);
-            }
-            Some(transaction_operation::Operation::Get(_)) | None => {}
-        }
-    }
-}
-
-/// Predicts the sizes of the touched keys after an operation.
-fn predict_sizes(
-    operation: &Operation,
-    before: &Sizes,
-    store: &mut dyn Store,
-) -> Result<Sizes, EngineError> {
-    let mut after = before.clone();
-    match operation {
-        Operation::Put(write) => {
-            after.insert(write.key.clone(), size(&write.key, &write.value));
-        }
-        Operation::Conditional(conditional) => {
-            if let Some(write) = &conditional.write
-                && holds(conditional.expect.as_ref(), store.get(&write.key)?.as_ref())
-            {
-                after.insert(write.key.clone(), size(&write.key, &write.value));
-            }
-        }
-        Operation::Transaction(transaction) => {
-            if all_hold(&transaction.compare, store)? {
-                simulate(&mut after, &transaction.then)
-            } else {
-                simulate(&mut after, &transaction.otherwise)
-            }
-        }
-        Operation::Batch(batch) => simulate(&mut after, &batch.operations),
-        // These put nothing.
-        _ => {}
-    }
-    Ok(after)
-}
-
-fn written_key(operation: &TransactionOperation) -> Option<Bytes> {
-    match operation.operation.as_ref()? {
-        transaction_operation::Operation::Put(write) => Some(write.key.clone()),
-        transaction_operation::Operation::Delete(key) => Some(key.clone()),
-        transaction_operation::Operation::Get(_) => None,
-    }
-}
-
-/// Whether an operation may put data that is subject to quota checks.
-fn puts_anything(operation: &Operation) -> bool {
-    match operation {
-        Operation::Put(_) | Operation::Transaction(_) | Operation::Batch(_) => true,
-        Operation::Conditional(conditional) => !conditional.delete,
-        _ => false,
-    }
 }
 
 #[cfg(test)]

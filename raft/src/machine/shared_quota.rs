@@ -3,18 +3,13 @@
 //!
 //! A write is rejected through the log, so that a retry of an applied write gets its original result.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
-use quorate_proto::internal::command::Operation;
-use quorate_proto::internal::{
-    QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage, TransactionOperation, Write,
-};
+use quorate_proto::internal::{QuotaCheck, QuotaLimit, QuotaQuery, QuotaUsage};
 use quorate_storage::engine::{EngineError, Version};
+use quorate_types::Revision;
 
-use super::quota::{Sizes, simulate, size};
+use super::footprint::Footprint;
+use super::sizes::{Get, Sizes, total};
 use super::transactions::Attempt;
-use super::unique::takes_then_branch;
 use super::{ApplyRefusal, Machine, Store};
 
 /// The sizes of the keys that a command writes in one range, in bytes and with their values.
@@ -22,54 +17,19 @@ use super::{ApplyRefusal, Machine, Store};
 pub struct WriteSizes {
     /// After each of the command's two lists.
     after: [Sizes; 2],
-    /// The keys count as absent until [`WriteSizes::read_current`] has filled this.
     before: Sizes,
+    /// Whether `after` depends on the values that its key has before.
+    merges: bool,
 }
 
 impl WriteSizes {
-    /// The writes of an operation; none if quotas do not apply to it.
-    pub fn new(operation: &Operation) -> WriteSizes {
-        let sizes = match operation {
-            Operation::Put(write) => Some(Self::from_put(write)),
-            Operation::Conditional(it) if !it.delete => it.write.as_ref().map(Self::from_put),
-            Operation::Batch(batch) => Some(Self::from_lists(&batch.operations, &[])),
-            Operation::Transaction(it) => Some(Self::from_lists(&it.then, &it.otherwise)),
-            Operation::Decide(decide) => {
-                let part = decide.part.as_ref();
-                part.map(|it| Self::from_lists(&it.then, &it.otherwise))
-            }
-            _ => None,
-        };
-        sizes.unwrap_or_default()
-    }
-
-    fn from_put(write: &Write) -> WriteSizes {
-        let mut sizes = WriteSizes::default();
-        sizes.after[0] = BTreeMap::from([(write.key.clone(), size(&write.key, &write.value))]);
-        sizes
-    }
-
-    fn from_lists(then: &[TransactionOperation], otherwise: &[TransactionOperation]) -> WriteSizes {
-        let mut sizes = WriteSizes::default();
-        simulate(&mut sizes.after[0], then);
-        simulate(&mut sizes.after[1], otherwise);
-        sizes
-    }
-
-    /// Reads the keys' current sizes, and returns them as in [`QuotaCheck::sizes`].
-    ///
-    /// # Errors
-    /// The first error of `get`.
-    pub fn read_current(
-        &mut self,
-        mut get: impl FnMut(&[u8]) -> Result<Option<Version>, EngineError>,
-    ) -> Result<Vec<u64>, EngineError> {
-        let keys: BTreeSet<&Bytes> = self.after.iter().flat_map(BTreeMap::keys).collect();
-        for key in keys {
-            let current = get(key)?.and_then(|version| size(key, &version.value));
-            self.before.insert(key.clone(), current);
+    /// A check that holds only as long as these sizes do.
+    pub fn to_check(&self) -> QuotaCheck {
+        QuotaCheck {
+            sizes: self.before.values().map(|size| size.unwrap_or(0)).collect(),
+            merged_size: self.merges.then(|| total(&self.after[0])),
+            ..QuotaCheck::default()
         }
-        Ok(self.before.values().map(|size| size.unwrap_or(0)).collect())
     }
 
     /// By how much each list changes the usage of a limit.
@@ -94,31 +54,55 @@ impl WriteSizes {
     }
 }
 
-/// Why the entry being applied must be rejected or checked again, if it must.
-pub(super) fn refusal(
-    operation: &Operation,
-    check: &QuotaCheck,
-    store: &mut dyn Store,
-) -> Result<Option<ApplyRefusal>, EngineError> {
-    // Only the leader of that term shows the write's claim to other ranges.
-    if check.term != store.term() {
-        return Ok(Some(ApplyRefusal::Unchecked));
+impl Machine {
+    /// The sizes of the keys that a command would write at `revision`, if `get` returns their versions.
+    pub(crate) fn write_sizes(
+        &self,
+        revision: Revision,
+        footprint: &Footprint<'_>,
+        get: Get<'_>,
+    ) -> Result<WriteSizes, EngineError> {
+        let after = [
+            self.sizes_after(revision, footprint, 0, get)?,
+            self.sizes_after(revision, footprint, 1, get)?,
+        ];
+        let before = self.sizes(after.iter().flat_map(Sizes::keys).cloned(), get)?;
+        let merges = footprint.accesses().any(|(_, access)| self.merges(access));
+        Ok(WriteSizes { after, before, merges })
     }
-    let is_then = check.then == check.otherwise || takes_then_branch(operation, store)?;
-    let reason = if is_then { &check.then } else { &check.otherwise };
-    if !check.sizes.is_empty() {
-        let sizes = WriteSizes::new(operation).read_current(|key| store.get(key))?;
-        // Replacing a larger value than assumed adds less, which only matters for a rejection.
-        let holds =
-            |(size, assumed): (&u64, &u64)| size == assumed || size > assumed && reason.is_empty();
-        if !sizes.iter().zip(&check.sizes).all(holds) {
+
+    /// Why the entry being applied must be rejected or checked again, if it must.
+    pub(super) fn shared_quota_refusal(
+        &self,
+        footprint: &Footprint<'_>,
+        check: &QuotaCheck,
+        store: &mut dyn Store,
+    ) -> Result<Option<ApplyRefusal>, EngineError> {
+        // Only the leader of that term shows the write's claim to other ranges.
+        if check.term != store.term() {
             return Ok(Some(ApplyRefusal::Unchecked));
         }
+        let is_then = check.then == check.otherwise || self.all_hold(footprint, store)?;
+        let reason = if is_then { &check.then } else { &check.otherwise };
+        if !check.sizes.is_empty() {
+            let now = self.write_sizes(self.last_revision, footprint, &mut |key| store.get(key))?;
+            let now = now.to_check();
+            // Replacing a larger value than assumed adds less, which only matters for a rejection.
+            let holds = |(size, assumed): (&u64, &u64)| {
+                size == assumed || size > assumed && reason.is_empty()
+            };
+            let growth = |it: &QuotaCheck| {
+                Some(i128::from(it.merged_size?) - i128::from(it.sizes.iter().sum::<u64>()))
+            };
+            let is_growth_checked =
+                growth(&now) == growth(check) || growth(&now) < growth(check) && reason.is_empty();
+            if !is_growth_checked || !now.sizes.iter().zip(&check.sizes).all(holds) {
+                return Ok(Some(ApplyRefusal::Unchecked));
+            }
+        }
+        Ok((!reason.is_empty()).then(|| ApplyRefusal::SharedQuotaExceeded(reason.clone())))
     }
-    Ok((!reason.is_empty()).then(|| ApplyRefusal::SharedQuotaExceeded(reason.clone())))
-}
 
-impl Machine {
     /// Adds this range's keys and prepared transactions to the usage of each limit of a query. Returns `false`
     /// if one of them is not counted.
     pub(crate) fn add_quota_usage(
@@ -138,8 +122,8 @@ impl Machine {
         }
         let requester = query.attempt.as_ref().map(Attempt::from);
         for (attempt, part) in self.transactions.parts() {
-            let mut sizes = WriteSizes::from_lists(&part.then, &part.otherwise);
-            sizes.read_current(&get)?;
+            let footprint = Footprint::of_lists([&part.then, &part.otherwise]);
+            let sizes = self.write_sizes(self.last_revision, &footprint, &mut |key| get(key))?;
             for (limit, usage) in query.limits.iter().zip(usages.iter_mut()) {
                 let [then, otherwise] = sizes.growth(limit);
                 if requester == Some(*attempt) {

@@ -161,6 +161,7 @@ mod tests {
         let write = Write { key: key(name), ttl: 5_000_000, lease, ..Write::default() };
         Command {
             checked: None,
+            expiry_clock: None,
             digest: 0,
             client: 7,
             sequence,

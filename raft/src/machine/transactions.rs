@@ -12,14 +12,14 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::{
-    self as wire, DecideTransaction, Decision, Finish, Forget, Prepare, Reservation, Transaction,
+    self as wire, DecideTransaction, Decision, Finish, Forget, Prepare, Reservation,
     TransactionOperation, transaction_operation,
 };
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Revision, invariant, probe};
 
-use super::operations::all_hold;
+use super::footprint::{Access, Footprint, Lookup, Role};
 use super::{
     Applied, ApplyOutcome, ApplyRefusal, CorruptMeta, GetReader, Machine, Results, Store, TxnResult,
 };
@@ -143,11 +143,15 @@ impl Transactions {
     /// The puts of all prepared attempts except `except`.
     pub fn reserved_puts(&self, except: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
         let others = self.reserved.iter().filter(move |(holder, _)| Some(**holder) != except);
-        let branches = others.flat_map(|(_, item)| item.then.iter().chain(&item.otherwise));
-        branches.filter_map(|item| match &item.operation {
-            Some(transaction_operation::Operation::Put(write)) => Some(write),
-            _ => None,
-        })
+        let accesses = others.flat_map(|(_, item)| footprint_of(item).accesses());
+        accesses.filter_map(
+            |(_, access)| if let Access::Put(write) = access { Some(write) } else { None },
+        )
+    }
+
+    /// All keys that are reserved, for reading or writing.
+    pub(super) fn reserved_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.keys()
     }
 
     /// Bytes of the range's quota that are reserved for prepared writes.
@@ -191,8 +195,7 @@ impl Transactions {
         for key in &reservation.compared {
             keys.entry(key).or_default();
         }
-        let branches = reservation.then.iter().chain(&reservation.otherwise);
-        for (key, writes) in branches.filter_map(claim) {
+        for (key, writes) in footprint_of(&reservation).claims() {
             *keys.entry(key).or_default() |= writes;
         }
         if keys.values().any(|writes| *writes) {
@@ -209,8 +212,7 @@ impl Transactions {
     fn release(&mut self, attempt: Attempt) -> Option<Reservation> {
         let reservation = self.reserved.remove(&attempt)?;
         self.writing.remove(&(Revision(reservation.revision), attempt));
-        let branches = reservation.then.iter().chain(&reservation.otherwise);
-        let claimed = branches.filter_map(claim).map(|(key, _)| key);
+        let claimed = footprint_of(&reservation).claims().map(|(key, _)| key);
         for key in reservation.compared.iter().chain(claimed) {
             if let Some(holders) = self.keys.get_mut(key) {
                 holders.retain(|(holder, _)| *holder != attempt);
@@ -298,50 +300,9 @@ impl Transactions {
     }
 }
 
-/// The key of an operation, and whether it writes to it.
-fn claim(operation: &TransactionOperation) -> Option<(&Bytes, bool)> {
-    match operation.operation.as_ref()? {
-        transaction_operation::Operation::Put(write) => Some((&write.key, true)),
-        transaction_operation::Operation::Delete(key) => Some((key, true)),
-        transaction_operation::Operation::Get(key) => Some((key, false)),
-    }
-}
-
-/// The keys that an operation lists, each with whether it is written. Empty for operations that look up their
-/// keys in the range.
-pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
-    fn part_claims(part: Option<&Transaction>) -> Vec<(&Bytes, bool)> {
-        let Some(Transaction { compare, then, otherwise }) = part else {
-            return Vec::new();
-        };
-        let compared = compare.iter().map(|compare| (&compare.key, false));
-        let claimed = then.iter().chain(otherwise).filter_map(claim);
-        compared.chain(claimed).collect()
-    }
-    match operation {
-        Operation::Put(write) | Operation::Delete(write) => vec![(&write.key, true)],
-        Operation::Conditional(conditional) => {
-            let write = conditional.write.iter();
-            write.map(|write| (&write.key, true)).collect()
-        }
-        Operation::Batch(batch) => batch.operations.iter().filter_map(claim).collect(),
-        Operation::Transaction(part) => part_claims(Some(part)),
-        Operation::Prepare(prepare) => part_claims(prepare.part.as_ref()),
-        Operation::Decide(decide) => part_claims(decide.part.as_ref()),
-        Operation::Absorb(absorb) => absorb.items.iter().map(|item| (&item.key, true)).collect(),
-        Operation::Tentative(tentative) => vec![(&tentative.key, true)],
-        Operation::Update(update) => vec![(&update.key, true)],
-        Operation::Touch(touch) => vec![(&touch.key, true)],
-        _ => Vec::new(),
-    }
-}
-
-fn attempt_of(operation: &Operation) -> Option<Attempt> {
-    match operation {
-        Operation::Prepare(prepare) => prepare.attempt.as_ref().map(Attempt::from),
-        Operation::Decide(decide) => decide.attempt.as_ref().map(Attempt::from),
-        _ => None,
-    }
+/// The lists of a prepared part, without its compares.
+fn footprint_of(reservation: &Reservation) -> Footprint<'_> {
+    Footprint::of_lists([&reservation.then, &reservation.otherwise])
 }
 
 /// If the record is a decision, returns its home key, which determines the successor that inherits it.
@@ -356,21 +317,6 @@ pub(super) fn decision_home(name: &[u8], value: &Bytes) -> Option<Result<Bytes, 
 /// Whether a record marks a finished attempt. All successors inherit these, to reject late steps.
 pub(super) fn is_finished_record(name: &[u8]) -> bool {
     name.first() == Some(&FINISHED_PREFIX)
-}
-
-/// The minimum revision of an operation's entry. A transaction commits above everything that it read, and a
-/// participant continues above the commit revision.
-pub(super) fn min_revision(operation: Option<&Operation>) -> Revision {
-    match operation {
-        Some(Operation::Decide(decide)) if !is_planted(Bug::DecideBelow) => {
-            Revision(decide.above.saturating_add(1))
-        }
-        Some(Operation::Load(load)) => Revision(load.seal.map_or(0, |seal| seal.revision)),
-        Some(Operation::Finish(finish)) if !is_planted(Bug::FinishBelow) => {
-            Revision(finish.revision.saturating_add(1))
-        }
-        _ => Revision::ZERO,
-    }
 }
 
 impl Machine {
@@ -402,32 +348,29 @@ impl Machine {
     }
 
     /// Whether an operation conflicts with a reservation and must be retried.
-    pub fn is_reserved(&self, operation: &Operation) -> bool {
+    pub fn is_reserved(&self, footprint: &Footprint<'_>) -> bool {
         let transactions = &self.transactions;
         if transactions.is_free() {
             return false;
         }
         let any = |keys: Vec<Bytes>| keys.iter().any(|key| transactions.conflicts(key, true, None));
-        match operation {
-            Operation::DeleteInterval(interval) => {
+        match &footprint.lookup {
+            Some(Lookup::Interval(interval)) => {
                 let mut from = transactions.keys.range(interval.start.clone()..);
                 let first = from.next().map(|(key, _)| key);
                 first.is_some_and(|key| interval.end.is_empty() || *key < interval.end)
             }
-            Operation::LeaseRevoke(revoke) => any(self.keys_of_leases([revoke.id])),
-            Operation::LeaseExpire(expire) => {
-                any(self.keys_of_leases(expire.items.iter().map(|item| item.id)))
-            }
-            Operation::LeaseCut(cut) => any(self.keys_of_foreign_leases(cut)),
-            // The range can end only when no reservations remain.
-            Operation::End(_) => !is_planted(Bug::EndWhileReserved),
-            Operation::Absorb(_) if is_planted(Bug::AbsorbReserved) => false,
-            operation => {
-                let holder = attempt_of(operation);
+            Some(Lookup::Leases(ids)) => any(self.keys_of_leases(ids.iter().copied())),
+            Some(Lookup::ForeignLeases(cut)) => any(self.keys_of_foreign_leases(cut)),
+            Some(Lookup::Expired(_) | Lookup::Reservation(_) | Lookup::Etcd(_)) => false,
+            None if footprint.ends_range => !is_planted(Bug::EndWhileReserved),
+            None if footprint.role == Role::Import && is_planted(Bug::AbsorbReserved) => false,
+            None => {
+                let holder = footprint.attempt.map(Attempt::from);
                 // A repeated `Prepare` already holds its keys, and gets the same result.
-                let is_repeated_prepare = matches!(operation, Operation::Prepare(_))
+                let is_repeated_prepare = footprint.role == Role::Prepare
                     && holder.is_some_and(|holder| transactions.has_reserved(holder));
-                let mut claims = claims(operation).into_iter();
+                let mut claims = footprint.claims();
                 !is_repeated_prepare
                     && claims.any(|(key, writes)| transactions.conflicts(key, writes, holder))
             }
@@ -472,11 +415,12 @@ impl Machine {
                 return Ok(Applied::refused(revision, refusal));
             }
         }
-        let succeeded = all_hold(&part.compare, store)?;
+        let succeeded =
+            self.all_hold(&Footprint::of_transaction(Role::Prepare, Some(&part)), store)?;
         // After a failed compare the `then` branch does not run, whatever the other ranges find.
         let then_results = if succeeded { results } else { Results::Unwanted };
-        let otherwise = dry_run(&part.otherwise, results, store)?;
-        let mut results = dry_run(&part.then, then_results, store)?;
+        let otherwise = self.dry_run(&part.otherwise, results, store)?;
+        let mut results = self.dry_run(&part.then, then_results, store)?;
         results.extend(otherwise);
         if since.is_none() {
             let mut reserved_bytes = 0;
@@ -505,11 +449,8 @@ impl Machine {
             }
             self.pin_leases(&mut reservation);
             invariant!(
-                reservation
-                    .then
-                    .iter()
-                    .chain(&reservation.otherwise)
-                    .filter_map(claim)
+                footprint_of(&reservation)
+                    .claims()
                     .all(|(key, writes)| !self.transactions.conflicts(key, writes, Some(attempt))),
                 "only read reservations are shared between transactions"
             );
@@ -561,7 +502,7 @@ impl Machine {
             part.then = std::mem::take(&mut part.otherwise);
         }
         let mut applied =
-            self.apply_operation(revision, Operation::Transaction(part), results, store)?;
+            self.apply_operation(revision, Operation::Transaction(part), None, results, store)?;
         if let ApplyOutcome::Transacted { succeeded, .. } = &mut applied.outcome {
             *succeeded &= decide.holds;
             let decision = Decision {
@@ -608,10 +549,8 @@ impl Machine {
     /// The keys that an attempt may write here.
     pub(super) fn keys_of_attempt(&self, attempt: Option<&wire::Attempt>) -> Vec<Bytes> {
         let reserved = self.transactions.reserved.get(&Attempt::from_wire(attempt));
-        let branches =
-            reserved.into_iter().flat_map(|item| item.then.iter().chain(&item.otherwise));
-        let claims = branches.filter_map(claim).filter(|(_, writes)| *writes);
-        claims.map(|(key, _)| key.clone()).collect()
+        let claims = reserved.into_iter().flat_map(|item| footprint_of(item).claims());
+        claims.filter(|(_, writes)| *writes).map(|(key, _)| key.clone()).collect()
     }
 
     pub(super) fn forget(&mut self, forget: &Forget) -> ApplyOutcome {
@@ -625,36 +564,41 @@ impl Machine {
         }
         ApplyOutcome::Nothing
     }
-}
 
-/// Evaluates a branch without writing, with each operation seeing the earlier ones. Puts have no revision
-/// yet.
-fn dry_run(
-    operations: &[TransactionOperation],
-    wanted: Results,
-    store: &mut dyn Store,
-) -> Result<Vec<TxnResult>, EngineError> {
-    let mut reader = GetReader::new(wanted);
-    let mut results = Vec::with_capacity(operations.len());
-    for operation in operations {
-        let mut result = TxnResult::default();
-        match &operation.operation {
-            Some(transaction_operation::Operation::Put(write)) => {
-                let version =
-                    Version { revision: 0, expiry: None, value: write.value.clone(), causal: None };
-                reader.set(&write.key, Some(version));
+    /// Evaluates a branch without writing, with each operation seeing the earlier ones. Puts have no revision
+    /// yet.
+    fn dry_run(
+        &self,
+        operations: &[TransactionOperation],
+        wanted: Results,
+        store: &mut dyn Store,
+    ) -> Result<Vec<TxnResult>, EngineError> {
+        let mut reader = GetReader::new(wanted);
+        let mut results = Vec::with_capacity(operations.len());
+        for operation in operations {
+            let mut result = TxnResult::default();
+            match &operation.operation {
+                Some(transaction_operation::Operation::Put(write)) => {
+                    let version = Version {
+                        revision: 0,
+                        expiry: None,
+                        value: write.value.clone(),
+                        causal: None,
+                    };
+                    reader.set(&write.key, Some(version));
+                }
+                Some(transaction_operation::Operation::Delete(key)) => {
+                    result.found = reader.delete(key, || self.visible_version(key, store))?;
+                }
+                Some(transaction_operation::Operation::Get(key)) => {
+                    result = reader.get(key, || self.visible_version(key, store))?;
+                }
+                None => {}
             }
-            Some(transaction_operation::Operation::Delete(key)) => {
-                result.found = reader.delete(key, || store.get(key))?;
-            }
-            Some(transaction_operation::Operation::Get(key)) => {
-                result = reader.get(key, || store.get(key))?;
-            }
-            None => {}
+            results.push(result);
         }
-        results.push(result);
+        Ok(results)
     }
-    Ok(results)
 }
 
 #[cfg(test)]

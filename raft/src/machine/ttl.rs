@@ -2,63 +2,125 @@
 
 use quorate_proto::internal::{Touch, Write};
 use quorate_storage::engine::EngineError;
-use quorate_types::causal::{Dots, KeyState, Value, WriteError, log_dot};
-use quorate_types::{Author, Revision, Timestamp, probe};
+use quorate_types::causal::{
+    Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, log_dot,
+};
+use quorate_types::{Author, ExpiryClock, Revision, Timestamp, probe};
 
-use super::{ApplyOutcome, ApplyRefusal, Machine, Store, live_values};
+use super::amendments::next_time;
+use super::{ApplyOutcome, ApplyRefusal, Machine, Store};
 
-/// Replaces the TTL of a write that keeps its key's expiry. A key that has expired counts as missing.
-pub(super) fn inherit_ttl(
-    revision: Revision,
-    write: &mut Write,
-    store: &mut dyn Store,
-) -> Result<(), EngineError> {
-    if write.keeps_ttl {
-        match store.get(&write.key)?.map(|current| current.expiry) {
-            Some(None) => write.ttl = 0,
-            Some(Some(expiry)) if expiry > revision.0 => write.ttl = expiry - revision.0,
-            Some(Some(_)) | None => write.keeps_ttl = false,
-        }
+/// The expiry that a write itself asks for, in microseconds since the epoch.
+pub(super) fn expiry_of(revision: Revision, write: &Write) -> Option<u64> {
+    match write.expires_at {
+        0 => (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl)),
+        at => Some(at),
     }
-    Ok(())
 }
 
 impl Machine {
-    /// Replaces a key's values by copies with a new expiry. They get new dots, because replicas that know a dot
-    /// never update its value. Each further one raises the entry's revision, which is then `last_revision`.
+    /// The expiry of a put that may keep its key's. Clears `keeps_ttl` if the key does not exist.
+    pub(super) fn choose_expiry(
+        &self,
+        revision: Revision,
+        write: &mut Write,
+        store: &mut dyn Store,
+    ) -> Result<Option<u64>, EngineError> {
+        if write.keeps_ttl {
+            // A range without deadlines compares the expiry with the revision.
+            let exists =
+                |at: &Option<u64>| self.policy.is_some() || at.is_none_or(|at| at > revision.0);
+            match self.visible(&write.key, store)?.map(|it| it.last_expiry).filter(exists) {
+                Some(kept) => return Ok(kept),
+                None => write.keeps_ttl = false,
+            }
+        }
+        Ok(expiry_of(revision, write))
+    }
+
+    /// Puts a value that replaces all others. If it has already expired by `clock`, the key is deleted instead: a
+    /// merge that keeps an expiry must not bring back a key that was seen to be gone.
+    pub(super) fn put_unless_expired(
+        &mut self,
+        revision: Revision,
+        write: Write,
+        expiry: Option<u64>,
+        clock: Option<ExpiryClock>,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        let lifetime = Lifetime { timestamp: revision.into(), expiry: expiry.map(Timestamp) };
+        if clock.is_some_and(|it| it.has_expired(lifetime)) {
+            return self.remove(revision, write.key, store).map(drop);
+        }
+        self.put(revision, revision, write, expiry, store);
+        Ok(())
+    }
+
+    /// Gives a key's values a new expiry. Those that have expired by `clock` are removed instead, so that a late
+    /// touch revives nothing.
     pub(super) fn touch(
         &mut self,
         revision: Revision,
         touch: Touch,
+        clock: Option<ExpiryClock>,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         // The gateway has validated the entry. An invalid one is ignored on all replicas alike.
         let Ok(policy) = touch.conflict.parse() else { return Ok(ApplyOutcome::Nothing) };
-        let state = KeyState::new(live_values(&touch.key, store.get(&touch.key)?)?, Dots::new());
-        let mut visible = state.visible(policy, Timestamp::from(revision));
+        let mut live = self.current_values(&touch.key, store.get(&touch.key)?)?;
+        self.drop_expired(&mut live, clock);
+        let now = self.policy.map_or(Timestamp::from(revision).into(), |_| ExpiryClock::BEFORE_ALL);
+        let state = KeyState::new(live.clone(), Dots::new());
+        let visible = state.visible(policy, now);
         if visible.is_empty() {
+            if self.policy.is_some() {
+                self.remove(revision, touch.key, store)?;
+            }
             return Ok(ApplyOutcome::Compared { succeeded: false, current: None });
         }
-        if visible.len() > 1 && self.leases.lease_of(&touch.key).is_some() {
-            let error = Box::new(WriteError::LeasedSibling);
-            return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(error)));
-        }
-        // The latest value stays the latest.
-        visible.sort_by_key(|(dot, value)| (value.timestamp, *dot));
         if visible.len() > 1 {
             probe!("expiry: siblings touched");
         }
         let expiry = Some(Timestamp(revision.0.saturating_add(touch.ttl)));
-        let mut live = Vec::with_capacity(visible.len());
-        for (counter, (_, value)) in (revision.0..).zip(visible) {
-            self.last_revision = Revision(counter);
-            let (payload, timestamp) = (value.payload.clone(), Timestamp(counter));
-            let copy = Value { payload, timestamp, expiry, author: Author::NONE, attempt: None };
-            live.push((log_dot(self.last_revision), copy));
+        if touch.keeps_identity && self.policy.is_some() {
+            for (_, value) in &mut live {
+                value.expiry = expiry;
+                value.amendments.touched = next_time(value.amendments.touched, revision);
+            }
+        } else if visible.len() > 1 && self.leases.lease_of(&touch.key).is_some() {
+            let error = Box::new(WriteError::LeasedSibling);
+            return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(error)));
+        } else {
+            live = self.copy_values(revision, visible, expiry);
         }
-        self.last_change = self.last_revision;
         self.write_live_values(self.last_revision, touch.key, &live, store)?;
         Ok(ApplyOutcome::Compared { succeeded: true, current: None })
+    }
+
+    /// New writes of these values. Each further one raises the entry's revision, which is then `last_revision`.
+    fn copy_values(
+        &mut self,
+        revision: Revision,
+        mut values: Vec<&(Dot, Value)>,
+        expiry: Option<Timestamp>,
+    ) -> Vec<(Dot, Value)> {
+        // The latest value stays the latest.
+        values.sort_by_key(|(dot, value)| (value.timestamp, *dot));
+        let mut copies = Vec::with_capacity(values.len());
+        for (counter, (_, value)) in (revision.0..).zip(values) {
+            self.last_revision = Revision(counter);
+            let copy = Value {
+                payload: value.payload.clone(),
+                timestamp: Timestamp(counter),
+                expiry,
+                author: Author::NONE,
+                attempt: None,
+                amendments: Amendments::NONE,
+            };
+            copies.push((log_dot(self.last_revision), copy));
+        }
+        self.last_change = self.last_revision;
+        copies
     }
 }
 

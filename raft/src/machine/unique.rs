@@ -5,48 +5,16 @@
 //! Duplicates are also rejected through the log, so that a retry of an already applied write gets its
 //! original result.
 
-use quorate_proto::internal::command::Operation;
-use quorate_proto::internal::{
-    Transaction, TransactionOperation, UniqueCheck, transaction_operation,
-};
+use quorate_proto::internal::UniqueCheck;
 use quorate_storage::engine::EngineError;
 
-use super::operations::{all_hold, holds};
-use super::{ApplyRefusal, Machine, Store, shared_quota};
+use super::footprint::{Access, Footprint, Role};
+use super::{ApplyRefusal, Machine, Store};
 
-fn has_put(list: &[TransactionOperation]) -> bool {
-    let mut operations = list.iter().map(|one| &one.operation);
-    operations.any(|one| matches!(one, Some(transaction_operation::Operation::Put(_))))
-}
-
-fn may_put(operation: &Operation) -> bool {
-    match operation {
-        // A decision's puts may be in other ranges.
-        Operation::Put(_) | Operation::Decide(_) => true,
-        Operation::Conditional(conditional) => !conditional.delete,
-        Operation::Batch(batch) => has_put(&batch.operations),
-        Operation::Transaction(part) => has_put(&part.then) || has_put(&part.otherwise),
-        _ => false,
-    }
-}
-
-/// Whether an operation would take its `then` branch.
-pub(super) fn takes_then_branch(
-    operation: &Operation,
-    store: &mut dyn Store,
-) -> Result<bool, EngineError> {
-    let mut all_hold = |part: &Transaction| all_hold(&part.compare, store);
-    match operation {
-        Operation::Transaction(part) => all_hold(part),
-        Operation::Decide(decide) if !decide.holds => Ok(false),
-        Operation::Decide(decide) => decide.part.as_ref().map_or(Ok(true), all_hold),
-        Operation::Conditional(conditional) => {
-            let key = conditional.write.as_ref().map(|write| &write.key[..]);
-            let current = store.get(key.unwrap_or_default())?;
-            Ok(holds(conditional.expect.as_ref(), current.as_ref()))
-        }
-        _ => Ok(true),
-    }
+/// Whether a command needs a check. A cross-range transaction has one for all its ranges, in its decision.
+fn needs_check(footprint: &Footprint<'_>) -> bool {
+    let has_put = || footprint.accesses().any(|(_, access)| matches!(access, Access::Put(_)));
+    footprint.role == Role::Decide || footprint.role == Role::Request && has_put()
 }
 
 impl Machine {
@@ -58,17 +26,17 @@ impl Machine {
     /// Why the puts of the entry being applied must be rejected, if they must.
     pub(super) fn check_unique(
         &self,
-        operation: &Operation,
+        footprint: &Footprint<'_>,
         checked: Option<&UniqueCheck>,
         store: &mut dyn Store,
     ) -> Result<Option<ApplyRefusal>, EngineError> {
         if let Some(check) = checked.and_then(|checked| checked.quota.as_ref())
-            && !self.is_reserved(operation)
-            && let Some(refusal) = shared_quota::refusal(operation, check, store)?
+            && !self.is_reserved(footprint)
+            && let Some(refusal) = self.shared_quota_refusal(footprint, check, store)?
         {
             return Ok(Some(refusal));
         }
-        if self.guard == 0 || !may_put(operation) || self.is_reserved(operation) {
+        if self.guard == 0 || !needs_check(footprint) || self.is_reserved(footprint) {
             return Ok(None);
         }
         // The check is valid only while its leader's claims are visible to other writers.
@@ -83,7 +51,7 @@ impl Machine {
             return Ok(None);
         }
         let conflict =
-            if takes_then_branch(operation, store)? { &checked.then } else { &checked.otherwise };
+            if self.all_hold(footprint, store)? { &checked.then } else { &checked.otherwise };
         Ok((!conflict.is_empty()).then(|| ApplyRefusal::Duplicate(conflict.clone())))
     }
 }

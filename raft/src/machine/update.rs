@@ -6,11 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::changes;
 use quorate_proto::internal::Update;
-use quorate_storage::engine::EngineError;
-use quorate_types::causal::{Delta, Dots, LadderDeltas, LogWrite, Part, Update as Change};
+use quorate_storage::engine::{EngineError, Version};
+use quorate_types::causal::{
+    Delta, Dot, Dots, LadderDeltas, LogWrite, Part, Update as Change, Value, share_amendments,
+};
 use quorate_types::{ExpiryClock, Revision, Timestamp};
 
-use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store, live_values};
+use super::{ApplyOutcome, ApplyRefusal, Machine, Results, Store};
 
 use super::causal::report_attempts;
 
@@ -32,15 +34,16 @@ impl Machine {
         };
         let now = ExpiryClock { now: first.into(), lead: write.lead };
         let key = update.key;
-        let before = live_values(&key, store.get(&key)?)?;
+        let before = self.current_values(&key, store.get(&key)?)?;
         let whole_key = matches!(write.update, Change::Put(_) | Change::Delete)
             .then(|| self.causal.seen(Revision(first.0 - 1), &key));
-        let after = match self.causal.write(first, &key, before.clone(), write) {
+        let mut after = match self.causal.write(first, &key, before.clone(), write) {
             Ok(after) => after,
             Err(error) => {
                 return Ok(ApplyOutcome::Refused(ApplyRefusal::InvalidUpdate(Box::new(error))));
             }
         };
+        share_amendments(&mut after.live);
         self.last_revision = after.revision;
         self.last_change = after.revision;
         if after.live != before {
@@ -70,6 +73,25 @@ impl Machine {
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
         })
+    }
+
+    /// The values that an update would leave at `revision`. An invalid one leaves the key as it is.
+    pub(super) fn try_update(
+        &self,
+        revision: Revision,
+        update: &Update,
+        current: Option<Version>,
+    ) -> Result<Vec<(Dot, Value)>, EngineError> {
+        let key = &update.key;
+        let (before, mut causal) = (self.current_values(key, current)?, self.causal.for_key(key));
+        let after = if update.change.is_none() {
+            let put = update.deltas.first().and_then(|it| Delta::decode(it).ok());
+            put.and_then(|put| causal.overwrite(revision, key, &put))
+        } else {
+            let write = decode(update, revision);
+            write.and_then(|it| Some(causal.write(revision, key, before.clone(), it).ok()?.live))
+        };
+        Ok(after.unwrap_or(before))
     }
 
     /// Applies the attempt of a put that replaces all values. Like a linearizable put, it reads nothing.

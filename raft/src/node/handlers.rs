@@ -1,5 +1,6 @@
 //! The interfaces through which a node calls the gateway and the eventual store, which start after it.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +9,33 @@ use quorate_proto::internal as wire;
 use quorate_proto::v1::EventualStatus;
 use quorate_storage::engine::RangeTable;
 use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+use crate::{CommittedProposal, Group, RaftNode};
+
+/// Checks writes against the quotas that several ranges share.
+pub trait QuotaChecker: Send + Sync {
+    /// Checks a command if its range needs that, and proposes it before `deadline`. After an error, it may still
+    /// be committed.
+    fn propose<'a>(
+        &'a self,
+        group: &'a Group,
+        command: wire::Command,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<CommittedProposal, String>>;
+}
+
+impl RaftNode {
+    /// Sets the checker of shared quotas. Only the first call has an effect.
+    pub fn set_quota_checker(&self, checker: Weak<dyn QuotaChecker>) {
+        let _ = self.inner.quota_checker.set(checker);
+    }
+
+    /// The checker of shared quotas, while the gateway exists.
+    pub fn quota_checker(&self) -> Option<Arc<dyn QuotaChecker>> {
+        self.inner.quota_checker.get()?.upgrade()
+    }
+}
 
 /// Executes requests that other gateways forward.
 #[async_trait::async_trait]

@@ -1,4 +1,4 @@
-//! Background tasks on every node: node heartbeats, flushes, log compaction, expiry, MVCC garbage collection,
+//! Background tasks on every node: node heartbeats, flushes, log compaction, leases, MVCC garbage collection,
 //! and quiescing idle groups.
 
 use std::collections::BTreeMap;
@@ -9,14 +9,14 @@ use std::time::Duration;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::{Command, Expire, command};
+use quorate_proto::internal::{Command, command};
 use quorate_types::{ExpiryClock, NodeId, RangeId, Revision, Task};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::expired_values::IndexSweep;
 use crate::node::Inner;
 use crate::node::clock::ClockMonitor;
+use crate::node::expiry::ExpiryTasks;
 use crate::node::log_compaction::LogSize;
 use crate::node::write_pauses::WritePauses;
 
@@ -24,7 +24,7 @@ use crate::node::write_pauses::WritePauses;
 const HEARTBEATS_PER_GAUGE_UPDATE: u64 = 10;
 /// Missed heartbeats after which a peer is logged as unreachable.
 const HEARTBEATS_BEFORE_WARNING: u64 = 20;
-/// Interval between checks of the lease timers.
+/// Interval between checks of the lease timers and TTL indexes.
 const LEASE_INTERVAL: Duration = Duration::from_millis(200);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// While revisions have a lead, the meta range logs the revision time this often. A restart resumes from there.
@@ -38,7 +38,7 @@ const QUIESCE_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 const TICKING_GROUPS_MAX: usize = 128;
 /// Scans of all groups slow down by one interval for every this many groups.
 const GROUPS_PER_STRIDE: usize = 1_000;
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
@@ -50,7 +50,6 @@ struct GroupActivity {
     /// The quiesce message sent in the last round, to be repeated once.
     quiesce: Option<wire::Quiesce>,
     pauses: WritePauses,
-    sweep: IndexSweep,
 }
 
 impl Inner {
@@ -136,18 +135,21 @@ impl Inner {
         }
     }
 
-    /// Proposes lease expiries and checkpoints, and detects failed groups. This is separate from `maintenance`,
-    /// which may block on the disk.
+    /// Expires leases and values, checkpoints leases, and detects failed groups. This is separate from
+    /// `maintenance`, which may block on the disk.
     async fn lease_loop(self: Arc<Self>) {
+        let mut expiry = ExpiryTasks::default();
         for round in 0_u64.. {
             tokio::time::sleep(LEASE_INTERVAL).await;
             let check_all = round.is_multiple_of(self.stride().into());
             if check_all {
                 self.detect_failed_groups();
+                expiry.retain(|range| self.groups.contains(range));
             }
             let groups = self.groups.matching(|_, group| check_all || !group.is_quiesced());
             let catalog = self.catalog.current();
             for group in groups.iter().filter(|group| !group.has_ended()) {
+                expiry.start(&self, group);
                 let found = catalog.range(group.range);
                 let is_copy = found.is_some_and(|(keyspace, _)| keyspace.copied_by().is_some());
                 let due = group.leases_due(is_copy);
@@ -182,14 +184,12 @@ impl Inner {
             snapshot: 0,
             quiesce: None,
             pauses: WritePauses::default(),
-            sweep: IndexSweep::default(),
         };
         let known = activity.entry(group.range).or_insert_with(fresh);
         if known.use_count != use_count || known.applied != applied {
             *known = GroupActivity {
                 snapshot: known.snapshot,
                 pauses: std::mem::take(&mut known.pauses),
-                sweep: std::mem::take(&mut known.sweep),
                 ..fresh()
             };
         }
@@ -211,7 +211,6 @@ impl Inner {
         known.pauses.record(at.last_change, history);
         if group.is_leader() {
             if let Some(now) = self.clock.conservative_now() {
-                self.expire(group, now, &mut known.sweep);
                 self.advance_gc_floor(group, now, &known.pauses);
                 if group.range == RangeId::META
                     && now.has_lead()
@@ -225,27 +224,6 @@ impl Inner {
             }
         } else {
             group.pace.set_idle(false);
-        }
-    }
-
-    /// Proposes deleting values that have expired according to a majority of clocks. Apply checks again,
-    /// against the entry's revision.
-    fn expire(&self, group: &Arc<Group>, clock: ExpiryClock, sweep: &mut IndexSweep) {
-        let soonest = group.shared.machine.lock().expiry().next();
-        if soonest.is_none_or(|at| at > clock.now.0) {
-            return;
-        }
-        let view = self.catalog.current();
-        let Some((keyspace, _)) = view.range(group.range) else {
-            // Without the policy, a counter could lose some of its amounts.
-            return;
-        };
-        let rule = view.expiry_rule(keyspace.options.conflict);
-        let items = group.expired_values(clock, rule, sweep);
-        if !items.is_empty() {
-            let operation =
-                command::Operation::Expire(Expire { items, whole_counters: rule.whole_counters });
-            self.propose_in_background(group, operation);
         }
     }
 

@@ -18,6 +18,7 @@ mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
 mod etcd_compaction;
+mod expiry;
 pub(crate) mod group_failure;
 mod group_requests;
 mod groups;
@@ -306,6 +307,7 @@ pub(crate) struct Inner {
     pub(crate) event_budget: crate::consensus::recent_events::EventBudget,
     overlay: Arc<crate::OverlayLink>,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
+    quota_checker: OnceLock<Weak<dyn handlers::QuotaChecker>>,
     pub(crate) eventual: Arc<OnceLock<Arc<dyn EventualHandler>>>,
     disk_space: DiskSpace,
     /// Reports node load. Provided by the owner of the process.
@@ -538,6 +540,7 @@ impl Inner {
                     options.recent_events_max,
                 ),
                 forward: OnceLock::new(),
+                quota_checker: OnceLock::new(),
                 eventual,
                 disk_space: DiskSpace::default(),
                 load: OnceLock::new(),
@@ -686,8 +689,8 @@ impl Inner {
             gate: WriteGate::default(),
             is_addition_applied: AtomicBool::new(false),
             fill_index: AtomicU64::new(0),
-            limited_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
-                crate::group::new_quotas::if_limited(&self.range_options(view, keyspace))
+            required_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
+                crate::group::required_options::if_required(&self.range_options(view, keyspace), "")
             })),
             next_to_close: Mutex::default(),
             confirmed_at: Mutex::default(),

@@ -7,18 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
 use quorate_cluster::moves::MOVES_VERSION;
+use quorate_cluster::version::KEY_EVALUATION_VERSION;
 use quorate_cluster::version::{
     ClusterVersion, ENGINE_FORMAT_2_VERSION, HISTORY_QUOTAS_VERSION, set_bootstrap_version,
 };
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, PrefixLimits, RangeOptions, command};
+use quorate_types::Api;
 use quorate_types::config_keys::{config_folders, history_quota};
 use quorate_types::{PrefixQuota, RangeId, chain, encode_key, probe};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::new_quotas::if_limited;
+use crate::group::required_options::if_required;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::rebalance::LastChecks;
@@ -245,6 +247,9 @@ impl Inner {
             expires_with_winner: view.expiry_rule(keyspace.options.conflict).with_winner,
             ..RangeOptions::default()
         };
+        if view.cluster_version() >= KEY_EVALUATION_VERSION && keyspace.options.api != Api::Etcd {
+            options.conflict = keyspace.options.conflict.to_string();
+        }
         if !view.is_merging_for_quota(keyspace) {
             options.quota = range_quota(view, keyspace);
             options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
@@ -261,8 +266,9 @@ impl Inner {
                 let Some(group) = self.groups.get(range.id) else {
                     continue;
                 };
-                *group.limited_options.lock() = if_limited(&wanted);
-                if !group.is_leader() || *group.shared.machine.lock().options() == wanted {
+                let applied = group.shared.machine.lock().options().clone();
+                *group.required_options.lock() = if_required(&wanted, &applied.conflict);
+                if !group.is_leader() || applied == wanted {
                     continue;
                 }
                 let operation = Some(command::Operation::Options(wanted.clone()));

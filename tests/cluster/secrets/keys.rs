@@ -136,7 +136,8 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
         let values = got.entry.into_iter().chain(got.siblings);
         (Vec::from_iter(values.map(|it| (it.value, it.expires_at))), got.receipt.context)
     };
-    let (before, _) = read("eventual:all").await;
+    // The context from before both rewrites must still replace the values.
+    let (before, context) = read("eventual:all").await;
     assert_eq!(before.len(), 3);
     cluster.expect(0, "config secret mark s/").await;
     std::fs::write(&keys, [NEW_KEY, OLD_KEY].join("\n")).unwrap();
@@ -144,8 +145,7 @@ async fn siblings_keep_their_order_and_expiry_through_a_mark_and_a_rotation() {
     std::fs::write(&keys, NEW_KEY).unwrap();
     cluster.restart(&[1]).await;
     assert_eq!(read("linearizable").await.0, before);
-    let (after, context) = read("eventual:all").await;
-    assert_eq!(after, before);
+    assert_eq!(read("eventual:all").await.0, before);
     client
         .put_with("s/a", "merged", WriteOptions { context: Some(context), ..beside })
         .await

@@ -138,6 +138,10 @@ pub const LOG_FIRST_VERSION: ClusterVersion = ClusterVersion(11);
 /// From this version on all nodes can continue a range from one replica, and obey a pause of rebuilds.
 pub const RECOVERY_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version on all commands evaluate a key as a get does: by its conflict policy and its range's expiry
+/// deadline. Quotas count all its values, and a touch or a rewrite keeps their identity.
+pub const KEY_EVALUATION_VERSION: ClusterVersion = ClusterVersion(12);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt, stream};
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::version::LINK_DOTS_VERSION;
+use quorate_cluster::version::{KEY_EVALUATION_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::request::key::keyspace;
-use quorate_proto::v1::link_step_request::{Read, Step, Write};
+use quorate_proto::v1::link_step_request::{Expired, Read, Step, Write, expired};
 use quorate_proto::v1::link_step_response::{self, Written};
 use quorate_proto::v1::{self, linked_key};
 use quorate_types::causal::{Actor, KeyState};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{decode_key, encode_key, key_at, position_of};
+use quorate_types::{Timestamp, decode_key, encode_key, key_at, position_of};
 use tokio::time::Instant;
 
 use super::actors::next_dot;
@@ -63,6 +63,8 @@ struct Replicator<'a> {
     labels: Labels,
     /// The link's actors in each cluster. `None` if a cluster does not accept their dots yet.
     actors: Option<[v1::LinkActors; 2]>,
+    /// Whether both clusters can amend values.
+    amends: bool,
     /// The positions of the keys that need to be reconciled.
     pending: BTreeSet<Bytes>,
     /// The reason why a key was skipped since the last comparison started. Empty if none was.
@@ -87,6 +89,7 @@ pub(super) async fn replicate(
         keyspace,
         labels: Labels::default(),
         actors: None,
+        amends: false,
         pending: BTreeSet::new(),
         refused: String::new(),
     };
@@ -152,6 +155,7 @@ impl Replicator<'_> {
     async fn negotiate(&mut self) -> Result<(), LinkError> {
         let described = describe(self.sides).await?;
         self.labels = Labels::new(&described);
+        self.amends = both_support(&described, KEY_EVALUATION_VERSION);
         if self.actors.is_none() && both_support(&described, LINK_DOTS_VERSION) {
             self.actors = Some([self.state.actors(0).await?, self.state.actors(1).await?]);
         }
@@ -185,7 +189,8 @@ impl Replicator<'_> {
         // Read the pairs before the keys, so that no pair refers to a value newer than those read.
         let stored = self.state.keys(positions).await?;
         let (local_data, remote_data) =
-            try_join(read(local, positions), read(remote, positions)).await?;
+            try_join(read(local, positions, self.amends), read(remote, positions, self.amends))
+                .await?;
         let (mut batch, mut size) = (Vec::new(), 0);
         let sides = local_data.iter().zip(&remote_data);
         for ((position, row), (here, there)) in positions.iter().zip(stored).zip(sides) {
@@ -193,11 +198,12 @@ impl Replicator<'_> {
                 is_typed: self.keyspace.options.conflict.is_typed(),
                 labels: self.labels,
                 states: [&here.state, &there.state],
+                expired: Default::default(),
             };
             size += row.pairs.len() + here.state.live().len() + there.state.live().len();
             batch.push(BatchKey {
                 position,
-                plan: key.plan(&pairs_of(&row)),
+                plan: Plan::default(),
                 row,
                 key,
                 ranges: [here.range, there.range],
@@ -208,6 +214,12 @@ impl Replicator<'_> {
         }
         if batch.is_empty() {
             return Err(LinkError::Other("the response lacks the requested keys".to_owned()));
+        }
+        if self.amends {
+            self.find_expired(&mut batch).await?;
+        }
+        for item in &mut batch {
+            item.plan = item.key.plan(&pairs_of(&item.row));
         }
         if batch.iter().any(|item| item.plan.removes_orphans) {
             // Fails if the copies may be those of a worker that has taken over since the pairs were read.
@@ -241,6 +253,33 @@ impl Replicator<'_> {
         }
         self.state.store(&rows, None).await?;
         Ok(batch.len())
+    }
+
+    /// Finds the values of a batch that have expired on one side because they missed a touch.
+    async fn find_expired(&self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
+        for (side, cluster) in self.sides.iter().enumerate() {
+            let mut missed = Vec::new();
+            for (at, item) in batch.iter().enumerate() {
+                let found = item.key.missed_touches(side, &pairs_of(&item.row));
+                missed.extend(found.into_iter().map(|(dot, expiry)| (at, dot, expiry)));
+            }
+            for chunk in missed.chunks(STEP_KEYS) {
+                let values = chunk.iter().map(|(at, dot, expiry)| expired::Value {
+                    position: batch[*at].position.clone(),
+                    dot: Some(dot_to_wire(*dot)),
+                    expiry: expiry.0,
+                });
+                let step = Step::Expired(Expired { values: values.collect() });
+                for ((at, dot, _), has_expired) in
+                    chunk.iter().zip(cluster.step(step).await?.expired)
+                {
+                    if has_expired {
+                        batch[*at].key.expired[side].insert(*dot);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Marks the new values of a batch that have a lease in their source. Only a write through the log can.
@@ -312,6 +351,7 @@ fn pairs_of(row: &v1::LinkedKey) -> Vec<Pair> {
         Some(Pair {
             dots: [dot_from_wire(pair.here?), dot_from_wire(pair.there?)],
             pending: pair.pending.map(|side| usize::from(side != 0)),
+            expiry: (pair.expiry > 0).then_some(Timestamp(pair.expiry)),
         })
     };
     row.pairs.iter().filter_map(pair).collect()
@@ -322,6 +362,7 @@ fn row_of(position: &Bytes, key: &Key<'_>, pairs: &[Pair]) -> v1::LinkedKey {
         here: Some(dot_to_wire(pair.dots[0])),
         there: Some(dot_to_wire(pair.dots[1])),
         pending: pair.pending.map(|side| u32::from(side != 0)),
+        expiry: pair.expiry.map_or(0, |at| at.0),
     };
     v1::LinkedKey {
         position: position.clone(),
@@ -336,7 +377,7 @@ fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
         let dots = written.iter().flat_map(|item| &item.dots);
         for (add, dot) in plan.changes[side].adds.iter().zip(dots) {
             if add.dot.is_none() {
-                plan.pairs.push(Pair::of_copy(add.source, side, dot_from_wire(*dot)));
+                plan.pairs.push(Pair::of_copy(add.source, side, dot_from_wire(*dot), &add.value));
             }
         }
     }
@@ -354,9 +395,13 @@ pub(super) fn decode_state(key: &link_step_response::Key) -> Result<KeyState, Li
 }
 
 /// Reads the state of keys from one side. The result may cover only the leading positions.
-async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<ReadKey>, LinkError> {
+async fn read(
+    side: &Side,
+    positions: &[Bytes],
+    accepts_amendments: bool,
+) -> Result<Vec<ReadKey>, LinkError> {
     let positions = positions.to_vec();
-    let response = side.step(Step::Read(Read { positions })).await?;
+    let response = side.step(Step::Read(Read { positions, accepts_amendments })).await?;
     let decode = |key: &link_step_response::Key| {
         let range = key.range;
         decode_state(key).map(|state| ReadKey { state, range })
@@ -377,6 +422,7 @@ fn change_to_wire(position: &Bytes, change: &Change) -> Option<v1::LinkChange> {
         replaces: change.replaces.to_bytes(),
         adds: adds.collect(),
         cancels: change.cancels.iter().copied().map(dot_to_wire).collect(),
+        amendments: change.amendments.clone(),
     })
 }
 

@@ -169,7 +169,8 @@ async fn repair_page(
     record_read(state, page.now);
     let mut rest = &page.differing[..];
     while !rest.is_empty() {
-        let read = sides[1].step(Step::Read(Read { positions: rest.to_vec() })).await?;
+        let read =
+            sides[1].step(Step::Read(Read { positions: rest.to_vec(), ..Read::default() })).await?;
         let keys = read.keys.into_iter().map(|key| key.value);
         let values: Values = rest.iter().cloned().zip(keys).collect();
         rest = &rest[values.len().max(1)..];

@@ -10,6 +10,7 @@
 
 mod actors;
 mod admin;
+mod amendments;
 mod bidirectional;
 mod compare;
 mod copy;

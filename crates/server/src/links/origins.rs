@@ -89,7 +89,7 @@ async fn sample(side: &Side) -> Result<Option<Vec<KeyState>>, LinkError> {
         if !page.rows.is_empty() {
             let rows = page.rows.into_iter().take(SAMPLE_KEYS_MAX);
             let positions = rows.map(|row| row.position).collect();
-            let keys = side.step(Step::Read(Read { positions })).await?.keys;
+            let keys = side.step(Step::Read(Read { positions, ..Read::default() })).await?.keys;
             return keys.iter().map(decode_state).collect::<Result<_, _>>().map(Some);
         }
         if page.resume.is_empty() {

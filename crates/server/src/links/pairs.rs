@@ -9,14 +9,17 @@
 //! A pair is stored as *pending* before its value is written, with a dot that the link assigns (`actors`). After
 //! a crash, the target's context therefore shows whether the value never arrived or was replaced there. The
 //! write of a pending pair is repeated, which is idempotent, or cancelled if the value was replaced.
+//!
+//! A touch or a rewrite keeps a value, and with it its pair (`amendments`).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::causal::{Actor, Dot, Dots, KeyState, Origin, Value};
+use quorate_types::causal::{Actor, Amendments, Dot, Dots, KeyState, Origin, Value};
 use quorate_types::{Timestamp, stable_hash};
 
+use super::amendments::missing_amendment;
 use super::origins::Labels;
 
 /// Maximum number of values added to a key on one side, or cancelled there, in one change.
@@ -29,14 +32,16 @@ pub(super) struct Pair {
     pub(super) dots: [Dot; 2],
     /// The side that may not have received it yet.
     pub(super) pending: Option<usize>,
+    /// Its expiry before any touch that has reached only one side; `None`: none, or unknown.
+    pub(super) expiry: Option<Timestamp>,
 }
 
 impl Pair {
     /// The pair of a value that is copied to `target`, where it has the dot `dot`.
-    pub(super) fn of_copy(source: Dot, target: usize, dot: Dot) -> Pair {
+    pub(super) fn of_copy(source: Dot, target: usize, dot: Dot, value: &Value) -> Pair {
         let mut dots = [source; 2];
         dots[target] = dot;
-        Pair { dots, pending: None }
+        Pair { dots, pending: None, expiry: value.expiry }
     }
 }
 
@@ -45,6 +50,8 @@ pub(super) struct Key<'a> {
     pub(super) is_typed: bool,
     pub(super) labels: Labels,
     pub(super) states: [&'a KeyState; 2],
+    /// For each side, those of [`Key::missed_touches`] that have expired instead of being replaced.
+    pub(super) expired: [Dots; 2],
 }
 
 /// A value that one side must add.
@@ -67,6 +74,7 @@ pub(super) struct Change {
     /// The dots of pending values that were replaced. They are written as deletes, so that a late copy has no
     /// effect and the range's clock has no gap.
     pub(super) cancels: Vec<Dot>,
+    pub(super) amendments: Vec<v1::ValueAmendment>,
 }
 
 /// The result of reconciling one key.
@@ -106,7 +114,8 @@ impl Plan {
         for (side, change) in self.changes.iter_mut().enumerate() {
             for add in change.adds.iter_mut().filter(|add| add.dot.is_none()) {
                 let dot = next_dot(side, add);
-                let pair = Pair::of_copy(add.source, side, *add.dot.insert(dot));
+                add.dot = Some(dot);
+                let pair = Pair::of_copy(add.source, side, dot, &add.value);
                 self.pairs.push(pair);
                 new_pairs.push(Pair { pending: Some(side), ..pair });
             }
@@ -151,6 +160,18 @@ impl Key<'_> {
         self.states[side].context().contains(dot) && !self.states[side].is_live(dot)
     }
 
+    /// The values that are gone from `side`, while a touch has extended them on the other side. Each is given with
+    /// its last known expiry.
+    pub(super) fn missed_touches(&self, side: usize, pairs: &[Pair]) -> Vec<(Dot, Timestamp)> {
+        let gone = pairs.iter().filter(|pair| self.is_replaced(side, pair.dots[side]));
+        let missed = gone.filter_map(|pair| {
+            let expiry = pair.expiry?;
+            let (_, other) = self.states[1 - side].live().find(|it| it.0 == pair.dots[1 - side])?;
+            other.expiry.is_some_and(|at| at > expiry).then_some((pair.dots[side], expiry))
+        });
+        missed.collect()
+    }
+
     /// Plans the rest of a write to `target` that may have been interrupted. `value` is its live source.
     fn resume(&self, plan: &mut Plan, pair: Pair, target: usize, value: Option<&Value>) {
         let (change, dot) = (&mut plan.changes[target], pair.dots[target]);
@@ -178,7 +199,12 @@ impl Key<'_> {
         let mut paired: BTreeMap<Identity, bool> = BTreeMap::new();
         // For each side, the number of pairs that are or become pending.
         let mut pending = [0; 2];
-        for pair in stored_pairs {
+        for mut pair in stored_pairs.iter().copied() {
+            if let Some(side) = (0..2).find(|side| self.expired[*side].contains(pair.dots[*side])) {
+                // Without its pair, the touched value is copied again.
+                plan.changes[side].replaces.insert(pair.dots[side]);
+                continue;
+            }
             let replaced = [0, 1].map(|side| self.is_replaced(side, pair.dots[side]));
             let values = [0, 1].map(|side| unpaired[side].remove(&pair.dots[side]));
             for side in [0, 1] {
@@ -188,11 +214,16 @@ impl Key<'_> {
                     paired.insert(self.identity(side, pair.dots[side], value), true);
                 }
             }
+            if let [Some(here), Some(there)] = values {
+                plan.changes[0].amendments.extend(missing_amendment(here, there));
+                plan.changes[1].amendments.extend(missing_amendment(there, here));
+                pair.expiry = std::cmp::min_by_key(here, there, |it| it.amendments.touched).expiry;
+            }
             match pair.pending {
-                None => plan.pairs.extend((replaced == [false; 2]).then_some(*pair)),
+                None => plan.pairs.extend((replaced == [false; 2]).then_some(pair)),
                 Some(target) => {
                     pending[target] += 1;
-                    self.resume(&mut plan, *pair, target, values[1 - target]);
+                    self.resume(&mut plan, pair, target, values[1 - target]);
                 }
             }
         }
@@ -205,7 +236,7 @@ impl Key<'_> {
         let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
         for (identity, local) in identities(0) {
             if let (Some(remote), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
-                plan.pairs.push(Pair::of_copy(local, 1, *remote));
+                plan.pairs.push(Pair::of_copy(local, 1, *remote, unpaired[0][&local]));
                 paired.insert(identity, false);
                 unpaired[0].remove(&local);
                 unpaired[1].remove(remote);
@@ -270,7 +301,12 @@ pub(super) fn hash_of_values<'a>(
     let hash = |value: &Value| {
         let payload =
             if is_typed { Origin::split_payload(&value.payload).1 } else { value.payload.clone() };
-        hash_of(position, value.timestamp.0, &payload)
+        let Amendments { touched, rewritten } = value.amendments;
+        hash_of(
+            position,
+            value.timestamp.0.wrapping_add(touched.0).wrapping_add(rewritten.0),
+            &payload,
+        )
     };
     values.map(hash).reduce(u64::wrapping_add)
 }
@@ -351,6 +387,7 @@ mod tests {
                 is_typed: self.policy.is_typed(),
                 labels: Labels { current: [7, 8], incarnations: [1, 1] },
                 states: [local, remote],
+                expired: Default::default(),
             };
             let Plan { mut pairs, changes, .. } = key.plan(&self.pairs);
             for (side, change) in changes.into_iter().enumerate() {
@@ -361,11 +398,16 @@ mod tests {
                     Timestamp(0),
                 );
                 for Add { source, value, .. } in change.adds {
-                    let (update, nothing) = (Update::Linked(value.payload), Dots::new());
+                    let (update, nothing) = (Update::Linked(value.payload.clone()), Dots::new());
                     let dots = (0..times).map(|_| {
                         self.store(side, WriteContext::Client(&nothing), &update, value.timestamp)
                     });
-                    pairs.push(Pair::of_copy(source, side, *Vec::from_iter(dots).last().unwrap()));
+                    pairs.push(Pair::of_copy(
+                        source,
+                        side,
+                        *Vec::from_iter(dots).last().unwrap(),
+                        &value,
+                    ));
                 }
             }
             if stores_pairs {

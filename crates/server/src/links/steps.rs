@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::links::with_link;
-use quorate_cluster::version::COPY_LEASES_VERSION;
+use quorate_cluster::version::{COPY_LEASES_VERSION, KEY_EVALUATION_VERSION};
 use quorate_eventual::{
     EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
     WriteRung,
@@ -32,6 +32,7 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
+use super::amendments::{amend, has_expired, without_amendments};
 use super::leased_copies::{check_still_linked, supports_leases, with_link_dropped};
 use super::leases::{lease_ids, leases_of};
 use super::pairs::{ADDS_MAX, dot_from_wire, dot_to_wire, hash_of, hash_of_values};
@@ -106,8 +107,8 @@ pub(crate) async fn link_step(
         }
         Step::Sum(sum) => response.sums = checksums(gateway, keyspace, sum, deadline).await?,
         Step::Read(read) => {
-            let reads =
-                stream::iter(read.positions).map(|at| read_key(gateway, keyspace, at, deadline));
+            let reads = stream::iter(read.positions)
+                .map(|at| read_key(gateway, keyspace, at, read.accepts_amendments, deadline));
             let (mut reads, mut bytes) = (reads.buffered(CONCURRENCY), 0);
             while bytes < PAGE_BYTES
                 && let Some(key) = reads.try_next().await?
@@ -128,6 +129,15 @@ pub(crate) async fn link_step(
                 return Err(GatewayError::field("leases", problem));
             }
             response.leases = leases_of(gateway, &keyspace.name, &asked.versions, deadline).await?;
+        }
+        Step::Expired(asked) => {
+            if asked.values.len() > PAGE_KEYS || keyspace.options.mode != Mode::Mixed {
+                let problem = format!("requires at most {PAGE_KEYS} values of a `mixed` keyspace");
+                return Err(GatewayError::field("expired", problem));
+            }
+            let lookups =
+                stream::iter(asked.values).map(|it| has_expired(gateway, keyspace, it, deadline));
+            response.expired = lookups.buffered(CONCURRENCY).try_collect().await?;
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
             return Err(link_dropped());
@@ -332,6 +342,7 @@ async fn read_key(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     position: Bytes,
+    accepts_amendments: bool,
     deadline: Instant,
 ) -> Result<Key, GatewayError> {
     if keyspace.options.mode == Mode::Strong {
@@ -354,7 +365,8 @@ async fn read_key(
         wanted: SessionRequirement::default(),
         deadline,
     });
-    let state = visible(keyspace, &read.await?.state, gateway.node().expiry_clock()).encode();
+    let state = visible(keyspace, &read.await?.state, gateway.node().expiry_clock());
+    let state = if accepts_amendments { state } else { without_amendments(&state) }.encode();
     Ok(Key { state, value: None, range: range.0 })
 }
 
@@ -373,6 +385,18 @@ async fn apply_change(
         Ok(replaces) => replaces,
         Err(error) => return Ok(refused(&error)),
     };
+    if !change.amendments.is_empty() {
+        if gateway.node().catalog().cluster_version() < KEY_EVALUATION_VERSION {
+            return Err(GatewayError::field(
+                "amendments",
+                format!("require cluster version {KEY_EVALUATION_VERSION}"),
+            ));
+        }
+        amend(gateway, keyspace, &change, deadline).await?;
+        if change.adds.is_empty() && change.cancels.is_empty() && replaces.is_empty() {
+            return Ok(Written::default());
+        }
+    }
     if !change.adds.is_empty() {
         let range = keyspace.route_encoded(&key).id;
         gateway.node().admit_data(range, change.encoded_len(), deadline).await?;
@@ -493,7 +517,14 @@ fn validate_change(
         let problem = "either no value has a dot, or each has a distinct dot of a link";
         return Err(GatewayError::field("adds", problem));
     }
-    for v1::LinkValue { payload, .. } in &change.adds {
+    if !change.amendments.is_empty() && (is_typed || options.mode != Mode::Mixed) {
+        return Err(GatewayError::field(
+            "amendments",
+            "require plain values in a `mixed` keyspace",
+        ));
+    }
+    let rewritten = change.amendments.iter().filter_map(|it| it.payload.as_ref());
+    for payload in change.adds.iter().map(|it| &it.payload).chain(rewritten) {
         if payload.len() > max_bytes {
             let problem = format!(
                 "{} bytes exceed the keyspace's limit of {}",

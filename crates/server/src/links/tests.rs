@@ -124,6 +124,24 @@ impl LinkedClusters {
         let _: v1::DeleteResponse = self.execute(side, Request::Delete(delete)).await;
     }
 
+    async fn touch(&self, side: usize, key: &str, ttl: Duration) {
+        let touch = v1::TouchRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            ttl_ms: ttl.as_millis() as u64,
+            ..v1::TouchRequest::default()
+        };
+        assert!(self.execute::<v1::TouchResponse>(side, Request::Touch(touch)).await.found);
+    }
+
+    /// The expiry of a key's only value on each side; `None`: the key is absent.
+    async fn expiries(&self, key: &str) -> [Option<u64>; 2] {
+        [self.get(0, key).await, self.get(1, key).await].map(|got| {
+            assert_eq!(got.siblings, [], "{key}");
+            got.entry.map(|it| it.expires_at)
+        })
+    }
+
     async fn increment(&self, side: usize, key: &str) {
         let update = v1::UpdateRequest {
             keyspace: KEYSPACE.to_owned(),
@@ -230,4 +248,46 @@ fn counters_converge_through_crashes_splits_and_merges() {
             }
         });
     }
+}
+
+#[test]
+fn a_touch_reaches_the_other_cluster_and_undoes_no_delete_there() {
+    const SHORT: Duration = Duration::from_secs(10);
+    seeded_runtime(2).block_on(async {
+        let world = LinkedClusters::start(2, "mixed", "siblings").await;
+        // For each key: the side that writes it, and the side that touches it.
+        let roles = [(0, 0), (0, 1), (1, 0), (1, 1)];
+        let key =
+            |case: &str, (writer, toucher): (usize, usize)| format!("{case}/{writer}/{toucher}");
+        for role in roles {
+            for key in ["touched", "deleted", "missed"].map(|case| key(case, role)) {
+                world.put(role.0, &key).await;
+                world.touch(role.0, &key, SHORT).await;
+            }
+        }
+        world.run_link(3 * SETTLE_TIME).await;
+        for role in roles {
+            world.touch(role.1, &key("touched", role), TIMEOUT).await;
+        }
+        world.run_link(3 * SETTLE_TIME).await;
+        // While the link is down, the copies of `missed` expire, and those of `deleted` would have.
+        for role in roles {
+            world.delete(1 - role.1, &key("deleted", role)).await;
+            for case in ["deleted", "missed"] {
+                world.touch(role.1, &key(case, role), TIMEOUT).await;
+            }
+        }
+        tokio::time::sleep(SHORT).await;
+        for role in roles {
+            let [here, there] = world.expiries(&key("touched", role)).await;
+            assert!(here.is_some() && here == there, "{role:?}");
+            assert_eq!(world.expiries(&key("missed", role)).await[1 - role.1], None);
+        }
+        world.run_link(3 * SETTLE_TIME).await;
+        for role in roles {
+            assert_eq!(world.expiries(&key("deleted", role)).await, [None; 2], "{role:?}");
+            let [here, there] = world.expiries(&key("missed", role)).await;
+            assert!(here.is_some() && here == there, "{role:?}: {here:?}, {there:?}");
+        }
+    });
 }

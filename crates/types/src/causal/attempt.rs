@@ -59,7 +59,7 @@ impl Value {
 }
 
 /// The dots of each retried write that has several of these values, with the latest value last.
-fn copies<'a>(values: impl Iterator<Item = &'a (Dot, Value)> + Clone) -> Vec<Vec<Dot>> {
+pub(super) fn copies<'a>(values: impl Iterator<Item = &'a (Dot, Value)> + Clone) -> Vec<Vec<Dot>> {
     let attempts = values.filter_map(|(dot, value)| Some((value.attempt?, value.timestamp, *dot)));
     let retries = attempts.clone().filter(|(attempt, ..)| attempt.is_retry());
     let retried: BTreeSet<WriteTag> = retries.map(|(attempt, ..)| attempt.tag).collect();
@@ -115,6 +115,7 @@ mod tests {
             expiry: None,
             author: Author::NONE,
             attempt: Some(Attempt { tag: WriteTag::new(tag), delay_ms }),
+            amendments: Default::default(),
         };
         (Dot::new(Actor { disk, start: 1 }, 1), value)
     }

@@ -16,7 +16,8 @@ use super::encoding::{DecodeError, Reader, Writer};
 use super::intervals::Intervals;
 use super::record::{LiveValues, Record, Value};
 use super::{
-    Actor, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, UnsettledKeys, accept, join_key,
+    Actor, Amendments, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, UnsettledKeys, accept,
+    join_key,
 };
 use crate::ids::Author;
 use crate::time::{Revision, Timestamp};
@@ -52,7 +53,8 @@ impl StoredValue {
         let latest = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot))?;
         let plain = live.len() == 1
             && latest.0 == log_dot(revision)
-            && latest.1.timestamp == Timestamp(revision.0);
+            && latest.1.timestamp == Timestamp(revision.0)
+            && latest.1.amendments == Amendments::NONE;
         let expiries = live.iter().map(|(_, value)| value.expiry);
         let expiry = expiries.collect::<Option<Vec<_>>>();
         let causal = (!plain).then(|| {
@@ -87,6 +89,7 @@ impl StoredValue {
                 expiry: self.expiry.map(Timestamp),
                 author: Author::NONE,
                 attempt: None,
+                amendments: Amendments::NONE,
             };
             return Ok(vec![(log_dot(revision), value)]);
         };
@@ -139,6 +142,12 @@ impl CommittedState {
         }
         restored.changed.clear();
         restored
+    }
+
+    /// A copy with only what concerns one key, on which a write can be tried.
+    #[must_use]
+    pub fn for_key(&self, key: &Bytes) -> Self {
+        Self::restore(self.clock.clone(), self.beyond(key).map(|it| (key.clone(), it.clone())))
     }
 
     /// Whether no eventual dot is known, from absorption or from a context: all values are strong writes.
@@ -387,15 +396,18 @@ impl CommittedState {
     }
 }
 
-/// Caps a state's context and timestamps at the entry at `at`.
+/// Caps a state's context and timestamps at the entry at `at`. Drops its amendments: the log has the latest ones,
+/// and the state may omit the payload.
 fn cap_state(view: &KeyState, at: LogPosition) -> Cow<'_, KeyState> {
-    let is_earlier = |(_, value): &(Dot, Value)| value.timestamp.0 <= at.0;
+    let is_earlier = |(_, value): &(Dot, Value)| {
+        value.timestamp.0 <= at.0 && value.amendments == Amendments::NONE
+    };
     if view.live().all(is_earlier) && !has_later_log_dots(view.context(), at) {
         return Cow::Borrowed(view);
     }
     let values = view.live().map(|(dot, value)| {
         let timestamp = value.timestamp.min(Timestamp(at.0));
-        let value = Value { timestamp, ..value.clone() };
+        let value = Value { timestamp, amendments: Amendments::NONE, ..value.clone() };
         (*dot, value)
     });
     Cow::Owned(KeyState::new(values, cap_context(view.context(), at)))
@@ -450,6 +462,7 @@ mod tests {
             expiry: None,
             author: Author::NONE,
             attempt: None,
+            amendments: Default::default(),
         };
         let at = Revision(100);
         for last in 0..9 {

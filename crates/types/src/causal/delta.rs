@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::encoding::{DecodeError, Reader, Writer};
 use super::record::{KeyState, LIVE_OVERHEAD_BYTES, Value};
-use super::{Actor, Dot, Dots};
+use super::{Actor, Amendments, Dot, Dots};
 use crate::ids::Author;
 use crate::time::Timestamp;
 
@@ -63,6 +63,7 @@ impl Delta {
             expiry: self.expiry,
             author: self.author,
             attempt: self.attempt,
+            amendments: Amendments::NONE,
         })
     }
 

@@ -24,6 +24,8 @@ pub struct VisibleValue {
     pub value: Bytes,
     /// When it was written.
     pub timestamp: Timestamp,
+    /// See [`Value::changed_at`].
+    pub changed_at: Timestamp,
     /// The time from which the value is hidden.
     pub expiry: Option<Timestamp>,
 }
@@ -52,6 +54,19 @@ pub enum Reading {
 }
 
 impl Reading {
+    /// The plain values that a get returns, the newest first. The losers of last-write-wins are not among them.
+    pub fn values(&self) -> Vec<&VisibleValue> {
+        match self {
+            Self::Siblings(values) => {
+                let mut values = Vec::from_iter(values);
+                values.sort_by_key(|value| std::cmp::Reverse((value.timestamp, value.dot)));
+                values
+            }
+            Self::Latest { shown, .. } => vec![shown],
+            Self::Absent | Self::Counter(_) | Self::Set(_) | Self::Map(_) => Vec::new(),
+        }
+    }
+
     /// The number of concurrent values; 0 or 1 if there is no conflict. Counters and sets never conflict. A
     /// map reports the maximum over its fields.
     pub fn siblings(&self) -> usize {
@@ -181,7 +196,8 @@ fn to_visible((dot, value): &(Dot, Value)) -> VisibleValue {
 }
 
 fn to_visible_with(dot: Dot, value: &Value, bytes: &Bytes) -> VisibleValue {
-    VisibleValue { dot, value: bytes.clone(), timestamp: value.timestamp, expiry: value.expiry }
+    let Value { timestamp, expiry, .. } = *value;
+    VisibleValue { dot, value: bytes.clone(), timestamp, changed_at: value.changed_at(), expiry }
 }
 
 /// Moves the value with the highest timestamp to the front. The higher dot breaks ties, so that all replicas

@@ -26,7 +26,7 @@ use crate::time::Timestamp;
 /// When a value was written, and when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lifetime {
-    /// The time of the write.
+    /// The time of the write, or of the touch that set the expiry.
     pub timestamp: Timestamp,
     /// `None`: it never expires.
     pub expiry: Option<Timestamp>,
@@ -141,6 +141,18 @@ impl ExpiryRule {
             }
         }
         lifetimes
+    }
+
+    /// Removes the values of a key whose effective lifetime has ended.
+    pub fn remove_expired(
+        self,
+        live: &mut Vec<(Dot, Value)>,
+        has_expired: impl Fn(Lifetime) -> bool,
+    ) {
+        if live.iter().any(|(_, value)| value.expiry.is_some()) {
+            let mut lifetimes = self.lifetimes(live.iter()).into_iter();
+            live.retain(|_| !lifetimes.next().is_some_and(&has_expired));
+        }
     }
 
     /// The positions of the values of each last-write-wins register.

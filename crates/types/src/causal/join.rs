@@ -56,8 +56,10 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> JoinOutc
         record.live().filter(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot));
     let fresh = peer.live().filter(|(dot, _)| !record.knows(clock, *dot));
     let fresh: Vec<_> = fresh.cloned().collect();
-    let mut live: LiveValues = kept.cloned().collect();
-    let live_changed = live.iter().len() != record.live().len() || !fresh.is_empty();
+    let amended = record.live().filter_map(|own| peer.live.later_copy(own));
+    let mut live: LiveValues = kept.chain(amended.clone()).cloned().collect();
+    let live_changed =
+        live.iter().len() != record.live().len() || !fresh.is_empty() || amended.count() > 0;
     let mut clock_grew = false;
     for (dot, value) in fresh {
         // Log dots are sparse, so an overlay's clock would keep an interval for each of them forever. The

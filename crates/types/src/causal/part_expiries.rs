@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 type Expiries = BTreeMap<Vec<Bytes>, BTreeMap<Option<Bytes>, Option<Timestamp>>>;
 
 /// The wall-clock expiries of the parts of `reading`, which is `state` evaluated at `now`; `None`: never. Empty if the
-/// key is not typed, or if no part expires.
+/// key is not typed, or if no part expires. `clock` returns the clock that relates expiries to the wall clock.
 ///
 /// The order is that of the reading. Within a field it is: values, counter, elements, fields. An element
 /// that was added several times, and a counter, last as long as their longest-lived write.
@@ -25,13 +25,13 @@ pub fn part_expiries(
     policy: ConflictPolicy,
     state: &KeyState,
     reading: &Reading,
-    now: impl Into<ExpiryClock>,
+    now: ExpiryClock,
+    clock: impl FnOnce() -> ExpiryClock,
 ) -> Vec<Option<Timestamp>> {
     if !policy.is_typed() || state.live().all(|(_, value)| value.expiry.is_none()) {
         return Vec::new();
     }
-    let now: ExpiryClock = now.into();
-    let visible = state.visible(policy, now);
+    let (visible, clock) = (state.visible(policy, now), clock());
     let mut expiries = Expiries::new();
     for ((_, value), lifetime) in
         visible.iter().zip(ExpiryRule::of(policy).lifetimes(visible.iter().copied()))
@@ -41,7 +41,7 @@ pub fn part_expiries(
             Ok((path, Part::Element(element))) => (path, Some(element)),
             Ok((_, Part::Register(_) | Part::Latest(_) | Part::Field(..))) | Err(_) => continue,
         };
-        let expiry = now.wall_expiry(lifetime);
+        let expiry = clock.wall_expiry(lifetime);
         let known = expiries.entry(path).or_default().entry(element);
         let known = known.or_insert(expiry);
         *known = known.zip(expiry).map(|(one, other)| one.max(other));
@@ -49,7 +49,7 @@ pub fn part_expiries(
     let mut found = Vec::new();
     add_counter_and_elements(&expiries, &[], &mut found);
     if let Reading::Map(fields) = reading {
-        add_fields(&expiries, fields, now, &mut Vec::new(), &mut found);
+        add_fields(&expiries, fields, clock, &mut Vec::new(), &mut found);
     }
     if found.iter().all(Option::is_none) {
         found.clear();

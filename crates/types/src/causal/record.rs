@@ -2,10 +2,12 @@
 //!
 //! Not here: the rules that change a record (see `join`), and the meaning of its values (see `evaluate`).
 
+use std::cmp::Reverse;
+
 use bytes::{Buf, Bytes};
 
 use super::encoding::{DecodeError, Reader, Writer};
-use super::{Attempt, Clock, Dot, Dots, WriteTag};
+use super::{Amendments, Attempt, Clock, Dot, Dots, WriteTag};
 use crate::causal::Lifetime;
 use crate::expiry_clock::ExpiryClock;
 use crate::ids::Author;
@@ -20,6 +22,8 @@ const HAS_AUTHOR: u8 = 2;
 /// Written from cluster version 11 on.
 const HAS_TAG: u8 = 4;
 const IS_RETRY: u8 = 8;
+/// Written from cluster version 12 on.
+const IS_AMENDED: u8 = 16;
 
 /// Minimum encoded size of a live value with its dot. Bounds the count that the decoder accepts.
 const LIVE_MIN_BYTES: usize = 6;
@@ -39,6 +43,8 @@ pub struct Value {
     pub author: Author,
     /// `None` for a strong write, and for one without a request ID.
     pub attempt: Option<Attempt>,
+    /// The changes that the log has made to it since.
+    pub amendments: Amendments,
 }
 
 impl Value {
@@ -47,18 +53,20 @@ impl Value {
         !now.into().has_expired(self.lifetime())
     }
 
-    /// Its timestamp and expiry.
+    /// Its expiry, and when that was set.
     pub fn lifetime(&self) -> Lifetime {
-        Lifetime { timestamp: self.timestamp, expiry: self.expiry }
+        Lifetime { timestamp: self.timestamp.max(self.amendments.touched), expiry: self.expiry }
     }
 
-    /// Writes the timestamp, a flags byte, expiry, author, tag and delay if flagged, and the length-prefixed payload.
+    /// Writes the timestamp and a flags byte. The expiry, author, tag, delay and amendments follow if they are
+    /// flagged, and then the length-prefixed payload.
     pub(super) fn encode(&self, writer: &mut Writer) {
         writer.number(self.timestamp.0);
         let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
         let has_author = if self.author.is_known() { HAS_AUTHOR } else { 0 };
         let attempt = self.attempt.map(|it| HAS_TAG | if it.is_retry() { IS_RETRY } else { 0 });
-        writer.byte(has_expiry | has_author | attempt.unwrap_or(0));
+        let is_amended = if self.amendments == Amendments::NONE { 0 } else { IS_AMENDED };
+        writer.byte(has_expiry | has_author | attempt.unwrap_or(0) | is_amended);
         if let Some(expiry) = self.expiry {
             writer.number(expiry.0);
         }
@@ -69,13 +77,17 @@ impl Value {
                 writer.number(attempt.delay_ms.into());
             }
         }
+        if is_amended != 0 {
+            writer.number(self.amendments.touched.0);
+            writer.number(self.amendments.rewritten.0);
+        }
         writer.bytes(&self.payload);
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let timestamp = Timestamp(reader.number("timestamp")?);
         let flags = reader.byte("expiry")?;
-        if flags & !(HAS_EXPIRY | HAS_AUTHOR | HAS_TAG | IS_RETRY) != 0
+        if flags & !(HAS_EXPIRY | HAS_AUTHOR | HAS_TAG | IS_RETRY | IS_AMENDED) != 0
             || flags & (HAS_TAG | IS_RETRY) == IS_RETRY
         {
             return Err(DecodeError::Number("expiry"));
@@ -85,9 +97,20 @@ impl Value {
         let author = reader.author(flags & HAS_AUTHOR != 0)?;
         let attempt = (flags & HAS_TAG != 0).then(|| decode_attempt(reader, flags & IS_RETRY != 0));
         let attempt = attempt.transpose()?;
+        let amendments = (flags & IS_AMENDED != 0).then(|| decode_amendments(reader));
+        let amendments = amendments.transpose()?.unwrap_or_default();
         let payload = reader.bytes("payload")?;
-        Ok(Self { payload, timestamp, expiry, author, attempt })
+        Ok(Self { payload, timestamp, expiry, author, attempt, amendments })
     }
+}
+
+fn decode_amendments(reader: &mut Reader) -> Result<Amendments, DecodeError> {
+    let touched = Timestamp(reader.number("amendments")?);
+    let amendments = Amendments { touched, rewritten: Timestamp(reader.number("amendments")?) };
+    if amendments == Amendments::NONE {
+        return Err(DecodeError::Number("amendments"));
+    }
+    Ok(amendments)
 }
 
 fn decode_attempt(reader: &mut Reader, is_retry: bool) -> Result<Attempt, DecodeError> {
@@ -110,6 +133,12 @@ impl LiveValues {
 
     pub(super) fn contains(&self, dot: Dot) -> bool {
         self.0.binary_search_by_key(&dot, |(dot, _)| *dot).is_ok()
+    }
+
+    /// The copy of a value that has later amendments than `own`, if this is one.
+    pub(super) fn later_copy(&self, (dot, own): &(Dot, Value)) -> Option<&(Dot, Value)> {
+        let found = &self.0[self.0.binary_search_by_key(dot, |(dot, _)| *dot).ok()?];
+        (found.1.amendments > own.amendments).then_some(found)
     }
 
     /// Adds a value unless its dot is already present.
@@ -148,10 +177,11 @@ impl LiveValues {
     }
 }
 
+/// Of several copies of a value, keeps the first one with the latest amendments.
 impl FromIterator<(Dot, Value)> for LiveValues {
     fn from_iter<T: IntoIterator<Item = (Dot, Value)>>(values: T) -> Self {
         let mut live: Vec<(Dot, Value)> = values.into_iter().collect();
-        live.sort_by_key(|(dot, _)| *dot);
+        live.sort_by_key(|(dot, value)| (*dot, Reverse(value.amendments)));
         live.dedup_by_key(|(dot, _)| *dot);
         Self(live)
     }

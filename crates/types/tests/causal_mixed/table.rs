@@ -246,6 +246,7 @@ impl Table {
             expiry: config.kind.expiry_of(value),
             author: Author::NONE,
             attempt: None,
+            amendments: Default::default(),
         });
         let live: Live = value.into_iter().map(|value| (log_dot(self.at), value)).collect();
         self.store(put.key, &live);

@@ -167,6 +167,7 @@ fn the_losers_of_a_register_expire_with_its_winner() {
                 expiry,
                 author: Author::NONE,
                 attempt: None,
+                amendments: Default::default(),
             };
             (Dot::new(Actor { disk: 9 - at, start: 1 }, 1), value)
         }));

@@ -48,6 +48,7 @@ fn write(replica: &Replica, key: &'static str, counter: u64, value: Option<&'sta
         expiry: None,
         author: Author::NONE,
         attempt: None,
+        amendments: Default::default(),
     });
     let live = value.map(|value| (Dot::new(WRITER, counter), value));
     let seen = Dots::up_to(WRITER, counter);
@@ -143,6 +144,7 @@ async fn a_join_keeps_newer_writes_and_applies_collected_deletes() {
         expiry: None,
         author: Author::NONE,
         attempt: None,
+        amendments: Default::default(),
     };
     let dot = Dot::new(Actor { disk: 3, start: 1 }, 1);
     let state = KeyState::new([(dot, value)], Dots::up_to(WRITER, 2)).encode();

@@ -101,7 +101,7 @@ impl Transactions {
             return Box::pin(two_phase).await;
         }
         let operation = || command::Operation::Transaction(encoded.command(keyspace));
-        let respond = |committed: CommittedWrite<'_>| txn_response(&encoded, committed);
+        let respond = |committed: CommittedWrite<'_>| txn_response(keyspace, &encoded, committed);
         self.strong
             .commit_write(&write, operation, respond, || forwarded_request(request, &write))
             .await
@@ -224,6 +224,7 @@ fn encode_txn(keyspace: &KeyspaceView, request: &v1::TxnRequest) -> EncodedTxn {
 }
 
 fn txn_response(
+    keyspace: &KeyspaceView,
     encoded: &EncodedTxn,
     committed: CommittedWrite<'_>,
 ) -> Result<v1::TxnResponse, GatewayError> {
@@ -243,7 +244,7 @@ fn txn_response(
     let outcome = committed.proposed.applied.outcome;
     let response = v1::TxnResponse {
         succeeded,
-        results: results(outcome, revision, executed, committed.group)?,
+        results: results(outcome, revision, executed, committed.group, keyspace.options.conflict)?,
         revision: revision.0,
         receipt: Some(committed.receipt),
     };

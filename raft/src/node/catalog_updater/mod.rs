@@ -302,6 +302,7 @@ fn replace_catalog(next: &wire::Catalog, expect: State) -> Command {
         ..Write::default()
     };
     let conditional = Conditional {
+        amendments: Vec::new(),
         write: Some(write),
         expect: Some(Expect { state: Some(expect) }),
         delete: false,

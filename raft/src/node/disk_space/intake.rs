@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::types::decode_entry;
-use crate::group::space_gate::adds_data;
+use crate::machine::footprint::Footprint;
 use crate::node::Inner;
 
 /// Received data takes this many times its size: once in the WAL or a spool file, and then in the engine.
@@ -143,7 +143,7 @@ fn has_data(entry: &wire::Entry) -> bool {
     match operation {
         Some(Operation::Absorb(absorb)) => !absorb.items.iter().all(|it| is_deleted(&it.state)),
         Some(Operation::Tentative(write)) => !write.deltas.iter().all(is_removal),
-        other => other.as_ref().is_some_and(adds_data),
+        other => other.as_ref().is_some_and(|it| Footprint::of(it).adds_data()),
     }
 }
 

@@ -18,7 +18,7 @@ use quorate_types::{Mode, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::new_quotas::if_limited;
+use crate::group::required_options;
 use crate::node::rebalance::Rebalancer;
 
 /// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
@@ -97,7 +97,7 @@ impl Rebalancer {
         let (voters, _) = group.next_voters();
         // Before cluster version 10, quotas are lifted during a merge.
         let has_quotas = !view.shares_quotas(keyspace)
-            && if_limited(group.shared.machine.lock().options()).is_some();
+            && required_options::has_quotas(group.shared.machine.lock().options());
         if !group.has_voters(&voters) || has_quotas {
             return;
         }

@@ -10,7 +10,8 @@ use tokio::time::sleep;
 use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Leveled, ONE, expect, get, in_mode, lease_grant, lease_revoke, mixed, put, sorted_values,
+    Causal, Leveled, ONE, delete, expect, get, in_mode, lease_grant, lease_revoke, mixed, put,
+    sorted_values,
 };
 
 fn touch(keyspace: &str, key: &str, ttl_ms: u64) -> v1::TouchRequest {
@@ -129,5 +130,68 @@ fn what_the_log_cannot_serve_is_refused_without_effect() {
         assert!(world.request(0, ladder).await.unwrap_err().to_string().contains("keep_ttl"));
         set_cluster_version(&world, ClusterVersion(10)).await;
         check(touch("default", "k", 1), "upgrade finish").await;
+    });
+}
+
+#[test]
+fn a_write_with_a_context_replaces_a_value_that_was_touched_after_the_read() {
+    for level in ["linearizable", "eventual:quorum", ONE] {
+        with_cluster(6, async |world| {
+            world.await_filled("default").await;
+            for key in ["deleted", "changed"] {
+                world
+                    .call(0, v1::PutRequest { ttl_ms: 60_000, ..put("default", key, "old") })
+                    .await;
+                let context = world.call(0, get("default", key)).await.receipt.unwrap().context;
+                assert!(world.call(1, touch("default", key, 600_000)).await.found);
+                if key == "deleted" {
+                    world.call(2, delete("default", key).with_context(context).at(level)).await;
+                } else {
+                    world.call(2, put("default", key, "new").with_context(context).at(level)).await;
+                }
+            }
+            sleep(Duration::from_secs(2)).await;
+            for (key, expected) in [("deleted", &[][..]), ("changed", &["new"])] {
+                assert_eq!(
+                    sorted_values(&world.call(3, get("default", key)).await),
+                    expected,
+                    "{level}"
+                );
+            }
+        });
+    }
+}
+
+#[test]
+fn the_other_side_of_a_partition_replaces_a_touched_value_but_does_not_expire_it() {
+    with_cluster(7, async |world| {
+        world.create("ks", mixed("last_write_wins")).await;
+        world.await_filled("ks").await;
+        let keys = ["deleted", "changed", "kept"];
+        for key in keys {
+            let write = v1::PutRequest { ttl_ms: 8_000, ..put("ks", key, "old") };
+            world.call(0, write.at("eventual:all")).await;
+        }
+        sleep(Duration::from_secs(1)).await;
+        let (leader, [alone, _]) = world.followers("ks", "kept").await;
+        world.isolate(alone);
+        sleep(Duration::from_secs(2)).await;
+        world.call(alone, delete("ks", "deleted").at(ONE)).await;
+        world.call(alone, put("ks", "changed", "new").at(ONE)).await;
+        // This gives the isolated node a row with the old expiry.
+        world.call(alone, delete("ks", "kept").with_context(bytes::Bytes::new()).at(ONE)).await;
+        for key in keys {
+            assert!(world.call(leader, touch("ks", key, 600_000)).await.found);
+        }
+        sleep(Duration::from_secs(10)).await;
+        assert!(!world.call(alone, get("ks", "kept").at(ONE)).await.found);
+        world.network.heal();
+        sleep(Duration::from_secs(10)).await;
+        for level in ["linearizable", ONE, "eventual:all"] {
+            for (key, expected) in keys.into_iter().zip([&[][..], &["new"], &["old"]]) {
+                let got = world.call(alone, get("ks", key).at(level)).await;
+                assert_eq!(sorted_values(&got), expected, "{key} at {level}");
+            }
+        }
     });
 }

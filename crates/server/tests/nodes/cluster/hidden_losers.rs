@@ -1,0 +1,50 @@
+//! Every command sees the winner of a last-write-wins key, and nothing of the value that it hides.
+
+use bytes::Bytes;
+use quorate_proto::v1::{self, expect::State};
+
+use crate::cluster::world::{TestCluster, with_cluster};
+use crate::requests::{
+    Causal, batch, compare_and_set, get, history, mixed, op_get, put, scan, txn,
+};
+
+/// Gives the key `k` a permanent loser and a winner that expires. Returns the winner's expiry.
+async fn put_winner_over_loser(world: &TestCluster) -> u64 {
+    world.create("ks", mixed("last_write_wins")).await;
+    world.call(0, put("ks", "k", "loser")).await;
+    let winner = v1::PutRequest { ttl_ms: 60_000, ..put("ks", "k", "winner") };
+    world.call(0, winner.with_context(Bytes::new())).await;
+    let got = world.call(0, get("ks", "k")).await;
+    assert_eq!(got.receipt.unwrap().siblings, 1);
+    got.entry.map(|it| it.expires_at).filter(|at| *at > 0).unwrap()
+}
+
+#[test]
+fn every_read_shows_the_expiry_of_the_winner() {
+    with_cluster(1, async |world| {
+        let expiry = put_winner_over_loser(&world).await;
+        let failing = compare_and_set("ks", "k", State::Absent(true), "v");
+        let shown = [
+            world.call(1, scan("ks", "")).await.entries.pop(),
+            world.call(1, batch("ks", vec![op_get("k")])).await.results.remove(0).entry,
+            world.call(1, txn("ks", vec![op_get("k")])).await.results.remove(0).entry,
+            world.call(1, history("ks", "k")).await.entries.remove(0).version,
+            world.call(1, failing).await.current,
+        ];
+        assert_eq!(shown.map(|it| it.unwrap().expires_at), [expiry; 5]);
+    });
+}
+
+#[test]
+fn a_condition_holds_on_the_winner_and_a_write_keeps_its_expiry() {
+    with_cluster(2, async |world| {
+        let expiry = put_winner_over_loser(&world).await;
+        let swap = |expected: &'static str| v1::CompareAndSetRequest {
+            keep_ttl: true,
+            ..compare_and_set("ks", "k", State::Value(expected.into()), "next")
+        };
+        assert!(!world.call(1, swap("loser")).await.succeeded);
+        assert!(world.call(1, swap("winner")).await.succeeded);
+        assert_eq!(world.call(2, get("ks", "k")).await.entry.unwrap().expires_at, expiry);
+    });
+}

@@ -1,0 +1,80 @@
+//! Evaluates the versions that a read has found in a replica's table, as the state machine does.
+
+use std::sync::OnceLock;
+
+use quorate_storage::engine::{EngineError, Version};
+use quorate_types::causal::{Dot, Lifetime, Value};
+use quorate_types::{ConflictPolicy, Revision};
+
+use crate::group::Group;
+use crate::machine::deadlines::ExpiryDeadlines;
+use crate::machine::{VisibleKey, evaluate_key, unexpired_values};
+
+/// Evaluates versions as of one revision. It locks the state machine only for a value whose expiry has passed.
+pub struct CommittedReader<'a> {
+    group: &'a Group,
+    policy: ConflictPolicy,
+    at: Revision,
+    uses_clock: bool,
+    deadlines: OnceLock<ExpiryDeadlines>,
+}
+
+impl Group {
+    /// A reader of the state at `at`, which this replica must have applied. A version with a later revision is
+    /// evaluated as of that one.
+    pub fn reader(&self, policy: ConflictPolicy, at: Revision) -> CommittedReader<'_> {
+        CommittedReader { group: self, policy, at, uses_clock: false, deadlines: OnceLock::new() }
+    }
+}
+
+impl CommittedReader<'_> {
+    /// Sets whether it also hides the values that have expired by this node's clock. A replica without a leader
+    /// learns of no deadline, but clocks differ, so a linearizable read must not do this.
+    #[must_use]
+    pub fn with_clock(self, uses_clock: bool) -> Self {
+        CommittedReader { uses_clock, ..self }
+    }
+
+    fn has_expired(&self, written: Revision, lifetime: Lifetime) -> bool {
+        let Some(expiry) = lifetime.expiry else { return false };
+        let at = self.at.max(written);
+        let load = || self.group.shared.machine.lock().deadlines().clone();
+        self.uses_clock && self.group.clock.expiry_clock().has_expired(lifetime)
+            || expiry.0 <= at.0 && self.deadlines.get_or_init(load).hides(written, lifetime, at)
+    }
+
+    /// The key as a get shows it; `None`: it does not exist.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the version cannot be decoded.
+    pub fn evaluate(
+        &self,
+        key: &[u8],
+        version: Option<Version>,
+    ) -> Result<Option<VisibleKey>, EngineError> {
+        let Some(version) = version else { return Ok(None) };
+        let written = Revision(version.revision);
+        evaluate_key(self.policy, key, version, |it| self.has_expired(written, it))
+    }
+
+    /// The first value of [`CommittedReader::evaluate`].
+    ///
+    /// # Errors
+    /// As [`CommittedReader::evaluate`].
+    pub fn first_value(
+        &self,
+        key: &[u8],
+        version: Option<Version>,
+    ) -> Result<Option<Version>, EngineError> {
+        Ok(self.evaluate(key, version)?.map(|it| it.version))
+    }
+
+    /// All live values that have not expired, sorted by dot.
+    ///
+    /// # Errors
+    /// As [`CommittedReader::evaluate`].
+    pub fn values(&self, key: &[u8], version: Version) -> Result<Vec<(Dot, Value)>, EngineError> {
+        let written = Revision(version.revision);
+        unexpired_values(self.policy, key, version, |it| self.has_expired(written, it))
+    }
+}
