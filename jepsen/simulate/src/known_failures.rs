@@ -19,30 +19,6 @@ pub struct KnownFailure {
 /// All known failures.
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
-        name: "touch-undoes-writes",
-        issue: "A key means the same to every command",
-        description: "A touch gives a value a new dot and timestamp, so the writes that had seen it no longer replace it.",
-        text: " (after a touch) ",
-    },
-    KnownFailure {
-        name: "quota-skips-updates",
-        issue: "A key means the same to every command",
-        description: "Quotas do not check updates, ladders or puts that keep siblings, and count only one sibling.",
-        text: "exceeded (with updates, ladders or siblings)",
-    },
-    KnownFailure {
-        name: "hidden-loser-counts",
-        issue: "A key means the same to every command",
-        description: "Conditions, `keep_ttl` and scans count the hidden loser of a last-write-wins key.",
-        text: " (beside a hidden loser) ",
-    },
-    KnownFailure {
-        name: "expired-keys-stay-readable",
-        issue: "A key means the same to every command",
-        description: "Strong reads return an expired value until its removal, which has a fixed rate.",
-        text: "late-expiry (behind a backlog)",
-    },
-    KnownFailure {
         name: "session-write-trusts-gateway-clock",
         issue: "Fewer ways to write",
         description: "A gateway's clock decides what the first attempt of a write with a token replaces.",

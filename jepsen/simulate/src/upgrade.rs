@@ -1,4 +1,4 @@
-//! Starts a cluster at the previous cluster version, and finishes the upgrade during the run. All nodes run the
+//! Starts a cluster at the version of one of the last two releases, and finishes the upgrade during the run. All nodes run the
 //! current code throughout.
 
 use std::time::Duration;
@@ -13,7 +13,6 @@ use crate::cluster::READY_TIMEOUT;
 use crate::node::Process;
 use crate::world::{SharedWorld, World};
 
-const PREVIOUS_VERSION: ClusterVersion = ClusterVersion(CLUSTER_VERSION.0 - 1);
 /// The catalog's setting with the version to which a new cluster rises by itself.
 pub(crate) const SETTING_BOOTSTRAP_VERSION: &str = "founded-at-version";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,21 +25,22 @@ impl World {
             .all(|at| self.process(at).is_some_and(has_version))
     }
 
-    /// Makes a cluster that has just started look as if the previous release had bootstrapped it. It has
+    /// Makes a cluster that has just started look as if an earlier release had bootstrapped it. It has
     /// already risen to the current version, so this lowers the version, before any workload's keyspace exists.
     pub(crate) async fn start_at_previous_version(&self) -> Result<(), String> {
         let raft = self.process(0).ok_or("node 1 is not running")?.raft;
+        let previous = ClusterVersion(CLUSTER_VERSION.0 - 1 - (self.plan.seed % 2) as u32);
         let deadline = Instant::now() + READY_TIMEOUT;
         self.eventually("a catalog exists", READY_TIMEOUT, || raft.catalog().epoch() > 0).await?;
         let updated = raft.update_catalog(deadline, |base| {
             let mut next = next_epoch(base);
             for setting in [SETTING_VERSION, SETTING_BOOTSTRAP_VERSION] {
-                next.settings.insert(setting.to_owned(), PREVIOUS_VERSION.to_string());
+                next.settings.insert(setting.to_owned(), previous.to_string());
             }
             Ok(next)
         });
         updated.await.map_err(|error| format!("failed to set the version: {}", chain(&error)))?;
-        let is_known = || self.all_have_version(PREVIOUS_VERSION);
+        let is_known = || self.all_have_version(previous);
         self.eventually("all nodes use the previous version", READY_TIMEOUT, is_known).await
     }
 

@@ -6,7 +6,7 @@
 use quorate_types::ConflictPolicy;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
-use super::call::{Call, Id, NEVER, Part, Replaces, Served, Write};
+use super::call::{Call, Id, NEVER, Part, Replaces, Served, View, Write};
 use super::{Problem, Record};
 
 /// A first attempt that ends within this time was not delayed.
@@ -112,10 +112,7 @@ impl<'a> KeyWrites<'a> {
                 ));
             };
             if view.parts[..at].iter().any(|it| it.id == id) {
-                return Err((
-                    format!("duplicated{}", self.touched(old)),
-                    format!("{id} was applied twice"),
-                ));
+                return Err(("duplicated".into(), format!("{id} was applied twice")));
             }
             self.check_not_replaced(view, old)?;
             self.check_lifetime(view, *part, old)?;
@@ -123,29 +120,37 @@ impl<'a> KeyWrites<'a> {
         match self.unexplained(view).into_iter().find(|it| (view.sees)(*it) && view.is_complete) {
             Some(lost) => {
                 let anomaly = if view.parts.is_empty() { "vanished" } else { "partial" };
-                let (id, touched) = (lost.write.adds.unwrap_or(0), self.touched(lost));
-                Err((
-                    format!("{anomaly}{touched}"),
-                    format!("{id} is gone, but no write can have replaced it"),
-                ))
+                let id = lost.write.adds.unwrap_or(0);
+                Err((anomaly.into(), format!("{id} is gone, but no write can have replaced it")))
             }
             None => Ok(()),
         }
     }
 
-    /// Names the circumstance that the key may store values which no read shows.
-    pub(super) fn losers(&self) -> &'static str {
-        let is_concurrent = |it: &Change<'_>| !it.call.is_exact() && it.write.adds.is_some();
-        let has_losers = self.record.profile.policy == ConflictPolicy::LastWriteWins;
-        if has_losers && self.changes.iter().any(is_concurrent) {
-            " (beside a hidden loser)"
-        } else {
-            ""
+    /// A value of the log that a linearizable read has seen gone never returns, whatever the clocks do.
+    pub(super) fn check_not_revived(
+        &self,
+        key: &str,
+        read: &Call,
+        parts: &[Part],
+    ) -> Result<(), Problem> {
+        let is_linearizable = |call: &Call| call.served == Served::Linearizable;
+        let writes = parts.iter().filter_map(|it| self.adding(it.id));
+        for Change { call, write } in writes.filter(|it| it.call.is_logged && is_linearizable(read))
+        {
+            let shows_nothing = |(name, view): &(String, View)| {
+                name == key && matches!(view, View::All(parts) if parts.is_empty())
+            };
+            let mut between =
+                self.record.calls.iter().filter(|it| call.precedes(it) && it.precedes(read));
+            if let Some(gone) =
+                between.find(|it| is_linearizable(it) && it.reads.iter().any(shows_nothing))
+            {
+                let id = write.adds.unwrap_or(0);
+                return Err(("revived".into(), format!("{id} was absent for {}", gone.text)));
+            }
         }
-    }
-
-    fn touched(&self, part: Change<'a>) -> &'static str {
-        if self.touches(part).next().is_some() { " (after a touch)" } else { "" }
+        Ok(())
     }
 
     fn check_not_replaced(&self, view: &Observation<'_>, old: Change<'a>) -> Result<(), Problem> {
@@ -160,12 +165,8 @@ impl<'a> KeyWrites<'a> {
         else {
             return Ok(());
         };
-        let circumstance = match self.touched(old) {
-            "" if new.call.session.is_some() && self.record.clock_error_us > 0 => {
-                " (by a session, with a clock offset)"
-            }
-            touched => touched,
-        };
+        let is_skewed = new.call.session.is_some() && self.record.clock_error_us > 0;
+        let circumstance = if is_skewed { " (by a session, with a clock offset)" } else { "" };
         let id = old.write.adds.unwrap_or(0);
         Err((format!("undone{circumstance}"), format!("{id} was replaced by {}", new.call.text)))
     }
@@ -191,7 +192,7 @@ impl<'a> KeyWrites<'a> {
             && !self.touches(part).any(explains)
         {
             return Err((
-                format!("wrong-expiry{}", self.losers()),
+                "wrong-expiry".into(),
                 format!("no write made {id} expire at {expires_at}"),
             ));
         }
@@ -199,19 +200,19 @@ impl<'a> KeyWrites<'a> {
         if lease.is_some_and(|it| it.revoked < read.start) && read.served == Served::Linearizable {
             return Err(("revoked".into(), format!("{id} outlives the revocation of its lease")));
         }
-        let Some(since) = read.healthy_since.filter(|_| read.served != Served::Primary) else {
+        let is_prompt = read.served != Served::Primary && read.is_upgraded;
+        let Some(since) = read.healthy_since.filter(|_| is_prompt) else {
             return Ok(());
         };
-        let backlog = if self.record.has_small_expiry_batches { " (behind a backlog)" } else { "" };
         let is_over = |end: u64| end + error + self.record.expiry_delay_us < read.start;
         if expires_at > 0 && is_over(expires_at.max(since)) {
             return Err((
-                format!("late-expiry{backlog}"),
+                "late-expiry".into(),
                 format!("{id} is readable over a second after its expiry"),
             ));
         }
         if lease.is_some_and(|it| is_over(it.renewed.max(since) + it.ttl_us)) {
-            return Err((format!("late-expiry{backlog}"), format!("{id} outlives its lease")));
+            return Err(("late-expiry".into(), format!("{id} outlives its lease")));
         }
         Ok(())
     }

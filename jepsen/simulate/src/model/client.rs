@@ -164,6 +164,7 @@ impl Generator {
             is_fenced: requested.fence,
             // Before the upgrade, an update takes the eventual path.
             is_logged: is_logged && (self.is_upgraded() || !matches!(request, Request::Update(_))),
+            is_upgraded: self.is_upgraded(),
             is_final: self.is_final,
             ..Call::default()
         };

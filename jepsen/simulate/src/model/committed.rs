@@ -184,15 +184,7 @@ impl Store<'_> {
         if candidates.iter().any(|version| self.matches(key, version, view, time)) {
             return Ok(());
         }
-        let losers = self.losers(key);
-        Err((
-            format!("misread{losers}"),
-            format!("{view:?}, but the model has {:?}", candidates[0]),
-        ))
-    }
-
-    fn losers(&self, key: &str) -> &'static str {
-        self.writes.get(key).map_or("", KeyWrites::losers)
+        Err(("misread".into(), format!("{view:?}, but the model has {:?}", candidates[0])))
     }
 
     /// Whether a condition can have the result `holds` just before `revision`.
@@ -228,9 +220,8 @@ impl Store<'_> {
         };
         if let Some((key, expect)) = wrong {
             let result = if call.is_otherwise { "failed" } else { "held" };
-            let losers = self.losers(key);
             let problem = format!("{expect:?} {result} on {:?}", self.at(key, revision - 1));
-            return Err((key.clone(), (format!("miscompared{losers}"), problem)));
+            return Err((key.clone(), ("miscompared".into(), problem)));
         }
         let Some(first) = call.writes.first() else { return Ok(()) };
         self.check_quota(call).map_err(|problem| (first.key.clone(), problem))?;
@@ -287,12 +278,13 @@ impl Store<'_> {
                 .iter()
                 .all(|it| has(&after.parts, it) || self.may_have_expired(key, *it, time))
             && (after.revision == revision
+                || write.expires_at.is_some_and(|at| (1..=time).contains(&at))
                 || write.adds.is_none() && (call.found.unwrap_or(0) == 0 || call.writes.len() > 1));
         if is_right {
             return Ok(());
         }
         let problem = format!("{before:?} became {after:?} instead of {expected:?}");
-        Err((format!("misapplied{}", self.losers(key)), problem))
+        Err(("misapplied".into(), problem))
     }
 
     /// The bytes that a quota counts for a key: at least those of the parts that cannot have expired by `time`.
@@ -333,13 +325,7 @@ impl Store<'_> {
         if used <= profile.capacity_bytes {
             return Ok(());
         }
-        let has_siblings = versions.iter().any(|(_, it)| it.parts.len() > 1);
-        let is_plain = !profile.policy.is_typed() && !has_siblings && call.is_exact();
-        let circumstance = if is_plain { "" } else { " (with updates, ladders or siblings)" };
-        Err((
-            format!("exceeded{circumstance}"),
-            format!("{used} of {} bytes", profile.capacity_bytes),
-        ))
+        Err(("exceeded".into(), format!("{used} of {} bytes", profile.capacity_bytes)))
     }
 
     /// A write of `bytes` that a quota refused between two times must have been too large at one of them.

@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use quorate_cluster::environment::Clock;
 use quorate_proto::v1;
 use quorate_types::Mode;
-use quorate_types::batches::Batch;
 use quorate_workloads::Keys;
 use tokio::time::{Instant, sleep};
 
@@ -84,7 +83,6 @@ struct Record {
     /// When the cluster had recovered from its last fault.
     recovered: Option<u64>,
     has_one_range: bool,
-    has_small_expiry_batches: bool,
     /// The largest error of a clock. Beyond the documented bound, it is larger than any time.
     clock_error_us: u64,
     expiry_delay_us: u64,
@@ -128,7 +126,6 @@ impl Model {
             evicts_from: NEVER,
             recovered: None,
             has_one_range: world.range_count(workload.keyspace()) == 1 && !plan.splits_ranges(),
-            has_small_expiry_batches: plan.settings.batches[Batch::Expiry as usize] > 0,
             clock_error_us: 0,
             expiry_delay_us: (EXPIRY_DELAY + plan.settings.sync_latency * EXPIRY_SYNCS).as_micros()
                 as u64,
@@ -268,9 +265,12 @@ impl Record {
                 let seen =
                     Observation { parts, is_complete, end: call.end, read: Some(call), sees };
                 report(key, writes.get(key.as_str()).map_or(Ok(()), |it| it.check(&seen)));
+                let written = writes.get(key.as_str());
+                report(key, written.map_or(Ok(()), |it| it.check_not_revived(key, call, parts)));
                 report(key, store.as_ref().map_or(Ok(()), |it| it.check_read(call, key, view)));
             }
-            if let Some(store) = store.as_ref().filter(|_| call.revision > 0)
+            // Before the upgrade, conditions and quotas see keys as they are stored.
+            if let Some(store) = store.as_ref().filter(|_| call.revision > 0 && call.is_upgraded)
                 && let Err((key, problem)) = store.check_write(call)
             {
                 report(&key, Err(problem));
