@@ -13,7 +13,7 @@ use crate::workload::Workload;
 use crate::world::DEFAULT_KEYSPACE;
 
 /// Runs `steps` on five healthy nodes. Returns the kinds of the violations.
-fn violations(steps: impl AsyncFnOnce(&World, Request) + Send + 'static) -> Vec<String> {
+fn violations(steps: impl AsyncFnOnce(&Arc<World>, Request) + Send + 'static) -> Vec<String> {
     let workloads = vec![Workload::Registers];
     let options = Options { family: Family::Calm, nodes: Some(5), workloads, ..Options::default() };
     let mut plan = Plan::from_seed(1, &options);
@@ -134,6 +134,31 @@ fn error_logs_overload_and_changed_results_are_reported() {
         found,
         ["unjustified error log", "overloaded without a fault", "resent write changed its result"]
     );
+}
+
+#[test]
+fn an_error_that_ends_a_stream_needs_a_cause() {
+    use http_body_util::{BodyExt, Empty};
+    use quorate_gateway::{request::handler::Handler, status_of};
+    use tonic::codegen::http;
+
+    let found = violations(async |world, _| {
+        let failing = Handler::new(|_| {
+            let error = v1::Error {
+                code: 14,
+                reason: Reason::NoMajority.to_string(),
+                ..v1::Error::default()
+            };
+            let trailers = status_of(error).into_http::<()>().into_parts().0.headers;
+            let body = Empty::new().with_trailers(async { Some(Ok(trailers)) });
+            Box::pin(async { http::Response::new(axum::body::Body::new(body)) })
+        });
+        let call = http::Request::post("/quorate.v1.Watch/Watch").body(Default::default());
+        let response = world.check_services(0, failing).run(call.unwrap()).await;
+        assert_eq!(world.violations(), [""; 0]);
+        response.into_body().collect().await.unwrap();
+    });
+    assert_eq!(found, ["unjustified NO_MAJORITY"]);
 }
 
 /// Such a bound was never met, because the closed timestamp was too old again by the time that it was committed.

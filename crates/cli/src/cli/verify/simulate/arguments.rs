@@ -361,6 +361,8 @@ pub(super) mod tests {
         let ignored = |flags| parse_command(&format!("quorate simulate {flags}")).ignored_setting();
         let refused = ignored("--scenario accidents --settings flapping=1");
         assert_eq!(refused, Some(("flapping", "accidents")));
+        let refused = ignored("--scenario accidents --settings upgrade=1");
+        assert_eq!(refused, Some(("upgrade", "accidents")));
         assert_eq!(ignored("--scenario accidents --settings upgrade=0,regions=1"), None);
         assert_eq!(ignored("--scenario levels --settings upgrade=1"), None);
         assert_eq!(ignored("--for 1m --settings upgrade=1"), None);
