@@ -24,6 +24,8 @@ pub enum Batch {
     Cleanup,
     /// Rows that one step of a flush writes.
     Flush,
+    /// Bytes of existing data that one flush may copy before it spills, as on a nearly full disk.
+    FlushCopyBytes,
     /// Rows that one step of a query, or of a watch that catches up, reads.
     Read,
 }

@@ -8,6 +8,7 @@ use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, Seed
 use crate::draws::log_uniform;
 use crate::flapping::Flap;
 use crate::lasting_faults::OVERRUN;
+use crate::milestones::Milestone;
 use crate::plan::Family;
 use crate::world::{Links, SharedWorld};
 
@@ -22,8 +23,8 @@ const JUMP_MAX_MILLIS: u64 = 4_000;
 const DUPLICATE_DELAY_MAX: Duration = Duration::from_secs(6);
 /// Maximum number of bits that one fault flips.
 const FLIPS_MAX: u64 = 12;
-/// Maximum time to wait for a snapshot transfer to interrupt.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(4);
+/// Maximum time to wait for a snapshot transfer, a split or a merge to interrupt.
+const MILESTONE_WAIT: Duration = Duration::from_secs(4);
 /// A scheduled power failure occurs within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
 
@@ -79,6 +80,15 @@ pub enum Fault {
     SlowNode(Node, u64),
     /// The next snapshot transfer is interrupted after this many chunks, in the given way.
     InterruptSnapshot(u64, Interruption),
+    /// A node is interrupted while the next entry that ends a range is in flight.
+    InterruptChange {
+        /// Whether to wait for the entry that holds a log for a merge instead.
+        awaits_hold: bool,
+        /// Whether the node is the leader, which sent the entry, or a follower.
+        is_leader: bool,
+        /// How it is interrupted.
+        flap: Flap,
+    },
     /// A process is killed, and many messages that it received at startup are replayed to its successor.
     ReplayAfterRestart(Node),
     /// A clock jumps by this many milliseconds and stays there.
@@ -119,7 +129,7 @@ pub enum Fault {
         /// Selects the split key among the keys that are, or soon will be, in use.
         key: u64,
     },
-    /// Two adjacent ranges of a `strong` or `mixed` keyspace merge, if one has several ranges.
+    /// Two adjacent ranges of a `strong` or `mixed` keyspace merge. If each has only one range, one splits first.
     MergeRange {
         /// Selects the keyspace.
         keyspace: u64,
@@ -375,6 +385,14 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         Fault::InterruptSnapshot(chunks, interruption) => {
             interrupt_snapshot(&world, chunks, interruption, planned.duration).await;
         }
+        Fault::InterruptChange { awaits_hold, is_leader, flap } => {
+            let awaited = if awaits_hold { Milestone::Hold } else { Milestone::End };
+            if let Some((from, to)) =
+                world.milestones.wait(MILESTONE_WAIT, |it| it == awaited).await
+            {
+                world.interrupt(if is_leader { from } else { to }, flap, planned.duration).await;
+            }
+        }
         Fault::ReplayAfterRestart(node) => {
             world.redeliver_after_restart(at(node));
             world.kill(at(node));
@@ -406,7 +424,10 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         Fault::FlipBits(..) | Fault::MisdirectWrite(..) | Fault::LoseSync(..) => {}
         Fault::Move { range, from, to } => world.begin_move(range, from, to).await,
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
-        Fault::MergeRange { keyspace, boundary } => world.begin_merge(keyspace, boundary).await,
+        Fault::MergeRange { keyspace, boundary } => {
+            world.prepare_boundary(keyspace, boundary, planned.duration).await;
+            world.begin_merge(keyspace, boundary).await;
+        }
         Fault::Join => world.join(),
         Fault::SetReplication(keyspace, replicas) => {
             world.change_replication(keyspace, replicas).await
@@ -457,7 +478,8 @@ async fn interrupt_snapshot(
     interruption: Interruption,
     duration: Duration,
 ) {
-    let Some((from, to)) = world.await_snapshot_chunk(chunks, SNAPSHOT_WAIT).await else {
+    let is_awaited = |it| matches!(it, Milestone::SnapshotChunk(number) if number >= chunks);
+    let Some((from, to)) = world.milestones.wait(MILESTONE_WAIT, is_awaited).await else {
         return;
     };
     match interruption {
@@ -557,6 +579,10 @@ impl Fault {
             }
             Fault::InterruptSnapshot(chunks, interruption) => {
                 format!("the next snapshot is interrupted after {chunks} chunks: {interruption:?}")
+            }
+            Fault::InterruptChange { is_leader, flap, .. } => {
+                let role = if is_leader { "the leader" } else { "a follower" };
+                format!("{role} is interrupted in the next split or merge: {flap:?}")
             }
             Fault::ReplayAfterRestart(node) => {
                 let node = name(node);

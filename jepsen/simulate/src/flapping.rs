@@ -21,7 +21,7 @@ const GAPS_MS: (u64, u64) = (100, 500);
 /// The maximum length of a period of flapping.
 const TIME_MAX: Duration = Duration::from_secs(8);
 
-/// How a leader is interrupted.
+/// How a node is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flap {
     /// It is partitioned from all other nodes.
@@ -77,11 +77,15 @@ impl World {
 
     /// Interrupts the leader that the arbitrary number `choice` selects.
     pub(crate) async fn flap_leader(&self, choice: u64, flap: Flap, duration: Duration) {
-        let Some(at) = self.busy_leader(choice) else {
-            return;
-        };
+        if let Some(at) = self.busy_leader(choice) {
+            self.reach(Situation::LeaderFlapped);
+            self.interrupt(at, flap, duration).await;
+        }
+    }
+
+    /// Interrupts the node at index `at` for `duration`.
+    pub(crate) async fn interrupt(&self, at: usize, flap: Flap, duration: Duration) {
         self.trace.line(|| format!("node {} is interrupted for {duration:?}", at + 1));
-        self.reach(Situation::LeaderFlapped);
         match flap {
             Flap::Isolate => {
                 self.partition_for((vec![at], self.others(&[at])), true, duration).await;

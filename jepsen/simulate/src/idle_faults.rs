@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_storage::disk::sim::SeededRng;
 
-use crate::concurrent_faults;
+use crate::concurrent_faults::{KINDS, interrupting, interrupting_change};
 use crate::faults::{Fault, ScheduledFault, inject};
 use crate::final_checks::await_recovery;
 use crate::situations::Situation;
@@ -16,6 +16,8 @@ use crate::world::{SharedWorld, World};
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Leaves time for a fault that begins just before the operation.
 const OPERATION_DELAY: Duration = Duration::from_millis(10);
+/// Maximum time for the split that a merge may need first.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lets a recovered cluster become idle, starts a random operation together with a random fault, and
 /// requires the cluster to recover again.
@@ -27,15 +29,16 @@ pub(crate) async fn interrupt_idle_cluster(world: &SharedWorld) {
     let operation = ScheduledFault {
         number: last.map_or(0, |number| number + 1),
         at: OPERATION_DELAY,
-        duration: Duration::ZERO,
+        duration: SPLIT_TIMEOUT,
         fault: random_operation(&mut rng),
     };
-    let fault = concurrent_faults::interrupting(
-        &mut rng,
-        concurrent_faults::KINDS,
-        &operation,
-        operation.number + 1,
-    );
+    let number = operation.number + 1;
+    let fault = match operation.fault {
+        Fault::MergeRange { .. } if rng.percent(80) => {
+            interrupting_change(&mut rng, &operation, number)
+        }
+        _ => interrupting(&mut rng, KINDS, &operation, number),
+    };
     join_all([operation, fault].map(|it| inject(world.clone(), it))).await;
     world.heal_all().await;
     await_recovery(world).await;
@@ -43,10 +46,10 @@ pub(crate) async fn interrupt_idle_cluster(world: &SharedWorld) {
 
 fn random_operation(rng: &mut SeededRng) -> Fault {
     let [first, second, third] = [(); 3].map(|()| rng.next_u64());
-    match rng.below(8) {
+    match rng.below(9) {
         0 => Fault::Move { range: first, from: second, to: third },
         1 => Fault::SplitRange { keyspace: first, key: second },
-        2 => Fault::MergeRange { keyspace: first, boundary: second },
+        2 | 3 => Fault::MergeRange { keyspace: first, boundary: second },
         _ => Fault::TransferLeadership(first),
     }
 }

@@ -16,11 +16,9 @@ pub(crate) const OVERRUN: Duration = Duration::from_secs(8);
 const KINDS: &[Kind] = &[
     kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
     kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
-    kind(Family::Network, |rng| {
-        // Half of them leave a single node without incoming messages.
-        let bits = rng.next_u64();
-        Fault::OneWayPartition(if bits >> 63 == 0 { bits } else { !(1 << (bits % 3)) })
-    }),
+    kind(Family::Network, |rng| Fault::OneWayPartition(rng.next_u64())),
+    // A single node has no incoming messages.
+    kind(Family::Network, |rng| Fault::OneWayPartition(!(1 << rng.below(3)))),
     kind(Family::Network, |rng| Fault::PartialPartition(rng.next_u64(), rng.next_u64())),
     kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64() & rng.next_u64())),
     kind(Family::Network, |rng| Fault::Star(rng.next_u64())),

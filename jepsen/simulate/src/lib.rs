@@ -33,6 +33,7 @@ mod levels;
 mod liveness;
 mod load_balancer;
 mod message;
+mod milestones;
 mod model;
 mod node;
 mod obligations;

@@ -17,7 +17,7 @@ use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState};
 
 /// The first byte of a log payload identifies its type, as in `quorate-raft`.
 const PAYLOAD_BLANK: u8 = 0;
-const PAYLOAD_COMMAND: u8 = 1;
+pub(crate) const PAYLOAD_COMMAND: u8 = 1;
 /// Length of the keyspace ID that precedes the user key in an encoded key.
 const KEYSPACE_BYTES: usize = 4;
 /// Maximum number of keys listed for a message with many keys.

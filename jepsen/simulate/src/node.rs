@@ -27,6 +27,8 @@ use crate::regions::region_of;
 
 /// The simulated wall-clock time at which every run starts.
 pub const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
+/// Log entries of up to this size fit in the WAL, however small its ordinary segments are.
+const LARGE_SEGMENT_BYTES_MIN: u64 = 64 << 10;
 
 /// The configuration shared by all nodes of a cluster.
 #[derive(Clone, Debug)]
@@ -140,10 +142,12 @@ impl NodeSettings {
                 DeltaOptions::default()
             },
         };
+        let mut log = LogOptions::small(self.segment_bytes);
+        log.large_segment_bytes = log.large_segment_bytes.max(LARGE_SEGMENT_BYTES_MIN);
         NodeOptions {
             seed: self.seed,
             incarnation,
-            log: LogOptions::small(self.segment_bytes),
+            log,
             engine,
             raft: self.raft_options(at, PathBuf::from(format!("/node{id}"))),
             eventual: self.eventual.clone(),

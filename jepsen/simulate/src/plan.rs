@@ -330,7 +330,7 @@ impl Plan {
 }
 
 /// Chooses the model workload and, in half of the seeds, others. A separate RNG ensures that adding a workload changes no seed's faults.
-fn workloads(seed: u64) -> Vec<Workload> {
+pub(crate) fn workloads(seed: u64) -> Vec<Workload> {
     let mut rng = SeededRng::new(seed ^ 0x303b);
     let (mixed, strong, eventual) =
         (Workload::Model, Workload::StrongModel, Workload::EventualModel);
@@ -394,6 +394,16 @@ mod tests {
         assert!(percent(|it| it.nodes <= 4 && it.clients <= 6 && it.time.as_secs() <= 8) >= 70);
         assert!((5..8).contains(&percent(|it| it.time.as_secs() == 900 && !it.faults.is_empty())));
         assert!((8..12).contains(&percent(|it| it.thorough)));
+    }
+
+    #[test]
+    fn the_setting_decides_whether_leaders_flap() {
+        for (seed, value) in (0..20).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+            let settings = vec![Setting::parse(&format!("flapping={value}")).unwrap()];
+            let plan = Plan::from_seed(seed, &Options { settings, ..Options::default() });
+            let flaps = plan.faults.iter().any(|it| matches!(it.fault, Fault::FlapLeader(..)));
+            assert_eq!(flaps, value == 1, "seed {seed}");
+        }
     }
 
     #[test]

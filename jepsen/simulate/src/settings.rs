@@ -11,7 +11,8 @@ use quorate_types::batches::{Batch, BatchSizes};
 use crate::draws::{Dimensions, Size, log_uniform, stream};
 use crate::lasting_faults;
 use crate::plan::Family::{Accidents, All, Calm, Levels, Regions, Topology};
-use crate::plan::{Family, one_of};
+use crate::plan::{Family, one_of, workloads};
+use crate::workload::Workload;
 
 /// The largest value that a keyspace can allow.
 pub(crate) const HUGE_VALUE_BYTES: u64 = 8 << 20;
@@ -19,6 +20,7 @@ pub(crate) const HUGE_VALUE_BYTES: u64 = 8 << 20;
 pub(crate) const LEASE_BOUND_MS: u64 = 200;
 /// The percentage of seeds in which one setting is drawn from its whole range. Most seeds have one such setting.
 const UNUSUAL_PERCENT: u64 = 8;
+const EAGER_PURGE_PERCENT: u64 = 15;
 
 /// The configuration of nodes and clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub struct Settings {
     pub flush_interval: Duration,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
+    /// Number of WAL segments above which live entries are moved out of the oldest.
+    pub kept_segments: usize,
     /// Latency of a disk sync.
     pub sync_latency: Duration,
     /// Number of entries after which a range's log is purged.
@@ -161,10 +165,11 @@ pub const SETTINGS: &[Setting] = &[
     setting!("replication", number replication, (3, 7), 3, UNSCRIPTED, Draw::replication),
     setting!("memory-bytes", number memory_bytes, (4 << 10, 1 << 30), 256 << 10, ANY, Draw::memory_bytes),
     setting!("flush-millis", millis flush_interval, (10, 60_000), 300, ANY, |it| it.mostly((300, 5_000), (10, 60_000))),
-    setting!("segment-bytes", number segment_bytes, (64 << 10, 1 << 30), 1 << 20, ANY, |it| it.mostly((1, 16), (1, 128)) << 16),
+    setting!("segment-bytes", number segment_bytes, (16 << 10, 1 << 30), 1 << 20, ANY, |it| it.mostly((1, 64), (1, 512)) << 14),
+    setting!("kept-segments", number kept_segments, (2, 1 << 10), 4, ANY, |it| it.within(2, 4)),
     setting!("sync-micros", micros sync_latency, (0, 10_000_000), 100, ANY, Draw::sync_micros),
-    setting!("purge-entries", number purge_entries, (1, 1 << 30), 400, ANY, |it| it.mostly((15, 400), (1, 400_000))),
-    setting!("kept-entries", number kept_entries, (0, 1 << 30), 133, ANY, |it| it.mostly((3, 133), (0, 200_000))),
+    setting!("purge-entries", number purge_entries, (1, 1 << 30), 400, ANY, Draw::purge_entries),
+    setting!("kept-entries", number kept_entries, (0, 1 << 30), 133, ANY, Draw::kept_entries),
     setting!("absorb-keys", number absorb_keys_max, (1, 1 << 20), 64, ANY, |it| it.mostly((1, 64), (1, 1_024))),
     setting!("small-watch-buffers", flag has_small_watch_buffers, ANY, |it| it.percent(60)),
     setting!("closes-at-once", flag closes_at_once, ANY, |it| it.percent(30)),
@@ -179,7 +184,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!("liveness", flag checks_liveness, UNSCRIPTED, Draw::checks_liveness),
     setting!("busy", flag stays_busy, UNSCRIPTED, |it| it.percent(30)),
     setting!("rolling-restart", flag restarts_nodes, UNSCRIPTED, |it| it.percent_in(&[All], 15)),
-    setting!("idle-fault", flag interrupts_idle_cluster, UNSCRIPTED, |it| it.percent_in(&[All], 25)),
+    setting!("idle-fault", flag interrupts_idle_cluster, UNSCRIPTED, |it| it.percent_in(&[All, Topology, Regions], 25)),
     setting!("refused-connections", flag refuses_connections, ANY, |it| it.percent(70) * u64::from(it.family != Calm)),
     setting!("redelivery", flag redelivers_after_restart, |it| it != Levels, |it| it.percent_in(&[All], 30)),
     setting!("late-attempts", flag holds_attempts, WITH_CLIENTS, |it| it.write_fault(25)),
@@ -203,6 +208,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!("replication-batch", batch Replication, Draw::batch),
     setting!("cleanup-batch", batch Cleanup, Draw::batch),
     setting!("flush-batch", batch Flush, Draw::batch),
+    setting!("flush-copy-batch", batch FlushCopyBytes, |it| it.batch() << 12),
     setting!("read-batch", batch Read, Draw::batch),
 ];
 
@@ -225,6 +231,19 @@ impl Draw {
     /// A simulation would rarely fill a larger batch.
     fn batch(&mut self) -> u64 {
         self.within(1, 32) * self.percent(20)
+    }
+
+    /// Whether logs keep so few entries that any missed one takes a snapshot. It takes two settings together.
+    fn purges_eagerly(&self) -> bool {
+        stream(self.seed, "eager purges").percent(EAGER_PURGE_PERCENT)
+    }
+
+    fn purge_entries(&mut self) -> u64 {
+        if self.purges_eagerly() { self.within(1, 8) } else { self.mostly((15, 400), (1, 400_000)) }
+    }
+
+    fn kept_entries(&mut self) -> u64 {
+        if self.purges_eagerly() { self.within(0, 8) } else { self.mostly((3, 133), (0, 200_000)) }
     }
 
     /// The scripted scenarios demand that no request fails on a healthy cluster, within fixed timeouts.
@@ -259,6 +278,7 @@ impl Draw {
         // Any refusal fails `accidents`, and the smallest budgets are meant to cause some.
         self.mostly((16 << 10, 256 << 10), (4 << 10, 128 << 20))
             .max(u64::from(self.family == Accidents) * (256 << 10))
+            .max(u64::from(self.has_large_siblings()) * (8 << 20))
     }
 
     fn lease_bound_ms(&mut self) -> u64 {
@@ -272,7 +292,16 @@ impl Draw {
 
     fn value_bytes(&mut self) -> u64 {
         // Values that exceed the real message limit together are rare, because they take seconds of CPU time.
-        if self.rng.percent(1) { HUGE_VALUE_BYTES } else { self.within(100, 512 << 10) }
+        if self.rng.percent(1) {
+            return HUGE_VALUE_BYTES;
+        }
+        self.within(if self.has_large_siblings() { 384 << 10 } else { 100 }, 512 << 10)
+    }
+
+    /// Whether the siblings of a key can exceed the limit of a log entry. It takes large values, and memory for several.
+    fn has_large_siblings(&self) -> bool {
+        workloads(self.seed).contains(&Workload::LargeValues)
+            && stream(self.seed, "large siblings").percent(70)
     }
 
     fn checks_liveness(&mut self) -> u64 {

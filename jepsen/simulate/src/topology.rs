@@ -65,17 +65,32 @@ impl World {
         found.get(index as usize).map(|work| work.keyspace())
     }
 
+    /// Whether a workload's keyspace has two ranges that can merge.
+    fn has_boundary(&self, work: Workload) -> bool {
+        work.mode() != "eventual" && self.range_count(work.keyspace()) > 1
+    }
+
+    /// Splits a range unless some can merge, and waits at most `timeout` for that. Short runs would otherwise rarely merge.
+    pub(crate) async fn prepare_boundary(&self, keyspace: u64, key: u64, timeout: Duration) {
+        let can_merge = || self.choose_splittable(0, |work| self.has_boundary(work)).is_some();
+        if !can_merge() {
+            self.begin_split(keyspace, key).await;
+            let is_split = || {
+                can_merge()
+                    && self.any_process().is_some_and(|it| it.raft.catalog().splitting().is_empty())
+            };
+            // A fault may keep the split from finishing.
+            _ = self.eventually("the range is split", timeout, is_split).await;
+        }
+    }
+
     /// Starts merging two adjacent ranges, if some keyspace has more than one.
     pub(crate) async fn begin_merge(&self, keyspace: u64, boundary: u64) {
         let Some(process) = self.any_process().filter(|_| !self.exempt_corrupt_node()) else {
             return;
         };
         let catalog = process.raft.catalog();
-        let has_boundary = |work: Workload| {
-            let keyspace = catalog.keyspace(work.keyspace());
-            work.mode() != "eventual" && keyspace.is_some_and(|it| it.ranges.len() > 1)
-        };
-        let name = self.choose_splittable(keyspace, has_boundary);
+        let name = self.choose_splittable(keyspace, |work| self.has_boundary(work));
         let Some(keyspace) = name.and_then(|name| catalog.keyspace(name)) else {
             return;
         };

@@ -9,7 +9,7 @@ mod observer;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -25,6 +25,7 @@ pub use self::kinds::Workload;
 pub(crate) use self::observer::first_page_request;
 use crate::client_faults::ClockError;
 use crate::history::{Recorder, Violation};
+use crate::milestones::Milestone;
 use crate::model::{Generator, Model};
 use crate::request::{Failure, Level};
 use crate::run::FINAL_CLIENTS;
@@ -51,6 +52,8 @@ struct Shared {
     model: Option<Arc<Model>>,
     /// The highest revision that a put of the `etcd` workload has returned.
     etcd_revision: AtomicI64,
+    /// The number of large values that the `large-values` workload has sent.
+    large_values: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -112,6 +115,7 @@ impl Workers {
             keys,
             model: Model::prepare(world, kind).await,
             etcd_revision: AtomicI64::new(0),
+            large_values: AtomicU64::new(0),
             stop: AtomicBool::new(false),
         });
         let harness = shared.final_caller(0).harness;
@@ -207,7 +211,11 @@ impl Client {
     async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let pause = self.rng.below(self.world.plan.settings.pause_max.as_micros() as u64);
-            tokio::time::sleep(Duration::from_micros(pause)).await;
+            // The end of a range cuts the pause short, so that requests race with it.
+            self.world
+                .milestones
+                .wait(Duration::from_micros(pause), |it| it == Milestone::End)
+                .await;
             if let Some(generator) = &mut self.generator {
                 generator.step().await;
                 continue;

@@ -18,14 +18,12 @@ use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::transport::{DeliveryEvent, FaultRates};
 use quorate_cluster::version::REGIONS_VERSION;
 use quorate_eventual::EventualOptions;
-use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
 use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-use quorate_types::{NodeId, RangeId, batches};
-use tokio::sync::Notify;
+use quorate_types::{RangeId, batches};
 use tokio::time::Instant;
 
 use crate::client_faults::HeldAttempts;
@@ -34,6 +32,7 @@ use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
 use crate::ground_truth::GroundTruth;
 use crate::known_failures::{self, KNOWN_FAILURES};
+use crate::milestones::Milestones;
 use crate::node::{NodeOptions, NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
 use crate::receipts::Ledger;
@@ -71,20 +70,6 @@ struct Member {
     had_disk_errors: bool,
 }
 
-/// The most recently sent snapshot chunk: its number, sender and receiver.
-#[derive(Clone, Default)]
-struct Snapshots {
-    last: Arc<Mutex<(u64, (NodeId, NodeId))>>,
-    sent: Arc<Notify>,
-}
-
-impl Snapshots {
-    fn record(&self, number: u64, endpoints: (NodeId, NodeId)) {
-        *self.last.lock() = (number, endpoints);
-        self.sent.notify_waiters();
-    }
-}
-
 /// A cluster and the violations found in it. Node indexes start at 0.
 pub(crate) struct World {
     pub(crate) plan: Plan,
@@ -102,9 +87,9 @@ pub(crate) struct World {
     /// When all nodes had finished the upgrade, in a run that has one.
     pub(crate) upgraded_at: OnceLock<Instant>,
     pub(crate) held_attempts: Mutex<HeldAttempts>,
+    pub(crate) milestones: Arc<Milestones>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
-    snapshots: Snapshots,
     /// The active partitions: each one's number and the links that it blocks.
     partitions: Mutex<Vec<(u64, Links)>>,
     faults: AtomicU64,
@@ -198,15 +183,15 @@ impl World {
         let network = &cluster.network;
         network.set_bandwidth(plan.settings.link_bytes_per_second);
         let observer = trace.clone();
-        let snapshots = Snapshots::default();
-        let chunks = snapshots.clone();
+        let milestones = Arc::new(Milestones::new());
+        let announcer = milestones.clone();
         let truth = Arc::new(Mutex::new(GroundTruth::new(plan.nodes)));
         let observed = truth.clone();
         network.watch(move |from, to, _, envelope, passage| {
             observed.lock().observe(node_index(from), node_index(to), envelope, passage);
             observer.message(from, to, envelope, passage);
-            if let (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) = (&envelope.body, passage) {
-                chunks.record(chunk.number, (from, to));
+            if let (Some(body), DeliveryEvent::Sent) = (&envelope.body, passage) {
+                announcer.observe(node_index(from), node_index(to), body);
             }
         });
         let replays = |it: &ScheduledFault| matches!(it.fault, Fault::ReplayAfterRestart(_));
@@ -228,7 +213,7 @@ impl World {
             upgraded_at: OnceLock::new(),
             held_attempts: Mutex::default(),
             inconclusive: Mutex::default(),
-            snapshots,
+            milestones,
             partitions: Mutex::default(),
             faults: AtomicU64::new(0),
             violations: Mutex::default(),
@@ -531,12 +516,13 @@ impl World {
         }
         self.sample_conditions();
         let settings = &self.plan.settings;
-        let started = self.cluster.start_with(at, |NodeOptions { raft, engine, .. }| {
+        let started = self.cluster.start_with(at, |NodeOptions { raft, engine, log, .. }| {
             (raft.purge_bytes, raft.retained_bytes) =
                 (settings.purge_bytes, settings.purge_bytes / 2);
             raft.peer_budget_bytes = settings.peer_budget_bytes;
             raft.merge_after = settings.merge_after;
             engine.files = settings.engine_files;
+            log.segments_kept_target = settings.kept_segments;
         });
         let started = started.await;
         self.change_truth(|_| ());
@@ -654,23 +640,6 @@ impl World {
             let (offset, bit) = (rng.below(*used), rng.below(8) as u8);
             // This cannot fail: the offset is within an existing file.
             let _ = disk.flip_bit(path, offset, bit);
-        }
-    }
-
-    /// Waits for a snapshot transfer to reach chunk number `chunks`. Returns its sender and receiver.
-    pub(crate) async fn await_snapshot_chunk(
-        &self,
-        chunks: u64,
-        timeout: Duration,
-    ) -> Option<(usize, usize)> {
-        let deadline = Instant::now() + timeout;
-        loop {
-            let sent = self.snapshots.sent.notified();
-            tokio::time::timeout_at(deadline, sent).await.ok()?;
-            let (number, (from, to)) = *self.snapshots.last.lock();
-            if number >= chunks {
-                return Some((node_index(from), node_index(to)));
-            }
         }
     }
 

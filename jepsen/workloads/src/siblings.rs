@@ -11,6 +11,8 @@ use crate::requests::{ONE, numbers, put, read_at, write_at};
 use crate::{Caller, EventualLevels, Keys, LastRead, Response, Workload, name};
 
 pub(crate) const RANDOM_NODE_PERCENT: usize = 30;
+/// One in this many keys is deleted after callers have moved on.
+const DELETED_KEY_STRIDE: usize = 3;
 
 /// The `siblings` workload.
 pub struct Siblings {
@@ -76,7 +78,14 @@ impl Workload for Siblings {
         let level = self.levels.pick(&mut caller.random);
         match caller.random.below(100) {
             0..45 => read(caller, "read", key, read_at(level)).await,
-            45..90 => _ = write(caller, "write", key, Some(self.keys.value()), level.into()).await,
+            45..86 => _ = write(caller, "write", key, Some(self.keys.value()), level.into()).await,
+            // Some keys end up deleted, so that a late copy of a write can find its key collected.
+            86..92 => {
+                let earlier =
+                    caller.random.below(key as usize / DELETED_KEY_STRIDE + 1) * DELETED_KEY_STRIDE;
+                read(caller, "read", earlier as i64, read_at(level)).await;
+                write(caller, "delete", earlier as i64, None, level.into()).await;
+            }
             _ => _ = write(caller, "delete", key, None, level.into()).await,
         }
     }

@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_types::batches::Batch;
 use quorate_types::{Author, probe};
 use redb::{Table, WriteTransaction};
 
@@ -209,8 +210,9 @@ impl<'a> Flush<'a> {
         let is_scattered = |job: &FlushJob| scattered.iter().any(|it| it.range.id == job.range.id);
         let others = jobs.iter().filter(|job| !is_scattered(job));
         let to_run = scattered.iter().map(|job| (*job, Target::DeltaRun));
-        let mut budget =
-            CopyBudget { bytes_left: common.space.copy_bytes_max(), has_spilled: false };
+        let copy_bytes_max = usize::try_from(common.space.copy_bytes_max()).unwrap_or(usize::MAX);
+        let bytes_left = Batch::FlushCopyBytes.size(copy_bytes_max) as u64;
+        let mut budget = CopyBudget { bytes_left, has_spilled: false };
         for (job, target) in to_run.chain(others.map(|job| (job, Target::Current))) {
             transaction = flush_memtables(writer, transaction, job, target, &mut budget, common)?;
         }

@@ -1,7 +1,10 @@
 //! The workload of values near the maximum size, which are too slow for the model workload.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use futures::future::join_all;
+use quorate_jepsen::liveness::ClusterState;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::Reason;
 
@@ -28,8 +31,13 @@ impl Client {
     pub(super) async fn put_large(&mut self) {
         let (key, max_bytes) =
             (self.shared.keys.newest(), self.world.plan.settings.value_max_bytes);
+        let budget = LARGE_VALUES_MAX.min(LARGE_VALUES_MAX_BYTES / max_bytes);
+        // Half of them wait for a fault, because a healthy range takes each sibling through its log on its own.
+        let is_healthy = self.world.cluster_state() == ClusterState::healthy(self.world.len());
+        let sent = &self.shared.large_values;
         let sizes: Vec<u64> =
-            if key as u64 <= LARGE_VALUES_MAX.min(LARGE_VALUES_MAX_BYTES / max_bytes) {
+            if sent.load(Ordering::Relaxed) <= budget / (1 + u64::from(is_healthy)) {
+                sent.fetch_add(WRITES_PER_LARGE_KEY, Ordering::Relaxed);
                 (0..WRITES_PER_LARGE_KEY).map(|less| max_bytes + 1 - less).collect()
             } else {
                 vec![0]
