@@ -145,7 +145,9 @@ impl Router {
                     lost.store(true, Ordering::Relaxed);
                 }
                 Err(CallError::ConnectionLost | CallError::TimedOut) => {
-                    return Err(refusal.unwrap_or_else(outcome_unknown));
+                    let timeout =
+                        if quorum.is_write { outcome_unknown() } else { GatewayError::TimedOut };
+                    return Err(refusal.unwrap_or(timeout));
                 }
             }
         }

@@ -211,3 +211,16 @@ fn new_node_starts_once_its_disk_has_space() {
         world.until("the node starts", || world.process(3).is_some()).await;
     });
 }
+
+/// It got the error of a write, which "may still take effect" (`gateway/src/routing/coordinator.rs`).
+#[test]
+fn forwarded_read_that_times_out_reports_no_effect() {
+    script(plan(4, Workload::Siblings), async |world| {
+        let gateway = world.stand_in();
+        world.try_put(gateway, 0, 1, STRICT_ONE).await.unwrap();
+        world.pause(gateway, DETECTION_TIME);
+        let timeout = Duration::from_millis(50);
+        let failure = world.get(gateway, world.keyspace(), STRICT_ONE, timeout).await.unwrap_err();
+        assert_eq!((failure.reason, &failure.wire.effect[..]), (Some(Reason::TimedOut), "none"));
+    });
+}
