@@ -20,6 +20,7 @@ use crate::options::{WriteOptions, check_timeout};
 use crate::request::{self, Request, Response};
 use crate::request_ids::{RequestIdGuard, request_id};
 use crate::retry::{RetryDecision, RetryState, is_reused_id, needs_new_connection};
+use crate::retry_budget::{Kept, RetryGate};
 use crate::stream::CallResult;
 use crate::{batch_retry, unary};
 
@@ -76,6 +77,7 @@ struct PendingRequest<'a> {
     timeout: Duration,
     visited: Visited,
     retry_state: RetryState,
+    gate: RetryGate,
     attempts: u32,
     /// The age of the request ID when the request started, in microseconds.
     initial_age_us: u64,
@@ -103,6 +105,7 @@ impl Client {
         let started = Instant::now();
         let mut pending = PendingRequest {
             client: self,
+            gate: RetryGate::new(&request),
             request,
             generated_id: None,
             range: None,
@@ -185,6 +188,7 @@ impl PendingRequest<'_> {
     #[boxed_future]
     async fn run(&mut self) -> Result<Box<Response>, ClientError> {
         let shared = &self.client.shared;
+        let endpoints = &shared.endpoints;
         loop {
             let Some(attempt_timeout) = self.attempt_timeout() else {
                 return self.finish();
@@ -195,6 +199,7 @@ impl PendingRequest<'_> {
             self.visited.add(index);
             self.attempts += 1;
             self.mark_retry();
+            self.gate.begin(index, attempt_timeout, endpoints.now_millis());
             let result = self.monitored_attempt(index, attempt_timeout).await;
             let failure = match self.client.intercept(&self.request, result).await {
                 Ok(response) => {
@@ -204,6 +209,8 @@ impl PendingRequest<'_> {
                         self.retire_client_id();
                     }
                     let Some(failure) = batch_retry::retryable_failure(&response) else {
+                        let now_ms = endpoints.now_millis();
+                        self.gate.succeeded(&endpoints.budget, response.receipt(), now_ms);
                         return Ok(response);
                     };
                     self.partial = Some(response);
@@ -211,15 +218,22 @@ impl PendingRequest<'_> {
                 }
                 Err(failure) => failure,
             };
+            if matches!(failure, Failure::Refused(_)) {
+                endpoints.record_response(index);
+            }
+            let untried = self.visited.has_unvisited(endpoints.len());
+            let kept =
+                self.gate.failed(&endpoints.budget, &failure, untried, endpoints.now_millis());
             if self.correct_time(&failure) {
                 self.visited = visited_before; // the endpoint is not at fault
                 continue;
             }
-            match self.on_failure(failure, sent) {
+            match self.on_failure(failure, sent, kept) {
                 RetryDecision::Retry { pause, .. } if shared.retries && self.may_retry() => {
                     if !self.pause(pause).await {
                         return self.finish();
                     }
+                    self.wait_for_budget().await;
                 }
                 RetryDecision::ReassignId => self.reassign_id(),
                 RetryDecision::Retry { .. } | RetryDecision::GiveUp => return self.finish(),
@@ -324,7 +338,7 @@ impl PendingRequest<'_> {
     }
 
     /// Records a failure and decides the next step.
-    fn on_failure(&mut self, failure: Failure, sent: Destination) -> RetryDecision {
+    fn on_failure(&mut self, failure: Failure, sent: Destination, kept: Kept) -> RetryDecision {
         let shared = &self.client.shared;
         let untried = self.visited.has_unvisited(shared.endpoints.len());
         let is_reused = is_reused_id(&failure);
@@ -341,10 +355,11 @@ impl PendingRequest<'_> {
             };
         let next = self.retry_state.on_failure(&failure, untried, may_reassign_id);
         if let RetryDecision::Retry { avoid_endpoint: rest_endpoint, .. } = next {
-            if rest_endpoint {
+            if rest_endpoint && !kept.route {
                 shared.endpoints.mark_unhealthy(sent.index);
             }
             match self.range {
+                Some(_) if kept.route => {}
                 Some(range) => {
                     let target = sent.preference.target;
                     shared.routes.update(range, |route| route.forget(target));
@@ -356,7 +371,7 @@ impl PendingRequest<'_> {
                 None => {}
             }
         }
-        if needs_new_connection(&failure, shared.retries && !untried) {
+        if !kept.connection && needs_new_connection(&failure, shared.retries && !untried) {
             shared.endpoints.get(sent.index).connections.replace(sent.generation);
         }
         self.timeouts += u32::from(needs_more_time(&failure));
@@ -383,6 +398,19 @@ impl PendingRequest<'_> {
         }
         tokio::time::sleep(environment::jittered(pause)).await;
         true
+    }
+
+    /// Waits until the retry budget admits the next attempt, or the request times out.
+    async fn wait_for_budget(&mut self) {
+        let endpoints = &self.client.shared.endpoints;
+        loop {
+            let remaining = self.timeout.saturating_sub(self.started.elapsed());
+            let delay = self.gate.delay(&endpoints.budget, remaining, endpoints.now_millis());
+            if delay.is_zero() {
+                return;
+            }
+            tokio::time::sleep(delay).await;
+        }
     }
 
     /// Gives the write a new request ID. The old ID was never applied and never will be.

@@ -22,7 +22,9 @@ use crate::bearer::Bearer;
 use crate::connections::{Connections, tls_connector};
 use crate::detours::Detours;
 use crate::limits::ENDPOINT_REST;
+use crate::liveness::LatestProbe;
 use crate::options::{ClientOptions, TlsOptions};
+use crate::retry_budget::RetryBudget;
 use crate::routing::Location;
 
 /// All endpoints of a client.
@@ -35,6 +37,7 @@ pub(crate) struct Endpoints {
     /// The node at each address, if known.
     locations: RwLock<Vec<Option<Location>>>,
     pub(crate) detours: Detours,
+    pub(crate) budget: RetryBudget,
     /// Times are stored as milliseconds since this instant.
     created_at: Instant,
 }
@@ -44,6 +47,7 @@ pub(crate) struct Endpoints {
 pub(crate) struct Endpoint {
     address: String,
     pub(crate) connections: Arc<Connections>,
+    pub(crate) latest_probe: LatestProbe,
     bearer: Option<Bearer>,
     /// The endpoint is avoided until this time if others are healthy. 0 if it is healthy.
     avoid_until_millis: AtomicU64,
@@ -103,6 +107,7 @@ impl Endpoints {
     fn from_list(all: Vec<Endpoint>) -> Self {
         Self {
             locations: RwLock::new(vec![None; all.len()]),
+            budget: RetryBudget::new(all.len()),
             all,
             next_index: AtomicUsize::new(0),
             sticky_index: AtomicUsize::new(0),
@@ -183,8 +188,9 @@ impl Endpoints {
 
     /// Records that the endpoint's process is running.
     pub(crate) fn record_response(&self, index: usize) {
-        let responded_at = &self.all[index].responded_at_millis;
-        responded_at.store(self.now_millis(), Ordering::Relaxed);
+        let now = self.now_millis();
+        self.all[index].responded_at_millis.store(now, Ordering::Relaxed);
+        self.budget.record_response(index, now);
     }
 
     /// Whether the endpoint has responded to any request within `period` before now.
@@ -236,6 +242,7 @@ impl Endpoint {
         Self {
             address: address.to_owned(),
             connections,
+            latest_probe: LatestProbe::default(),
             bearer,
             avoid_until_millis: AtomicU64::new(0),
             responded_at_millis: AtomicU64::new(0),

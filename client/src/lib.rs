@@ -58,7 +58,10 @@
 //! # Retries
 //!
 //! The client retries a request at the next endpoint, with exponential backoff, until it succeeds,
-//! fails permanently or times out. Reads have no effect, and a write carries the same request ID on
+//! fails permanently or times out. After a timeout or `OVERLOADED`, a retry may also wait for the
+//! [retry budget](limits::RETRY_BUDGET_TOKENS).
+//!
+//! Reads have no effect, and a write carries the same request ID on
 //! all attempts, so that a range applies it only once. Retries are therefore safe. An error reports
 //! the combined effect of all attempts:
 //!
@@ -296,6 +299,7 @@ mod request;
 mod request_ids;
 mod response;
 mod retry;
+mod retry_budget;
 mod route_refresh;
 mod routing;
 mod scans;

@@ -51,6 +51,16 @@ pub const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 /// Upper limit on a retry delay suggested by a server.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
+/// Capacity of a client's retry budget. A retry after a timeout or `OVERLOADED` waits for a token, and
+/// returns it unless it fails that way again. Failover and requests for leases and locks need none.
+pub const RETRY_BUDGET_TOKENS: u64 = 10;
+
+/// The retry budget gains one token in this time.
+pub const RETRY_BUDGET_REFILL: Duration = Duration::from_millis(200);
+
+/// The retry budget also gains one token from this many successful requests.
+pub const SUCCESSES_PER_RETRY: u64 = 10;
+
 /// How long a failed endpoint is avoided while others are healthy.
 pub const ENDPOINT_REST: Duration = Duration::from_secs(1);
 

@@ -3,14 +3,17 @@
 //!
 //! An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing.
 //! The client sends the endpoint a health check, which a running node answers at once, and gives up on the
-//! endpoint only if that stays unanswered while another endpoint answers one. If there is only one
-//! endpoint, a new connection to it takes the place of the others.
+//! endpoint only if it stays silent while another endpoint answers one. If there is only one endpoint, a
+//! new connection to it takes the place of the others. Concurrent attempts share their health checks.
 
 use std::future::{pending, poll_fn};
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::future::{self, BoxFuture, WeakShared};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
@@ -18,7 +21,7 @@ use tonic::codegen::http::Request;
 use crate::auth_channel::AuthChannel;
 use crate::client::Shared;
 use crate::connections::Generation;
-use crate::endpoints::Visited;
+use crate::endpoints::{Endpoint, Visited};
 use crate::failure::Failure;
 use crate::limits::{
     CONNECT_TIMEOUT, PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS,
@@ -28,6 +31,44 @@ const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
 /// The gRPC frame of an empty message.
 const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
 const UNRESPONSIVE: &str = "the endpoint did not respond to a health check";
+
+/// The failure of an attempt that was abandoned because its endpoint is frozen.
+pub(crate) fn frozen_failure() -> Failure {
+    Failure::Lost { problem: UNRESPONSIVE.to_owned(), timed_out: true }
+}
+
+/// Whether this is a [`frozen_failure`].
+pub(crate) fn is_frozen_failure(failure: &Failure) -> bool {
+    matches!(failure, Failure::Lost { problem, .. } if problem == UNRESPONSIVE)
+}
+
+/// An endpoint's latest health check. It is cancelled when no attempt waits for it.
+#[derive(Debug, Default)]
+pub(crate) struct LatestProbe(Mutex<Option<Probe>>);
+
+#[derive(Debug)]
+struct Probe {
+    response: WeakShared<BoxFuture<'static, bool>>,
+    generation: Generation,
+    sent_at: Instant,
+}
+
+/// Joins the endpoint's pending health check if it is younger than `max_age`, or else sends one.
+fn shared_health_check(
+    endpoint: &Endpoint,
+    max_age: Duration,
+) -> future::Shared<BoxFuture<'static, bool>> {
+    let generation = endpoint.connections.generation();
+    let mut latest = endpoint.latest_probe.0.lock();
+    let usable =
+        latest.as_ref().filter(|it| it.generation == generation && it.sent_at.elapsed() < max_age);
+    usable.and_then(|it| it.response.upgrade()).unwrap_or_else(|| {
+        let response = health_check(endpoint.channel()).boxed().shared();
+        let sent_at = Instant::now();
+        *latest = response.downgrade().map(|response| Probe { response, generation, sent_at });
+        response
+    })
+}
 
 /// Monitors the endpoint of one attempt.
 #[derive(Clone, Copy, Debug)]
@@ -73,10 +114,7 @@ impl<'a> Liveness<'a> {
         tokio::select! {
             biased;
             result = attempt => result,
-            () = self.until_frozen(), if self.has_alternative() => Err(Failure::Lost {
-                problem: UNRESPONSIVE.to_owned(),
-                timed_out: true,
-            }),
+            () = self.until_frozen(), if self.has_alternative() => Err(frozen_failure()),
         }
     }
 
@@ -115,13 +153,20 @@ impl<'a> Liveness<'a> {
     }
 
     /// Whether another endpoint answers a health check first, although it is asked later. An endpoint
-    /// whose connection fails is not frozen: an attempt there fails by itself.
+    /// whose connection fails is not frozen: an attempt there fails by itself. Neither is one that responds to
+    /// other requests meanwhile.
     async fn is_frozen(self) -> bool {
-        let generation = self.shared.endpoints.get(self.index).connections.generation();
+        let endpoints = &self.shared.endpoints;
+        let connections = &endpoints.get(self.index).connections;
+        let (generation, started) = (connections.generation(), Instant::now());
+        let is_silent = || {
+            connections.generation() != generation
+                || !endpoints.responded_within(self.index, started.elapsed())
+        };
         let another_responds = async {
             tokio::time::sleep(self.delay).await;
             if self.may_reconnect {
-                return self.until_reconnected(generation).await;
+                return self.reconnect(generation, is_silent).await;
             }
             let mut probes = FuturesUnordered::new();
             for other in 0..self.shared.endpoints.len() {
@@ -131,7 +176,7 @@ impl<'a> Liveness<'a> {
             }
             while let Some(has_responded) = probes.next().await {
                 if has_responded {
-                    return;
+                    return is_silent();
                 }
             }
             pending().await
@@ -139,34 +184,38 @@ impl<'a> Liveness<'a> {
         tokio::select! {
             biased;
             _ = self.probe(self.index) => false,
-            () = another_responds => true,
+            is_frozen = another_responds => is_frozen,
         }
     }
 
     /// Waits until a later connection than `suspect` answers a health check, and makes the endpoint use it.
-    async fn until_reconnected(self, suspect: Generation) {
+    /// Returns false instead once `suspect` is no longer silent.
+    async fn reconnect(self, suspect: Generation, is_silent: impl Fn() -> bool) -> bool {
         let endpoint = self.shared.endpoints.get(self.index);
         let connections = &endpoint.connections;
         let responds =
             |channel| tokio::time::timeout(CONNECT_TIMEOUT + self.delay, health_check(channel));
-        loop {
+        while is_silent() {
             if connections.generation() != suspect {
                 if responds(endpoint.channel()).await == Ok(true) {
-                    return;
+                    return true;
                 }
             } else if let Some(set) = connections.dial_if_due()
                 && responds(endpoint.channel_over(set.first())).await == Ok(true)
+                && is_silent()
             {
-                return connections.adopt(set);
+                connections.adopt(set);
+                return true;
             }
             tokio::time::sleep(self.delay).await;
         }
+        false
     }
 
     /// Sends a health check to an endpoint, and records its response.
     async fn probe(self, index: usize) -> bool {
         let endpoints = &self.shared.endpoints;
-        let has_responded = health_check(endpoints.get(index).channel()).await;
+        let has_responded = shared_health_check(endpoints.get(index), self.delay).await;
         if has_responded {
             endpoints.record_response(index);
         }

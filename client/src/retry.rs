@@ -68,7 +68,7 @@ impl RetryState {
     fn decide(&self, failure: &Failure, untried: bool, is_generated_id: bool) -> RetryDecision {
         match failure {
             Failure::NotSent { .. } | Failure::Lost { .. } => RetryDecision::Retry {
-                pause: if untried { Duration::ZERO } else { self.backoff() },
+                pause: if untried { Duration::ZERO } else { backoff(self.failures) },
                 avoid_endpoint: true,
             },
             Failure::Refused(error) if self.is_expired_id(error, is_generated_id) => {
@@ -124,14 +124,13 @@ impl RetryState {
             // A leader may be elected at any moment, and rejections are cheap, so retry often.
             _ => BACKOFF_MAX,
         };
-        suggested.min(longest).max(self.backoff())
+        suggested.min(longest).max(backoff(self.failures))
     }
+}
 
-    /// Doubles with each failure, from [`BACKOFF_FIRST`] to [`BACKOFF_MAX`].
-    fn backoff(&self) -> Duration {
-        let doublings = self.failures.min(16);
-        BACKOFF_FIRST.saturating_mul(1 << doublings).min(BACKOFF_MAX)
-    }
+/// Doubles with each earlier failure, from [`BACKOFF_FIRST`] to [`BACKOFF_MAX`].
+pub(crate) fn backoff(failures: u32) -> Duration {
+    BACKOFF_FIRST.saturating_mul(1 << failures.min(16)).min(BACKOFF_MAX)
 }
 
 /// Whether the server rejected the attempt because its request ID belongs to a different write.

@@ -65,6 +65,7 @@ type retryState struct {
 	deadline time.Time
 	visited  map[int]bool
 	to       destination
+	gate     retryGate
 	// The endpoint that the attempt would have gone to without a detour.
 	intended  int
 	attempts  int
@@ -93,6 +94,7 @@ func newRetryState(
 	r := &retryState{
 		shared: shared, request: request, isWrite: setRequestID(request, nil), started: now, firstTriedAt: now,
 		deadline: deadline, visited: map[int]bool{}, requestID: requestID,
+		gate: newRetryGate(shared.endpoints.budget, request),
 	}
 	if r.isWrite {
 		r.assignID()
@@ -113,10 +115,12 @@ func (r *retryState) begin() (int, time.Duration, error) {
 	r.visited[r.to.index] = true
 	r.attempts++
 	r.setRetryAge()
+	timeout := min(left, attemptTime<<min(r.timeouts, 16))
 	if hasIncrements(r.request) { // No attempt can follow one that times out.
-		return r.to.index, left, nil
+		timeout = left
 	}
-	return r.to.index, min(left, attemptTime<<min(r.timeouts, 16)), nil
+	r.gate.begin(r.to.index, timeout, time.Now())
+	return r.to.index, timeout, nil
 }
 
 // setRetryAge sends the age of a write that may have been applied, and zero for any other write.
@@ -137,7 +141,7 @@ func (r *retryState) setRetryAge() {
 
 // failed records a failed attempt. It returns the delay before the next one, or the final error if the request must not
 // be retried.
-func (r *retryState) failed(last *failure) (time.Duration, error) {
+func (r *retryState) failed(last *failure, kept kept) (time.Duration, error) {
 	if r.correctTime(last) {
 		return 0, nil
 	}
@@ -153,7 +157,7 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 	} else if !needsNewID {
 		r.maybeApplied = r.maybeApplied || last.effect() != EffectNone
 	}
-	if shouldRetry {
+	if shouldRetry && !kept.route {
 		isFault := last.rejection == nil || isNodeFault(last.rejection)
 		r.shared.router.failed(r.to, isFault)
 		if isFault {
@@ -201,6 +205,7 @@ func (r *retryState) stopped(last *failure, cause error) error {
 // succeeded updates the shared state from a successful response, and reports whether to refresh routes.
 func (r *retryState) succeeded(receipt *pb.Receipt) bool {
 	r.shared.endpoints.markHealthy(r.to.index)
+	r.gate.succeeded(receipt, time.Now())
 	r.shared.identity.observe(receipt.GetRevision())
 	if request, ok := r.request.(leveledRequest); ok && len(request.GetConsistency().GetRungs()) == 0 {
 		if receipt.GetLevel().GetLevel() == pb.Level_LEVEL_EVENTUAL {

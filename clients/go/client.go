@@ -263,6 +263,10 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		if cause := c.link.stopped(ctx); cause != nil {
 			return none, retry.finalError(nil, cause)
 		}
+		if delay := retry.gate.delay(time.Until(retry.deadline), time.Now()); delay > 0 {
+			wait(ctx, delay)
+			continue
+		}
 		index, timeout, err := retry.begin()
 		if err != nil {
 			return none, err
@@ -289,10 +293,14 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		if cause := c.link.stopped(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
 			return none, retry.stopped(failure, cause)
 		}
-		if failure.needsNewConnection() {
+		if failure.rejection != nil {
+			connection.noteResponse()
+		}
+		kept := retry.gate.failed(failure, len(alternatives) > 0, time.Now())
+		if failure.needsNewConnection() && !kept.connection {
 			connection.markFailed()
 		}
-		pause, err := retry.failed(failure)
+		pause, err := retry.failed(failure, kept)
 		if err != nil {
 			return none, err
 		}
@@ -310,7 +318,7 @@ func attempt[Request, Response any](
 	if hasIncrements(request) {
 		if !endpoint.check(ctx) {
 			var none Response
-			return none, &failure{problem: errFrozen.Error(), isTimeout: true}
+			return none, &failure{problem: errFrozen.Error(), isTimeout: true, isFrozen: true}
 		}
 		// Giving up leaves the effect unknown, so wait as long as for a stream.
 		endpoint.delay = probeDelayOfStreams

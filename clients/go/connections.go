@@ -28,6 +28,8 @@ type connection struct {
 	references int
 	// The time of the last response, since pool.created, or 0.
 	respondedAtNanos atomic.Int64
+	// The latest health check, or nil. Guarded by pool.mu.
+	healthCheck *healthCheck
 }
 
 // pool holds an endpoint's current connection, and the others that are still in use.

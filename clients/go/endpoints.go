@@ -12,6 +12,7 @@ const avoidDuration = time.Second
 // endpoints tracks the health of a client's endpoints, by index.
 type endpoints struct {
 	addresses []string
+	budget    *retryBudget
 
 	mu         sync.Mutex
 	avoidUntil []time.Time
@@ -22,6 +23,7 @@ type endpoints struct {
 func newEndpoints(addresses []string) *endpoints {
 	return &endpoints{
 		addresses:  addresses,
+		budget:     newRetryBudget(len(addresses)),
 		avoidUntil: make([]time.Time, len(addresses)),
 	}
 }

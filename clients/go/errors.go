@@ -111,6 +111,8 @@ type failure struct {
 	isSent bool
 	// Whether the attempt might have succeeded with more time.
 	isTimeout bool
+	// Whether it was abandoned because its endpoint did not respond to a health check.
+	isFrozen bool
 	// The retry delay suggested by the server, or 0.
 	retryAfter time.Duration
 }

@@ -3,6 +3,7 @@ package quorate
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -12,8 +13,9 @@ import (
 
 // A frozen endpoint accepts connections but never responds. An attempt that is merely slow must keep its whole
 // timeout, so a slow response alone proves nothing. The client sends the endpoint a health check, which a running node
-// answers at once, and gives up on the endpoint only if that stays unanswered while another endpoint answers one.
+// answers at once, and gives up on the endpoint only if it stays silent while another endpoint answers one.
 // If the client has only one endpoint, a new connection to it takes the place of another endpoint.
+// Concurrent attempts share their health checks.
 
 const (
 	// The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
@@ -69,10 +71,13 @@ func (l liveness) check(ctx context.Context) bool {
 }
 
 // isFrozen reports whether another endpoint answers a health check first, despite being probed later. An endpoint whose
-// connection fails is not frozen, because attempts there fail promptly.
+// connection fails is not frozen, because attempts there fail promptly. Neither is one that responds to other requests
+// meanwhile.
 func (l liveness) isFrozen(ctx context.Context) bool {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	started := time.Now()
+	isSilent := func() bool { return !l.connection.respondedWithin(time.Since(started)) }
 	timer := time.AfterFunc(l.delay, func() {
 		for _, other := range l.alternatives {
 			go func() {
@@ -83,48 +88,93 @@ func (l liveness) isFrozen(ctx context.Context) bool {
 				}
 			}()
 		}
-		if len(l.link.pools) == 1 && l.reconnect(ctx) {
+		if len(l.link.pools) == 1 {
+			l.reconnect(ctx, isSilent)
 			cancel(errFrozen)
 		}
 	})
 	defer timer.Stop()
-	return !l.probe(ctx, l.connection) && errors.Is(context.Cause(ctx), errFrozen)
+	return !l.probe(ctx, l.connection) && errors.Is(context.Cause(ctx), errFrozen) && isSilent()
 }
 
-// reconnect replaces the connection with one that answers a health check. It returns false if ctx is done first.
-func (l liveness) reconnect(ctx context.Context) bool {
-	for ; ctx.Err() == nil; wait(ctx, l.delay) {
+// reconnect replaces the connection with one that answers a health check. It gives up when ctx is done, or the
+// connection is no longer silent.
+func (l liveness) reconnect(ctx context.Context, isSilent func() bool) {
+	for ; ctx.Err() == nil && isSilent(); wait(ctx, l.delay) {
 		other := l.connection.pool.acquireOther(l.connection)
 		if other == nil {
 			continue
 		}
 		isRunning := l.probe(ctx, other)
-		if isRunning {
+		if isRunning && isSilent() {
 			other.adopt()
 		}
 		other.release()
 		if isRunning {
-			return true
+			return
 		}
 	}
-	return false
 }
 
-// probe sends a health check. Any status from the server counts as a response.
+// healthCheck is shared by concurrent attempts, and canceled when none waits for it.
+type healthCheck struct {
+	sent   time.Time
+	cancel context.CancelFunc
+	// Guarded by pool.mu.
+	waiters int
+	// hasResponded is valid once done is closed.
+	done         chan struct{}
+	hasResponded bool
+}
+
+// probe sends a health check, or joins a recent one, and reports whether it gets a response before ctx is done.
 func (l liveness) probe(ctx context.Context, connection *connection) bool {
-	ctx, _ = l.link.prepare(ctx) // Whether the attempt was sent must not depend on this call.
-	switch status.Code(connection.Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})) {
-	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
+	mu := &connection.pool.mu
+	mu.Lock()
+	check := connection.healthCheck
+	if check == nil || check.waiters == 0 || time.Since(check.sent) >= l.delay {
+		check = l.sendHealthCheck(connection)
+		connection.healthCheck = check
+	}
+	check.waiters++
+	mu.Unlock()
+	defer func() {
+		mu.Lock()
+		defer mu.Unlock()
+		if check.waiters--; check.waiters == 0 {
+			check.cancel()
+		}
+	}()
+	select {
+	case <-check.done:
+		return check.hasResponded
+	case <-ctx.Done():
 		return false
 	}
-	connection.noteResponse()
-	return true
+}
+
+// sendHealthCheck starts one in the background. Any status from the server counts as a response.
+func (l liveness) sendHealthCheck(connection *connection) *healthCheck {
+	ctx, cancel := context.WithCancel(context.Background())
+	check := &healthCheck{sent: time.Now(), cancel: cancel, done: make(chan struct{})}
+	go func() {
+		defer close(check.done)
+		ctx, _ := l.link.prepare(ctx)
+		switch status.Code(connection.Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})) {
+		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
+		default:
+			check.hasResponded = true
+			connection.noteResponse()
+			l.link.shared.endpoints.budget.noteResponse(slices.Index(l.link.pools, connection.pool), time.Now())
+		}
+	}()
+	return check
 }
 
 // readAttemptFailure classifies the error of a call that was monitored under ctx.
 func readAttemptFailure(ctx context.Context, err error, isSent bool) *failure {
 	if status.Code(err) == codes.Canceled && errors.Is(context.Cause(ctx), errFrozen) {
-		return &failure{problem: errFrozen.Error(), isSent: isSent, isTimeout: true}
+		return &failure{problem: errFrozen.Error(), isSent: isSent, isTimeout: true, isFrozen: true}
 	}
 	return readFailure(err, isSent)
 }

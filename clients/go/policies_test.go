@@ -15,19 +15,22 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "quorate/internal/proto"
 )
 
 var policySections = map[string]func(*policyRow) error{
-	"[levels]":      (*policyRow).levels,
-	"[durations]":   (*policyRow).durations,
-	"[options]":     (*policyRow).options,
-	"[endpoints]":   (*policyRow).endpoints,
-	"[request IDs]": (*policyRow).requestIDs,
-	"[timestamps]":  (*policyRow).timestamps,
-	"[retries]":     (*policyRow).retries,
-	"[routing]":     (*policyRow).routing,
-	"[refreshes]":   (*policyRow).refreshes,
+	"[levels]":       (*policyRow).levels,
+	"[durations]":    (*policyRow).durations,
+	"[options]":      (*policyRow).options,
+	"[endpoints]":    (*policyRow).endpoints,
+	"[request IDs]":  (*policyRow).requestIDs,
+	"[timestamps]":   (*policyRow).timestamps,
+	"[retries]":      (*policyRow).retries,
+	"[retry budget]": (*policyRow).retryBudget,
+	"[routing]":      (*policyRow).routing,
+	"[refreshes]":    (*policyRow).refreshes,
 }
 
 const policyClusterTimeMicros int64 = 4e15
@@ -36,6 +39,16 @@ var noResponse = map[string]*failure{
 	"lost":     {problem: "reset", isSent: true},
 	"not_sent": {problem: "refused"},
 	"timeout":  {problem: "late", isSent: true, isTimeout: true},
+	"frozen":   {problem: "silent", isSent: true, isTimeout: true, isFrozen: true},
+}
+
+var policyRequests = map[string]proto.Message{
+	"renew":  &pb.LeaseKeepAliveRequest{},
+	"grant":  &pb.LeaseGrantRequest{},
+	"revoke": &pb.LeaseRevokeRequest{},
+	"lock":   &pb.CompareAndSetRequest{Lease: 1},
+	"cas":    &pb.CompareAndSetRequest{},
+	"":       &pb.PutRequest{},
 }
 
 type policyRow struct {
@@ -208,10 +221,72 @@ func (p *policyRow) retries() error {
 		if len(step) > 2 {
 			last.retryAfter = p.millis(step[2])
 		}
-		if delay, err := put.failed(last); err != nil {
+		if delay, err := put.failed(last, kept{}); err != nil {
 			return err
 		} else if p.columns[2] == "delays" {
 			p.record(delay.Milliseconds())
+		}
+	}
+	return nil
+}
+
+func (p *policyRow) retryBudget() error {
+	budget, deadlines := newRetryBudget(2), map[*retryGate]time.Time{}
+	var sent, failed []*retryGate
+	var last kept
+	send := func(kind string) *retryGate {
+		gate := newRetryGate(budget, policyRequests[kind])
+		gate.begin(0, time.Second, time.Now())
+		deadlines[&gate] = time.Now().Add(5 * time.Second)
+		return &gate
+	}
+	delay := func(gate *retryGate) time.Duration { return gate.delay(time.Until(deadlines[gate]), time.Now()) }
+	for _, step := range steps(p.columns[0]) {
+		step = append(step, "", "")
+		switch first, second := step[1], step[2]; step[0] {
+		case "sleep":
+			time.Sleep(p.millis(first))
+		case "send":
+			for range p.number(first) {
+				sent = append(sent, send(second))
+			}
+		case "respond":
+			budget.noteResponse(p.number(first), time.Now())
+		case "serve":
+			rungs, err := parseLadder(cmp.Or(second, "linearizable"))
+			must(p.t, err)
+			for range p.number(first) {
+				send("").succeeded(&pb.Receipt{Level: rungs[0]}, time.Now())
+			}
+		case "succeed":
+			for _, gate := range sent {
+				gate.succeeded(nil, time.Now())
+			}
+			sent = nil
+		case "fail":
+			failure := cmp.Or(noResponse[first], readFailure(reject(first, EffectNone), true))
+			for _, gate := range sent {
+				last = gate.failed(failure, second != "last", time.Now())
+			}
+			sent, failed = nil, append(failed, sent...)
+		case "retry":
+			var waiting []*retryGate
+			for _, gate := range failed {
+				if delay(gate) > 0 {
+					waiting = append(waiting, gate)
+				} else {
+					gate.begin(0, time.Second, time.Now())
+					sent = append(sent, gate)
+				}
+			}
+			p.record(len(failed) - len(waiting))
+			failed = waiting
+		case "delay":
+			p.record(delay(failed[0]).Milliseconds())
+		case "kept":
+			p.record(map[kept]string{{true, true}: "route connection", {false, true}: "connection", {}: "nothing"}[last])
+		default:
+			p.t.Fatalf("unknown step %q", step[0])
 		}
 	}
 	return nil

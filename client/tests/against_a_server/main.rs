@@ -12,6 +12,7 @@ mod frozen;
 mod leases;
 mod merges;
 mod operations;
+mod overload;
 mod pipelines;
 mod retries;
 mod routing;

@@ -6,9 +6,11 @@ import signal
 import threading
 import time
 
+import grpc
 import pytest
 
 import quorate.aio
+from quorate._calls import HEALTH_CHECK
 
 
 def test_watch_fails_over_from_a_frozen_node(cluster):
@@ -71,3 +73,25 @@ async def test_concurrent_requests_succeed(cluster):
         written = await asyncio.gather(*(client.put(f"many/{number}", "v") for number in range(200)))
         assert len({item.revision for item in written}) == 200
         assert await client.delete_prefix("many/") == 200
+
+
+async def test_requests_to_stalled_nodes_share_their_health_checks():
+    requests, methods = 40, []
+
+    async def hang(request, context):
+        await asyncio.Event().wait()
+
+    class Stalled(grpc.GenericRpcHandler):
+        def service(self, call):
+            methods.append(call.method)
+            return grpc.unary_unary_rpc_method_handler(hang)
+
+    server = grpc.aio.server(handlers=[Stalled()])
+    endpoints = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(2)]
+    await server.start()
+    try:
+        async with quorate.aio.connect(endpoints, timeout=1) as client:
+            await asyncio.gather(*(client.get("k") for _ in range(requests)), return_exceptions=True)
+    finally:
+        await server.stop(None)
+    assert 0 < methods.count(HEALTH_CHECK) < requests / 2

@@ -11,11 +11,12 @@ from quorate import ClientError, Effect, InvalidError, LostError, ServerError, c
 from quorate._attempts import RetryState, SharedState
 from quorate._endpoints import Endpoints
 from quorate._errors import Fate
-from quorate._failures import TRANSIENT, Failure
+from quorate._failures import TRANSIENT, Failure, frozen
 from quorate._levels import level_text, parse_duration, parse_ladder
 from quorate._proto import kv_pb2 as kv
 from quorate._proto import topology_pb2 as topology
 from quorate._request_ids import Identity
+from quorate._retry_budget import RetryBudget, RetryGate
 from quorate._routing import Router
 
 TABLE = Path(__file__).resolve().parents[2] / "conformance" / "policies.txt"
@@ -24,6 +25,15 @@ NO_RESPONSE = {
     "lost": Failure("reset"),
     "not_sent": Failure("refused", is_sent=False),
     "timeout": Failure("late", is_timeout=True),
+    "frozen": frozen(is_sent=True),
+}
+REQUESTS = {
+    "renew": kv.LeaseKeepAliveRequest(),
+    "grant": kv.LeaseGrantRequest(),
+    "revoke": kv.LeaseRevokeRequest(),
+    "lock": kv.CompareAndSetRequest(lease=1),
+    "cas": kv.CompareAndSetRequest(),
+    "": kv.PutRequest(),
 }
 
 
@@ -129,6 +139,47 @@ def retries(count, script, recorded):
             yield round(delay * 1000) if recorded == "delays" else ""
 
 
+def retry_budget(script):
+    budget, now, sent, failed, deadlines, kept = RetryBudget(2), 0, [], [], {}, None
+
+    def send(kind=""):
+        gate = RetryGate(budget, REQUESTS[kind])
+        gate.begin(0, 1000, now)
+        deadlines[gate] = now + 5000
+        return gate
+
+    for step in steps(script):
+        name, first, second = [*step, "", ""][:3]
+        if name == "sleep":
+            now += int(first)
+        elif name == "send":
+            sent += [send(second) for _ in range(int(first))]
+        elif name == "respond":
+            budget.responded_at_ms[int(first)] = now
+        elif name == "serve":
+            for _ in range(int(first)):
+                send().succeeded(kv.Receipt(level=parse_ladder(second or "linearizable")[0]), now)
+        elif name == "succeed":
+            while sent:
+                sent.pop().succeeded(kv.Receipt(), now)
+        elif name == "fail":
+            for gate in sent:
+                kept = gate.failed(failure(first), second != "last", now)
+            sent, failed = [], failed + sent
+        elif name == "retry":
+            admitted = [gate for gate in failed if not gate.delay_ms(deadlines[gate] - now, now)]
+            for gate in admitted:
+                gate.begin(0, 1000, now)
+            sent, failed = sent + admitted, [gate for gate in failed if gate not in admitted]
+            yield len(admitted)
+        elif name == "delay":
+            yield round(failed[0].delay_ms(deadlines[failed[0]] - now, now))
+        else:
+            assert name == "kept"
+            yield "route" if kept.route else ""
+            yield "connection" if kept.connection else "nothing"
+
+
 def pick(router, ladder="eventual:one"):
     return router.pick(kv.GetRequest(key=b"m", consistency={"rungs": parse_ladder(ladder)}), False, set())
 
@@ -172,6 +223,7 @@ SECTIONS = {
     "[request IDs]": request_ids,
     "[timestamps]": timestamps,
     "[retries]": retries,
+    "[retry budget]": retry_budget,
     "[routing]": routing,
     "[refreshes]": refreshes,
 }

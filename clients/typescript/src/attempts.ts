@@ -5,6 +5,7 @@
 // eventual store deduplicates only per node, so a retry states its age, and the server keeps newer values.
 // An increment that may have been received is never retried.
 import { create, type DescMethodUnary, isMessage, type Message, toBinary } from "@bufbuild/protobuf";
+import { backoff, BACKOFF_MS_MAX, jittered, RETRY_MS_MIN } from "./backoff.js";
 import { hasIncrements } from "./changes.js";
 import { Detours } from "./detours.js";
 import type { Endpoints } from "./endpoints.js";
@@ -21,6 +22,7 @@ import {
   TxnRequestSchema,
 } from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
+import { type Kept, RetryBudget, RetryGate } from "./retry-budget.js";
 import { type Destination, Router } from "./routing.js";
 
 const TIMEOUT_MAX_MS = 3_600_000;
@@ -28,10 +30,6 @@ const TIMEOUT_MAX_MS = 3_600_000;
 export const MESSAGE_MAX_BYTES = 24 << 20;
 /** The timeout of the first attempt. It doubles after each timeout or OVERLOADED error. */
 const ATTEMPT_MS = 1000;
-/** A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome. */
-export const RETRY_MS_MIN = 50;
-const BACKOFF_MS_FIRST = 5;
-const BACKOFF_MS_MAX = 200;
 /** The upper bound on a retry delay suggested by a server. */
 export const RETRY_AFTER_MS_MAX = 2000;
 const ID_CHANGES_MAX = 2;
@@ -46,26 +44,24 @@ export function checkTimeout(timeout: number): number {
   throw invalid("timeout", `${timeout} ms; allowed: 1 to ${TIMEOUT_MAX_MS}`);
 }
 
-/** Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep. */
-export function jittered(maxDelay: number): number {
-  return maxDelay * (0.5 + Math.random() / 2);
-}
-
-/** Returns the exponential backoff in milliseconds, given the number of earlier failures. */
-export function backoff(failures: number): number {
-  return Math.min(BACKOFF_MS_FIRST * 2 ** Math.min(failures, 16), BACKOFF_MS_MAX);
-}
-
 /** State shared by all clients that use the same connections. */
 export class SharedState {
   readonly identity = new Identity();
   /** Keyspaces whose default level is an eventual one. */
   readonly eventualKeyspaces = new Set<string>();
   readonly router: Router;
+  readonly budget: RetryBudget;
   readonly detours = new Detours();
 
   constructor(readonly endpoints: Endpoints) {
     this.router = new Router(endpoints);
+    this.budget = new RetryBudget(endpoints.count);
+  }
+
+  /** Records that the endpoint's process is running. */
+  noteResponse(index: number): void {
+    this.endpoints.noteResponse(index);
+    this.budget.respondedAt[index] = performance.now();
   }
 
   /** Avoids an endpoint temporarily, and stops using it as the detour. */
@@ -88,6 +84,7 @@ export class RetryState {
   readonly #isWrite: boolean;
   readonly #started: number;
   readonly #visited = new Set<number>();
+  readonly #gate: RetryGate;
   #to!: Destination;
   #attempts = 0;
   #timeouts = 0;
@@ -111,6 +108,7 @@ export class RetryState {
   ) {
     checkTimeout(timeout);
     this.#request = request;
+    this.#gate = new RetryGate(shared.budget, request);
     this.#isWrite = "requestId" in method.input.field && !isReadOnlyTransaction(request);
     this.isIdempotent = !hasIncrements(this.#request.change);
     this.#started = this.#firstTriedAt = clock();
@@ -134,8 +132,10 @@ export class RetryState {
     this.#attempts++;
     if (this.#isWrite && this.#maybeApplied) this.#serialize();
     // No attempt can follow one that times out.
-    if (!this.isIdempotent) return { index, timeout: Math.max(1, left) };
-    return { index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
+    const limit = this.isIdempotent ? ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16) : left;
+    const timeout = Math.max(1, Math.min(left, limit));
+    this.#gate.begin(index, timeout, this.clock());
+    return { index, timeout };
   }
 
   /** Where the current attempt goes. */
@@ -148,11 +148,23 @@ export class RetryState {
     return { index: this.#to.index, alternatives: this.shared.endpoints.others(this.#visited), left: this.#left() };
   }
 
+  /** Records a failed attempt in the retry budget. `failed` must follow. */
+  assess(failure: Failure): Kept {
+    const { endpoints } = this.shared;
+    if (failure.rejection !== undefined) endpoints.noteResponse(this.#to.index);
+    return this.#gate.failed(failure, this.#visited.size < endpoints.count, this.clock());
+  }
+
+  /** Returns the milliseconds to wait before calling this again, or 0 if `begin` may follow. */
+  budgetDelay(): number {
+    return this.#gate.delay(this.#left(), this.clock());
+  }
+
   /**
    * Records a failed attempt and returns the delay before the next one, in milliseconds. Throws the final error if the
    * request must not be retried.
    */
-  failed(failure: Failure): number {
+  failed(failure: Failure, kept?: Kept): number {
     if (this.#correctTime(failure)) return 0;
     const { endpoints } = this.shared;
     const { rejection } = failure;
@@ -165,7 +177,7 @@ export class RetryState {
     } else if (!needsNewId) {
       this.#maybeApplied ||= effectOf(failure) !== "none";
     }
-    if (delay !== undefined) {
+    if (delay !== undefined && !kept?.route) {
       const isNodeFault = rejection === undefined || NODE_FAULTS.has(rejection.reason);
       this.shared.router.failed(this.#to, isNodeFault);
       if (isNodeFault) this.shared.markFailed(this.#to.index);
@@ -196,6 +208,7 @@ export class RetryState {
   /** Updates the shared state from a successful response. Returns its destination if routes should be refreshed. */
   succeeded(receipt: Receipt | undefined): Destination | undefined {
     this.shared.endpoints.markHealthy(this.#to.index);
+    this.#gate.succeeded(receipt, this.clock());
     if (receipt === undefined) return undefined;
     this.shared.identity.observe(receipt.revision);
     if (!this.#request.consistency?.rungs.length) {

@@ -2,6 +2,7 @@
 // does no I/O; prober.ts finds out which endpoint is which.
 //
 // A mark has no timeout, because returning without a successful probe would serve stale data again.
+import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 
 /** The minimum time between the probes of an endpoint that is cut off. */
 const RECHECK_MS = 5000;
@@ -45,4 +46,9 @@ export class Detours {
     this.#cutOff.set(index, now);
     return true;
   }
+}
+
+/** Whether a request was served below its first rung, or without the replicas that its level relies on. */
+export function isDegraded({ rung, fallback }: Receipt): boolean {
+  return rung > 0 || fallback === "primaries" || fallback === "leader";
 }

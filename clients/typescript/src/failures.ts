@@ -112,6 +112,8 @@ export interface Failure {
   isSent: boolean;
   /** Whether the attempt might have succeeded with more time. */
   isTimeout: boolean;
+  /** Whether it was abandoned because its endpoint did not respond to a health check. */
+  isFrozen?: boolean;
 }
 
 /** The effect of this attempt alone on the data. */

@@ -11,11 +11,13 @@ import {
 } from "@bufbuild/protobuf";
 import { type ServiceError, status } from "@grpc/grpc-js";
 import { RetryState, SharedState } from "./attempts.js";
+import type { Connection } from "./connection.js";
+import { isDegraded } from "./detours.js";
 import { Endpoints } from "./endpoints.js";
 import { type Failure, needsNewConnection, readFailure } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
-import { isDegraded, Prober } from "./prober.js";
+import { Prober } from "./prober.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
 import { RangesRequestSchema, RangesResponseSchema, StatusResponseSchema } from "./proto/topology_pb.js";
 import { type Destination, REFRESH_TIMEOUT_MS } from "./routing.js";
@@ -49,6 +51,11 @@ export class Link {
     const retry = new RetryState(this.shared, method, message, timeout);
     try {
       while (!this.transport.isEnded(signal)) {
+        const delay = retry.budgetDelay();
+        if (delay > 0) {
+          await pause(delay, undefined, { signal }).catch(() => {});
+          continue;
+        }
         const result = await this.#attempt(method, retry, signal);
         if ("response" in result) {
           const { receipt } = result.response;
@@ -57,9 +64,12 @@ export class Link {
           if (receipt !== undefined && isDegraded(receipt)) this.#findDetour(message, retry.destination);
           return result.response;
         }
-        if (this.transport.isEnded(signal)) throw retry.abortError(signal, result);
+        const { failure, connection } = result;
+        if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
+        const kept = retry.assess(failure);
+        if (connection !== undefined && needsNewConnection(failure) && !kept.connection) connection.hasFailed = true;
         // If the signal interrupts the delay, the loop condition ends the request.
-        await pause(retry.failed(result), undefined, { signal }).catch(() => {});
+        await pause(retry.failed(failure, kept), undefined, { signal }).catch(() => {});
       }
       throw retry.abortError(signal);
     } finally {
@@ -109,26 +119,24 @@ export class Link {
     method: DescMethodUnary<DescMessage, O>,
     retry: RetryState,
     signal: AbortSignal | undefined,
-  ): Promise<{ response: RpcResponse<O> } | Failure> {
+  ): Promise<{ response: RpcResponse<O> } | { failure: Failure; connection?: Connection }> {
     const { transport, shared } = this;
     const { index, timeout } = retry.begin();
     const { avoided } = retry.destination;
     if (avoided !== undefined) this.#prober.recheck(avoided);
     if (!retry.isIdempotent) {
-      const isAlive = await Liveness.check(transport, shared.endpoints, retry.target(), signal);
-      if (!isAlive || transport.isEnded(signal)) return { ...FROZEN, isSent: false };
+      const isAlive = await Liveness.check(transport, shared, retry.target(), signal);
+      if (!isAlive || transport.isEnded(signal)) return { failure: { ...FROZEN, isSent: false } };
     }
     const target = retry.target();
     const connection = transport.connection(index);
     let liveness: Liveness | undefined;
     try {
       const call = transport.call(connection, method, retry.bytes, Math.max(1, Math.min(timeout, target.left)), signal);
-      if (retry.isIdempotent) liveness = new Liveness(transport, shared.endpoints, target, connection, call.cancel);
+      if (retry.isIdempotent) liveness = new Liveness(transport, shared, target, connection, call.cancel);
       return { response: (await call.response) as RpcResponse<O> };
     } catch (error) {
-      const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
-      if (!signal?.aborted && needsNewConnection(failure)) connection.hasFailed = true;
-      return failure;
+      return { failure: liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError), connection };
     } finally {
       liveness?.stop();
     }

@@ -1,10 +1,10 @@
 // Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
 // An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
-// the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if that stays
-// unanswered while another endpoint answers one. If there is only one endpoint, a new connection to it counts
+// the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if it stays
+// silent while another endpoint answers one. If there is only one endpoint, a new connection to it counts
 // as another: a load balancer or a DNS name may lead it to a different node.
+import type { SharedState } from "./attempts.js";
 import type { Connection } from "./connection.js";
-import type { Endpoints } from "./endpoints.js";
 import type { Failure } from "./failures.js";
 import { RECONNECT_MS, type Transport } from "./transport.js";
 
@@ -23,6 +23,7 @@ export const FROZEN: Failure = {
   problem: "the endpoint did not respond to a health check",
   isSent: true,
   isTimeout: true,
+  isFrozen: true,
 };
 
 /** The destination of an attempt. */
@@ -38,27 +39,30 @@ export interface Target {
 export class Liveness {
   isFrozen = false;
   readonly #delay: number;
+  /** When the endpoint's pending health check was requested. */
+  #checkedAt = 0;
   #timer: NodeJS.Timeout | undefined;
   readonly #probes: { cancel(): void }[] = [];
 
   constructor(
     private readonly transport: Transport,
-    private readonly endpoints: Endpoints,
+    private readonly shared: SharedState,
     private readonly target: Target,
     private readonly connection: Connection,
     private readonly abandon: () => void,
   ) {
     this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
-    if (target.alternatives.length > 0 || endpoints.count === 1) this.#wait();
+    if (target.alternatives.length > 0 || shared.endpoints.count === 1) this.#wait();
   }
 
   /** Whether a request that cannot be retried may be sent to the endpoint. */
   static async check(
     transport: Transport,
-    endpoints: Endpoints,
+    shared: SharedState,
     target: Target,
     signal?: AbortSignal,
   ): Promise<boolean> {
+    const { endpoints } = shared;
     const isAlone = endpoints.count === 1;
     if (target.alternatives.length === 0 && !isAlone) return true;
     if (endpoints.respondedWithin(target.index, RESPONSE_FRESHNESS_MS)) return true;
@@ -78,7 +82,7 @@ export class Liveness {
         isCancelled = true;
         probe.cancel();
       };
-      const liveness = new Liveness(transport, endpoints, target, connection, cancel);
+      const liveness = new Liveness(transport, shared, target, connection, cancel);
       const timer = setTimeout(cancel, target.left);
       signal?.addEventListener("abort", cancel);
     });
@@ -100,15 +104,23 @@ export class Liveness {
     const { index } = this.target;
     if (transport.isEnded() || connection.isClosed) return;
     const isCurrent = transport.isCurrent(index, connection);
-    if (isCurrent && this.endpoints.respondedWithin(index, this.#delay)) return this.#wait();
+    if (isCurrent && this.shared.endpoints.respondedWithin(index, this.#delay)) return this.#wait();
+    this.#checkedAt = performance.now();
     this.#probe(index, connection, () => this.#wait());
     this.#timer = setTimeout(() => this.#checkOthers(), this.#delay);
+  }
+
+  /** An endpoint that responds to other requests is not frozen, even if its health check is late. */
+  #isSilent(): boolean {
+    const { index } = this.target;
+    return !this.transport.isCurrent(index, this.connection) || this.shared.budget.respondedAt[index] < this.#checkedAt;
   }
 
   #checkOthers(): void {
     const { transport } = this;
     const { index, alternatives } = this.target;
     if (transport.isEnded()) return;
+    if (!this.#isSilent()) return this.#wait();
     for (const other of alternatives) this.#compareWith(other, transport.connection(other));
     if (alternatives.length > 0) return;
     // Keep the first health check, and replace that of the previous new connection, which may be frozen too.
@@ -125,6 +137,7 @@ export class Liveness {
   #compareWith(index: number, other: Connection): void {
     this.#probe(index, other, (hasResponded) => {
       if (!hasResponded) return;
+      if (!this.#isSilent()) return this.#wait();
       if (this.transport.isCurrent(index, this.connection)) this.transport.adopt(index, other);
       this.stop();
       this.isFrozen = true;
@@ -134,7 +147,7 @@ export class Liveness {
 
   #probe(index: number, connection: Connection, done: (hasResponded: boolean) => void): void {
     const probe = this.transport.probe(connection, (hasResponded) => {
-      if (hasResponded) this.endpoints.noteResponse(index);
+      if (hasResponded && this.transport.isCurrent(index, connection)) this.shared.noteResponse(index);
       if (this.#probes.includes(probe)) done(hasResponded);
     });
     this.#probes.push(probe);

@@ -1,5 +1,5 @@
 // Waits for a lock. A waiter holds nothing, so it outlasts outages and the end of its own lease.
-import { jittered } from "./attempts.js";
+import { jittered } from "./backoff.js";
 import type { Client } from "./client.js";
 import { QuorateError, type RequestId } from "./errors.js";
 import type { Lease, LockOptions } from "./leases.js";

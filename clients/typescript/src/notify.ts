@@ -1,6 +1,6 @@
 // Wakes a background task when keys may have changed. The task must also poll, because a watch can lag or fail.
 import { setTimeout as pause } from "node:timers/promises";
-import { jittered } from "./attempts.js";
+import { jittered } from "./backoff.js";
 import type { Client } from "./client.js";
 import type { QuorateError } from "./errors.js";
 import type { Data } from "./values.js";

@@ -4,14 +4,8 @@ import { create, isMessage, type Message, toBinary } from "@bufbuild/protobuf";
 import { type ServiceError, status } from "@grpc/grpc-js";
 import type { SharedState } from "./attempts.js";
 import type { Connection } from "./connection.js";
-import {
-  Ack,
-  type Consistency,
-  GetRequestSchema,
-  Kv,
-  type Receipt,
-  TxnRequestSchema,
-} from "./proto/quorate/v1/kv_pb.js";
+import { isDegraded } from "./detours.js";
+import { Ack, type Consistency, GetRequestSchema, Kv, TxnRequestSchema } from "./proto/quorate/v1/kv_pb.js";
 import type { Destination } from "./routing.js";
 import type { Transport } from "./transport.js";
 
@@ -39,11 +33,6 @@ type Request = Message & {
 interface Probe {
   bytes: Uint8Array;
   timeoutMs: number;
-}
-
-/** Whether a request was served below its first rung, or without the replicas that its level relies on. */
-export function isDegraded({ rung, fallback }: Receipt): boolean {
-  return rung > 0 || fallback === "primaries" || fallback === "leader";
 }
 
 /** Runs a client's probes, and applies their results to its detours and connections. */

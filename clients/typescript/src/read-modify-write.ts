@@ -1,7 +1,8 @@
 // Reads all values of a key, merges them, and writes the result with their lifetime. At `linearizable`, this is a
 // compare-and-set loop. At other levels, the write carries the read's causal context.
 import { setTimeout as pause } from "node:timers/promises";
-import { backoff, checkTimeout, jittered, RETRY_MS_MIN } from "./attempts.js";
+import { checkTimeout } from "./attempts.js";
+import { backoff, jittered, RETRY_MS_MIN } from "./backoff.js";
 import type { CompareAndSetOptions, PutOptions } from "./client.js";
 import { QuorateError } from "./errors.js";
 import { parseLadder } from "./levels.js";

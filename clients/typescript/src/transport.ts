@@ -9,6 +9,8 @@ import type { Settings } from "./options.js";
 export const RECONNECT_MS = 500;
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
+/** Attempts share a pending health check for this long. */
+const HEALTH_CHECK_SHARING_MS = 250;
 const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
 
 /** The part of a method's descriptor that a call needs. */
@@ -29,9 +31,17 @@ interface Slot {
   turn: number;
 }
 
+/** A health check that concurrent attempts share. It is cancelled when none waits for it. */
+interface HealthCheck {
+  call: { cancel(): void };
+  waiters: Set<(hasResponded: boolean) => void>;
+  sentAt: number;
+}
+
 /** A client's connections, opened lazily. Methods that return one throw if the client is closed. */
 export class Transport {
   readonly #slots: Slot[];
+  readonly #healthChecks = new WeakMap<Connection, HealthCheck>();
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
 
@@ -118,14 +128,22 @@ export class Transport {
     return { response, cancel };
   }
 
-  /** Sends a health check. Any status from the server counts as a response. The connection is open during `done`. */
+  /**
+   * Sends a health check, or joins a recent one. Any status from the server counts as a response, and the connection is
+   * then open during `done`.
+   */
   probe(connection: Connection, done: (hasResponded: boolean) => void): { cancel(): void } {
-    const call = connection.client.makeUnaryRequest(HEALTH_CHECK, asBuffer, asBuffer, new Uint8Array(), (error) => {
-      done(error === null || !NO_RESPONSE_CODES.has(error.code));
-      this.#finish(call, connection);
-    });
-    this.#track(call, connection);
-    return call;
+    const latest = this.#healthChecks.get(connection);
+    const isUsable = latest?.waiters.size && performance.now() - latest.sentAt < HEALTH_CHECK_SHARING_MS;
+    const { waiters, call } = isUsable ? latest : this.#sendHealthCheck(connection);
+    waiters.add(done);
+    return {
+      cancel() {
+        if (!waiters.delete(done)) return;
+        if (waiters.size === 0) call.cancel();
+        process.nextTick(done, false);
+      },
+    };
   }
 
   /** Opens a server stream. */
@@ -156,6 +174,20 @@ export class Transport {
       slot.current?.release();
       slot.current = undefined;
     }
+  }
+
+  #sendHealthCheck(connection: Connection): HealthCheck {
+    const waiters: HealthCheck["waiters"] = new Set();
+    const call = connection.client.makeUnaryRequest(HEALTH_CHECK, asBuffer, asBuffer, new Uint8Array(), (error) => {
+      const waiting = [...waiters];
+      waiters.clear();
+      for (const done of waiting) done(error === null || !NO_RESPONSE_CODES.has(error.code));
+      this.#finish(call, connection);
+    });
+    this.#track(call, connection);
+    const check = { call, waiters, sentAt: performance.now() };
+    this.#healthChecks.set(connection, check);
+    return check;
   }
 
   #track(call: { cancel(): void }, connection: Connection): void {

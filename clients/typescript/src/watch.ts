@@ -3,7 +3,8 @@ import { setTimeout as pause } from "node:timers/promises";
 import { create, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import type { ClientReadableStream, ServiceError } from "@grpc/grpc-js";
 import { Entry } from "./responses.js";
-import { backoff, jittered, type SharedState, noResponse, RETRY_AFTER_MS_MAX } from "./attempts.js";
+import { type SharedState, noResponse, RETRY_AFTER_MS_MAX } from "./attempts.js";
+import { backoff, jittered } from "./backoff.js";
 import { readTyped, type Typed } from "./changes.js";
 import type { Connection } from "./connection.js";
 import { abortError, QuorateError } from "./errors.js";
@@ -217,7 +218,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       this.#stream = this.transport.stream(connection, wire.Watch.method.watch, request);
       this.#messages = this.#stream[Symbol.asyncIterator]();
       const target = { index, alternatives: this.#state.alternatives(), left: idleMax };
-      liveness = new Liveness(this.transport, this.#state.shared.endpoints, target, connection, this.#cancel);
+      liveness = new Liveness(this.transport, this.#state.shared, target, connection, this.#cancel);
     }
     let isIdle = false;
     const timer = setTimeout(() => {

@@ -2,16 +2,19 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { create, fromBinary } from "@bufbuild/protobuf";
+import { create, fromBinary, type Message } from "@bufbuild/protobuf";
 import { RetryState, SharedState } from "../src/attempts.js";
 import { Endpoints } from "../src/endpoints.js";
 import { type Effect, QuorateError, type RequestId } from "../src/errors.js";
 import type { Failure } from "../src/failures.js";
 import { levelText, parseDuration, parseLadder } from "../src/levels.js";
+import { FROZEN } from "../src/liveness.js";
 import { type ConnectOptions, readOptions } from "../src/options.js";
 import { ClientClock, GetRequestSchema, Kv, ReceiptSchema, Role, RungSchema } from "../src/proto/quorate/v1/kv_pb.js";
+import { Lease } from "../src/proto/quorate/v1/lease_pb.js";
 import { RangesResponseSchema, StatusResponseSchema } from "../src/proto/topology_pb.js";
 import { Identity } from "../src/request-ids.js";
+import { type Kept, RetryBudget, RetryGate } from "../src/retry-budget.js";
 import { type Destination, Router } from "../src/routing.js";
 
 const TABLE = new URL("../../../conformance/policies.txt", import.meta.url);
@@ -20,6 +23,15 @@ const NO_RESPONSE: Record<string, Failure> = {
   lost: { problem: "reset", isSent: true, isTimeout: false },
   not_sent: { problem: "refused", isSent: false, isTimeout: false },
   timeout: { problem: "late", isSent: true, isTimeout: true },
+  frozen: FROZEN,
+};
+const REQUESTS: Record<string, Message> = {
+  renew: create(Lease.method.renew.input),
+  grant: create(Lease.method.grant.input),
+  revoke: create(Lease.method.revoke.input),
+  lock: create(Kv.method.compareAndSet.input, { lease: 1n }),
+  cas: create(Kv.method.compareAndSet.input),
+  put: create(Kv.method.put.input),
 };
 
 const words = (text: string) => text.split(" ").filter(Boolean);
@@ -126,6 +138,45 @@ const SECTIONS: Record<string, (...columns: string[]) => Iterable<unknown>> = {
       if (step[0] === "end") break;
       const delay = put.failed(failure(step));
       if (recorded === "delays") yield delay;
+    }
+  },
+
+  *"retry budget"(script) {
+    const [budget, deadlines] = [new RetryBudget(2), new Map<RetryGate, number>()];
+    const sent: RetryGate[] = [];
+    let failed: RetryGate[] = [];
+    let kept: Kept | undefined;
+    let now = 0;
+    const delay = (gate: RetryGate) => gate.delay(deadlines.get(gate)! - now, now);
+    const send = (count: string, kind = "put") =>
+      Array.from({ length: Number(count) }, () => {
+        const gate = new RetryGate(budget, REQUESTS[kind]);
+        gate.begin(0, 1000, now);
+        deadlines.set(gate, now + 5000);
+        return gate;
+      });
+    for (const [name, first, second] of steps(script)) {
+      if (name === "sleep") now += Number(first);
+      else if (name === "send") sent.push(...send(first, second));
+      else if (name === "respond") budget.respondedAt[Number(first)] = now;
+      else if (name === "delay") yield delay(failed[0]);
+      else if (name === "succeed") for (const gate of sent.splice(0)) gate.succeeded(undefined, now);
+      else if (name === "serve") {
+        const receipt = create(ReceiptSchema, { level: parseLadder(second ?? "linearizable")[0] });
+        for (const gate of send(first)) gate.succeeded(receipt, now);
+      } else if (name === "fail") {
+        for (const gate of sent) kept = gate.failed(failure([first, "none"]), second !== "last", now);
+        failed.push(...sent.splice(0));
+      } else if (name === "retry") {
+        const admitted = failed.filter((gate) => delay(gate) === 0);
+        for (const gate of admitted) gate.begin(0, 1000, now);
+        failed = failed.filter((gate) => !admitted.includes(gate));
+        sent.push(...admitted);
+        yield admitted.length;
+      } else {
+        assert.equal(name, "kept");
+        yield* [kept?.route ? "route" : "", kept?.connection ? "connection" : "nothing"];
+      }
     }
   },
 

@@ -8,16 +8,17 @@ An increment that may have been received is never retried.
 
 from __future__ import annotations
 
-import random
 import time
 from dataclasses import replace
 from typing import Any, Callable, NoReturn
 
+from ._backoff import BACKOFF_SECONDS_MAX, RETRY_SECONDS_MIN, backoff, jittered
 from ._endpoints import Endpoints
 from ._errors import Effect, Fate, InvalidError, LostError, RequestId, ServerError
 from ._failures import Failure
 from ._proto import kv_pb2 as kv
 from ._request_ids import ClusterClock, Identity
+from ._retry_budget import NOTHING_KEPT, Kept, RetryBudget, RetryGate
 from ._routing import Attempt, Router
 
 TIMEOUT_MAX_SECONDS = 3600.0
@@ -25,10 +26,6 @@ TIMEOUT_MAX_SECONDS = 3600.0
 MESSAGE_MAX_BYTES = 24 << 20
 # The timeout of the first attempt. It doubles after each timeout or OVERLOADED error.
 ATTEMPT_SECONDS = 1.0
-# A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
-RETRY_SECONDS_MIN = 0.05
-BACKOFF_SECONDS_FIRST = 0.005
-BACKOFF_SECONDS_MAX = 0.2
 # The upper bound on a retry delay suggested by a server.
 RETRY_AFTER_SECONDS_MAX = 2.0
 ID_CHANGES_MAX = 2
@@ -55,25 +52,21 @@ def check_timeout(timeout: float) -> float:
     return timeout
 
 
-def jittered(max_delay: float) -> float:
-    """Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep."""
-    return max_delay * random.uniform(0.5, 1.0)
-
-
-def backoff(failures: int) -> float:
-    """Returns the exponential backoff in seconds, given the number of earlier failures."""
-    return min(BACKOFF_SECONDS_FIRST * 2 ** min(failures, 16), BACKOFF_SECONDS_MAX)
-
-
 class SharedState:
     """State shared by all clients that use the same connections."""
 
     def __init__(self, endpoints: Endpoints, cluster_clock: ClusterClock | None = None) -> None:
         self.endpoints = endpoints
         self.router = Router(endpoints)
+        self.budget = RetryBudget(len(endpoints))
         self.identity = Identity(cluster_clock)
         # Keyspaces whose default level is an eventual one.
         self.eventual_keyspaces: set[str] = set()
+
+    def note_response(self, index: int) -> None:
+        """Records that the endpoint's process is running."""
+        self.endpoints.note_response(index)
+        self.budget.responded_at_ms[index] = time.monotonic() * 1000
 
 
 class RetryState:
@@ -99,6 +92,7 @@ class RetryState:
         self._first_tried_at = self._started
         self._visited: set[int] = set()
         self._attempt: Attempt | None = None
+        self._gate = RetryGate(shared.budget, request)
         self._attempts = 0
         self._timeouts = 0
         self._id_changes = 0
@@ -128,7 +122,9 @@ class RetryState:
         self._visited.add(index)
         self._attempts += 1
         self._set_retry_age()
-        return index, max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
+        seconds = max(0.001, min(left, ATTEMPT_SECONDS * 2 ** min(self._timeouts, 16)))
+        self._gate.begin(index, seconds * 1000, self._clock() * 1000)
+        return index, seconds
 
     @property
     def attempt(self) -> Attempt:
@@ -144,7 +140,17 @@ class RetryState:
         """Returns the remaining time until the deadline, in seconds."""
         return self._timeout - (self._clock() - self._started)
 
-    def failed(self, failure: Failure) -> float:
+    def assess(self, failure: Failure) -> Kept:
+        """Records a failed attempt in the retry budget. `failed` must follow."""
+        if failure.rejection is not None:
+            self._shared.endpoints.note_response(self.attempt.index)
+        return self._gate.failed(failure, bool(self.alternatives()), self._clock() * 1000)
+
+    def budget_delay(self) -> float:
+        """Returns the seconds to wait before calling this again, or 0 if `begin` may follow."""
+        return self._gate.delay_ms(self.left() * 1000, self._clock() * 1000) / 1000
+
+    def failed(self, failure: Failure, kept: Kept = NOTHING_KEPT) -> float:
         """Records a failed attempt and returns the delay before the next one, in seconds.
 
         Raises the final error if the request must not be retried.
@@ -167,7 +173,7 @@ class RetryState:
             self._maybe_applied = False
         elif not needs_new_id:
             self._maybe_applied = self._maybe_applied or failure.effect != Effect.NONE
-        if delay is not None and self._attempt is not None:
+        if delay is not None and self._attempt is not None and not kept.route:
             is_node_fault = rejection is None or rejection.reason in _NODE_FAULTS
             self._shared.router.failed(self._attempt, is_node_fault=is_node_fault)
             if is_node_fault:
@@ -202,6 +208,7 @@ class RetryState:
         """
         assert self._attempt is not None
         self._shared.endpoints.mark_healthy(self._attempt.index)
+        self._gate.succeeded(receipt, self._clock() * 1000)
         self._shared.identity.observe(receipt.revision)
         if hasattr(self.request, "consistency") and not self.request.consistency.rungs:
             keyspaces = self._shared.eventual_keyspaces

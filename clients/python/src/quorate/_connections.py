@@ -23,6 +23,30 @@ from ._proto import watch_pb2 as watch
 REPLACEMENT_SECONDS_MIN = 0.5
 
 
+class HealthCheck:
+    """A health check that concurrent attempts share. The last one to leave cancels it. Thread-safe."""
+
+    def __init__(self, future: Any, until: float) -> None:
+        self.future = future
+        self._until = until
+        self._users = 1
+        self._lock = threading.Lock()
+
+    def join(self, until: float) -> bool:
+        """Returns False if it has ended, or times out before the monotonic time `until`."""
+        with self._lock:
+            is_usable = self._users > 0 and self._until >= until and not self.future.done()
+            self._users += is_usable
+            return is_usable
+
+    def leave(self) -> None:
+        """Ends the use that began with the constructor or `join`."""
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self.future.cancel()
+
+
 class Connection:
     """One connection to an endpoint. Its channel is opened by the first call."""
 
@@ -42,6 +66,7 @@ class Connection:
         self.is_retired = False
         # The candidate that all frozen-endpoint checks of this connection share.
         self.spare: Connection | None = None
+        self.health_check: HealthCheck | None = None
 
 
 class Connections:

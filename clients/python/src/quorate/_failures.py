@@ -105,6 +105,8 @@ class Failure:
     """Whether the attempt might have succeeded with more time."""
     is_cancelled: bool = False
     """Whether this process ended the attempt, as it does with streams before a fork."""
+    is_frozen: bool = False
+    """Whether it was abandoned because its endpoint did not respond to a health check."""
 
     @property
     def effect(self) -> Effect:
@@ -158,7 +160,9 @@ def idle_timeout(seconds: float) -> Failure:
 
 def frozen(*, is_sent: bool) -> Failure:
     """An endpoint that accepts connections but does not respond."""
-    return Failure("the endpoint did not respond to a health check", is_sent=is_sent, is_timeout=is_sent)
+    return Failure(
+        "the endpoint did not respond to a health check", is_sent=is_sent, is_timeout=is_sent, is_frozen=True
+    )
 
 
 def read_failure(error: grpc.RpcError) -> Failure:

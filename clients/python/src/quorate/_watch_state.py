@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import NoReturn
 
-from ._attempts import RETRY_AFTER_SECONDS_MAX, SharedState, backoff, jittered
+from ._attempts import RETRY_AFTER_SECONDS_MAX, SharedState
+from ._backoff import backoff, jittered
 from ._errors import Fate, LostError
 from ._failures import Failure
 from ._proto import watch_pb2 as wire

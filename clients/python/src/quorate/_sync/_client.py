@@ -11,7 +11,7 @@ from typing import Any, Callable
 
 from .. import _operations as operations
 from .. import _responses as responses
-from .._attempts import RETRY_SECONDS_MIN, backoff, jittered
+from .._backoff import RETRY_SECONDS_MIN, backoff, jittered
 from .._changes import Change
 from .._config_copy import ConfigCopy
 from .._config_state import ConfigValues, normalize_prefix

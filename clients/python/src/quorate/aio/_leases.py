@@ -12,7 +12,7 @@ import math
 import time
 from typing import TYPE_CHECKING
 
-from .._attempts import backoff, jittered
+from .._backoff import backoff, jittered
 from .._clock import seconds
 from .._errors import ClientError, Effect, LeaseLostError, LockLostError, LockTakenError
 from .._fork import this_process

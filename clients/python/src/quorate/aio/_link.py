@@ -96,9 +96,12 @@ class Link:
                     response = read_failure(error)
                 if not isinstance(response, Failure):
                     break
-                if response.needs_new_connection:
+                kept = retry.assess(response)
+                if response.needs_new_connection and not kept.connection:
                     connection.has_failed = True
-                await _io.pause(retry.failed(response))
+                await _io.pause(retry.failed(response, kept))
+                while delay := retry.budget_delay():
+                    await _io.pause(delay)
         finally:
             retry.close()
         receipt, attempt = response.receipt, retry.attempt
@@ -150,7 +153,7 @@ class Link:
         endpoints, alternatives = shared.endpoints, retry.alternatives()
         if not alternatives and (len(endpoints) > 1 or endpoints.responded_within(0, BUSY_SECONDS)):
             return await transport.call(connection, retry.request, seconds)
-        liveness = Liveness(transport, endpoints, connection, alternatives, retry.left())
+        liveness = Liveness(transport, shared, connection, alternatives, retry.left())
         if has_increments(retry.request):
             if not await liveness.check(seconds):
                 return frozen(is_sent=False)

@@ -3,8 +3,9 @@ request's timeout.
 
 An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The
 client sends the endpoint a health check, which a running node answers at once, and gives up on the endpoint
-only if that stays unanswered while another endpoint answers one. If the client has only one endpoint, which
-may be a load balancer, a new connection takes the role of the other endpoint.
+only if it stays silent while another endpoint answers one. If the client has only one endpoint, which
+may be a load balancer, a new connection takes the role of the other endpoint. Concurrent attempts share
+their health checks.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import Any
 
 import grpc
 
+from .._attempts import SharedState
 from .._calls import HEALTH_REQUEST
-from .._connections import Connection
-from .._endpoints import Endpoints
+from .._connections import Connection, HealthCheck
 from . import _io
 
 # The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the
@@ -37,13 +38,14 @@ class Liveness:
     def __init__(
         self,
         transport: _io.Transport,
-        endpoints: Endpoints,
+        shared: SharedState,
         connection: Connection,
         alternatives: list[int],
         left: float,
     ) -> None:
         self._transport = transport
-        self._endpoints = endpoints
+        self._shared = shared
+        self._endpoints = shared.endpoints
         self._connection = connection
         self._index = connection.index
         self._alternatives = alternatives
@@ -71,39 +73,58 @@ class Liveness:
 
     async def _is_frozen(self, responses: list[Any], until: float) -> bool:
         """Whether another endpoint answers a health check first, despite being probed later. An endpoint
-        whose connection fails is not frozen, because attempts there fail promptly.
+        whose connection fails is not frozen, because attempts there fail promptly. Neither is one that
+        responds to other requests meanwhile.
         """
 
         def left() -> float:
             return max(0.001, until - time.monotonic())
 
-        transport, connections = self._transport, self._transport.connections
-        probe = transport.start(self._connection, HEALTH_REQUEST, left())
+        def is_silent() -> bool:
+            return (
+                self._connection.is_retired or self._shared.budget.responded_at_ms[self._index] < started_ms
+            )
+
+        def start(connection: Connection) -> Any:
+            check = connection.health_check
+            if check is None or not check.join(until):
+                # The extra time lets attempts with a slightly later deadline join it.
+                future = self._transport.start(connection, HEALTH_REQUEST, left() + self._delay)
+                check = connection.health_check = HealthCheck(future, until + self._delay)
+            checks.append(check)
+            return check.future
+
+        connections, started_ms = self._transport.connections, time.monotonic() * 1000
+        checks: list[HealthCheck] = []
+        probe = start(self._connection)
         candidate = None
         own, others = [probe, *responses], []
         try:
             if not await _io.wait_any(own, min(self._delay, left())):
+                if not is_silent():
+                    return False
                 if len(self._endpoints) == 1:
                     candidate = connections.spare(self._connection)
                 targets = [candidate] if candidate else map(connections.current, self._alternatives)
-                others = [transport.start(item, HEALTH_REQUEST, left()) for item in targets]
+                others = [start(item) for item in targets]
             while others and await _io.wait_any(own + others, left()):
                 done = [item for item in others if item.done()]
                 if any(item.done() for item in own):
                     break
                 if any(map(_has_response, done)):
-                    if candidate:
+                    is_frozen = is_silent()
+                    if candidate and is_frozen:
                         connections.adopt(candidate)
-                    return True
+                    return is_frozen
                 others = [item for item in others if item not in done]
             # No alternative is left, so only the endpoint itself can end the wait.
             await _io.wait_any(own, left())
             if probe.done() and _has_response(probe):
-                self._endpoints.note_response(self._index)
+                self._shared.note_response(self._index)
             return False
         finally:
-            for item in (probe, *others):
-                item.cancel()
+            for check in checks:
+                check.leave()
             if candidate:
                 connections.release(candidate)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .._attempts import jittered
+from .._backoff import jittered
 from .._config_state import RESERVED_PREFIX
 from .._errors import ClientError
 from . import _io

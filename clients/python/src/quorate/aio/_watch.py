@@ -138,7 +138,7 @@ class Watch:
         endpoints, alternatives = self._link.shared.endpoints, self._state.alternatives()
         if not alternatives and len(endpoints) > 1:
             return stream
-        liveness = Liveness(transport, endpoints, connection, alternatives, timeout)
+        liveness = Liveness(transport, self._link.shared, connection, alternatives, timeout)
         is_frozen = await liveness.freezes_before(stream.first(), end - time.monotonic())
         return None if is_frozen or self._is_closed else stream
 
