@@ -280,7 +280,8 @@ fn check_prefix_limits(
 #[cfg(test)]
 mod tests {
     use quorate_proto::internal::{
-        Command, Conditional, DeleteInterval, RangeOptions, Transaction, Write,
+        Command, Conditional, DeleteInterval, RangeOptions, Transaction, Write, command::Operation,
+        transaction_operation,
     };
     use quorate_proto::v1::{Compare, Expect, expect::State};
 

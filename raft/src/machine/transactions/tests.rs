@@ -1,8 +1,8 @@
 //! Tests the steps of two-phase commit within one range.
 
 use quorate_proto::internal::{
-    Absorb, Command, DeleteInterval, End, Expire, Heir, RangeOptions, Tentative, Write, absorb,
-    expire,
+    Absorb, Command, DeleteInterval, End, Expire, Heir, RangeOptions, Tentative, Transaction,
+    Write, absorb, expire,
 };
 use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_types::causal::{Dot, KeyState, log_dot};
