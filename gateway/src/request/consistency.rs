@@ -217,6 +217,10 @@ pub(crate) fn write_budget(
 ) -> Result<Option<Duration>, GatewayError> {
     match write_plan(keyspace, mode, operation, consistency)? {
         WritePlan::Strong(budget) => Ok(budget),
+        WritePlan::Eventual(plan) if !plan.strong.is_empty() => Err(GatewayError::NotImplemented {
+            what: "a ladder of linearizable and eventual levels for several keys".to_owned(),
+            alternative: "use one level, such as linearizable or eventual:quorum, or write each key separately",
+        }),
         WritePlan::Eventual(_) => Err(GatewayError::unsupported_in_eventual_store(
             format!("this kind of {operation} at an eventual level"),
             mode,
@@ -502,6 +506,13 @@ mod tests {
         assert_eq!(budget(&two), None);
         two.rungs[1].budget_ms = 50;
         assert_eq!(budget(&two), Some(Duration::from_millis(150)));
+        two.rungs[1].set_level(v1::Level::Eventual);
+        let error = write_budget("shop", Mode::Mixed, Operation::Write, Some(&two)).unwrap_err();
+        let message = error.to_string();
+        assert!(
+            message.starts_with("a ladder") && message.contains("eventual:quorum"),
+            "{message}"
+        );
     }
 
     #[test]
