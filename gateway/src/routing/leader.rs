@@ -133,6 +133,8 @@ pub(crate) fn is_range_decision(reason: Reason) -> bool {
             | Reason::QuotaExceeded
             | Reason::LeaseNotFound
             | Reason::LeaseLimit
+            | Reason::TooManySiblings
+            | Reason::CounterOverflow
             | Reason::ResponseTooLarge
             | Reason::AlreadyExists
     )

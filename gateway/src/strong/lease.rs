@@ -366,12 +366,12 @@ impl StrongPath {
         Ok(())
     }
 
-    /// Resolves the lease fields of a write.
+    /// Resolves the lease fields of a write. Without a grant revision, the key's range rejects the write unless it owns
+    /// the lease. Only its log may reject, because it may have committed an earlier attempt.
     ///
     /// # Errors
     ///
-    /// `LEASE_NOT_FOUND` if the lease's home is another range, and does not have it. If the home is the key's
-    /// own range, that range checks the lease itself.
+    /// The lease ID is invalid, or its home is another range that does not respond.
     pub(crate) async fn attach(
         &self,
         keyspace: &KeyspaceView,
@@ -411,8 +411,11 @@ impl StrongPath {
         };
         // The lease's home may differ from the range that this request was forwarded for.
         let context = Context { forwarded: None, ..write.context };
-        let response = self.show_in_range(keyspace, home, request, context).await?;
-        let granted = response.granted;
+        let granted = match self.show_in_range(keyspace, home, request, context).await {
+            Ok(response) => response.granted,
+            Err(error) if error.reason() == Some(Reason::LeaseNotFound) => 0,
+            Err(error) => return Err(error),
+        };
         Ok(LeaseAttachment { lease, granted })
     }
 }

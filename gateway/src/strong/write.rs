@@ -16,8 +16,7 @@ use quorate_types::causal::{Binding, Context as Seen, Dots, WriteError, log_dot}
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, Reason, RequestHandle,
-    Revision,
+    KeyspaceOptions, LeaseId, Mode, Operation, RESERVED_PREFIX, RangeId, RequestHandle, Revision,
 };
 
 use crate::causality::session::{Observed, Session};
@@ -76,15 +75,10 @@ impl Write<'_> {
         self.session.has_token().then(|| self.session.consistency(Vec::new()))
     }
 
-    /// The error for a retry whose earlier attempt was rejected with `error`. After a lost response, gateways and
-    /// clients accept only some reasons as proof that no attempt was applied. The others become the cause of one
-    /// that they accept.
+    /// The error for a retry whose earlier attempt was rejected with `error`. After a lost response, gateways accept
+    /// only the decisions of a range as proof that no attempt was applied. Another reason becomes the cause of one.
     fn replayed_error(&self, error: GatewayError) -> GatewayError {
-        let is_final = match self.write_id.retry_age {
-            Some(_) => error.reason() == Some(Reason::AlreadyExists),
-            None => error.reason().is_some_and(is_range_decision),
-        };
-        if is_final {
+        if error.reason().is_some_and(is_range_decision) {
             return error;
         }
         GatewayError::RequestClosed { handle: self.handle(), cause: Some(error.to_string()) }

@@ -15,8 +15,8 @@ use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::world::{TIMEOUT, TestCluster, with_cluster};
 use crate::requests::{
-    Call, batch, compare_and_set, hashed, in_mode, lease_grant, lease_revoke, op_put_leased, put,
-    strong, txn,
+    Call, Retryable, batch, compare_and_set, hashed, in_mode, lease_grant, lease_revoke,
+    op_put_leased, put, strong, txn,
 };
 use crate::tasks::holds_by;
 
@@ -215,6 +215,32 @@ fn revoking_a_lease_deletes_keys_in_other_ranges() {
         tokio::time::sleep(GONE_WITHIN).await;
         assert_eq!(world.value(2, "wide", "k05").await.unwrap(), "free");
         assert!(world.value(2, "wide", "k07").await.is_some());
+    });
+}
+
+#[test]
+fn a_resent_write_succeeds_although_its_lease_in_another_range_has_ended() {
+    with_lease_keyspaces(48, |world| async move {
+        let lease = grant(&world, "wide", 0, 60_000).await.unwrap().id;
+        let keys = Vec::from_iter((0..12).map(|n| format!("k{n:02}")));
+        let mut writes = Vec::from_iter(keys.iter().zip(1..).map(|(key, sequence)| {
+            let put = v1::PutRequest { lease, ..put("wide", key, "v") };
+            put.with_id(world.request_id(7, sequence)).untyped()
+        }));
+        let puts = || keys.iter().map(|key| op_put_leased(key, "v", lease)).collect();
+        writes.push(txn("wide", puts()).with_id(world.request_id(8, 1)).untyped());
+        for write in &writes {
+            world.call(0, write.clone()).await;
+        }
+        revoke(&world, "wide", lease).await.unwrap();
+        for write in writes {
+            assert!(world.call(1, write).await.receipt().unwrap().replayed);
+        }
+        let error = world.request(1, txn("wide", puts())).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::LeaseNotFound), "{error}");
+        for key in &keys {
+            assert_eq!(world.value(0, "wide", key).await, None, "{key}");
+        }
     });
 }
 

@@ -112,10 +112,8 @@ fn a_retried_batch_without_history_reports_collected_reads() {
     });
 }
 
-/// After a lost response, released clients accept only some reasons as proof that no attempt was applied.
-/// `QUOTA_EXCEEDED` is not among them, so that error becomes the cause of a `BELOW_WINDOW`.
 #[test]
-fn a_resent_write_repeats_or_quotes_its_first_rejection_even_at_a_new_leader() {
+fn a_resent_write_repeats_its_first_rejection_even_at_a_new_leader() {
     with_cluster(96, |world| async move {
         let options = v1::KeyspaceOptions { quota_bytes: Some(1_000), ..strong("ordered") };
         world.create(KEYSPACE, options).await;
@@ -144,9 +142,7 @@ fn a_resent_write_repeats_or_quotes_its_first_rejection_even_at_a_new_leader() {
             assert_eq!(rejection(1, &duplicate, None).await, not_unique);
             assert_eq!(rejection(1, &duplicate, Some(1)).await, not_unique);
             assert_eq!(rejection(2, &large, None).await, over_quota);
-            let (reason, message) = rejection(2, &large, Some(1)).await;
-            assert_eq!(reason, Reason::BelowWindow, "{message}");
-            assert!(message.ends_with(&format!("was not applied: {}", over_quota.1)), "{message}");
+            assert_eq!(rejection(2, &large, Some(1)).await, over_quota);
         }
     });
 }

@@ -58,15 +58,10 @@ impl World {
         let keyspace = exchange.request.keyspace().unwrap_or_default().to_owned();
         let first =
             *self.causes.results.lock().entry((keyspace, id.client, id.sequence)).or_insert(now);
-        let closed = Verdict::Rejected(Reason::BelowWindow);
-        let kind = match (first, now) {
-            _ if first == now => return,
-            (Verdict::Rejected(_), Verdict::Rejected(_)) if [first, now].contains(&closed) => {
-                "rejection replaced by BELOW_WINDOW"
-            }
-            _ => "resent write changed its result",
-        };
-        let request = describe(exchange.node, exchange.request);
-        self.report_once(kind, format_args!("{first:?}, then {now:?} ({request})"));
+        if first != now {
+            let request = describe(exchange.node, exchange.request);
+            let problem = format_args!("{first:?}, then {now:?} ({request})");
+            self.report_once("resent write changed its result", problem);
+        }
     }
 }
