@@ -172,7 +172,7 @@ impl RangePlacement {
         let is_majority = |required: usize| required * 2 > self.holders.primaries.len();
         self.has_log
             && copies != Copies::One
-            && !copies.is_local()
+            && !self.holders.canonical(copies).is_local()
             && self.holders.required_copies(copies).is_ok_and(is_majority)
     }
 

@@ -59,6 +59,16 @@ impl Holders {
         Ok(required)
     }
 
+    /// `quorum` for a local quorum that is a majority of all primaries, any of which counts. Otherwise `copies`.
+    pub(crate) fn canonical(&self, copies: Copies) -> Copies {
+        let all = self.primaries.len();
+        let counts_all = self.regions.is_empty() || self.local == 0 || self.local == all;
+        let is_quorum = copies == Copies::LocalQuorum
+            && counts_all
+            && self.required_copies(copies) == self.required_copies(Copies::Quorum);
+        if is_quorum { Copies::Quorum } else { copies }
+    }
+
     /// Whether a node's response counts towards a level that `me` coordinates. For a local level only nodes
     /// in the same region count, unless the range has no primary there.
     pub fn counts(&self, copies: Copies, me: NodeId, node: NodeId) -> bool {
@@ -198,6 +208,15 @@ mod tests {
         assert_eq!(without(0).primaries, [NodeId(3), NodeId(2)]);
         assert_eq!(without(0).stand_ins, [NodeId(4), NodeId(5)]);
         assert_eq!(without(2).stand_ins, [NodeId(5), NodeId(4)]);
+    }
+
+    #[test]
+    fn a_local_quorum_of_the_same_replicas_is_a_quorum() {
+        let regions = Arc::new(BTreeMap::from([(NodeId(1), "eu".to_owned())]));
+        let is_quorum = |it: Holders| it.canonical(Copies::LocalQuorum) == Copies::Quorum;
+        assert_eq!([0, 1, 2, 3].map(|local| is_quorum(holders(local))), [true, false, true, true]);
+        let in_regions = |local| is_quorum(Holders { regions: regions.clone(), ..holders(local) });
+        assert_eq!([0, 1, 2, 3].map(in_regions), [true, false, false, true]);
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub(super) fn feasible_rungs(
         }
         rungs.push(FeasibleRung {
             index,
-            copies: rung.copies,
+            copies: placement.holders.canonical(rung.copies),
             required,
             strict,
             memory: rung.ack == Ack::Memory,

@@ -154,6 +154,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
             "eventual:one" => v1::Copies::One,
             "eventual:quorum" => v1::Copies::Quorum,
             "eventual:local" => v1::Copies::Local,
+            "eventual:local_quorum" => v1::Copies::LocalQuorum,
             "eventual:all" => v1::Copies::All,
             _ => v1::Copies::Unspecified,
         };
