@@ -53,7 +53,8 @@ pub struct WriteRequest {
     pub seen: Option<Dots>,
     /// The writes that its session has seen. They apply only if the client sent no context.
     pub session: SessionDots,
-    /// Without a context, values written after this time are not replaced; see `retries::late_writes`.
+    /// Set if the write was delayed on its way here. Without a context, values written after this time are not
+    /// replaced; see `retries::late_writes`.
     pub sent_at: Option<Timestamp>,
     /// Whether another attempt may have taken effect.
     pub attempt: super::AttemptKind,

@@ -7,9 +7,19 @@ use quorate_types::Timestamp;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 use super::EventualPath;
+use crate::request::context::Forwarded;
 use crate::request::request_ids::{Stamp, WriteId};
 
 impl EventualPath {
+    /// When a forwarded write was sent, if it has certainly been in transit for longer than clocks may differ. Clocks do
+    /// not decide what a prompt one replaces.
+    pub(super) fn sent_at_if_late(&self, forwarded: Forwarded) -> Option<Timestamp> {
+        let offset = self.node.peer_clock_offset(forwarded.from);
+        let may_lag = Duration::from_micros(offset.map_or(0, |it| it.lower.min(0).unsigned_abs()));
+        let earliest = self.node.clock().saturating_sub(CLOCK_OFFSET_MAX + may_lag);
+        forwarded.sent_at.filter(|sent_at| *sent_at < earliest)
+    }
+
     /// What the coordinator must assume about other attempts of a write that it stamps with `now`.
     pub(super) fn attempt_kind(&self, id: &WriteId, now: Timestamp) -> AttemptKind {
         let Some(first_tried) = id.retried_since(now) else {

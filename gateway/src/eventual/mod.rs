@@ -220,7 +220,7 @@ impl EventualPath {
         });
         let attempt = self.attempt_kind(&write_id(), now);
         let forwarded = context.forwarded.filter(|_| write.session.has_token());
-        let sent_at = forwarded.and_then(|forwarded| forwarded.sent_at);
+        let sent_at = forwarded.and_then(|forwarded| self.sent_at_if_late(forwarded));
         let mut request = WriteRequest {
             range: key_ref.range.id,
             key: key_ref.key.clone(),

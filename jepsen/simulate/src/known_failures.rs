@@ -17,32 +17,12 @@ pub struct KnownFailure {
 }
 
 /// All known failures.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        name: "session-write-trusts-gateway-clock",
-        issue: "Fewer ways to write",
-        description: "A gateway's clock decides what the first attempt of a write with a token replaces.",
-        text: "undone (by a session, with a clock offset)",
-    },
-    KnownFailure {
-        name: "fast-client-clock-hides-late-attempt",
-        issue: "Fewer ways to write",
-        description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
-        text: "(with a late attempt that looked prompt)",
-    },
-    KnownFailure {
-        name: "resent-write-loses-its-lease",
-        issue: "Fewer ways to write",
-        description: "Another attempt of a committed write fails with LEASE_NOT_FOUND if its lease, in another range, has ended.",
-        text: "), then Rejected(LeaseNotFound)",
-    },
-    KnownFailure {
-        name: "resent-write-changes-error",
-        issue: "Fewer ways to write",
-        description: "The retry of a rejected write fails with BELOW_WINDOW, although the node knows the first reason.",
-        text: "rejection replaced by BELOW_WINDOW",
-    },
-];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
+    name: "fast-client-clock-hides-late-attempt",
+    issue: "Fewer ways to write",
+    description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
+    text: "(with a late attempt that looked prompt)",
+}];
 
 /// A violation that a known failure explains.
 #[derive(Clone, Debug)]

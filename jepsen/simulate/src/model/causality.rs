@@ -165,10 +165,8 @@ impl<'a> KeyWrites<'a> {
         else {
             return Ok(());
         };
-        let is_skewed = new.call.session.is_some() && self.record.clock_error_us > 0;
-        let circumstance = if is_skewed { " (by a session, with a clock offset)" } else { "" };
         let id = old.write.adds.unwrap_or(0);
-        Err((format!("undone{circumstance}"), format!("{id} was replaced by {}", new.call.text)))
+        Err(("undone".into(), format!("{id} was replaced by {}", new.call.text)))
     }
 
     fn check_lifetime(
