@@ -250,6 +250,19 @@ impl LocalWriter<'_> {
             applied.record.removal =
                 Some(if outcome.has_deleted_key { Removal::All } else { none });
         }
+        self.add_logged_siblings(applied, outcome)
+    }
+
+    /// Adds what the log has found beside a put or delete, so that its receipt reports the siblings.
+    pub(super) fn add_logged_siblings(
+        &self,
+        applied: &mut AppliedWrite,
+        outcome: &LadderOutcome,
+    ) -> Result<(), EventualError> {
+        if self.placement.policy.is_typed() || outcome.state.is_empty() || outcome.has_other_dots {
+            return Ok(());
+        }
+        applied.state.join(&KeyState::decode(&outcome.state)?);
         Ok(())
     }
 }

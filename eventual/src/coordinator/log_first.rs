@@ -5,7 +5,8 @@
 //! stores and replicates **the same delta**, so the two paths never make two writes.
 //!
 //! A *blind* write skips the read of its key, because the entry replaces all committed values. That suffices unless a
-//! majority has stored a write outside the log, which the replicas' overlay marks show (`replica::mark`).
+//! majority has stored a write outside the log, which the replicas' overlay marks show (`replica::mark`). If it does not
+//! suffice, or the log does not respond, the write reads afterwards (`blind_writes`).
 //!
 //! Not here: the batches of writes at `one` (`batches`), and the ladders of all other ranges (`ladder`).
 
@@ -18,6 +19,7 @@ use quorate_types::{Copies, NodeId, probe};
 use tokio::time::Instant;
 
 use crate::attempts::{COPIES_MAX, KnownAttempt};
+use crate::coordinator::blind_writes::BlindAttempt;
 use crate::coordinator::local::{Durability, LocalWriter};
 use crate::coordinator::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
 use crate::coordinator::{LocalCopy, PlacedWrite, Writer};
@@ -183,7 +185,7 @@ impl LocalWriter<'_> {
         is_blind: bool,
     ) -> Result<Routed, EventualError> {
         let needs_marks = is_blind && self.required_copies > 1;
-        // Unless the log commits it, a blind write may not replace what a majority has.
+        // Until the log has committed it or it has read a majority, a blind write may not replace what that has.
         let fallback = self.fallback.max(needs_marks.then_some(Fallback::Primaries));
         let Some((mut applied, mut delta, _)) = self.store_in_transit(Stage::Proposed, fallback)?
         else {
@@ -202,12 +204,18 @@ impl LocalWriter<'_> {
         applied.replayed = outcome.is_replayed && outcome.has_other_dots;
         if is_committed {
             self.record_commit(&mut applied, &mut delta, &outcome, needs_marks)?;
+            self.add_logged_siblings(&mut applied, &outcome)?;
         }
+        let is_incomplete = applied.record.fallback == Some(Fallback::Primaries)
+            && needs_marks
+            && !is_discarded
+            && strong.met_rung.is_none();
         // After an election, the leader may not know which followers have the entry. A receipt must name them.
         let has_copies =
             strong.met_rung.is_some() || outcome.replicas.len() >= self.placement.majority();
-        let met =
-            self.rung_met_by_log(&applied, rungs, &strong).filter(|_| is_committed && has_copies);
+        let met = self
+            .rung_met_by_log(&applied, rungs, &strong)
+            .filter(|_| is_committed && has_copies && !is_incomplete);
         if is_discarded {
             proposed.advance(Stage::Queued, Delta::no_op(delta.dot));
             if outcome.is_reused {
@@ -228,13 +236,33 @@ impl LocalWriter<'_> {
             proposed.advance(Stage::Committed, delta);
         } else {
             probe!("route: write fell back from the log");
-            let log = match (is_committed, is_rejected || !self.request.strong.is_empty()) {
+            let mut log = match (is_committed, is_rejected || !self.request.strong.is_empty()) {
                 (true, _) => LogResult::Committed,
                 (false, true) => LogResult::Unknown,
                 (false, false) => LogResult::Unavailable,
             };
-            let copy = Box::pin(self.fall_back(applied, proposed, rungs)).await?;
-            return Ok(Routed::Copy(Box::new(LocalCopy { strong, log, ..copy })));
+            let mut read = None;
+            if let Some(rung) = rungs.iter().find(|rung| is_incomplete && rung.required > 1)
+                && !(rung.strict && is_planted(Bug::BlindStrictWrite))
+            {
+                read = Box::pin(self.read_after_attempt(delta.dot, rung.deadline)).await;
+            }
+            if let Some(read) = &read {
+                let is_ordered = is_committed && outcome.is_linearizable;
+                log = self.replace_earlier(
+                    &mut applied,
+                    delta,
+                    read,
+                    BlindAttempt { log, is_ordered },
+                );
+            }
+            let is_defeated =
+                read.is_some() && applied.record.fallback == Some(Fallback::Primaries);
+            let mut copy = Box::pin(self.fall_back(applied, proposed, rungs)).await?;
+            if let Some(read) = read {
+                copy.applied.state.join(&read.state);
+            }
+            return Ok(Routed::Copy(Box::new(LocalCopy { strong, log, is_defeated, ..copy })));
         }
         // The leader is listed first. If its followers are a majority, they may have committed without its disk.
         let unconfirmed = usize::from(outcome.replicas.len() > self.placement.majority());

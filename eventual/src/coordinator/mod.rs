@@ -6,6 +6,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod batching;
+mod blind_writes;
 mod estimates;
 pub(crate) mod fetches;
 mod folds;
@@ -36,7 +37,7 @@ use tokio::time::Instant;
 use crate::coordinator::batches::Batches;
 use crate::coordinator::batching::Replicator;
 use crate::coordinator::folds::Folds;
-use crate::coordinator::local::{Durability, LocalWriter};
+use crate::coordinator::local::{Durability, LocalWriter, decode_all};
 use crate::coordinator::log_first::{Route, Routed};
 use crate::coordinator::overlap::CollectedState;
 use crate::coordinator::read::{ReadRequest, Reader};
@@ -95,6 +96,8 @@ struct LocalCopy {
     log: LogResult,
     /// The rung that it has met without replication, and the nodes that have it.
     met: Option<(MetRung, Acks)>,
+    /// Whether it has kept a value that hides its effect, and that may be earlier.
+    is_defeated: bool,
 }
 
 impl LocalCopy {
@@ -108,6 +111,7 @@ impl LocalCopy {
             stored_after,
             log,
             met: None,
+            is_defeated: false,
         }
     }
 }
@@ -185,7 +189,14 @@ impl Writer {
                 None => {
                     let sent = local.replicate(&mut copy, targets, &rungs);
                     let met = local.await_level(&copy, &sent, &rungs, &found.collected).await?;
-                    (met, sent.waiter.acks())
+                    let tally = sent.waiter.acks();
+                    if copy.strong.met_rung.is_none() {
+                        local.check_effect(&copy, &tally, &found.collected)?;
+                    }
+                    if met.is_committed && request.seen.is_some() {
+                        Box::pin(local.add_committed_siblings(&mut copy)).await;
+                    }
+                    (met, tally)
                 }
             };
             return Ok(local.to_result(copy, tally, met, &rungs, found.session_missing.clone()));
@@ -470,6 +481,47 @@ impl<'a> LocalWriter<'a> {
         }
         self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
             .await
+    }
+
+    /// Fails if a majority of the primaries has stored a write that may have no effect there. Its retry has the same
+    /// delta, so it fails too.
+    fn check_effect(
+        &self,
+        copy: &LocalCopy,
+        tally: &Acks,
+        collected: &CollectedState,
+    ) -> Result<(), EventualError> {
+        let (record, required) = (&copy.applied.record, usize::from(self.required_copies));
+        if record.fallback != Some(Fallback::Primaries) || tally.primaries.len() < required {
+            return Ok(());
+        }
+        if copy.is_defeated {
+            let reason = "the write was stored late, and kept a value that may be older".to_owned();
+            return Err(EventualError::NotCommitted { range: self.request.range, reason });
+        }
+        if copy.applied.replayed
+            && collected.primaries.is_some_and(|responded| responded >= required)
+            && matches!(self.request.update, Update::Put(_) | Update::Delete)
+            && self.is_defeated(&collected.state, &decode_all(&record.deltas)?)
+        {
+            return Err(EventualError::RetryUnknown);
+        }
+        Ok(())
+    }
+
+    /// Adds the values that the log has beside a replicated write, so that its receipt reports them.
+    async fn add_committed_siblings(&self, copy: &mut LocalCopy) {
+        let LocalWriter { writer, request, placement, .. } = *self;
+        if !self.is_primary || copy.strong.met_rung.is_some() {
+            return;
+        }
+        if writer.host.committed_state.leader(request.range) != Some(writer.host.node) {
+            let timeout = writer.host.step_timeout(placement, request.last_deadline());
+            writer.logs.catch_up_with_log(request.range, Some(&request.key), timeout).await;
+        }
+        if let Ok(committed) = self.committed_key() {
+            copy.applied.state.join(&committed);
+        }
     }
 
     fn to_result(

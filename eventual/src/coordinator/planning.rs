@@ -61,8 +61,9 @@ pub(super) fn plan_write(
     let mut deltas = plan_deltas(input, &later)?;
     let is_self_contained = make_self_contained(input, &mut deltas, read_committed)?;
     let clock = ExpiryClock { now: request.timestamp, lead: input.lead };
+    let is_removed = |dot| deltas.iter().any(|delta| delta.context.contains(dot));
     let removal = (request.update == Update::Delete)
-        .then(|| Removal::classify(placement.policy, view, &deltas, clock));
+        .then(|| Removal::classify(placement.policy, view, is_removed, clock));
     let may_reach_log = !request.strong.is_empty()
         || request.rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
     Ok(WritePlan {
@@ -158,7 +159,7 @@ fn make_self_contained(
 }
 
 /// The context of `state` without the live dots in `kept`.
-fn context_without(state: &KeyState, kept: &Dots) -> Dots {
+pub(super) fn context_without(state: &KeyState, kept: &Dots) -> Dots {
     // The difference drops the retired incarnation of a kept value, whose other values may still be live.
     let mut context = state.context().without_keeping_closed(kept);
     for (dot, _) in state.live().filter(|(dot, _)| !kept.contains(*dot)) {

@@ -307,8 +307,11 @@ impl Reader {
             (state, missing)
         };
         Retries::retain_reflected(&mut attempts, &fetch, state.as_ref());
+        let log = &self.host.committed_state;
+        let committed = (primary && fetch.with_log_tail).then(|| log.context(range, key));
         Ok(Fetched {
             primary,
+            committed_context: dots_to_wire(&committed.and_then(Result::ok).unwrap_or_default()),
             state: state.map(|state| state.encode()).unwrap_or_default(),
             missing: Some(dots_to_wire(&missing)),
             is_caught_up,

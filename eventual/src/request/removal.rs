@@ -1,6 +1,6 @@
 //! What an eventual delete removed, as far as its coordinator can tell.
 
-use quorate_types::causal::{Dot, Dots, KeyState, PlannedDelta, Reading, evaluate};
+use quorate_types::causal::{Dot, Dots, KeyState, Reading, evaluate};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ConflictPolicy, ExpiryClock};
 
@@ -16,11 +16,11 @@ pub enum Removal {
 }
 
 impl Removal {
-    /// The effect of the `planned` deltas on `view`. Values that have expired by `now` do not count.
+    /// The effect of removing some dots from `view`. Values that have expired by `now` do not count.
     pub(crate) fn classify(
         policy: ConflictPolicy,
         view: &KeyState,
-        planned: &[PlannedDelta],
+        is_removed: impl Fn(Dot) -> bool,
         now: ExpiryClock,
     ) -> Removal {
         let is_absent =
@@ -28,7 +28,6 @@ impl Removal {
         if is_absent(view) {
             return Removal::NoValue(view.context().clone());
         }
-        let is_removed = |dot: Dot| planned.iter().any(|delta| delta.context.contains(dot));
         let remaining = view.live().filter(|(dot, _)| !is_removed(*dot));
         if is_absent(&KeyState::new(remaining.cloned(), Dots::new())) {
             Removal::All

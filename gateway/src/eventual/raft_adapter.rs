@@ -23,7 +23,7 @@ use quorate_proto::v1::EventualStatus;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_raft::{EventualHandler, EventualResponder, Group, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, RangeTable, ScanRequest};
-use quorate_types::causal::{Delta, Dots, KeyState};
+use quorate_types::causal::{Delta, Dot, Dots, KeyState};
 use quorate_types::{
     ConflictPolicy, ExpiryClock, NodeId, RangeId, RequestId, Revision, Task, Timestamp,
 };
@@ -415,6 +415,7 @@ impl CommittedState for RaftCommittedState {
         };
         let (key, first_delta) = (update.key.clone(), update.deltas.first().cloned());
         let is_typed = update.conflict.parse().is_ok_and(ConflictPolicy::is_typed);
+        let may_leave_siblings = !is_typed && (update.seen.is_some() || update.is_retry);
         let mut point = None;
         if update.is_majority_write {
             let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
@@ -462,9 +463,13 @@ impl CommittedState for RaftCommittedState {
             outcome.newest_replaced = newest_replaced.0;
             outcome.replaced = replaced.to_bytes();
         }
-        if let Some(delta) = first_delta.filter(|_| applied.replayed) {
-            let dot = [Delta::decode(&delta)?.dot].into_iter().collect();
-            outcome.has_other_dots = !group.uncommitted(Some(&key), &dot).is_empty();
+        if let Some(delta) = first_delta.filter(|_| applied.replayed || may_leave_siblings) {
+            let dot = Delta::decode(&delta)?.dot;
+            outcome.has_other_dots = applied.replayed
+                && !group.uncommitted(Some(&key), &Dots::from_iter([dot])).is_empty();
+            if may_leave_siblings && let Ok(committed) = group.committed(&key) {
+                outcome.state = without_value(committed.state, dot).encode();
+            }
         }
         if is_typed && let Some(state) = group.state_after(&key, applied) {
             outcome.state = state.encode();
@@ -499,6 +504,15 @@ impl CommittedState for RaftCommittedState {
             _ => Ok(applied.revision),
         }
     }
+}
+
+/// A key's state as if the value `dot` had not arrived yet, if it is live. Its coordinator already has the payload.
+fn without_value(state: KeyState, dot: Dot) -> KeyState {
+    if !state.is_live(dot) {
+        return state;
+    }
+    let others = state.live().filter(|(other, _)| *other != dot).cloned();
+    KeyState::new(others, state.context().without_keeping_closed(&Dots::from_iter([dot])))
 }
 
 /// Serves peers' requests for as long as the eventual store exists.

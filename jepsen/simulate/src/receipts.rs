@@ -1,11 +1,12 @@
 //! Checks the receipt of every response, in every workload, against its request and the ground truth.
 //!
 //! This file has the checks that need only one response. `ledger` records all writes, for the checks of
-//! staleness (`freshness`) and of replaced values (`replaced`).
+//! staleness (`freshness`), of replaced values (`replaced`) and of siblings (`writes`).
 
 mod freshness;
 mod ledger;
 mod replaced;
+mod writes;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -152,6 +153,8 @@ impl World {
         let (default, replication) = (Level::Linearizable, self.plan.lowest_replication(keyspace));
         claims::check(exchange.request, &requested.rungs, receipt, Some(default), replication)?;
         self.check_copies(exchange, receipt)?;
+        self.check_primaries_fallback(exchange, receipt)?;
+        self.check_reported_siblings(exchange, receipt)?;
         if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
             self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
             if !got.siblings.is_empty() && got.siblings.len() != receipt.siblings as usize {

@@ -47,6 +47,8 @@ pub(super) struct RecordedWrite {
     pub(super) acknowledged: Option<Instant>,
     /// The revision, if the write replaced all committed values.
     pub(super) revision: Option<u64>,
+    /// Whether its receipt said that the log has it.
+    pub(super) is_committed: bool,
     /// Whether a delete reported that the key existed.
     pub(super) has_deleted: bool,
     /// The client ID and sequence number, which all attempts share.
@@ -169,6 +171,7 @@ impl World {
                     )
                     .map(|it| result.map_or(it.revision, |result| result.revision))
                     .filter(|it| *it > 0),
+                is_committed: receipt.is_some_and(|it| !it.tentative && result.is_none()),
                 id: exchange.request_id().map(|it| (it.client, it.sequence)),
                 has_deleted: matches!(exchange.result, Ok(Response::Delete(it)) if it.deleted > 0),
                 sight: self.sight(exchange, self.last_visit(&visits, keyspace, &key)),

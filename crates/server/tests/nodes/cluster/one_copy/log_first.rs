@@ -3,8 +3,8 @@
 
 use super::*;
 
-const QUORUM: &str = "eventual:quorum";
-const STRICT: &str = "eventual:quorum,strict";
+pub(super) const QUORUM: &str = "eventual:quorum";
+pub(super) const STRICT: &str = "eventual:quorum,strict";
 
 /// The leader acknowledges a write and fails, and the followers cannot elect another yet.
 async fn read_after_leader_failure(keyspace: &Keyspace<'_>) -> Vec<String> {
@@ -50,7 +50,7 @@ fn an_unapplied_write_replaces_what_the_leader_had_applied() {
     });
 }
 
-fn is_append(body: &quorate_proto::internal::envelope::Body) -> bool {
+pub(super) fn is_append(body: &quorate_proto::internal::envelope::Body) -> bool {
     matches!(body, quorate_proto::internal::envelope::Body::Append(_))
 }
 
@@ -58,8 +58,13 @@ fn is_eventual(body: &quorate_proto::internal::envelope::Body) -> bool {
     matches!(body, quorate_proto::internal::envelope::Body::Eventual(_))
 }
 
+fn is_fetch(body: &quorate_proto::internal::envelope::Body) -> bool {
+    use quorate_proto::internal::{envelope::Body, eventual_request::Request};
+    matches!(body, Body::Eventual(it) if matches!(it.request, Some(Request::Fetch(_) | Request::Fetches(_))))
+}
+
 /// Stores "fallback" on the two followers only. The leader keeps its majority, and learns nothing from them.
-async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
+pub(super) async fn write_around_the_leader(keyspace: &Keyspace<'_>) {
     keyspace.write(keyspace.leader, "k", put("first"), QUORUM).await;
     sleep(SETTLE).await;
     keyspace.world.network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE);
@@ -89,22 +94,22 @@ fn a_quorum_write_at_the_leader_replaces_a_write_that_only_the_followers_have() 
 
 #[test]
 fn a_quorum_write_that_learns_of_a_mark_too_late_reports_it() {
-    check(Bug::OverlayMarksIgnored, &["primaries"], async |keyspace| {
+    check(Bug::OverlayMarksIgnored, &["retry"], async |keyspace| {
         write_around_the_leader(keyspace).await;
         vec![keyspace.write(keyspace.leader, "k", put("last"), QUORUM).await.receipt.fallback]
     });
 }
 
 #[test]
-fn a_strict_write_that_falls_back_has_read_a_majority() {
-    check(Bug::BlindStrictWrite, &["last"], async |keyspace| {
+fn a_strict_write_fails_unless_it_has_read_a_majority() {
+    check(Bug::BlindStrictWrite, &[], async |keyspace| {
         let (lagging, network) = (keyspace.followers[0], &keyspace.world.network);
         network.lose_matching(node_id(lagging), is_append, SETTLE);
         keyspace.write(keyspace.leader, "k", put("first"), QUORUM).await;
         network.lose_matching(node_id(keyspace.leader), is_eventual, SETTLE);
-        keyspace.write(lagging, "k", put("last"), STRICT).await;
-        sleep(SETTLE).await;
-        keyspace.settled("k").await
+        network.lose_matching(node_id(keyspace.followers[1]), is_fetch, SETTLE);
+        let sent = keyspace.send(lagging, "k", put("last"), STRICT, keyspace.new_id()).await;
+        Vec::from_iter(sent.ok().map(|it| it.receipt.fallback))
     });
 }
 

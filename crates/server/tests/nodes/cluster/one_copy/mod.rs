@@ -1,6 +1,7 @@
 //! Overlapping levels behave like one copy, `linearizable` receipts are true, and retries undo nothing.
 
 mod costs;
+mod effects;
 mod ladders;
 mod log_first;
 mod moves;

@@ -1,0 +1,129 @@
+//! An acknowledged write has its effect whichever route it takes, and its receipt says what the log found.
+
+use bytes::Bytes;
+use quorate_types::{Effect, Reason};
+
+use super::log_first::{QUORUM, STRICT, is_append, write_around_the_leader};
+use super::*;
+use crate::requests::{Causal, NEW_SESSION};
+
+fn with_keyspace(conflict: &str, test: impl AsyncFn(&Keyspace<'_>)) {
+    with_cluster(55, async |world| test(&Keyspace::create(&world, "mixed", conflict).await).await);
+}
+
+#[test]
+fn a_blind_write_that_cannot_reach_the_leader_replaces_what_another_primary_has() {
+    for at in [QUORUM, "linearizable@300 > eventual:quorum"] {
+        for (update, expected) in [(Update::Delete, &[][..]), (put("new"), &["new"])] {
+            with_keyspace("siblings", async |keyspace| {
+                let (leader, cut_off) = (node_id(keyspace.leader), node_id(keyspace.followers[0]));
+                keyspace.world.network.partition(&[leader], &[cut_off]);
+                keyspace.write(keyspace.leader, "k", put("old"), QUORUM).await;
+                let written = keyspace.write(keyspace.followers[0], "k", update.clone(), at).await;
+                assert_eq!(written.receipt.fallback, "leader", "{at}");
+                assert_eq!(keyspace.settled("k").await, expected, "{at}");
+            });
+        }
+    }
+}
+
+#[test]
+fn a_put_keeps_a_value_whose_entry_follows_its_own() {
+    with_keyspace("siblings", async |keyspace| {
+        let [first, second] = keyspace.followers;
+        for at in keyspace.followers {
+            keyspace.write(at, "other", put("v"), QUORUM).await;
+        }
+        sleep(SETTLE).await;
+        for at in keyspace.followers {
+            keyspace.world.network.lose_matching(
+                node_id(at),
+                is_append,
+                Duration::from_millis(600),
+            );
+        }
+        // The second entry will replace the first, but its coordinator is the first to fall back.
+        let ladder = async {
+            sleep(Duration::from_millis(50)).await;
+            keyspace.write(second, "k", put("second"), "linearizable@100 > eventual:one").await
+        };
+        let (written, _) = tokio::join!(keyspace.write(first, "k", put("first"), QUORUM), ladder);
+        assert_eq!(written.receipt.fallback, "retry");
+        assert!(keyspace.settled("k").await.contains(&"second".to_owned()));
+    });
+}
+
+#[test]
+fn a_delete_that_must_keep_a_value_has_an_unknown_outcome_in_every_attempt() {
+    with_keyspace("siblings", async |keyspace| {
+        write_around_the_leader(keyspace).await;
+        let id = keyspace.new_id();
+        for retry_age_us in [Some(0), Some(1_000)] {
+            let id = v1::RequestId { retry_age_us, ..id };
+            let sent = keyspace.send(keyspace.leader, "k", Update::Delete, QUORUM, id).await;
+            assert_eq!(sent.unwrap_err().effect(), Effect::Unknown);
+        }
+        assert_eq!(keyspace.settled("k").await, ["fallback"]);
+    });
+}
+
+#[test]
+fn a_slow_gateway_clock_does_not_decide_what_a_session_replaces() {
+    with_keyspace("siblings", async |keyspace| {
+        let mut offsets = [0; 4];
+        offsets[keyspace.stand_in] = -200_000;
+        keyspace.world.skew_clocks(offsets);
+        sleep(SETTLE).await;
+        keyspace.write(keyspace.leader, "k", put("old"), STRICT).await;
+        let delete = requests::delete(&keyspace.name, "k").at(STRICT).in_session(&NEW_SESSION);
+        keyspace.world.call(keyspace.stand_in, delete).await;
+        assert_eq!(keyspace.settled("k").await, [""; 0]);
+    });
+}
+
+#[test]
+fn a_receipt_reports_a_sibling_that_its_coordinator_has_not_applied() {
+    with_keyspace("siblings", async |keyspace| {
+        let follower = keyspace.followers[0];
+        keyspace.delay(keyspace.leader, follower, 30);
+        for at in [QUORUM, LADDER, "eventual:all"] {
+            keyspace.write(keyspace.leader, at, put("first"), QUORUM).await;
+            let second = requests::put(&keyspace.name, at, "second").at(at);
+            let written = keyspace.world.call(follower, second.with_context(Bytes::new())).await;
+            let receipt = written.receipt.unwrap();
+            assert_eq!(receipt.siblings, 1, "{at}");
+            // Its context replaces only its own value.
+            let third = requests::put(&keyspace.name, at, "third").at(at);
+            keyspace.world.call(follower, third.with_context(receipt.context)).await;
+            assert_eq!(keyspace.read(follower, at, "eventual:all").await, ["third", "first"]);
+        }
+    });
+}
+
+#[test]
+fn a_resent_put_repeats_that_its_key_has_too_many_siblings() {
+    with_keyspace("siblings", async |keyspace| {
+        let sibling = |value: &str| {
+            requests::put(&keyspace.name, "k", value).at(LINEARIZABLE).with_context(Bytes::new())
+        };
+        for number in 0..64 {
+            keyspace.world.call(keyspace.leader, sibling(&number.to_string())).await;
+        }
+        let id = keyspace.new_id();
+        for retry_age_us in [Some(0), Some(1_000)] {
+            let request = sibling("v").with_id(v1::RequestId { retry_age_us, ..id });
+            let error = keyspace.world.request(keyspace.stand_in, request).await.unwrap_err();
+            assert_eq!(error.reason(), Some(Reason::TooManySiblings), "{error}");
+        }
+    });
+}
+
+#[test]
+fn a_local_quorum_of_the_same_replicas_sees_a_quorum_write() {
+    with_keyspace("siblings", async |keyspace| {
+        keyspace.followers.iter().for_each(|at| keyspace.delay(keyspace.leader, *at, 30));
+        keyspace.write(keyspace.leader, "k", put("v"), QUORUM).await;
+        let found = keyspace.read(keyspace.followers[0], "k", "eventual:local_quorum").await;
+        assert_eq!(found, ["v"]);
+    });
+}
