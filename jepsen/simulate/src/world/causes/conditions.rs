@@ -47,6 +47,8 @@ pub(super) enum Condition {
     Delay(usize, usize, u64),
     /// The range is being created, moved, split or merged, or nodes disagree about it.
     Changing(RangeId),
+    /// Transactions across ranges have reserved keys of the range.
+    Reserved(RangeId),
     /// See [`super::Causes::has_impostor`].
     Impostor,
 }
@@ -116,6 +118,10 @@ impl World {
                 |it: &Process| it.raft.group(range.id).is_none_or(|it| it.is_filling());
             if range.replicas.contains(&node_id(at)) && process.as_ref().is_some_and(is_filling) {
                 found.push(Condition::Filling(at, range.id));
+            }
+            let group = process.as_ref().and_then(|it| it.raft.group(range.id));
+            if group.is_some_and(|it| it.has_transactions()) {
+                found.push(Condition::Reserved(range.id));
             }
         }
         found

@@ -108,7 +108,7 @@ impl World {
             Condition::Delay(from, to, _) => concerns(from) && concerns(to),
             // Every clock moves the cluster's time.
             Condition::WrongClock(_) | Condition::Impostor => true,
-            Condition::Changing(range) => ranges.contains(&range),
+            Condition::Changing(range) | Condition::Reserved(range) => ranges.contains(&range),
         });
         let truth = self.truth.lock();
         let now = Timestamp(

@@ -17,6 +17,9 @@ const STEPS_MAX: u32 = 16;
 /// A node whose messages or syncs take this long can be taken for failed.
 pub(super) const FAILURE_DELAY: Duration = Duration::from_millis(256);
 
+/// Contention explains no longer wait for reserved keys.
+const CONTENTION_MAX: Duration = Duration::from_secs(1);
+
 /// Links and disks are fast if no message or sync takes longer.
 const FAST_DELAY: Duration = Duration::from_millis(4);
 
@@ -112,11 +115,13 @@ impl Evidence {
         self.lacks_majority() || !self.are_all_connected(&running)
     }
 
-    /// Whether the request's time was too short for the links and disks, for a throttled write, or to wait for a clock.
+    /// Whether the request's time was too short for the links and disks, for a throttled write, or to wait for a clock
+    /// or for reserved keys.
     fn is_slow(&self) -> bool {
         self.slowest_step() * STEPS_MAX >= self.elapsed
             || has!(self, Condition::Backlog(_))
             || self.has_wrong_clock()
+            || has!(self, Condition::Reserved(_)) && self.elapsed <= CONTENTION_MAX
     }
 
     pub(super) fn has_wrong_clock(&self) -> bool {
