@@ -4,7 +4,10 @@
 //! accesses the range's keys through [`Store`]. `consensus::state_machine` decides when its metadata is
 //! persisted.
 
-#![deny(clippy::wildcard_enum_match_arm, reason = "a new command must be handled everywhere")]
+#![cfg_attr(
+    not(test),
+    deny(clippy::wildcard_enum_match_arm, reason = "a new command must be handled everywhere")
+)]
 
 mod amendments;
 mod budget;

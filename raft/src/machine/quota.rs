@@ -430,7 +430,7 @@ mod tests {
                 write: Some(one(key, 1)),
                 expect: absent(),
                 delete: false,
-                siblings: Vec::new(),
+                ..Conditional::default()
             })
         };
         assert!(is_full(&apply(conditional("xp2"))));
@@ -481,7 +481,7 @@ mod tests {
                     write: Some(one(&key, bytes)),
                     expect: absent(),
                     delete: draw(2) == 0,
-                    siblings: Vec::new(),
+                    ..Conditional::default()
                 }),
                 4 => Operation::Transaction(Transaction {
                     compare: vec![Compare { key: key.clone().into(), expect: absent() }],
@@ -497,7 +497,7 @@ mod tests {
             let outcome = machine.apply(without_request_id(operation), &mut store).unwrap();
             refused += u64::from(is_full(&outcome.outcome));
             let limits = &machine.options.prefixes[0];
-            let scanned = count_prefix(limits, RowFormat::Plain, &mut store).unwrap();
+            let scanned = machine.count_prefix(limits, &mut store).unwrap();
             assert_eq!(machine.usage.prefixes[0], scanned);
             assert!(scanned.keys <= 6 && scanned.bytes <= 90, "{scanned:?}");
             if draw(50) == 0 {

@@ -1,6 +1,6 @@
 //! The sizes that quotas count: of a stored key, and of the keys that a command would leave.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
@@ -41,9 +41,10 @@ impl Machine {
     ) -> Result<Sizes, EngineError> {
         let mut sizes = Sizes::new();
         for key in keys {
-            if !sizes.contains_key(&key) {
-                let size = get(&key)?.map(|version| self.size(&key, version)).transpose()?;
-                sizes.insert(key, size);
+            if let Entry::Vacant(entry) = sizes.entry(key) {
+                let key = entry.key();
+                let size = get(key)?.map(|version| self.size(key, version)).transpose()?;
+                entry.insert(size);
             }
         }
         Ok(sizes)

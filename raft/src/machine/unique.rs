@@ -60,7 +60,7 @@ impl Machine {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use quorate_proto::internal::{Command, Write};
+    use quorate_proto::internal::{Command, Write, command::Operation};
 
     use super::*;
     use crate::machine::ApplyOutcome;

@@ -72,7 +72,7 @@ impl<'a> RangeResponseBuilder<'a> {
         let order = match SortOrder::try_from(request.sort_order).unwrap_or_default() {
             // Rows arrive in key order. Any other sort target defaults to ascending order.
             SortOrder::None if target != SortTarget::Key => SortOrder::Ascend,
-            order => order,
+            order @ (SortOrder::None | SortOrder::Ascend | SortOrder::Descend) => order,
         };
         RangeResponseBuilder {
             request,
