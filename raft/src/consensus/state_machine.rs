@@ -64,6 +64,8 @@ pub struct AppliedState {
     pub closed: Revision,
     /// Whether a prepared cross-range transaction may still write here.
     pub may_write: bool,
+    /// When the leader will be late in removing or hiding a value.
+    pub overdue_at: Option<quorate_types::Timestamp>,
     /// The MVCC garbage collection floor: versions superseded at or below it are collected.
     pub floor: Revision,
     /// Revision of the last command that could have changed a key.
@@ -295,6 +297,7 @@ impl RangeMachine {
                 machine.complete_revision()
             },
             may_write: machine.transactions().writers().next().is_some(),
+            overdue_at: machine.overdue_at(),
             floor: machine.floor(),
             last_change: machine.last_change(),
             changed_index: changed_index.unwrap_or(index),

@@ -20,6 +20,7 @@ pub(crate) mod lease_timer;
 pub(crate) mod load;
 pub(crate) mod majority_writes;
 pub(crate) mod membership;
+pub(crate) mod overdue_values;
 pub(crate) mod proposals;
 pub(crate) mod quota_claims;
 pub(crate) mod read_index;
@@ -243,6 +244,7 @@ pub struct Group {
     pub(crate) renewals: Renewals,
     /// Writes waiting for keys that transactions have reserved.
     pub(crate) queue: ReservationQueue,
+    pub(crate) overdue_wait: overdue_values::OverdueWait,
     /// Unique index terms claimed by in-flight writes.
     pub(crate) claims: Claims,
     pub(crate) quota_claims: Mutex<quota_claims::QuotaClaims>,
@@ -259,7 +261,7 @@ quorate_types::send_and_sync!(
     sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
-    quota_claims, backlog, opened_at, activity,
+    quota_claims, backlog, opened_at, activity, overdue_wait,
 );
 
 impl std::fmt::Debug for Group {

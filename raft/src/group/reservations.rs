@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use quorate_proto::internal::Decision;
 use quorate_proto::internal::command::Operation;
+use quorate_proto::internal::transaction_operation::Operation::Delete;
+use quorate_proto::internal::{Command, Decision, Expire, TransactionOperation, WriteBatch};
 use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::sync::Notify;
@@ -120,14 +121,30 @@ impl Group {
         }
     }
 
+    /// Repeats the removal of values whose keys were reserved. It queues as a delete does, or a series of shared
+    /// reservations would keep them forever.
+    pub(crate) async fn expire_reserved(
+        &self,
+        expire: Expire,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
+        let delete = |key| TransactionOperation { operation: Some(Delete(key)) };
+        let operations = expire.items.iter().map(|it| delete(it.key.clone())).collect();
+        let deletes = Operation::Batch(WriteBatch { operations });
+        let _turn = self.await_turn(Some(&deletes), None, deadline).await?;
+        let command = Command { operation: Some(Operation::Expire(expire)), ..Command::default() };
+        self.propose(command, deadline).await.map(drop)
+    }
+
     /// Makes a confirmed read of one key, or of the whole range, wait for transactions that may be committed
-    /// but are not yet applied here.
+    /// but are not yet applied here, and for the expiry of overdue values.
     pub(super) async fn await_transactions(
         &self,
         key: Option<&[u8]>,
         mut at: AppliedState,
         deadline: Instant,
     ) -> Result<ReadPoint, ReadError> {
+        at = self.await_overdue_values(at, deadline).await?;
         if at.may_write && !is_planted(Bug::ReadReserved) {
             let awaited: Vec<Attempt> = {
                 let machine = self.shared.machine.lock();

@@ -60,6 +60,11 @@ impl ExpiryDeadlines {
         self.0.last().map_or(Revision::ZERO, |(revision, _)| *revision)
     }
 
+    /// The time of the last deadline; zero: there is none.
+    pub(super) fn last_time(&self) -> Timestamp {
+        self.0.last().map_or(Timestamp::ZERO, |(_, clock)| clock.now)
+    }
+
     /// Whether a value of the version with the revision `written` is hidden at the revision `at`.
     pub(crate) fn hides(&self, written: Revision, lifetime: Lifetime, at: Revision) -> bool {
         let Some(expiry) = lifetime.expiry else { return false };

@@ -106,7 +106,8 @@ impl<'a> Footprint<'a> {
         let plain = |role| Footprint { role, ..Footprint::default() };
         let single = |role, key, access: Access<'a>| Footprint {
             single: Some((key, access)),
-            needs_clock: matches!(access, Access::Put(write) if write.expires_at != 0),
+            needs_clock: matches!(access, Access::Put(write) if write.expires_at != 0 || write.keeps_ttl)
+                || matches!(access, Access::Delete | Access::Modify),
             ..plain(role)
         };
         let request = |key, access| single(Role::Request, key, access);
@@ -115,9 +116,7 @@ impl<'a> Footprint<'a> {
             Operation::Put(write) => request(&write.key, Access::Put(write)),
             Operation::Delete(write) => request(&write.key, Access::Delete),
             Operation::Update(update) => request(&update.key, Access::Update(update)),
-            Operation::Touch(touch) => {
-                Footprint { needs_clock: true, ..request(&touch.key, Access::Modify) }
-            }
+            Operation::Touch(touch) => request(&touch.key, Access::Modify),
             Operation::Conditional(conditional) => {
                 let Some(write) = &conditional.write else { return plain(Role::Request) };
                 let access = if conditional.delete {
@@ -127,14 +126,18 @@ impl<'a> Footprint<'a> {
                 } else {
                     Access::Modify
                 };
-                Footprint { expect: conditional.expect.as_ref(), ..request(&write.key, access) }
+                Footprint {
+                    expect: conditional.expect.as_ref(),
+                    needs_clock: true,
+                    ..request(&write.key, access)
+                }
             }
             Operation::Batch(batch) => {
                 Footprint { lists: [&batch.operations, &[]], ..plain(Role::Request) }
             }
             Operation::Transaction(part) => Self::of_transaction(Role::Request, Some(part)),
             Operation::DeleteInterval(interval) => {
-                lookup(Role::Request, Lookup::Interval(interval))
+                Footprint { needs_clock: true, ..lookup(Role::Request, Lookup::Interval(interval)) }
             }
             Operation::Etcd(command) => Footprint {
                 adds_unlisted: has_etcd_put(command),
@@ -143,9 +146,7 @@ impl<'a> Footprint<'a> {
             Operation::Absorb(absorb) => {
                 Footprint { absorbed: &absorb.items, needs_clock: true, ..plain(Role::Import) }
             }
-            Operation::Tentative(write) => {
-                Footprint { needs_clock: true, ..single(Role::Import, &write.key, Access::Modify) }
-            }
+            Operation::Tentative(write) => single(Role::Import, &write.key, Access::Modify),
             // Usage is counted after the last step.
             Operation::Load(load) => Footprint {
                 adds_unlisted: !load.rows.is_empty(),
@@ -196,7 +197,13 @@ impl<'a> Footprint<'a> {
     pub(super) fn of_transaction(role: Role, part: Option<&'a Transaction>) -> Footprint<'a> {
         let Some(part) = part else { return Footprint { role, ..Footprint::default() } };
         let lists = Self::of_lists([&part.then, &part.otherwise]);
-        Footprint { role, compares: &part.compare, is_transaction: true, ..lists }
+        Footprint {
+            role,
+            compares: &part.compare,
+            is_transaction: true,
+            needs_clock: true,
+            ..lists
+        }
     }
 
     /// Describes only two lists of operations.

@@ -37,6 +37,9 @@ impl Machine {
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
         }
+        if matches!(footprint.role, Role::Request | Role::Prepare | Role::Decide) {
+            self.hide_overdue(revision, clock, store)?;
+        }
         let mut touched = None;
         // These steps check and count their local part against quotas themselves.
         if !matches!(footprint.role, Role::Prepare | Role::Decide) {

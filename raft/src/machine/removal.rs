@@ -1,6 +1,8 @@
 //! Applies the entries that remove expired values. One that leaves a backlog also sets a deadline, which hides the
 //! rest (`deadlines`).
 
+use std::time::Duration;
+
 use quorate_proto::internal::{Expire, expire};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Dot, ExpiryRule, Value};
@@ -9,7 +11,27 @@ use quorate_types::{ExpiryClock, Revision, Timestamp, probe};
 
 use super::{ApplyOutcome, Machine, Store};
 
+/// A leader normally removes or hides a value well within this time after its expiry.
+const OVERDUE_AFTER: Duration = Duration::from_millis(700);
+
 impl Machine {
+    /// When the leader will be late in removing or hiding the next value. `None` in a range without deadlines.
+    pub(crate) fn overdue_at(&self) -> Option<Timestamp> {
+        let next = self.policy.and(self.expiry.next())?;
+        Some(Timestamp(next).max(self.deadlines.last_time()).saturating_add(OVERDUE_AFTER))
+    }
+
+    /// Hides overdue values from a request that a new leader has proposed before its first round of removal.
+    pub(super) fn hide_overdue(
+        &mut self,
+        revision: Revision,
+        clock: Option<ExpiryClock>,
+        store: &mut dyn Store,
+    ) -> Result<(), EngineError> {
+        let clock = clock.filter(|clock| self.overdue_at().is_some_and(|at| at <= clock.wall()));
+        clock.map_or(Ok(()), |clock| self.hide_backlog(revision, clock, store))
+    }
+
     /// Deletes the listed values if they are unchanged and have expired as of the entry's revision.
     pub(super) fn expire(
         &mut self,

@@ -53,7 +53,7 @@ impl ExpiryTasks {
 }
 
 /// Runs rounds until one is not full, or fails.
-async fn remove_backlog(node: &Weak<Inner>, group: &Group, sweep: &mut IndexSweep) {
+async fn remove_backlog(node: &Weak<Inner>, group: &Arc<Group>, sweep: &mut IndexSweep) {
     let batch = Batch::Expiry.size(ENTRY_KEYS_MAX);
     let indexed = || group.shared.machine.lock().expiry().count();
     let mut added = 0;
@@ -86,11 +86,19 @@ async fn remove_backlog(node: &Weak<Inner>, group: &Group, sweep: &mut IndexSwee
     }
 }
 
-async fn propose_all(group: &Group, entries: Vec<Expire>) -> Result<(), ProposeError> {
+async fn propose_all(group: &Arc<Group>, entries: Vec<Expire>) -> Result<(), ProposeError> {
     let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-    let proposals = entries.into_iter().map(|expire| {
-        let command = Command { operation: Some(Operation::Expire(expire)), ..Command::default() };
-        group.propose(command, deadline)
+    let proposals = entries.into_iter().map(|mut expire| async move {
+        let operation = Some(Operation::Expire(expire.clone()));
+        group.propose(Command { operation, ..Command::default() }, deadline).await?;
+        let machine = group.shared.machine.lock();
+        expire.items.retain(|it| machine.is_key_reserved(&it.key));
+        if !expire.items.is_empty() {
+            // The other values must not wait for them. If this fails, a later round repeats it.
+            let group = group.clone();
+            tokio::spawn(async move { group.expire_reserved(expire, deadline).await });
+        }
+        Ok(())
     });
     try_join_all(Vec::from_iter(proposals)).await.map(drop)
 }

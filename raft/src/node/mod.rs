@@ -80,6 +80,7 @@ use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
+use crate::group::overdue_values::OverdueWait;
 use crate::group::proposals::Proposals;
 use crate::group::read_index::{Member, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
@@ -706,6 +707,7 @@ impl Inner {
             lease_timer: Mutex::new(LeaseTimer::default()),
             renewals: Renewals::default(),
             queue: ReservationQueue::default(),
+            overdue_wait: OverdueWait::default(),
             claims: Claims::default(),
             quota_claims: Mutex::default(),
             backlog: self.throttle.clone(),

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_proto::v1::{self, expect::State, operation::Operation};
 use quorate_types::batches::{Batch, BatchSizes, lower_in_thread};
 use quorate_types::causal::Update;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::indexes::{build, by_town, in_town, query};
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Leveled, batch, compare_and_set, delete, get, history, in_mode, mixed, op, op_get, put, scan,
-    text, txn, update,
+    Leveled, batch, compare_and_set, delete, get, history, in_mode, mixed, op, op_get, op_put, put,
+    scan, text, txn, update,
 };
 
 const BACKLOG_KEYS: usize = 900;
@@ -155,5 +156,61 @@ fn a_replica_without_a_leader_hides_expired_values_by_its_own_clock() {
         assert!(world.call(follower, get(KEYSPACE, "k").at("stale")).await.found);
         sleep(GONE_AFTER).await;
         assert!(!world.call(follower, get(KEYSPACE, "k").at("stale")).await.found);
+    });
+}
+
+#[test]
+fn a_new_leader_serves_no_value_that_has_expired_during_an_outage() {
+    for is_read in [true, false] {
+        with_cluster(6, async |world| {
+            world.create(KEYSPACE, in_mode("strong")).await;
+            world.call(0, v1::PutRequest { ttl_ms: TTL_MS, ..put(KEYSPACE, "k", "v") }).await;
+            (0..4).for_each(|node| world.isolate(node));
+            sleep(2 * GONE_AFTER).await;
+            world.network.heal();
+            let swap = compare_and_set(KEYSPACE, "k", State::Value("v".into()), "w");
+            let is_seen = |node| {
+                let (world, swap) = (&world, swap.clone());
+                async move {
+                    if is_read {
+                        world.request(node, get(KEYSPACE, "k")).await.map(|it| it.found)
+                    } else {
+                        world.request(node, swap).await.map(|it| it.succeeded)
+                    }
+                }
+            };
+            for attempt in 0.. {
+                let results = join_all((0..4).map(is_seen)).await;
+                let results = Vec::from_iter(results.into_iter().flatten());
+                assert!(!results.contains(&true) && attempt < 2_000, "read: {is_read}");
+                if !results.is_empty() {
+                    break;
+                }
+                sleep(Duration::from_millis(5)).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn overlapping_transactions_that_read_a_key_do_not_keep_it() {
+    with_cluster(7, async |world| {
+        world.create(KEYSPACE, in_mode("strong")).await;
+        split(&world, KEYSPACE, "m").await;
+        world.network.set_base_latency(Duration::from_millis(20));
+        world.call(0, v1::PutRequest { ttl_ms: TTL_MS, ..put(KEYSPACE, "a", "v") }).await;
+        let (world, end) = (&world, Instant::now() + GONE_AFTER);
+        let clients = (0..8).map(|client| async move {
+            sleep(Duration::from_millis(25) * client).await;
+            let request = txn(KEYSPACE, vec![op_get("a"), op_put(&format!("z{client}"), "v")]);
+            loop {
+                let is_late = Instant::now() > end;
+                if !world.call(0, request.clone()).await.results[0].found {
+                    break;
+                }
+                assert!(!is_late, "the key is still there");
+            }
+        });
+        join_all(clients).await;
     });
 }
