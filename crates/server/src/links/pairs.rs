@@ -161,15 +161,20 @@ impl Key<'_> {
     }
 
     /// The values that are gone from `side`, while a touch has extended them on the other side. Each is given with
-    /// its last known expiry.
+    /// its last known expiry, and with the time of that touch, when an earlier one may have shortened it on `side`.
     pub(super) fn missed_touches(&self, side: usize, pairs: &[Pair]) -> Vec<(Dot, Timestamp)> {
         let gone = pairs.iter().filter(|pair| self.is_replaced(side, pair.dots[side]));
         let missed = gone.filter_map(|pair| {
             let expiry = pair.expiry?;
             let (_, other) = self.states[1 - side].live().find(|it| it.0 == pair.dots[1 - side])?;
-            other.expiry.is_some_and(|at| at > expiry).then_some((pair.dots[side], expiry))
+            // A write after the expiry would have replaced the value.
+            let mut writes = self.states[side].live().filter(|(dot, _)| !dot.actor.is_link());
+            let is_kept = other.expiry.is_some_and(|at| at > expiry)
+                && writes.all(|(_, it)| it.timestamp < expiry);
+            let after_touch = Timestamp(other.amendments.touched.0.saturating_add(1)).min(expiry);
+            is_kept.then(|| [expiry, after_touch].map(|at| (pair.dots[side], at)))
         });
-        missed.collect()
+        missed.flatten().collect()
     }
 
     /// Plans the rest of a write to `target` that may have been interrupted. `value` is its live source.

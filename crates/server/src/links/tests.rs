@@ -260,7 +260,9 @@ fn a_touch_reaches_the_other_cluster_and_undoes_no_delete_there() {
         let key =
             |case: &str, (writer, toucher): (usize, usize)| format!("{case}/{writer}/{toucher}");
         for role in roles {
-            for key in ["touched", "deleted", "missed"].map(|case| key(case, role)) {
+            for key in
+                ["touched", "deleted", "missed", "shortened", "written"].map(|case| key(case, role))
+            {
                 world.put(role.0, &key).await;
                 world.touch(role.0, &key, SHORT).await;
             }
@@ -273,7 +275,9 @@ fn a_touch_reaches_the_other_cluster_and_undoes_no_delete_there() {
         // While the link is down, the copies of `missed` expire, and those of `deleted` would have.
         for role in roles {
             world.delete(1 - role.1, &key("deleted", role)).await;
-            for case in ["deleted", "missed"] {
+            world.touch(1 - role.1, &key("shortened", role), SHORT / 10).await;
+            tokio::time::sleep(SHORT / 100).await;
+            for case in ["deleted", "missed", "shortened", "written"] {
                 world.touch(role.1, &key(case, role), TIMEOUT).await;
             }
         }
@@ -282,12 +286,16 @@ fn a_touch_reaches_the_other_cluster_and_undoes_no_delete_there() {
             let [here, there] = world.expiries(&key("touched", role)).await;
             assert!(here.is_some() && here == there, "{role:?}");
             assert_eq!(world.expiries(&key("missed", role)).await[1 - role.1], None);
+            world.put(1 - role.1, &key("written", role)).await;
         }
         world.run_link(3 * SETTLE_TIME).await;
         for role in roles {
             assert_eq!(world.expiries(&key("deleted", role)).await, [None; 2], "{role:?}");
-            let [here, there] = world.expiries(&key("missed", role)).await;
-            assert!(here.is_some() && here == there, "{role:?}: {here:?}, {there:?}");
+            for case in ["missed", "shortened"] {
+                let [here, there] = world.expiries(&key(case, role)).await;
+                assert!(here.is_some() && here == there, "{case}, {role:?}: {here:?}, {there:?}");
+            }
+            assert_eq!(world.expiries(&key("written", role)).await, [Some(0); 2], "{role:?}");
         }
     });
 }
