@@ -83,7 +83,7 @@ impl EventualPath {
         let reading = reading.map_err(EventualError::from)?;
         let mut row = typed::values(&user_key, &reading).into_iter().next();
         if let Some(row) = &mut row {
-            let others = reading.siblings().saturating_sub(1);
+            let others = reading.values().len().saturating_sub(1);
             row.siblings = u32::try_from(others).unwrap_or(u32::MAX);
         }
         if row.is_none()

@@ -79,7 +79,7 @@ impl<'a> Lookup<'a> {
     /// The row for an entry, if one of the key's visible values has the entry's term, and the query asks for
     /// it.
     fn row(&self, stored_term: &Bytes, key: KeyView) -> Option<(v1::KeyValue, Term)> {
-        let siblings = u32::try_from(key.sibling_count).unwrap_or(u32::MAX);
+        let siblings = u32::try_from(key.siblings.len()).unwrap_or(u32::MAX);
         let others = key.siblings.into_iter().filter(|_| !self.first_values);
         key.entry.into_iter().chain(others).find_map(|row| {
             let term = self.index.engine_index.term(&row.key, &row.value)?;

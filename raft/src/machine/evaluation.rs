@@ -1,4 +1,4 @@
-//! What a stored version means. Gets, scans, conditions, TTL changes, unique indexes and quotas all use
+//! What a stored version means. Gets, scans, conditions, TTL changes and unique indexes all use
 //! [`evaluate_key`], so none of them sees an expired value, or a value that last-write-wins hides.
 
 use bytes::Bytes;

@@ -4,8 +4,8 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use bytes::Bytes;
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::Revision;
 use quorate_types::causal::StoredValue;
+use quorate_types::{ConflictPolicy, Revision};
 
 use super::footprint::{Access, Footprint};
 use super::{Machine, etcd, evaluate_key};
@@ -21,11 +21,14 @@ pub(super) fn total(sizes: &Sizes) -> u64 {
 }
 
 impl Machine {
-    /// Bytes of a key and of the values that a get shows. Expired values count until they are removed.
+    /// Bytes of a key and of its values. Expired and hidden values count until they are removed.
     pub(super) fn size(&self, key: &[u8], version: Version) -> Result<u64, EngineError> {
         let value_bytes = match self.policy {
             _ if self.etcd.is_some() => etcd::value_bytes(&version),
-            Some(policy) => {
+            Some(mut policy) => {
+                if policy == ConflictPolicy::LastWriteWins {
+                    policy = ConflictPolicy::Siblings;
+                }
                 evaluate_key(policy, key, version, |_| false)?.map_or(0, |it| it.value_bytes)
             }
             None => version.value.len(),

@@ -1,11 +1,12 @@
 //! Writes that change a key's TTL without its value, or its value without its TTL.
 
+use bytes::Bytes;
 use quorate_proto::internal::{Touch, Write};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{
-    Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, log_dot,
+    Actor, Amendments, Dot, Dots, KeyState, Lifetime, Value, WriteError, log_dot,
 };
-use quorate_types::{Author, ExpiryClock, Revision, Timestamp, probe};
+use quorate_types::{Author, ConflictPolicy, ExpiryClock, Revision, Timestamp, probe};
 
 use super::amendments::next_time;
 use super::{ApplyOutcome, ApplyRefusal, Machine, Store};
@@ -19,7 +20,7 @@ pub(super) fn expiry_of(revision: Revision, write: &Write) -> Option<u64> {
 }
 
 impl Machine {
-    /// The expiry of a put that may keep its key's. Clears `keeps_ttl` if the key does not exist.
+    /// The expiry of a put that may keep its key's. Clears `keeps_ttl` if it has no lease to keep.
     pub(super) fn choose_expiry(
         &self,
         revision: Revision,
@@ -31,14 +32,28 @@ impl Machine {
             let exists =
                 |at: &Option<u64>| self.policy.is_some() || at.is_none_or(|at| at > revision.0);
             match self.visible(&write.key, store)?.map(|it| it.last_expiry).filter(exists) {
-                Some(kept) => return Ok(kept),
+                Some(kept) => {
+                    write.keeps_ttl = !self.has_hidden_lease(&write.key, store)?;
+                    return Ok(kept);
+                }
                 None => write.keeps_ttl = false,
             }
         }
         Ok(expiry_of(revision, write))
     }
 
-    /// Puts a value that replaces all others. If it has already expired by `clock`, the key is deleted instead: a
+    /// Whether the key's lease is that of a value that last-write-wins hides. Only the log's values have leases.
+    fn has_hidden_lease(&self, key: &Bytes, store: &mut dyn Store) -> Result<bool, EngineError> {
+        if self.policy != Some(ConflictPolicy::LastWriteWins) || self.leases.lease_of(key).is_none()
+        {
+            return Ok(false);
+        }
+        let live = self.current_values(key, store.get(key)?)?;
+        let winner = live.iter().max_by_key(|(dot, value)| (value.timestamp, *dot));
+        Ok(winner.is_some_and(|(dot, _)| dot.actor != Actor::LOG))
+    }
+
+    /// Puts a value that replaces all others. If its absolute expiry has passed by `clock`, the key is deleted instead: a
     /// merge that keeps an expiry must not bring back a key that was seen to be gone.
     pub(super) fn put_unless_expired(
         &mut self,
@@ -49,7 +64,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
         let lifetime = Lifetime { timestamp: revision.into(), expiry: expiry.map(Timestamp) };
-        if clock.is_some_and(|it| it.has_expired(lifetime)) {
+        if write.expires_at != 0 && clock.is_some_and(|it| it.has_expired(lifetime)) {
             return self.remove(revision, write.key, store).map(drop);
         }
         self.put(revision, revision, write, expiry, store);

@@ -5,7 +5,8 @@ use quorate_proto::v1::{self, expect::State};
 
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::{
-    Causal, batch, compare_and_set, get, history, mixed, op_get, put, scan, txn,
+    Causal, Leveled, batch, compare_and_set, get, history, lease_grant, lease_revoke, mixed,
+    op_get, put, scan, txn,
 };
 
 /// Gives the key `k` a permanent loser and a winner that expires. Returns the winner's expiry.
@@ -46,5 +47,28 @@ fn a_condition_holds_on_the_winner_and_a_write_keeps_its_expiry() {
         assert!(!world.call(1, swap("loser")).await.succeeded);
         assert!(world.call(1, swap("winner")).await.succeeded);
         assert_eq!(world.call(2, get("ks", "k")).await.entry.unwrap().expires_at, expiry);
+    });
+}
+
+#[test]
+fn no_row_counts_the_loser_as_a_sibling() {
+    with_cluster(3, async |world| {
+        put_winner_over_loser(&world).await;
+        for level in ["linearizable", "eventual:quorum"] {
+            assert_eq!(world.call(1, scan("ks", "").at(level)).await.entries[0].siblings, 0);
+        }
+    });
+}
+
+#[test]
+fn a_put_does_not_keep_the_lease_of_the_loser() {
+    with_cluster(4, async |world| {
+        world.create("ks", mixed("last_write_wins")).await;
+        world.call(0, lease_grant("ks", 7, 60_000)).await;
+        world.call(0, v1::PutRequest { lease: 7, ..put("ks", "k", "loser") }).await;
+        world.call(0, put("ks", "k", "winner").with_context(Bytes::new()).at("eventual:all")).await;
+        world.call(0, v1::PutRequest { keep_ttl: true, ..put("ks", "k", "next") }).await;
+        world.call(0, lease_revoke("ks", 7)).await;
+        assert_eq!(world.value(0, "ks", "k").await.as_deref(), Some("next"));
     });
 }

@@ -51,16 +51,21 @@ async fn count_accepted<C: Call>(world: &TestCluster, request: impl Fn(usize) ->
 
 #[test]
 fn updates_and_puts_that_keep_siblings_stop_at_the_quota() {
-    for (conflict, is_split) in
-        [("set", false), ("set", true), ("map", true), ("siblings", false), ("siblings", true)]
-    {
+    for (conflict, is_split) in [
+        ("set", false),
+        ("set", true),
+        ("map", true),
+        ("siblings", false),
+        ("siblings", true),
+        ("last_write_wins", false),
+    ] {
         with_cluster(1, async |world| {
             create(&world, conflict, is_split).await;
             let change = |at: usize| match conflict {
                 "set" => Update::Add(vec![value(at).into()]),
                 _ => Update::Fields(vec![(at.to_string().into(), Update::Put(value(at).into()))]),
             };
-            let accepted = if conflict == "siblings" {
+            let accepted = if matches!(conflict, "siblings" | "last_write_wins") {
                 count_accepted(&world, |at| {
                     put("ks", key(at), &value(at)).with_context(Bytes::new())
                 })
