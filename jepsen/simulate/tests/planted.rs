@@ -70,11 +70,11 @@ macro_rules! has {
     ($fault:pat) => { has!(1 of $fault) };
 }
 
-/// Makes a test of each `name: bug in "options" [if plan filter] => "symptom"`, in the tier that `$tier` names.
+/// Makes a test of each `name: bug in "options" [if plan filter] => "symptom"`, with the attribute `$tier`.
 macro_rules! searches {
-    ($tier:literal; $($name:ident: $bug:ident in $words:literal $(if $filter:expr)? => $symptom:literal,)*) => {$(
+    (#[$tier:meta] $($name:ident: $bug:ident in $words:literal $(if $filter:expr)? => $symptom:literal,)*) => {$(
         #[test]
-        #[ignore = $tier]
+        #[$tier]
         fn $name() {
             let filters: &[fn(&Plan) -> bool] = &[$($filter)?];
             assert_detected(Bug::$bug, $words, filters, $symptom);
@@ -83,7 +83,7 @@ macro_rules! searches {
 }
 
 searches! {
-    "extended: searches for a planted bug";
+    #[ignore = "extended: searches for a planted bug"]
     single_lying_sync: LyingSync in "crashes registers" if has!(Fault::PowerCutAll) => "",
     reused_replica_number: ReuseReplicaNumber in "topology registers nodes=4" if has!(3 of Fault::Move { .. }) => "",
     index_after_value: IndexAfterValue in "index" => "the index lacks",
@@ -112,7 +112,7 @@ searches! {
 }
 
 searches! {
-    "slow: runs seeds until one fails";
+    #[ignore = "slow: runs seeds until one fails"]
     hint_revives_collected: ReviveCollected in "crashes siblings nodes=4 clients=6 seconds=6 replication=3" if stops_two_nodes_in_turn => "",
     // Two transactions must interleave their steps: many clients use few keys, each in its own range.
     unreserved_compare_keys: ReserveOnlyWrites in "calm transactions clients=16 seconds=2 ranges=8 keys=6 pause-millis=10" => "a cycle",
