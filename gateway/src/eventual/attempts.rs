@@ -10,6 +10,9 @@ use super::EventualPath;
 use crate::request::context::Forwarded;
 use crate::request::request_ids::{Stamp, WriteId};
 
+/// A forwarded write of this age may have been resent to another node, among near nodes.
+const MAY_BE_RESENT_AFTER: Duration = Duration::from_millis(100);
+
 impl EventualPath {
     /// When a forwarded write was sent, if it has certainly been in transit for longer than clocks may differ. Clocks do
     /// not decide what a prompt one replaces.
@@ -21,9 +24,22 @@ impl EventualPath {
     }
 
     /// What the coordinator must assume about other attempts of a write that it stamps with `now`.
-    pub(super) fn attempt_kind(&self, id: &WriteId, now: Timestamp) -> AttemptKind {
+    pub(super) fn attempt_kind(
+        &self,
+        id: &WriteId,
+        now: Timestamp,
+        is_forwarded: bool,
+    ) -> AttemptKind {
         let Some(first_tried) = id.retried_since(now) else {
-            return if id.is_stale(now) { AttemptKind::Stale } else { AttemptKind::First };
+            let is_delayed = is_forwarded
+                && id.began_before(
+                    now.saturating_sub(self.node.scaled_timeout(MAY_BE_RESENT_AFTER)),
+                );
+            return if is_delayed || id.is_stale(now) {
+                AttemptKind::Stale
+            } else {
+                AttemptKind::First
+            };
         };
         // Values have the timestamps of other nodes' clocks.
         let (mut may_lag, mut lags, mut may_lead) = (0, 0, 0);

@@ -103,11 +103,16 @@ impl WriteId {
 
     /// Whether the time of a first attempt is long past at `now`.
     pub(crate) fn is_stale(&self, now: Timestamp) -> bool {
+        self.began_before(now.saturating_sub(CLOCK_OFFSET_MAX))
+    }
+
+    /// Whether a first attempt claims a time before `limit`.
+    pub(crate) fn began_before(&self, limit: Timestamp) -> bool {
         let (Stamp::Untrusted(time) | Stamp::Skewed(time) | Stamp::Trusted(time)) = self.stamp
         else {
             return false;
         };
-        time < now.saturating_sub(CLOCK_OFFSET_MAX)
+        time < limit
     }
 }
 

@@ -486,6 +486,32 @@ fn a_retried_delete_that_cannot_be_ordered_is_not_acknowledged() {
     });
 }
 
+#[test]
+fn a_forwarded_attempt_at_a_node_that_missed_its_retry_erases_nothing() {
+    with_cluster(46, async |world| {
+        let keyspace = Keyspace::create(&world, "eventual", "siblings").await;
+        let ([late, other], id) = (keyspace.followers, keyspace.new_id());
+        let (sender, range) =
+            (&world.nodes[keyspace.stand_in], world.range_of(&keyspace.name, "k"));
+        let forward_delete = async |node, id| {
+            let delete = requests::delete(&keyspace.name, "k").at("eventual:quorum").with_id(id);
+            let request =
+                Some(v1::PipelineRequest { request: Some(delete.untyped()), ..Default::default() });
+            let forward =
+                Forward { range: range.0, timeout_ms: 1_000, request, ..Forward::default() };
+            sender.call_peer(node_id(node), range, forward, SETTLE).await.unwrap();
+        };
+        world.isolate(late);
+        sleep(Duration::from_millis(100)).await;
+        forward_delete(other, retry_of(&keyspace, id)).await;
+        keyspace.write(other, "k", put("newer"), "eventual:quorum").await;
+        world.network.heal();
+        assert!(sender.now().0 - id.first_tried < 480_000, "the attempt is certainly late");
+        forward_delete(late, id).await;
+        assert_eq!(keyspace.settled("k").await, ["newer"]);
+    });
+}
+
 /// The earlier process may have executed the write, and a crash may have lost its record of that.
 #[test]
 fn a_write_that_was_forwarded_to_an_earlier_process_is_refused() {
