@@ -303,8 +303,13 @@ impl Store<'_> {
         let written = |revision, time| -> u64 {
             changed.clone().map(|key| self.bytes(key, self.at(key, revision), time)).sum()
         };
-        let may_shrink =
-            changed.clone().any(|key| self.may_hide(key, self.at(key, revision - 1), None));
+        let may_have_loser = |key: &String| {
+            let mut changes = self.writes.get(key.as_str()).into_iter().flat_map(|it| &it.changes);
+            profile.policy == ConflictPolicy::LastWriteWins && changes.any(|it| !it.call.is_exact())
+        };
+        let may_shrink = changed
+            .clone()
+            .any(|key| may_have_loser(key) || self.may_hide(key, self.at(key, revision - 1), None));
         if profile.capacity_bytes == 0
             || may_shrink
             || written(revision, time) <= written(revision - 1, 0)

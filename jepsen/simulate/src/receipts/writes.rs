@@ -15,7 +15,8 @@ const LOG_WAIT: Duration = Duration::from_millis(450);
 const CHANGE_TIME: Duration = Duration::from_secs(5);
 
 impl World {
-    /// A write must not blame the primaries for a log that did not respond, if a majority of them was prompt.
+    /// A write must not blame the primaries for a log that did not respond, if a majority of them was prompt. Between
+    /// regions, the time that is left for a read can be too short.
     pub(super) fn check_primaries_fallback(
         &self,
         exchange: &Exchange<'_>,
@@ -29,6 +30,7 @@ impl World {
             || !receipt.stand_ins.is_empty()
             || receipt.replicas.len() * 2 <= self.replicas_of(receipt).len()
             || elapsed < LOG_WAIT
+            || self.plan.settings.has_regions
             || self.has_changed(RangeId(receipt.range), elapsed + CHANGE_TIME)
         {
             return Ok(());
@@ -73,7 +75,9 @@ impl World {
                 && it.acknowledged.is_some_and(|at| at < exchange.first_started())
                 && it.value.as_ref().is_some_and(|value| *value != put.value && is_live(value))
         });
-        if has_sibling && is_live(&put.value) {
+        // An uncommitted write may have replaced it.
+        let is_tentative = process.eventual.is_tentative(range, &key).unwrap_or(true);
+        if has_sibling && is_live(&put.value) && !is_tentative {
             return Err("siblings: none reported, but the log has an earlier value".to_owned());
         }
         Ok(())

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use quorate_proto::v1::{self, pipeline_response::Response};
 use quorate_types::Reason;
+use tokio::time::Instant;
 
 use crate::receipts::Exchange;
 use crate::request::describe;
 use crate::world::World;
 
 /// By keyspace, client ID and sequence number.
-pub(super) type FirstResults = BTreeMap<(String, u64, u64), Verdict>;
+pub(super) type FirstResults = BTreeMap<(String, u64, u64), (Verdict, Instant)>;
 
 /// A result that a client does not retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +56,20 @@ impl World {
         else {
             return;
         };
-        let keyspace = exchange.request.keyspace().unwrap_or_default().to_owned();
-        let first =
-            *self.causes.results.lock().entry((keyspace, id.client, id.sequence)).or_insert(now);
-        if first != now {
+        let keyspace = exchange.request.keyspace().unwrap_or_default();
+        let name = (keyspace.to_owned(), id.client, id.sequence);
+        let (first, at) = *self.causes.results.lock().entry(name).or_insert((now, Instant::now()));
+        // A restart, a snapshot, a split or a merge makes a replica forget why it has rejected a write.
+        let is_forgotten = || {
+            let catalog = self.newest_catalog();
+            let ranges = catalog.keyspace(keyspace).into_iter().flat_map(|it| it.all_ranges());
+            matches!((first, now), (Verdict::Rejected(_), Verdict::Rejected(_)))
+                && [first, now].contains(&Verdict::Rejected(Reason::BelowWindow))
+                && self
+                    .evidence(None, &Vec::from_iter(ranges.map(|it| it.id)), at.elapsed())
+                    .is_disrupted()
+        };
+        if first != now && !is_forgotten() {
             let request = describe(exchange.node, exchange.request);
             let problem = format_args!("{first:?}, then {now:?} ({request})");
             self.report_once("resent write changed its result", problem);
