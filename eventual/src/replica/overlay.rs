@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_storage::engine::{Change, ScanRequest};
 use quorate_storage::log::LogEntry;
 use quorate_types::batches::Batch;
-use quorate_types::causal::{Dot, Dots, KeyState, Record, overlay};
+use quorate_types::causal::{Actor, Dot, Dots, KeyState, Record, overlay};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
@@ -183,7 +183,7 @@ pub(super) struct Overlay {
 struct ProgressSnapshot {
     since: Instant,
     index: u64,
-    /// The clock's gaps.
+    /// The clock's gaps, and its dots that the log lacks.
     gaps: Dots,
 }
 
@@ -335,15 +335,15 @@ impl Replica {
         self.committed_state.is_some()
     }
 
-    /// Whether any row or clock gap has been unchanged for `within`, which means that absorption alone will
-    /// not clear it. Checks at most once per `within`.
+    /// Whether any row, clock gap or uncommitted dot has been unchanged for `within`, which means that absorption
+    /// alone will not clear it. Checks at most once per `within`.
     pub(crate) fn is_absorption_stalled(&self, within: Duration) -> bool {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         if state.tree_build_cursor.is_some() {
             return false;
         }
-        let gaps: Dots = state
+        let mut gaps: Dots = state
             .clock
             .gaps()
             .map(|(actor, counters)| Dot::new(actor, counters.gapless() + 1))
@@ -352,6 +352,15 @@ impl Replica {
         match snapshot {
             Some(snapshot) if snapshot.since.elapsed() < within => return false,
             Some(_) | None => {}
+        }
+        // A dot without a row, such as one of the other half of a split, reaches the leader only through repair.
+        let log = self.committed_state.as_ref().and_then(|log| log.taken_in(self.range));
+        if let Some((committed, _)) = log {
+            for (actor, counters) in state.clock.dots().without(&committed).actors() {
+                if actor != Actor::LOG && !actor.is_link() {
+                    gaps.insert_all(actor, counters);
+                }
+            }
         }
         let now =
             ProgressSnapshot { since: Instant::now(), index: state.index, gaps: gaps.clone() };
