@@ -146,7 +146,7 @@ impl Evidence {
             ("is being split", is_changing),
             ("is moving", is_changing),
             ("are changing", is_changing),
-            ("handing off", is_changing),
+            ("handing off", is_changing || has_failed_node),
         ];
         claims.into_iter().find(|(text, _)| message.contains(text)).map(|(_, holds)| holds)
     }
