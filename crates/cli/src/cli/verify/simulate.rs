@@ -27,7 +27,7 @@ mod shrink;
 pub(in crate::cli) use arguments::SimulateArgs;
 use arguments::TraceFilter;
 
-/// A seed that runs longer than this in real time is considered hung.
+/// A seed that sends no message for this long in real time is considered hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between progress lines of a timed sweep, where there is no progress bar.
@@ -52,8 +52,25 @@ struct Shared {
     args: SimulateArgs,
     run: fn(&Plan, &RunHandle) -> Outcome,
     hang_timeout: Duration,
-    /// The start time and current trace of each running seed.
-    running: Mutex<BTreeMap<u64, (Instant, RunHandle)>>,
+    running: Mutex<BTreeMap<u64, RunningSeed>>,
+}
+
+/// A seed that is running, and its last observed progress.
+struct RunningSeed {
+    handle: RunHandle,
+    messages: u64,
+    progressed_at: Instant,
+}
+
+impl RunningSeed {
+    /// How long it has sent no message, as far as the calls of this function have seen.
+    fn stalled_for(&mut self) -> Duration {
+        let messages = self.handle.trace.messages();
+        if std::mem::replace(&mut self.messages, messages) != messages {
+            self.progressed_at = Instant::now();
+        }
+        self.progressed_at.elapsed()
+    }
 }
 
 /// Sends the result of each seed, and then `None`.
@@ -66,13 +83,17 @@ fn run_worker(shared: &Shared, results: &mpsc::Sender<Option<SeedResult>>) {
             let _ = results.send(None);
             return;
         }
-        let running = RunHandle::new(false);
-        let since = (Instant::now(), running.clone());
-        shared.running.lock().insert(seed, since);
         let plan = shared.args.plan(seed);
-        let mut outcome = (shared.run)(&plan, &running);
-        if shared.args.twice {
-            let again = (shared.run)(&plan, &RunHandle::new(false));
+        let run = || {
+            let handle = RunHandle::new(false);
+            let running =
+                RunningSeed { handle: handle.clone(), messages: 0, progressed_at: Instant::now() };
+            shared.running.lock().insert(seed, running);
+            (shared.run)(&plan, &handle)
+        };
+        let mut outcome = run();
+        if shared.args.twice && shared.running.lock().contains_key(&seed) {
+            let again = run();
             if again.hash != outcome.hash {
                 let problem = "a second run of the same seed diverged";
                 outcome.problems.push(problem.to_owned());
@@ -89,10 +110,10 @@ fn run_worker(shared: &Shared, results: &mpsc::Sender<Option<SeedResult>>) {
 /// Returns a seed that has timed out, with its trace so far. Its thread is abandoned.
 fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let mut running = shared.running.lock();
-    let late = running.iter().find(|(_, (since, _))| since.elapsed() > shared.hang_timeout);
-    let seed = *late?.0;
-    let (_, run) = running.remove(&seed)?;
-    let mut problems = vec![format!("hung: not finished after {:?}", shared.hang_timeout)];
+    let is_hung = |it: &mut RunningSeed| it.stalled_for() > shared.hang_timeout;
+    let seed = running.iter_mut().find_map(|(seed, it)| is_hung(it).then_some(*seed))?;
+    let run = running.remove(&seed)?.handle;
+    let mut problems = vec![format!("hung: no progress for {:?}", shared.hang_timeout)];
     problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
     let outcome = Outcome { problems, hash: run.trace.hash(), ..Outcome::default() };
     Some(SeedResult { seed, outcome })
