@@ -3,9 +3,10 @@
 //! A tentative watch reports a write as tentative at most once, and never after its commit. It resolves a write once:
 //! in a committed event, or as settled if the log never showed the value.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use quorate_gateway::WatchService;
 use quorate_proto::v1::watch_event::{Kind, State};
@@ -31,6 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 struct Reported {
     tentative: BTreeSet<String>,
     resolved: BTreeSet<String>,
+    /// The range and key of each dot's first event.
+    origins: BTreeMap<String, (u64, Option<Bytes>)>,
 }
 
 impl Reported {
@@ -38,6 +41,11 @@ impl Reported {
     fn record(&mut self, message: &WatchResponse) -> Result<(), String> {
         for event in &message.events {
             for dot in &event.dots {
+                let key = event.entry.as_ref().map(|it| it.key.clone());
+                let first = self.origins.entry(dot.clone()).or_insert((event.range, key.clone()));
+                if first.0 != event.range && first.1 != key {
+                    return Err(format!("{dot} identifies writes in two ranges"));
+                }
                 if event.state() != State::Tentative {
                     self.resolve(dot)?;
                 } else if self.resolved.contains(dot) {

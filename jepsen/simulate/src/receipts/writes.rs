@@ -29,6 +29,7 @@ impl World {
             || receipt.role() != v1::Role::Primary
             || !receipt.stand_ins.is_empty()
             || receipt.replicas.len() * 2 <= self.replicas_of(receipt).len()
+            || receipt.level.is_some_and(|it| it.copies() == v1::Copies::All)
             || elapsed < LOG_WAIT
             || self.plan.settings.has_regions
             || self.has_changed(RangeId(receipt.range), elapsed + CHANGE_TIME)

@@ -192,6 +192,14 @@ impl Evidence {
                         Condition::Filling(..) | Condition::Changing(_) | Condition::Down(_)
                     )
             }
+            // A request for many keys visits its ranges in sequence.
+            Reason::TimedOut
+                if key.is_none()
+                    && self.slowest_step() * STEPS_MAX * self.replicas.len() as u32
+                        >= self.elapsed =>
+            {
+                true
+            }
             Reason::NoMajority => self.lacks_majority(),
             Reason::NoLeader | Reason::TimedOut if needs_only_leader => {
                 self.may_lack_leader() || self.is_slow()
