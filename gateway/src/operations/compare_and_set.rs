@@ -10,7 +10,7 @@ use crate::operations::touch::check_ttl_change;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::request::put_expiry::Expiry;
+use crate::request::put_expiry::ExpiryFields;
 use crate::request::validate;
 use crate::strong::write::{check_put_allowed, write_context};
 
@@ -44,16 +44,9 @@ impl Operations {
             })
             .await?;
         validate::expect("expect", request.expect.as_ref())?;
-        let expiry = match request.expires_at {
-            Some(at) => Expiry::from_request(at, request.keep_ttl, self.node.expiry_clock())?,
-            None => Expiry::from_ttl(validate::put_ttl(
-                "ttl_ms",
-                request.ttl_ms,
-                &request.key,
-                request.lease,
-                options,
-            )?),
-        };
+        let (expires_at, ttl_ms, keep_ttl) = (request.expires_at, request.ttl_ms, request.keep_ttl);
+        let fields = ExpiryFields { expires_at, ttl_ms, keep_ttl, lease: request.lease };
+        let expiry = fields.validate(&request.key, options, &self.node)?;
         let consistency = request.consistency.as_ref();
         if request.keep_ttl {
             check_ttl_change("keep_ttl", &catalog, keyspace, consistency)?;

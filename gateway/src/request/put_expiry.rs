@@ -6,9 +6,10 @@ use quorate_cluster::version::ABSOLUTE_EXPIRY_VERSION;
 use quorate_raft::RaftNode;
 use quorate_types::causal::Lifetime;
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
-use quorate_types::{ExpiryClock, Timestamp, format_duration};
+use quorate_types::{ExpiryClock, KeyspaceOptions, Timestamp, format_duration};
 
 use crate::request::errors::GatewayError;
+use crate::request::validate;
 
 /// When a written value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +28,35 @@ pub(crate) struct LogExpiry {
     pub(crate) expires_at: u64,
 }
 
+/// The fields of a put or compare-and-set that determine its expiry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpiryFields {
+    pub(crate) expires_at: Option<u64>,
+    pub(crate) ttl_ms: u64,
+    pub(crate) keep_ttl: bool,
+    pub(crate) lease: u64,
+}
+
+impl ExpiryFields {
+    /// The expiry of a write to `key`. `expires_at` overrides the TTL and the keyspace's default.
+    ///
+    /// # Errors
+    ///
+    /// [`GatewayError::Field`] if the field that applies is invalid.
+    pub(crate) fn validate(
+        self,
+        key: &[u8],
+        options: &KeyspaceOptions,
+        node: &RaftNode,
+    ) -> Result<Expiry, GatewayError> {
+        match self.expires_at {
+            Some(at) => Expiry::from_request(at, self.keep_ttl, node.expiry_clock()),
+            None => validate::put_ttl("ttl_ms", self.ttl_ms, key, self.lease, options)
+                .map(Expiry::from_ttl),
+        }
+    }
+}
+
 impl Expiry {
     /// The expiry for a validated TTL; zero: none.
     pub(crate) fn from_ttl(ttl_us: u64) -> Expiry {
@@ -38,7 +68,7 @@ impl Expiry {
     /// # Errors
     ///
     /// [`GatewayError::Field`] with `keep_ttl`, or if no TTL could reach that time.
-    pub(crate) fn from_request(
+    fn from_request(
         expires_at: u64,
         keep_ttl: bool,
         clock: ExpiryClock,
