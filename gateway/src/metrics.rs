@@ -104,6 +104,7 @@ pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     monitoring::describe_all();
     // `increase()` misses the first increment of a series that does not start at 0.
     counter!("quorate_audit_lost_total").increment(0);
+    counter!("quorate_gateway_queue_refused_total").increment(0);
     let thread_handle = handle.clone();
     thread::Builder::new()
         .name("metrics".to_owned())
@@ -273,6 +274,7 @@ impl Meters {
 pub fn observe_admission(admission: &Admission) {
     let set = |name: &'static str, value: usize| gauge!(name).set(value as f64);
     set("quorate_gateway_requests_in_flight", admission.requests());
+    set("quorate_gateway_queue_requests", admission.gate().waiting());
     set("quorate_gateway_request_bytes", admission.request_bytes());
     set("quorate_gateway_answer_bytes", admission.response_bytes());
 }

@@ -1,8 +1,8 @@
 //! Admission control and request metrics for the etcd port. etcd clients are subject to the same limits as
 //! Quorate's own.
 //!
-//! A stream of many pages is admitted once as a whole, so it is never refused midway. Keep-alives are always
-//! admitted: a lease that expires because its node is busy causes more work than it saves.
+//! A stream of many pages is admitted once as a whole, so it is never refused midway. Keep-alives and revocations
+//! are always admitted: a lost lease or an unreleased lock causes more work than it saves.
 
 use bytes::Bytes;
 use quorate_cluster::access::view::AccessError;
@@ -39,25 +39,45 @@ pub(super) fn admit_etcd(
     bytes: usize,
     from_client: bool,
 ) -> Result<RequestPermit, Status> {
+    check_serving(gateway, from_client)?;
+    gateway.admission().admit(bytes).map_err(to_etcd_status)
+}
+
+/// Like [`admit_etcd`], but also waits for CPU time, for at most half of the time until `deadline`.
+pub(super) async fn enter_etcd(
+    gateway: &Gateway,
+    bytes: usize,
+    from_client: bool,
+    deadline: Instant,
+) -> Result<RequestPermit, Status> {
+    check_serving(gateway, from_client)?;
+    gateway.admission().enter(bytes, deadline).await.map_err(to_etcd_status)
+}
+
+fn check_serving(gateway: &Gateway, from_client: bool) -> Result<(), Status> {
     if gateway.is_stopping() || gateway.node().refusal().is_some() {
         return Err(errors::stopped());
     }
     if from_client {
         gateway.check_clock().map_err(to_etcd_status)?;
     }
-    gateway.admission().admit(bytes).map_err(to_etcd_status)
+    Ok(())
 }
 
-/// Like [`admit_etcd`], but returns `None` for calls that are exempt or were admitted as part of
+/// Like [`enter_etcd`], but returns `None` for calls that are exempt or were admitted as part of
 /// a stream.
-pub(super) fn admit_etcd_call(
+pub(super) async fn admit_etcd_call(
     gateway: &Gateway,
     call: &Call,
     from_client: bool,
+    deadline: Instant,
 ) -> Result<Option<RequestPermit>, Status> {
     match call {
+        Call::Command(it) if matches!(it.operation, Some(command::Operation::LeaseRevoke(_))) => {
+            check_serving(gateway, from_client).map(|()| None)
+        }
         Call::Command(_) | Call::Range(_) | Call::Lease(_) => {
-            admit_etcd(gateway, call.encoded_len(), from_client).map(Some)
+            enter_etcd(gateway, call.encoded_len(), from_client, deadline).await.map(Some)
         }
         Call::Page(_) | Call::Keep(_) | Call::Look(_) => Ok(None),
     }
@@ -76,7 +96,7 @@ impl EtcdStore {
             return self.route_call(&call, deadline).await;
         };
         let arrived = Instant::now();
-        let result = match admit_etcd_call(&self.gateway, &call, true) {
+        let result = match admit_etcd_call(&self.gateway, &call, true, deadline).await {
             Ok(_admitted) => self.route_call(&call, deadline).await,
             Err(status) => Err(status),
         };

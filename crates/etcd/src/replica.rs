@@ -59,7 +59,7 @@ async fn serve_forwarded(gateway: &Gateway, range: RangeId, call: EtcdCall) -> E
     if view.id != range || gateway.is_stopping() {
         return reply_to_wire(Err(Unserved::Elsewhere { hint: None }));
     }
-    let _admitted = match admit_etcd_call(gateway, &call, false) {
+    let _admitted = match admit_etcd_call(gateway, &call, false, deadline).await {
         Ok(admitted) => admitted,
         Err(status) => return reply_to_wire(Err(status.into())),
     };

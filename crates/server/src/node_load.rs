@@ -79,6 +79,7 @@ fn load(busy: &Trend, size: &Trend) -> NodeLoad {
         cpu_share: share.map(|seconds| (seconds / cpus).clamp(0.0, 1.0)),
         data_bytes: size.last().unwrap_or(0.0) as u64,
         growth_bytes_a_day: growth.map(|bytes| (bytes * DAY_SECONDS as f64) as i64),
+        ..NodeLoad::default()
     }
 }
 

@@ -26,7 +26,7 @@ use quorate_gateway::{
     start_eventual,
 };
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{Departure, Environment, RaftNode, RaftNodeOptions, StartError};
+use quorate_raft::{Departure, Environment, NodeLoad, RaftNode, RaftNodeOptions, StartError};
 use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk, ReservedDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
@@ -343,7 +343,8 @@ async fn serve(
     };
 
     let load = node_load::start(options.dir.clone());
-    node.raft.set_load(move || *load.borrow());
+    let gate = node.gateway.admission().gate().clone();
+    node.raft.set_load(move || NodeLoad { is_overloaded: gate.is_overloaded(), ..*load.borrow() });
     node.gateway.admin().spawn_nodes_wanted_metric();
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
     metrics::gauge!("quorate_engine_memory_max_bytes").set(options.memory.engine_bytes as f64);

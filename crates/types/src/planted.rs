@@ -294,6 +294,8 @@ bugs! {
     QuiescedAfterRestart = "quiesced-after-restart",
     /// A stalled disk is not detected, and eventual writes wait for it.
     IgnoreStalledDisk = "ignore-stalled-disk",
+    /// A node executes all requests at once, however little CPU time it has.
+    AdmitEverything = "admit-everything",
     /// Siblings are not limited by bytes, and a key is always absorbed in one log entry.
     AbsorbWholeKeys = "absorb-whole-keys",
 

@@ -334,6 +334,16 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         let remedies = cluster.for_full_disk(node);
         notices.push(Notice::new(Urgency::Soon, text, &remedies));
     }
+    if node.overloaded {
+        let text = format!(
+            "Node {id} has lacked the CPU time for some requests within the last five minutes."
+        );
+        let remedies = [(
+            "Give it more CPU time, add nodes, or reduce the load. To find the busiest keys:",
+            "quorate status".to_owned(),
+        )];
+        notices.push(Notice::new(Urgency::Soon, text, &remedies));
+    }
     if node.apply_lag > LAG_MAX_ENTRIES {
         let text = format!("Node {id} is lagging by {} committed entries.", node.apply_lag);
         let remedies = [("Find the lagging replica:", "quorate ranges".to_owned())];

@@ -58,6 +58,7 @@ pub fn status_as_json(status: &v1::StatusResponse) -> Value {
             "data_bytes": node.data_bytes,
             "growth_bytes_a_day": node.growth_bytes_a_day,
             "processor_share": node.processor_share.map(round_share),
+            "overloaded": node.overloaded,
             "apply_lag": node.apply_lag,
             "trouble": node.trouble,
             "alarms": node.alarms,

@@ -1,9 +1,12 @@
 //! The IDs by which ranges recognize the retries of a write.
 
+use std::time::Duration;
+
 use quorate_eventual::EventualError;
 use quorate_proto::v1::{self, pipeline_request::Request};
 
 use crate::causality::Causality;
+use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::request_ids::{Stamp, WriteId, request_id_to_wire};
 use crate::request::validate;
@@ -11,11 +14,30 @@ use crate::request::validate;
 impl Causality {
     /// The client's request ID, or a new one if it sent none.
     pub fn resolve_write_id(&self, id: Option<&v1::RequestId>) -> Result<WriteId, GatewayError> {
+        self.write_id_before(id, Duration::ZERO)
+    }
+
+    /// Like [`Causality::resolve_write_id`], but does not mistake a wait on this node for a slow client clock.
+    pub(crate) fn write_id_on_arrival(
+        &self,
+        id: Option<&v1::RequestId>,
+        context: &Context,
+    ) -> Result<WriteId, GatewayError> {
+        self.write_id_before(id, context.arrived.elapsed())
+    }
+
+    fn write_id_before(
+        &self,
+        id: Option<&v1::RequestId>,
+        waited: Duration,
+    ) -> Result<WriteId, GatewayError> {
         let Some(id) = id else {
             return Ok(self.request_ids.next(self.node.clock()));
         };
         validate::request_id(id)?;
-        Ok(WriteId::from_wire(id, self.node.expiry_clock()))
+        let mut clock = self.node.expiry_clock();
+        clock.now = clock.now.saturating_sub(waited);
+        Ok(WriteId::from_wire(id, clock))
     }
 
     /// Refuses an eventual write whose time contradicts this node's clock, if its client can correct that time. The
@@ -33,9 +55,10 @@ impl Causality {
     pub(crate) fn clock_of_batch(
         &self,
         id: Option<&v1::RequestId>,
+        context: &Context,
     ) -> Result<v1::ClientClock, GatewayError> {
         let Some(id) = id else { return Ok(v1::ClientClock::Unspecified) };
-        let id = self.resolve_write_id(Some(id))?;
+        let id = self.write_id_on_arrival(Some(id), context)?;
         self.refuse_skewed(&id)?;
         if matches!(id.stamp, Stamp::Ahead(_)) {
             return Err(EventualError::RetryUnknown.into());

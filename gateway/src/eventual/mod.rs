@@ -8,7 +8,6 @@ mod pages;
 mod placements;
 pub(crate) mod raft_adapter;
 mod split_retries;
-mod write_limiter;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,13 +22,12 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
-use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision};
+use quorate_types::{Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
 use crate::causality::session::{Session, Views, describe_missing};
 use crate::causality::write_context::WrittenKey;
-use crate::eventual::write_limiter::WriteLimiter;
 use crate::request::consistency::{self, EventualPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -56,12 +54,6 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) request_id: WriteId,
     /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
     pub(crate) is_at_most_once: bool,
-}
-
-impl EventualWrite<'_> {
-    fn waits_for_other_nodes(&self) -> bool {
-        !self.plan.strong.is_empty() || self.plan.rungs.iter().any(|it| it.copies != Copies::One)
-    }
 }
 
 /// The result of an eventual write.
@@ -106,7 +98,6 @@ pub(crate) struct EventualPath {
     eventual_store: EventualNode,
     router: Arc<Router>,
     causality: Arc<Causality>,
-    limiter: Arc<WriteLimiter>,
 }
 
 impl EventualPath {
@@ -116,7 +107,7 @@ impl EventualPath {
         router: Arc<Router>,
         causality: Arc<Causality>,
     ) -> EventualPath {
-        EventualPath { node, eventual_store, router, causality, limiter: WriteLimiter::new() }
+        EventualPath { node, eventual_store, router, causality }
     }
 
     fn eventual_receipt(
@@ -167,10 +158,6 @@ impl EventualPath {
     ) -> Result<T, GatewayError> {
         let key_ref = &write.key_ref;
         self.causality.refuse_skewed(&write.request_id)?;
-        // The sender of a forwarded write has admitted it, and would take a wait for a lost response.
-        let is_limited = context.forwarded.is_none() && write.waits_for_other_nodes();
-        let permit =
-            if is_limited { Some(self.limiter.admit(context.deadline).await?) } else { None };
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
         let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {
@@ -204,8 +191,7 @@ impl EventualPath {
         self.causality.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node.value_timestamp();
         let expiry = write.expiry.to_stored(now, &self.node);
-        // A rung whose budget was spent in the queue would fall back, and add to the overload.
-        let mut deadline = context.arrived + permit.as_ref().map_or(Duration::ZERO, |it| it.waited);
+        let mut deadline = context.arrived;
         let mut until = |budget: Option<Duration>| {
             let next = budget.map_or(context.deadline, |budget| deadline + budget);
             deadline = next.min(context.deadline);
@@ -351,7 +337,9 @@ impl EventualPath {
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
             expiry,
-            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend = |request_id| Request::Put(v1::PutRequest { request_id, ..request.clone() });
@@ -380,7 +368,9 @@ impl EventualPath {
             update: Update::Delete,
             context: request.context.as_ref(),
             expiry: Expiry::Never,
-            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend =
@@ -414,7 +404,9 @@ impl EventualPath {
             update,
             context: request.context.as_ref(),
             expiry: Expiry::from_ttl(ttl),
-            request_id: self.causality.resolve_write_id(request.request_id.as_ref())?,
+            request_id: self
+                .causality
+                .write_id_on_arrival(request.request_id.as_ref(), &context)?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
         let resend =

@@ -10,7 +10,6 @@ use quorate_types::limits::RESPONSE_MAX_BYTES;
 use crate::expiry::check_clock_for_ttl;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
-use crate::request::admission::RequestPermit;
 use crate::request::context::Context;
 use crate::request::digest::digest_of;
 use crate::request::errors::GatewayError;
@@ -67,7 +66,12 @@ impl Gateway {
     }
 
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
-        let _admitted = self.admit(request, &context)?;
+        self.check_serving(request, &context)?;
+        // An expired lease or an unreleased lock causes more work than the request does.
+        let _admitted = match request {
+            Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_) => None,
+            _ => Some(self.admission().enter(request_bytes(request), context.deadline).await?),
+        };
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
             self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }
@@ -105,13 +109,13 @@ impl Gateway {
         }
     }
 
-    fn admit(&self, request: &Request, context: &Context) -> Result<RequestPermit, GatewayError> {
+    fn check_serving(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
         self.shared.lifecycle.check_serving()?;
         if context.forwarded.is_none() {
             self.check_clock()?;
             check_clock_for_ttl(self.node(), request)?;
         }
-        self.admission().admit(request_bytes(request))
+        Ok(())
     }
 
     /// Refuses client writes to a read-only copy.

@@ -118,6 +118,14 @@ const ALERTS: &[Alert] = &[
         action: "Run `quorate explain KEY` to see which levels are available, and why the others are not.",
     },
     Alert {
+        name: "QuorateOverloaded",
+        expr: "rate(quorate_gateway_queue_refused_total[2m]) > 0",
+        for_duration: "5m",
+        severity: Severity::Warning,
+        summary: "{{ $labels.instance }} is refusing requests for lack of CPU time",
+        action: "Give the node more CPU time, add nodes, or reduce the load. Run `quorate advise`.",
+    },
+    Alert {
         name: "QuorateDiskSlow",
         expr: "histogram_quantile(0.99, sum by (instance, le) (rate(quorate_log_fsync_seconds_bucket[5m]))) > 0.1",
         for_duration: "10m",

@@ -64,7 +64,7 @@ impl Operations {
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
         let session = self.causality.session(keyspace, request.consistency.as_ref())?;
-        let clock = self.causality.clock_of_batch(request.request_id.as_ref())?;
+        let clock = self.causality.clock_of_batch(request.request_id.as_ref(), &context)?;
         let mut budget = ResponseBudget::new(&self.admission);
         let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());

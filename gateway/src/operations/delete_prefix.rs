@@ -100,7 +100,7 @@ impl Operations {
         request: v1::DeleteRequest,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
-        self.causality.clock_of_batch(request.request_id.as_ref())?;
+        self.causality.clock_of_batch(request.request_id.as_ref(), &context)?;
         let step = Step { operations: self, keyspace, plan, request, context };
         let Some(page) = step.decode_token().await? else {
             return step.continue_at(Bytes::new(), v1::DeleteResponse::default()).await;

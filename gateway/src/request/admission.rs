@@ -1,16 +1,18 @@
 //! Admission control: limits the number and total size of the requests that a node processes at a time. Above
 //! a limit, a request fails with `RESOURCE_EXHAUSTED` and a retry delay, before any work is done.
 //!
-//! There are only counters and no queue: rejected clients retry. Per-stream limits are in `pipeline`. A
-//! range's log applies its own backpressure, whose error is passed through.
+//! A request that fits then waits for CPU time at the `gate`. Per-stream limits are in `pipeline`. A range's log
+//! applies its own backpressure, whose error is passed through.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_types::Effect;
+use tokio::time::Instant;
 
 use crate::request::errors::GatewayError;
+use crate::request::gate::{Gate, Turn};
 
 /// Default limit on the requests in flight on one node.
 pub(crate) const REQUESTS_MAX_DEFAULT: usize = 16_384;
@@ -64,6 +66,7 @@ struct Counts {
 pub struct Admission {
     limits: Limits,
     counts: Arc<Counts>,
+    gate: Arc<Gate>,
 }
 
 /// A permit for one request; released when dropped.
@@ -71,6 +74,7 @@ pub struct Admission {
 pub struct RequestPermit {
     counts: Arc<Counts>,
     bytes: usize,
+    turn: Option<Turn>,
 }
 
 /// A memory reservation for one large response; released when dropped.
@@ -121,10 +125,34 @@ impl Drop for AssemblyReservation {
 impl Admission {
     /// Creates a controller with nothing in flight.
     pub fn new(limits: Limits) -> Admission {
-        Admission { limits, counts: Arc::default() }
+        Admission { limits, counts: Arc::default(), gate: Arc::default() }
     }
 
-    /// Admits a request of `bytes`. The size limit does not apply while no other bytes are in flight, so no
+    /// Admits a request of `bytes`, once the node has CPU time for it.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`, without effect: a limit would be exceeded, or half of the time until `deadline` has passed.
+    pub async fn enter(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<RequestPermit, GatewayError> {
+        let mut permit = self.admit(bytes)?;
+        permit.turn = match self.gate.try_enter() {
+            // Boxed: this is rare, and would enlarge the future of every request.
+            None => Some(Box::pin(self.gate.wait(deadline)).await?),
+            turn => turn,
+        };
+        Ok(permit)
+    }
+
+    /// The queue in which requests wait for CPU time.
+    pub fn gate(&self) -> &Arc<Gate> {
+        &self.gate
+    }
+
+    /// Counts a request of `bytes`, without waiting at the gate. The size limit does not apply while no other bytes are in flight, so no
     /// request is permanently too large.
     ///
     /// # Errors
@@ -134,7 +162,7 @@ impl Admission {
         let requests = self.counts.requests.fetch_add(1, Ordering::Relaxed);
         let queued = self.counts.request_bytes.fetch_add(bytes, Ordering::Relaxed);
         // From here on, dropping the guard decrements both counters.
-        let permit = RequestPermit { counts: Arc::clone(&self.counts), bytes };
+        let permit = RequestPermit { counts: Arc::clone(&self.counts), bytes, turn: None };
         if requests >= self.limits.requests_max {
             return Err(overloaded(
                 "the number of requests in flight",

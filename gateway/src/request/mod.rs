@@ -9,6 +9,7 @@ pub mod deadline;
 pub(crate) mod digest;
 pub mod errors;
 pub mod fields;
+pub mod gate;
 pub mod handler;
 pub mod key;
 pub(crate) mod ladder;

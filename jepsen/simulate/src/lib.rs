@@ -37,6 +37,7 @@ mod milestones;
 mod model;
 mod node;
 mod obligations;
+mod overload;
 mod path_races;
 mod plan;
 mod receipts;

@@ -17,6 +17,7 @@ use crate::history::Violation;
 use crate::idle_faults::interrupt_idle_cluster;
 use crate::invariants::InvariantChecker;
 use crate::known_failures::{self, KNOWN_FAILURES, KnownViolation};
+use crate::overload::stall_under_load;
 use crate::plan::{Family, Plan};
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::situations::{Situation, Situations};
@@ -266,6 +267,9 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
     upgrade.iter().for_each(tokio::task::JoinHandle::abort);
     if plan.settings.interrupts_idle_cluster && world.can_take_more_faults() {
         interrupt_idle_cluster(world).await;
+    }
+    if plan.settings.overloads && world.can_take_more_faults() {
+        stall_under_load(world).await;
     }
     world.check_entry_sizes();
     // A failure from just before healing surfaces a moment later, so the reaper runs until now.

@@ -71,6 +71,8 @@ pub struct Settings {
     pub restarts_nodes: bool,
     /// Whether a fault interrupts an operation after the cluster has recovered and become idle.
     pub interrupts_idle_cluster: bool,
+    /// Whether requests finally cost CPU time, and all CPUs stall under load.
+    pub overloads: bool,
     /// Whether the host of a killed process refuses connections. Otherwise it is silent, as behind a firewall.
     pub refuses_connections: bool,
     /// Whether every new process receives duplicates of its predecessor's messages.
@@ -185,6 +187,7 @@ pub const SETTINGS: &[Setting] = &[
     setting!("busy", flag stays_busy, UNSCRIPTED, |it| it.percent(30)),
     setting!("rolling-restart", flag restarts_nodes, UNSCRIPTED, |it| it.percent_in(&[All], 15)),
     setting!("idle-fault", flag interrupts_idle_cluster, UNSCRIPTED, |it| it.percent_in(&[All, Topology, Regions], 25)),
+    setting!("overload", flag overloads, UNSCRIPTED, |it| it.percent_in(&[All], 5)),
     setting!("refused-connections", flag refuses_connections, ANY, |it| it.percent(70) * u64::from(it.family != Calm)),
     setting!("redelivery", flag redelivers_after_restart, |it| it != Levels, |it| it.percent_in(&[All], 30)),
     setting!("late-attempts", flag holds_attempts, WITH_CLIENTS, |it| it.write_fault(25)),

@@ -129,7 +129,8 @@ where
     /// Drops the phases and faults after the violation. That makes all further runs cheaper.
     fn drop_the_end(&mut self) {
         self.change(|Plan { settings, .. }| {
-            (settings.restarts_nodes, settings.interrupts_idle_cluster) = (false, false)
+            (settings.restarts_nodes, settings.interrupts_idle_cluster, settings.overloads) =
+                (false, false, false)
         });
         self.change(|plan| plan.settings.checks_liveness = false);
         self.change(|plan| plan.faults.clear());

@@ -17,7 +17,7 @@ const RUNS_MAX: u64 = 100;
 /// Searches skip longer runs, which cost several short ones each.
 const TIME_MAX: Duration = Duration::from_secs(8);
 /// A search has none of these final phases unless it enables one.
-const QUICK_END: &str = "liveness=0 rolling-restart=0 idle-fault=0";
+const QUICK_END: &str = "liveness=0 rolling-restart=0 idle-fault=0 overload=0";
 const HOUR_MS: i64 = 3_600_000;
 
 /// Parses words that name a scenario or a workload, or that set `nodes`, `clients`, `seconds` or a setting.
@@ -136,6 +136,7 @@ searches! {
     estimate_ignores_losses: EstimateIgnoresLosses in "network siblings" => "estimate of",
     no_check_quorum: NoCheckQuorum in "network registers liveness=1" if deafens_a_node => "",
     ignore_stalled_disk: IgnoreStalledDisk in "disks mixed liveness=1" if |it| lasting(it).any(|it| matches!(it.fault, Fault::StallDisk(_))) => "",
+    admit_everything: AdmitEverything in "calm registers seconds=1 overload=1" => "after a stall",
     quiesced_after_restart: QuiescedAfterRestart in "calm registers seconds=1 rolling-restart=1" => "",
 }
 

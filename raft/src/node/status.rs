@@ -27,6 +27,8 @@ pub struct NodeLoad {
     pub data_bytes: u64,
     /// Growth of the data directory per day, negative if it shrinks. `None` if there are too few samples.
     pub growth_bytes_a_day: Option<i64>,
+    /// Whether the node has recently lacked the CPU time for some requests.
+    pub is_overloaded: bool,
 }
 
 /// Returns the current load.
@@ -192,6 +194,7 @@ impl Inner {
             processor_share: load.cpu_share,
             data_bytes: load.data_bytes,
             growth_bytes_a_day: load.growth_bytes_a_day,
+            overloaded: load.is_overloaded,
         };
         wire::StatusResponse {
             node: Some(node),

@@ -1,0 +1,257 @@
+//! The gate: the one queue in which a node's requests wait for CPU time, before they have had any effect.
+//!
+//! Without it, all requests of an overloaded node would share the CPU, and all would time out. The gate lets only as many
+//! execute as can finish soon (`limit`), and refuses a request that has waited for half of its timeout. The queue is
+//! first in, first out. Only while it is long and loses requests does it serve the newest first (adaptive LIFO), because
+//! the oldest may be about to be abandoned.
+//!
+//! A request that has been executing for long waits for something else, such as a partition. It no longer counts, so it
+//! keeps no other request out. That time is counted in ticks, which are rare while the CPU is saturated.
+
+mod limit;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use metrics::{counter, histogram};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Effect, probe};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+use tracing_mutex::parkinglot::Mutex;
+
+use self::limit::{LIMIT_MIN, Limit, Sample, TARGET_LATENCY};
+use crate::request::errors::GatewayError;
+
+/// The interval between adjustments of the limit, while the node is busy.
+const TICK: Duration = Duration::from_millis(10);
+/// A request counts as executing for one to two generations.
+const GENERATION_TICKS: u64 = 20;
+/// The interval between searches for the waiting requests that must be refused.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
+/// The newest request may be served first for this long after one was lost.
+const NEWEST_FIRST_TIME: Duration = Duration::from_secs(1);
+/// A node reports overload for this long after it has lost a request.
+const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
+
+/// The CPU of a simulated node, on which tasks would otherwise take no time.
+pub trait SimulatedCpu: Debug + Send + Sync {
+    /// Queues the work of one request, and returns when it will be done.
+    fn schedule_request(&self) -> Instant;
+    /// When all queued work will be done.
+    fn idle_at(&self) -> Instant;
+}
+
+/// The gate of one node.
+#[derive(Debug, Default)]
+pub struct Gate {
+    state: Mutex<State>,
+    cpu: OnceLock<Arc<dyn SimulatedCpu>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    limit: Limit,
+    /// The executing requests that were admitted in this generation, and in the one before.
+    executing: [usize; 2],
+    generation: u64,
+    completed: u64,
+    waiting: VecDeque<Waiter>,
+    /// When a waiting request was last refused, or abandoned by its client.
+    lost_at: Option<Instant>,
+    is_ticking: bool,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    refuse_at: Instant,
+    /// Gets the generation of its admission. Dropping it refuses the request.
+    admit: oneshot::Sender<u64>,
+}
+
+/// Counts a request as executing until it is dropped.
+#[derive(Debug)]
+pub(super) struct Turn {
+    gate: Arc<Gate>,
+    generation: u64,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut state = self.gate.state.lock();
+        let age = (state.generation - self.generation) as usize;
+        if let Some(executing) = state.executing.get_mut(age) {
+            *executing -= 1;
+        }
+        state.completed += 1;
+        if !state.waiting.is_empty() {
+            state.admit_waiting(Instant::now());
+        }
+    }
+}
+
+impl Waiter {
+    fn is_lost(&self, now: Instant) -> bool {
+        now >= self.refuse_at || self.admit.is_closed()
+    }
+}
+
+impl State {
+    fn executing(&self) -> usize {
+        self.executing.iter().sum()
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.executing() < self.limit.get() || is_planted(Bug::AdmitEverything)
+    }
+
+    fn has_lost_within(&self, time: Duration, now: Instant) -> bool {
+        self.lost_at.is_some_and(|at| now - at < time)
+    }
+
+    fn admit_waiting(&mut self, now: Instant) {
+        while self.has_capacity() {
+            let is_newest_first = self.waiting.len() > self.limit.get()
+                && self.has_lost_within(NEWEST_FIRST_TIME, now);
+            let next =
+                if is_newest_first { self.waiting.pop_back() } else { self.waiting.pop_front() };
+            let Some(waiter) = next else { return };
+            // If the request is cancelled before it reads this, it counts until its generation ends.
+            if !waiter.is_lost(now) && waiter.admit.send(self.generation).is_ok() {
+                self.executing[0] += 1;
+            } else {
+                self.lost_at = Some(now);
+            }
+        }
+    }
+
+    fn refuse_overdue(&mut self, now: Instant) {
+        let count = self.waiting.len();
+        self.waiting.retain(|waiter| !waiter.is_lost(now));
+        if self.waiting.len() < count {
+            self.lost_at = Some(now);
+        }
+    }
+}
+
+impl Gate {
+    /// Admits a request at once, or returns `None` if it must call [`Gate::wait`].
+    pub(super) fn try_enter(self: &Arc<Self>) -> Option<Turn> {
+        if self.cpu.get().is_some() {
+            return None;
+        }
+        self.enter(&mut self.state.lock())
+    }
+
+    fn enter(self: &Arc<Self>, state: &mut State) -> Option<Turn> {
+        if !state.is_ticking && state.executing() >= LIMIT_MIN {
+            state.is_ticking = true;
+            tokio::spawn(self.clone().tick_while_busy());
+        }
+        (state.waiting.is_empty() && state.has_capacity()).then(|| {
+            state.executing[0] += 1;
+            Turn { gate: self.clone(), generation: state.generation }
+        })
+    }
+
+    /// Waits for a request's turn, for at most half of the time until `deadline`.
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`, without effect.
+    pub(super) async fn wait(self: &Arc<Self>, deadline: Instant) -> Result<Turn, GatewayError> {
+        let started = Instant::now();
+        let (admit, admitted) = oneshot::channel();
+        let turn = {
+            let mut state = self.state.lock();
+            let turn = self.enter(&mut state);
+            if turn.is_none() {
+                let refuse_at = started + deadline.saturating_duration_since(started) / 2;
+                state.waiting.push_back(Waiter { refuse_at, admit });
+            }
+            turn
+        };
+        let turn = match turn {
+            Some(turn) => turn,
+            None => {
+                let generation = admitted.await.map_err(|_| self.refusal())?;
+                histogram!("quorate_gateway_queue_seconds").record(started.elapsed());
+                Turn { gate: self.clone(), generation }
+            }
+        };
+        if let Some(cpu) = self.cpu.get() {
+            sleep_until(cpu.schedule_request()).await;
+        }
+        Ok(turn)
+    }
+
+    fn refusal(&self) -> GatewayError {
+        probe!("admission: request refused for lack of CPU time");
+        counter!("quorate_gateway_queue_refused_total").increment(1);
+        GatewayError::Overloaded {
+            what: "the number of requests that this node has CPU time for",
+            limit: format!("{} at a time", self.state.lock().limit.get()).into(),
+            effect: Effect::None,
+        }
+    }
+
+    /// The number of waiting requests.
+    pub(crate) fn waiting(&self) -> usize {
+        self.state.lock().waiting.len()
+    }
+
+    /// Whether a request has waited in vain within the last five minutes.
+    pub fn is_overloaded(&self) -> bool {
+        self.state.lock().has_lost_within(OVERLOAD_REPORT_TIME, Instant::now())
+    }
+
+    /// Makes requests take time on `cpu`. Only the first call has an effect.
+    pub fn simulate(&self, cpu: Arc<dyn SimulatedCpu>) {
+        let _ = self.cpu.set(cpu);
+    }
+
+    async fn tick_while_busy(self: Arc<Self>) {
+        let started = Instant::now();
+        let (mut busy_at, mut swept_at) = (started, started);
+        for tick in 1_u64.. {
+            let due = Instant::now() + TICK;
+            sleep_until(due).await;
+            let busy = match self.cpu.get() {
+                Some(cpu) => {
+                    sleep_until(cpu.idle_at()).await;
+                    started.elapsed()
+                }
+                None => runtime_busy_time(),
+            };
+            let (mut state, now) = (self.state.lock(), Instant::now());
+            let has_waiters = !state.waiting.is_empty();
+            if has_waiters || state.executing() >= LIMIT_MIN {
+                busy_at = now;
+            } else if now - busy_at > 4 * TARGET_LATENCY {
+                (state.limit, state.is_ticking) = (Limit::default(), false);
+                return;
+            }
+            let sample = Sample { at: now, completed: state.completed, busy };
+            state.limit.adjust(sample, now - due, has_waiters);
+            if tick.is_multiple_of(GENERATION_TICKS) {
+                (state.executing, state.generation) =
+                    ([0, state.executing[0]], state.generation + 1);
+            }
+            if now - swept_at >= SWEEP_INTERVAL {
+                swept_at = now;
+                state.refuse_overdue(now);
+            }
+            state.admit_waiting(now);
+        }
+    }
+}
+
+/// The time that the threads of the current runtime have spent on tasks.
+fn runtime_busy_time() -> Duration {
+    let metrics = tokio::runtime::Handle::current().metrics();
+    (0..metrics.num_workers()).map(|worker| metrics.worker_total_busy_duration(worker)).sum()
+}
