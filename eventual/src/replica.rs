@@ -42,6 +42,7 @@ mod in_transit;
 mod inheritance;
 mod local_write;
 pub(crate) mod log_entry;
+mod log_latency;
 mod log_tail;
 mod maintenance;
 mod mark;
@@ -160,6 +161,8 @@ pub(crate) struct Replica {
     mark: AtomicU64,
     /// Whether the last read that waited for the log did so in vain. The next one then asks for log tails at once.
     pub(crate) is_log_slow: AtomicBool,
+    /// How long the log has taken for this node's last write that waited for it.
+    pub(crate) log_latency: log_latency::LogLatency,
     /// The dots of the hints that earlier processes have stored.
     pub(crate) hints_at_open: Dots,
     state: DiskMutex<State>,

@@ -16,14 +16,17 @@ use crate::coordinator::replicate::{Replication, StoredWrite};
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
+use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::replica::{OutgoingWrite, Replica};
 
 /// How long a write at `one` waits for others to share its log entry.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The pause while no such write is in transit.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
-/// A batch that is not committed within this time takes the Dynamo path.
+/// A batch that is not committed within this time takes the Dynamo path, unless the log or this node is just slow.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// The limit in those cases.
+const COMMIT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// The mean time between two measurements of a peer, at least.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -89,8 +92,13 @@ impl Batches {
         let items: Vec<_> = writes.map(|it| (it.key.clone(), it.delta.state().encode())).collect();
         let keys = items.len() as u64;
         let proposal = Proposal::Writes { items, dots: dots.to_bytes() };
-        let deadline = Instant::now() + COMMIT_TIMEOUT;
-        let is_committed = self.logs.propose(replica.range, &proposal, deadline).await.is_ok();
+        let started = Instant::now();
+        let is_committed = tokio::select! {
+            biased;
+            it = self.logs.propose(replica.range, &proposal, started + COMMIT_TIMEOUT_MAX) => it.is_ok(),
+            () = sleep_while_running(replica.log_latency.timeout(COMMIT_TIMEOUT)) => false,
+        };
+        replica.log_latency.record(is_committed.then(|| started.elapsed()));
         if is_committed {
             let (lag, now) =
                 (metrics::histogram!("quorate_absorption_lag_seconds"), Instant::now());
@@ -133,6 +141,13 @@ impl Batches {
             pending_sync: None,
         };
         Replication::begin(&self.replicator, stored, self.host.targets(&placement.holders));
+    }
+}
+
+/// Sleeps in short steps, so that the time in which this node gets no CPU time mostly does not count.
+async fn sleep_while_running(time: Duration) {
+    for _ in 0..time.as_millis().div_ceil(REACHABILITY_INTERVAL.as_millis()) {
+        tokio::time::sleep(REACHABILITY_INTERVAL).await;
     }
 }
 

@@ -285,14 +285,17 @@ impl LocalWriter<'_> {
         let Some(rung) = rungs.first().filter(|_| request.strong.is_empty()) else {
             return self.try_rungs(&applied.record, strong).await;
         };
-        // Half of the time is left for the Dynamo path.
-        let now = Instant::now();
-        let deadline = now + writer.host.step_timeout_max(placement).min((rung.deadline - now) / 2);
+        // Half of the time is left for the Dynamo path, or a quarter while the log is responding slowly.
+        let (now, latency) = (Instant::now(), &self.replica.log_latency);
+        let remaining = rung.deadline - now;
+        let usual = writer.host.step_timeout_max(placement).min(remaining / 2);
+        let deadline = now + latency.timeout(usual).min(remaining * 3 / 4);
         let attempt =
             LogAttempt { is_blind: needs_marks, ..self.log_attempt(&applied.record, true) };
         let asked = writer.logs.attempt(request.range, placement, &attempt, deadline);
-        let outcome = writer.logs.while_reachable(request.range, asked).await;
-        Ok(outcome.and_then(Result::ok).unwrap_or_default())
+        let outcome = writer.logs.while_reachable(request.range, asked).await.and_then(Result::ok);
+        latency.record(outcome.as_ref().map(|_| now.elapsed()));
+        Ok(outcome.unwrap_or_default())
     }
 
     /// Updates a write with what the log has done.

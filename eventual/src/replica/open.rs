@@ -72,6 +72,7 @@ impl Replica {
             rows,
             committed_state,
             is_log_slow: false.into(),
+            log_latency: Default::default(),
             has_inherited: AtomicBool::new(false),
             attempts,
             mark: MARK_UNABSORBED.into(),
