@@ -136,7 +136,13 @@ enum Identity {
 impl Key<'_> {
     fn identity(&self, side: usize, dot: Dot, value: &Value) -> Identity {
         if !self.is_typed {
-            return Identity::Value(value.timestamp, value.payload.clone());
+            // A rewrite changes the payload of one copy, but not its timestamp.
+            let mut copies = self.states.iter().flat_map(|state| state.live());
+            let is_rewritten = copies.any(|(_, it)| {
+                it.timestamp == value.timestamp && it.amendments.rewritten > Timestamp::ZERO
+            });
+            let payload = if is_rewritten { Bytes::new() } else { value.payload.clone() };
+            return Identity::Value(value.timestamp, payload);
         }
         match Origin::split_payload(&value.payload).0 {
             Some(origin) if self.labels.is_from(1 - side, &origin) => {
@@ -242,6 +248,8 @@ impl Key<'_> {
         for (identity, local) in identities(0) {
             if let (Some(remote), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
                 plan.pairs.push(Pair::of_copy(local, 1, *remote, unpaired[0][&local]));
+                // The next round exchanges the amendments.
+                plan.is_partial |= unpaired[0][&local].amendments != unpaired[1][remote].amendments;
                 paired.insert(identity, false);
                 unpaired[0].remove(&local);
                 unpaired[1].remove(remote);
@@ -426,6 +434,19 @@ mod tests {
             values.sort();
             values
         }
+    }
+
+    #[test]
+    fn a_value_that_was_rewritten_without_a_link_gets_no_sibling() {
+        let mut key = LinkedKeyModel::new(ConflictPolicy::Siblings);
+        key.write(0, Update::Put("plain".into()));
+        key.run_round(1, false);
+        let amendments = Amendments { rewritten: Timestamp(9), ..Amendments::NONE };
+        let seal = |it: &Value| Value { payload: "sealed".into(), amendments, ..it.clone() };
+        let sealed = key.states[0].live().map(|(dot, it)| (*dot, seal(it)));
+        key.states[0] = KeyState::new(sealed, key.states[0].context().clone());
+        key.run_round(1, true);
+        assert_eq!((key.values(0).len(), key.values(1).len(), key.pairs.len()), (1, 1, 1));
     }
 
     #[test]
