@@ -15,10 +15,10 @@ use quorate_raft::machine::live_values;
 use quorate_raft::{CommittedReader, Group};
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
-    Context as Seen, ContextSource, Dot, Dots, KeyState, Value, part_expiries,
+    Context as Seen, ContextSource, Dot, Dots, KeyState, Value, log_dot, part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId};
+use quorate_types::{ConflictPolicy, ExpiryClock, Mode, RangeId, Revision};
 
 use crate::causality::{Causality, typed};
 use crate::planted_bugs;
@@ -160,8 +160,17 @@ impl Causality {
         reader: &CommittedReader<'_>,
     ) -> Result<KeyView, GatewayError> {
         let (version, seen) = group.version_and_seen(&key_ref.key).map_err(from_engine_error)?;
-        let live = live_values(&key_ref.key, version.clone()).map_err(from_engine_error)?;
-        let source = self.context_source(group.range_id(), live.iter());
+        let range = group.range_id();
+        let source = match &version {
+            // The usual case needs no decoding.
+            Some(it) if it.causal.is_none() && it.expiry.is_none() => {
+                ContextSource { range, shown: Some(log_dot(Revision(it.revision))) }
+            }
+            _ => {
+                let live = live_values(&key_ref.key, version.clone()).map_err(from_engine_error)?;
+                self.context_source(range, live.iter())
+            }
+        };
         let mut view = self.version_view(key_ref, version, reader)?;
         view.context = self.seal_context(key_ref, &seen, source);
         view.seen = Some(seen);

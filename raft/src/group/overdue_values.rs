@@ -18,17 +18,13 @@ const WAIT_MAX: Duration = Duration::from_millis(600);
 pub(crate) struct OverdueWait(Mutex<Option<(Timestamp, Instant)>>);
 
 impl Group {
-    /// Waits until no value is overdue, but not for long. Returns the state that the read may use.
+    /// Waits until no value is overdue since `since`, but not for long. Returns the state that the read may use.
     pub(super) async fn await_overdue_values(
         &self,
         at: AppliedState,
+        since: Timestamp,
         deadline: Instant,
     ) -> Result<AppliedState, ReadError> {
-        let Some(since) = at.overdue_at else { return Ok(at) };
-        let wall = self.clock.expiry_clock().wall();
-        if wall < since {
-            return Ok(at);
-        }
         let now = Instant::now();
         let limit = {
             let mut wait = self.overdue_wait.0.lock();
@@ -41,7 +37,7 @@ impl Group {
         probe!("expiry: read waited for overdue values");
         let limit = limit.min(now + deadline.saturating_duration_since(now) / 2);
         let is_done = |at: &AppliedState| at.overdue_at != Some(since) || at.has_ended;
-        match Box::pin(self.wait_applied_until(is_done, limit)).await {
+        match self.wait_applied_until(is_done, limit).await {
             Err(ReadError::TimedOut) => Ok(self.applied()),
             result => result,
         }

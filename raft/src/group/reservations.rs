@@ -144,7 +144,10 @@ impl Group {
         mut at: AppliedState,
         deadline: Instant,
     ) -> Result<ReadPoint, ReadError> {
-        at = self.await_overdue_values(at, deadline).await?;
+        if let Some(since) = at.overdue_at.filter(|it| *it <= self.clock.expiry_clock().wall()) {
+            // Boxed: this is rare, and would enlarge the future of every read.
+            at = Box::pin(self.await_overdue_values(at, since, deadline)).await?;
+        }
         if at.may_write && !is_planted(Bug::ReadReserved) {
             let awaited: Vec<Attempt> = {
                 let machine = self.shared.machine.lock();
