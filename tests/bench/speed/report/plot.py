@@ -1,8 +1,8 @@
-"""Draws latency against throughput as SVG: one panel per percentile, and one line per level."""
+"""Draws latency against throughput, and served against offered load, as SVG."""
 
 import math
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from report.table import Figures
 from report.ycsb import CURVE_DEPTHS, CURVE_WORKLOAD, LEVELS, WORKLOADS
@@ -14,6 +14,8 @@ COLORS = ["#000000", "#0072b2", "#56b4e9", "#009e73", "#e69f00", "#d55e00"]
 GRID_COLOR = "#dddddd"
 ROUND_NUMBERS = [digit * 10.0**power for power in range(-3, 8) for digit in (1, 2, 5)]
 RATE_TICKS_MAX = 7
+OVERLOAD_WIDTH = 840
+SERVED_TICKS = [0, 0.25, 0.5, 0.75, 1, 1.25]
 
 
 def render(rounds: Sequence[Figures]) -> str:
@@ -24,19 +26,52 @@ def render(rounds: Sequence[Figures]) -> str:
         f"YCSB {CURVE_WORKLOAD} ({WORKLOADS[CURVE_WORKLOAD]:.0%} reads), Zipfian keys, three nodes. "
         f"Points: {', '.join(map(str, CURVE_DEPTHS))} requests in flight. Lower and further right is better."
     )
-    parts = [
+    parts = [*_header(title, setup), *_panel(medians, "p50", 60), *_panel(medians, "p99", 515)]
+    return "\n".join([*parts, *_legend(LEVELS), "</svg>\n"])
+
+
+def render_overload(curves: Mapping[str, Mapping[float, float]]) -> str:
+    """Plots served against offered load, both relative to each curve's own capacity."""
+    loads = sorted({load for curve in curves.values() for load in curve})
+
+    def position(offered: float, served: float) -> tuple[float, float]:
+        height = served / SERVED_TICKS[-1] * (PANEL_BOTTOM - PANEL_TOP)
+        return 60 + OVERLOAD_WIDTH * offered / loads[-1], PANEL_BOTTOM - height
+
+    setup = "Puts at a fixed rate. Three nodes share a CPU limit. 1 is the capacity with 512 puts in flight."
+    parts = [*_header("Served against offered load", setup), _text(60, PANEL_TOP - 12, "served")]
+    parts.append(_text(60 + OVERLOAD_WIDTH / 2, PANEL_BOTTOM + 40, "offered", "middle"))
+    for load in [0, *loads]:
+        x, y = position(load, 0)
+        parts += [_line([(x, y), (x, PANEL_TOP)], GRID_COLOR, 1), _text(x, y + 20, f"{load:g}", "middle")]
+    for tick in SERVED_TICKS:
+        x, y = position(0, tick)
+        parts.append(_line([(x, y), (x + OVERLOAD_WIDTH, y)], GRID_COLOR, 1))
+        parts.append(_text(x - 8, y + 4, f"{tick:g}", "end"))
+    for curve, color in zip(curves.values(), COLORS, strict=False):
+        parts += _curve([position(*point) for point in curve.items()], color)
+    return "\n".join([*parts, *_legend(curves), "</svg>\n"])
+
+
+def _header(title: str, setup: str) -> list[str]:
+    return [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
         f'width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif"><title>{title}</title>',
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>',
         _text(20, 30, title, size=18),
         _text(20, 52, setup),
-        *_panel(medians, "p50", 60),
-        *_panel(medians, "p99", 515),
     ]
-    for index, (level, color) in enumerate(zip(LEVELS, COLORS, strict=True)):
+
+
+def _legend(names: Iterable[str]) -> Iterator[str]:
+    for index, (name, color) in enumerate(zip(names, COLORS, strict=False)):
         x, y = 30 + index * 148, HEIGHT - 24
-        parts += [_line([(x, y), (x + 20, y)], color, 3), _text(x + 26, y + 4, level)]
-    return "\n".join([*parts, "</svg>\n"])
+        yield from (_line([(x, y), (x + 20, y)], color, 3), _text(x + 26, y + 4, name))
+
+
+def _curve(points: Sequence[tuple[float, float]], color: str) -> Iterator[str]:
+    yield _line(points, color, 2)
+    yield from (f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3.5" fill="{color}"/>' for x, y in points)
 
 
 def _panel(figures: Figures, percentile: str, left: int) -> Iterator[str]:
@@ -65,8 +100,7 @@ def _panel(figures: Figures, percentile: str, left: int) -> Iterator[str]:
     for level, color in zip(LEVELS, COLORS, strict=True):
         names = [f"{level} {depth}" for depth in CURVE_DEPTHS]
         points = [position(figures[f"{name} rate"], figures[f"{name} {percentile}"]) for name in names]
-        yield _line(points, color, 2)
-        yield from (f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3.5" fill="{color}"/>' for x, y in points)
+        yield from _curve(points, color)
 
 
 def _line(points: Sequence[tuple[float, float]], color: str, width: int) -> str:

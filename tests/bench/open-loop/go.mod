@@ -1,0 +1,3 @@
+module quorate.bench/open-loop
+
+go 1.26
