@@ -46,8 +46,8 @@ mod wire;
 mod write_observer;
 
 pub use anti_entropy::repair::RepairResult;
+pub use coordinator::read::scan::{ScanRequest, ScanResult};
 pub use coordinator::read::{ReadRequest, ReadResult};
-pub use coordinator::scan::{ScanRequest, ScanResult};
 pub use coordinator::staleness;
 pub use dependencies::{
     CatchUp, CommittedState, EventualDependencies, KeysPage, LoggedAttempt, Merge, NoLogs,

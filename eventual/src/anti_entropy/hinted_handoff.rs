@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::throttle;
-use crate::coordinator::replication_stats::ReplicationStats;
+use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::HeldHints;

@@ -28,7 +28,7 @@ use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::repair_history::RepairHistory;
 use crate::anti_entropy::replica_moves::MoveState;
 use crate::anti_entropy::throttle;
-use crate::coordinator::replication_stats::ReplicationStats;
+use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
 use crate::host::Host;

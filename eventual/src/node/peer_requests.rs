@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::anti_entropy::repair_requests::{
     handle_join, respond_after_sync, serve_keys, serve_leaves,
 };
-use crate::coordinator::fetches::FETCHES_MAX;
+use crate::coordinator::read::fetches::FETCHES_MAX;
 use crate::error::EventualError;
 use crate::mixed::fence::COLLECT_INLINE_KEYS_MAX;
 use crate::node::EventualNode;

@@ -8,8 +8,8 @@ use quorate_types::query::IndexPlace;
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
+use crate::coordinator::read::scan::{ScanRequest, ScanResult};
 use crate::coordinator::read::{ReadRequest, ReadResult};
-use crate::coordinator::scan::{ScanRequest, ScanResult};
 use crate::coordinator::staleness::ReplicaMeasurements;
 use crate::error::EventualError;
 use crate::mixed::propose::differs;

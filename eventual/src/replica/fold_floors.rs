@@ -3,7 +3,7 @@
 //! An amount that two increments fold is counted twice. An increment is planned from the replica's view or from its
 //! hints, and neither has the folds of the other. So each has a floor, and has every fold of the amounts above it.
 //!
-//! Not here: ladders and slow disks (`coordinator::folds`).
+//! Not here: ladders and slow disks (`coordinator::write::folds`).
 
 /// A floor above all counters.
 pub(crate) const NO_FOLDS: u64 = u64::MAX;

@@ -1,7 +1,7 @@
 //! The writes that this node has coordinated and that are on their way through the log, without an overlay row.
 //!
 //! The view includes them until the local replica of the log has applied them. Each dot must reach the log or the
-//! overlay, or the log's clock would keep a gap; `coordinator::batches` sees to that. A write at `one` is also stored as
+//! overlay, or the log's clock would keep a gap; `coordinator::write::transit` sees to that. A write at `one` is also stored as
 //! a hint, so that it survives a crash or a split like any other. Hinted handoff leaves it alone meanwhile.
 
 use std::collections::{BTreeMap, HashMap};

@@ -16,7 +16,7 @@ const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
 pub(crate) struct AppliedRecord {
     pub(crate) dot: Dot,
     pub(crate) deltas: Vec<Bytes>,
-    /// Deltas that the log must apply first; see `coordinator::local`.
+    /// Deltas that the log must apply first; see `coordinator::write::local`.
     pub(crate) prerequisites: Vec<Bytes>,
     /// What a delete removed.
     pub(crate) removal: Option<Removal>,

@@ -17,8 +17,8 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::replicate::Replication;
-use crate::coordinator::replication_stats::ReplicationStats;
+use crate::coordinator::staleness::replication_stats::ReplicationStats;
+use crate::coordinator::write::replicate::Replication;
 use crate::dependencies::PeerFailure;
 use crate::host::Host;
 use crate::transport::Transport;

@@ -18,10 +18,10 @@ use quorate_types::Copies;
 use quorate_types::causal::{KeyState, Update};
 use tokio::time::Instant;
 
-use crate::coordinator::Writer;
-use crate::coordinator::log_reads::LogRead;
+use crate::coordinator::read::log_reads::LogRead;
 use crate::coordinator::read::{ReadOperation, ReadRequest};
-use crate::coordinator::rungs::{FeasibleRung, recount};
+use crate::coordinator::write::Writer;
+use crate::coordinator::write::rungs::{FeasibleRung, recount};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::request::{Fallback, SessionRequirement, WriteRequest};

@@ -16,9 +16,9 @@ use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, Update};
 use quorate_types::{ConflictPolicy, probe};
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::local::LocalWriter;
-use crate::coordinator::planning::context_without;
-use crate::coordinator::rungs::LogResult;
+use crate::coordinator::write::local::LocalWriter;
+use crate::coordinator::write::planning::context_without;
+use crate::coordinator::write::rungs::LogResult;
 use crate::request::{AppliedWrite, Fallback, Removal};
 use crate::retries::KeyAccess;
 use crate::wire::dots_from_wire;

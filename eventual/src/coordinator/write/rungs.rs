@@ -6,10 +6,10 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Copies, NodeId, Revision, probe};
 use tokio::time::Instant;
 
-use crate::coordinator::legacy;
-use crate::coordinator::local::LocalWriter;
-use crate::coordinator::overlap::CollectedState;
-use crate::coordinator::replicate::{Progress, Waiter, prefers_primaries};
+use crate::coordinator::write::legacy;
+use crate::coordinator::write::local::LocalWriter;
+use crate::coordinator::write::overlap::CollectedState;
+use crate::coordinator::write::replicate::{Progress, Waiter, prefers_primaries};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::quorum::Targets;

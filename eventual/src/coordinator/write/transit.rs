@@ -11,8 +11,8 @@ use quorate_types::{NodeId, RangeId, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::batching::Replicator;
-use crate::coordinator::replicate::{Replication, StoredWrite};
+use crate::coordinator::write::replicate::{Replication, StoredWrite};
+use crate::coordinator::write::replicator::Replicator;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::host::Host;
 use crate::mixed::RaftLogs;
@@ -34,7 +34,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PROBE_BURST: u32 = 32;
 
 /// Runs the tasks of all replicas.
-pub(crate) struct Batches {
+pub(crate) struct Transit {
     host: Arc<Host>,
     logs: Arc<RaftLogs>,
     replicator: Arc<Replicator>,
@@ -42,13 +42,13 @@ pub(crate) struct Batches {
     probed_until: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-impl Batches {
+impl Transit {
     pub(crate) fn new(
         host: Arc<Host>,
         logs: Arc<RaftLogs>,
         replicator: Arc<Replicator>,
-    ) -> Batches {
-        Batches { host, logs, replicator, probed_until: Mutex::default() }
+    ) -> Transit {
+        Transit { host, logs, replicator, probed_until: Mutex::default() }
     }
 
     /// Starts the task of a replica.
@@ -151,12 +151,12 @@ async fn sleep_while_running(time: Duration) {
     }
 }
 
-async fn run(batches: Weak<Batches>, replica: Weak<Replica>) {
+async fn run(transit: Weak<Transit>, replica: Weak<Replica>) {
     loop {
         let is_busy = replica.upgrade().is_some_and(|it| it.has_hints_in_transit());
         tokio::time::sleep(if is_busy { BATCH_DELAY } else { IDLE_PAUSE }).await;
-        let Some((batches, replica)) = batches.upgrade().zip(replica.upgrade()) else { return };
-        if !batches.advance(&replica).await {
+        let Some((transit, replica)) = transit.upgrade().zip(replica.upgrade()) else { return };
+        if !transit.advance(&replica).await {
             return;
         }
     }

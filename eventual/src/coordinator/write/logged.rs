@@ -19,10 +19,10 @@ use quorate_types::{Copies, NodeId, probe};
 use tokio::time::Instant;
 
 use crate::attempts::{COPIES_MAX, KnownAttempt};
-use crate::coordinator::blind_writes::BlindAttempt;
-use crate::coordinator::local::{Durability, LocalWriter};
-use crate::coordinator::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
-use crate::coordinator::{LocalCopy, PlacedWrite, Writer};
+use crate::coordinator::write::blind::BlindAttempt;
+use crate::coordinator::write::local::{Durability, LocalWriter};
+use crate::coordinator::write::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
+use crate::coordinator::write::{LocalCopy, PlacedWrite, Writer};
 use crate::error::EventualError;
 use crate::mixed::LogAttempt;
 use crate::quorum::Acks;
@@ -85,7 +85,7 @@ impl Writer {
     /// Moves on the writes that a replica has recovered from a crash, if there are any.
     pub(crate) fn resume_in_transit(&self, replica: &Arc<Replica>) {
         if replica.claim_in_transit() {
-            self.batches.start(replica);
+            self.transit.start(replica);
         }
     }
 
@@ -415,7 +415,7 @@ impl LocalWriter<'_> {
                 replica.write_in_transit(&request.key, needs_values, stage, plan, stamp)?;
             delta = Some(own);
             if is_first {
-                self.writer.batches.start(replica);
+                self.writer.transit.start(replica);
             }
             Ok(written)
         })?;

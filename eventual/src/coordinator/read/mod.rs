@@ -6,6 +6,11 @@
 //! in Terry et al. ("Session guarantees for weakly consistent replicated data", 1994). Not here: writes
 //! (`coordinator`) and scans (`scan`).
 
+pub(crate) mod fetches;
+mod latency;
+pub(super) mod log_reads;
+pub(crate) mod scan;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,11 +29,11 @@ use quorate_types::{Copies, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::estimates::Estimates;
-use crate::coordinator::fetches::{FETCH_TIMEOUT, FetchQueues};
-use crate::coordinator::latency::Latencies;
-use crate::coordinator::log_reads::LogRead;
-use crate::coordinator::replication_stats::ReplicationStats;
+use crate::coordinator::read::fetches::{FETCH_TIMEOUT, FetchQueues};
+use crate::coordinator::read::latency::Latencies;
+use crate::coordinator::read::log_reads::LogRead;
+use crate::coordinator::staleness::estimates::Estimates;
+use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
 use crate::held_hints::HeldHints;

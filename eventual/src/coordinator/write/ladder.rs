@@ -16,8 +16,8 @@ use quorate_types::causal::{Delta, Dot, Dots, KeyState, Update, WriteError};
 use quorate_types::{NodeId, Revision, invariant, probe};
 use tokio::time::Instant;
 
-use crate::coordinator::local::{LocalWriter, Stored, decode_all};
-use crate::coordinator::rungs::StrongOutcome;
+use crate::coordinator::write::local::{LocalWriter, Stored, decode_all};
+use crate::coordinator::write::rungs::StrongOutcome;
 use crate::error::EventualError;
 use crate::mixed::LogAttempt;
 use crate::mixed::propose::{ProposeError, TOO_LARGE, differs};

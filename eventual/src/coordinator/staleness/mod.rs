@@ -5,6 +5,9 @@
 //! counts how often no responding replica has the write. The model has no lost messages, so there is no
 //! estimate while replication fails or is overdue. Not here: how a level uses the estimate.
 
+pub(super) mod estimates;
+pub(crate) mod replication_stats;
+
 use std::time::Duration;
 
 use quorate_types::NodeId;
@@ -13,7 +16,7 @@ use quorate_types::planted::{Bug, is_planted};
 use crate::coordinator::read::Reader;
 use crate::quorum::Holders;
 
-pub use crate::coordinator::replication_stats::Unacknowledged;
+pub use crate::coordinator::staleness::replication_stats::Unacknowledged;
 
 /// Simulated writes per estimate.
 const TRIALS: u32 = 2_000;

@@ -15,7 +15,7 @@ use quorate_types::causal::{Actor, Dots, KeyState};
 use quorate_types::{invariant, probe};
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::Writer;
+use crate::coordinator::write::Writer;
 
 /// On a slow disk, an increment folds once its key has this many values of the coordinator.
 const UNFOLDED_MAX: usize = 1_024;

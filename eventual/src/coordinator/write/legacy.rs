@@ -5,8 +5,8 @@ use futures::future::BoxFuture;
 use quorate_types::Copies;
 use quorate_types::causal::KeyState;
 
-use crate::coordinator::Writer;
-use crate::coordinator::rungs::StrongOutcome;
+use crate::coordinator::write::Writer;
+use crate::coordinator::write::rungs::StrongOutcome;
 use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::legacy::KeyWriter;

@@ -12,7 +12,7 @@ use quorate_types::{Copies, NodeId, RangeId, probe};
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::coordinator::batching::Replicator;
+use crate::coordinator::write::replicator::Replicator;
 use crate::dependencies::PeerFailure;
 use crate::quorum::{Acks, Targets};
 use crate::replica::{Replica, SyncHandle};

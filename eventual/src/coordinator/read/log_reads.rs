@@ -17,7 +17,7 @@ use crate::error::EventualError;
 use crate::quorum::Acks;
 
 /// The result of [`Reader::read_through_log`].
-pub(super) enum LogRead {
+pub(crate) enum LogRead {
     Done(Box<ReadResult>),
     /// The log did not respond in time.
     Failed,
@@ -27,7 +27,7 @@ pub(super) enum LogRead {
 
 impl Reader {
     /// Tries to serve a read from this node's view, after waiting at most `timeout` for the log.
-    pub(super) async fn read_through_log(
+    pub(crate) async fn read_through_log(
         &self,
         request: &ReadRequest,
         placement: &RangePlacement,

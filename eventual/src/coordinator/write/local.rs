@@ -14,8 +14,8 @@ use quorate_types::causal::{
 };
 
 use crate::attempts::KnownAttempt;
-use crate::coordinator::Writer;
-use crate::coordinator::planning::{PlanInput, plan_write, repeat_state};
+use crate::coordinator::write::Writer;
+use crate::coordinator::write::planning::{PlanInput, plan_write, repeat_state};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::held_hints::Hold;

@@ -1,0 +1,562 @@
+//! The write coordinator: applies a client's write locally, replicates it, and responds once as many nodes
+//! have it as the level requires. [`Writer::write`] lists the steps.
+//!
+//! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
+//! instead of vector clocks. Not here: planning and storing a write (`planning`, `local`), and reads (`read`).
+
+mod blind;
+mod folds;
+mod ladder;
+mod legacy;
+mod local;
+mod logged;
+mod overlap;
+mod planning;
+mod replicate;
+pub(crate) mod replicator;
+mod rungs;
+mod transit;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proto::internal::{Fetch, Fetched, Store};
+use quorate_types::causal::{Dots, KeyState, Update};
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Copies, NodeId, RangeId, invariant};
+use tokio::time::Instant;
+
+use crate::coordinator::read::{ReadRequest, Reader};
+use crate::coordinator::write::folds::Folds;
+use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
+use crate::coordinator::write::logged::{Route, Routed};
+use crate::coordinator::write::overlap::CollectedState;
+use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
+use crate::coordinator::write::replicator::Replicator;
+use crate::coordinator::write::rungs::LogResult;
+use crate::coordinator::write::rungs::{
+    FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
+};
+use crate::coordinator::write::transit::Transit;
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::held_hints::HeldHints;
+use crate::host::Host;
+use crate::mixed::RaftLogs;
+use crate::quorum::Acks;
+use crate::quorum::Targets;
+use crate::registry::Replicas;
+use crate::replica::{Replica, SyncHandle};
+use crate::request::{AppliedWrite, SessionDots, SessionRequirement, WriteRequest, WriteResult};
+use crate::request::{AttemptKind, Fallback};
+use crate::retries::{KeyAccess, Retries, SearchResult};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+
+/// Maximum time that a delete spends asking other replicas for the values that its session has seen.
+const DELETE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Where a write goes, according to the placement that was read last.
+struct PlacedWrite {
+    placement: Arc<RangePlacement>,
+    replica: Arc<Replica>,
+    targets: Targets,
+    rungs: Vec<FeasibleRung>,
+}
+
+/// What a write has learned from other nodes before it is planned.
+struct Findings {
+    /// The key's state on other replicas.
+    known: KeyState,
+    search: SearchResult,
+    route: Route,
+    /// The session's writes that no replica had in time.
+    session_missing: Dots,
+    collected: CollectedState,
+    /// The most copies that a rung requires.
+    required_copies: usize,
+}
+
+/// A write that its coordinator has stored, and may now replicate.
+struct LocalCopy {
+    applied: AppliedWrite,
+    strong: StrongOutcome,
+    /// Whether nodes acknowledge it once it is in memory.
+    memory: bool,
+    /// The coordinator's own sync, if it has not completed.
+    pending_sync: Option<SyncHandle>,
+    stored_after: Duration,
+    log: LogResult,
+    /// The rung that it has met without replication, and the nodes that have it.
+    met: Option<(MetRung, Acks)>,
+    /// Whether it has kept a value that hides its effect, and that may be earlier.
+    is_defeated: bool,
+}
+
+impl LocalCopy {
+    fn new(applied: AppliedWrite, stored_after: Duration) -> LocalCopy {
+        let (strong, log) = (StrongOutcome::default(), LogResult::Unknown);
+        LocalCopy {
+            applied,
+            strong,
+            memory: false,
+            pending_sync: None,
+            stored_after,
+            log,
+            met: None,
+            is_defeated: false,
+        }
+    }
+}
+
+/// A write that has been sent to the other holders.
+struct SentWrite {
+    waiter: Waiter,
+    /// The longest round trip to a primary.
+    farthest: Duration,
+}
+
+/// Coordinates writes.
+pub(crate) struct Writer {
+    host: Arc<Host>,
+    held_hints: Arc<HeldHints>,
+    retries: Arc<Retries>,
+    replicas: Arc<Replicas>,
+    logs: Arc<RaftLogs>,
+    reader: Arc<Reader>,
+    replicator: Arc<Replicator>,
+    transit: Arc<Transit>,
+    folds: Folds,
+}
+
+impl Writer {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        held_hints: Arc<HeldHints>,
+        retries: Arc<Retries>,
+        replicas: Arc<Replicas>,
+        logs: Arc<RaftLogs>,
+        reader: Arc<Reader>,
+        replicator: Arc<Replicator>,
+    ) -> Writer {
+        Writer {
+            transit: Arc::new(Transit::new(host.clone(), logs.clone(), replicator.clone())),
+            host,
+            held_hints,
+            retries,
+            replicas,
+            logs,
+            reader,
+            replicator,
+            folds: Folds::default(),
+        }
+    }
+
+    /// Stores a write locally or in the log, replicates it if necessary, and waits for the first rung that is met.
+    pub(crate) async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
+        let (mut earliest, mut is_duplicate) = (Route::Batched, false);
+        loop {
+            let mut placed = self.place(request)?;
+            let found = self.collect(request, &mut placed, earliest, is_duplicate).await?;
+            let PlacedWrite { placement, replica, targets, rungs } = placed;
+            let local = LocalWriter::new(self, request, &placement, &replica, &found);
+            let stored = match found.route {
+                Route::Batched => local.store_batched(&rungs).await?,
+                Route::Blind => local.store_logged(&rungs, true).await?,
+                Route::Logged => local.store_logged(&rungs, false).await?,
+                Route::Dynamo => Routed::Copy(Box::new(local.store_copy(&rungs).await?)),
+            };
+            let mut copy = match stored {
+                Routed::Copy(copy) => *copy,
+                Routed::Again(route) => {
+                    earliest = route;
+                    continue;
+                }
+                Routed::Duplicate => {
+                    (earliest, is_duplicate) = (Route::Dynamo, true);
+                    continue;
+                }
+            };
+            let (met, tally) = match copy.met.take() {
+                Some(met) => met,
+                None => {
+                    let sent = local.replicate(&mut copy, targets, &rungs);
+                    let met = local.await_level(&copy, &sent, &rungs, &found.collected).await?;
+                    let tally = sent.waiter.acks();
+                    if copy.strong.met_rung.is_none() {
+                        local.check_effect(&copy, &tally, &found.collected)?;
+                    }
+                    if met.is_committed && request.seen.is_some() {
+                        Box::pin(local.add_committed_siblings(&mut copy)).await;
+                    }
+                    (met, tally)
+                }
+            };
+            return Ok(local.to_result(copy, tally, met, &rungs, found.session_missing.clone()));
+        }
+    }
+
+    /// Finds the write's holders, and the rungs that they can meet.
+    fn place(&self, request: &WriteRequest) -> Result<PlacedWrite, EventualError> {
+        let placement = self.host.placement(request.range)?;
+        let replica = self.replicas.get(request.range)?;
+        let targets = self.host.targets(&placement.holders);
+        let rungs = match feasible_rungs(&placement, self.host.node, &targets, request) {
+            Err(_) if !request.strong.is_empty() && self.host.has_majority(&placement) => {
+                Vec::new()
+            }
+            rungs => rungs?,
+        };
+        if !placement.holders.is_primary(self.host.node) {
+            self.replicas.check_hint_capacity(&replica)?;
+        }
+        Ok(PlacedWrite { placement, replica, targets, rungs })
+    }
+
+    /// Reads the placement again after a wait. The caller must then recount the rungs.
+    fn place_again(&self, range: RangeId, placed: &mut PlacedWrite) -> Result<(), EventualError> {
+        placed.placement = self.host.placement(range)?;
+        placed.targets = self.host.targets(&placed.placement.holders);
+        Ok(())
+    }
+
+    /// Waits until the range and the WAL take writes, and asks other nodes for what the write must replace or
+    /// reuse. Chooses a route from `earliest` on. Steps that involve other nodes are boxed, to keep the future of a
+    /// write of one copy small.
+    async fn collect(
+        &self,
+        request: &WriteRequest,
+        placed: &mut PlacedWrite,
+        earliest: Route,
+        is_duplicate: bool,
+    ) -> Result<Findings, EventualError> {
+        let PlacedWrite { placement, replica, .. } = &*placed;
+        if placement.is_ending() && placement.has_log {
+            Box::pin(self.replicas.await_drained(replica, placement, request.first_deadline()))
+                .await;
+        }
+        let (mut known, session_missing) = self.fetch_session_state(request).await?;
+        let may_be_repeated = match request.attempt {
+            AttemptKind::First => is_duplicate || self.retries.is_known(request, placement),
+            AttemptKind::Stale | AttemptKind::Retry(_) => true,
+        };
+        let mut search = SearchResult::First;
+        if may_be_repeated {
+            search = Box::pin(self.retries.search(self, request, placement)).await?;
+        }
+        if is_duplicate && !matches!(search, SearchResult::Found(_)) {
+            return Err(EventualError::RetryUnknown);
+        }
+        if !self.host.log.is_ready() {
+            request.await_disk(self.host.log.ready()).await?;
+        }
+        // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
+        if placement.change.is_pending {
+            self.place_again(request.range, placed)?;
+            recount(&mut placed.rungs, &placed.placement)?;
+        }
+        let mut route = self.route(request, placed, &search, earliest);
+        let PlacedWrite { placement, replica, rungs, .. } = &mut *placed;
+        let is_changing_role = placement.change.is_pending
+            && !(placement.holders.is_primary(self.host.node) && replica.is_filled());
+        let mut collected = CollectedState::default();
+        if route >= Route::Logged
+            && overlap::must_collect(request, placement, rungs, is_changing_role)
+        {
+            collected = Box::pin(self.collect_state(request, placement, rungs)).await?;
+            known.join(&collected.state);
+            // A replica may have moved meanwhile.
+            self.place_again(request.range, placed)?;
+            let is_unavailable = collected.is_behind_log && request.strong.is_empty();
+            let earliest = if is_unavailable { Route::Dynamo } else { route };
+            route = self.route(request, placed, &search, earliest).max(route);
+        }
+        let required_copies = recount(&mut placed.rungs, &placed.placement)?;
+        invariant!(
+            required_copies <= 1
+                || request.seen.is_some()
+                || !request.is_from_client()
+                || route == Route::Blind
+                || collected.primaries.is_some(),
+            "a quorum write reads before it publishes"
+        );
+        Ok(Findings { known, search, route, session_missing, collected, required_copies })
+    }
+
+    /// Fetches the key's state from replicas that have the session's awaited writes. Also returns the writes that
+    /// no replica had in time.
+    async fn fetch_session_state(
+        &self,
+        request: &WriteRequest,
+    ) -> Result<(KeyState, Dots), EventualError> {
+        let SessionDots { replaced, awaited, .. } = &request.session;
+        let needs_lookup = request.update == Update::Delete && !replaced.is_empty();
+        let (mut state, mut missing) = (KeyState::default(), Dots::new());
+        if request.seen.is_some() {
+            return Ok((state, missing));
+        }
+        // Boxed, to keep the future of every other write small.
+        let read = |wanted, deadline| {
+            Box::pin(self.reader.read(ReadRequest {
+                range: request.range,
+                key: request.key.clone(),
+                copies: Copies::One,
+                strict: false,
+                wanted,
+                deadline,
+            }))
+        };
+        if !awaited.dots.is_empty() {
+            (state, missing) = match read(awaited.clone(), request.last_deadline()).await {
+                Ok(found) => (found.state, found.missing),
+                Err(EventualError::AbsenceUnknown { .. })
+                    if awaited.best_effort_after.is_some() =>
+                {
+                    (state, awaited.dots.clone())
+                }
+                Err(error) => return Err(error),
+            };
+        }
+        // A delete works without the values. It needs them only to report that the key existed.
+        if needs_lookup {
+            let now = Instant::now();
+            let deadline = now + DELETE_LOOKUP_TIMEOUT.min((request.first_deadline() - now) / 4);
+            let wanted =
+                SessionRequirement { dots: replaced.clone(), best_effort_after: Some(deadline) };
+            if let Ok(found) = read(wanted, deadline).await {
+                state.join(&found.state);
+            }
+        }
+        Ok((state, missing))
+    }
+}
+
+impl<'a> LocalWriter<'a> {
+    fn new(
+        writer: &'a Writer,
+        request: &'a WriteRequest,
+        placement: &'a RangePlacement,
+        replica: &'a Arc<Replica>,
+        found: &'a Findings,
+    ) -> Self {
+        let search = &found.search;
+        // A write that has waited here for long keeps what was certainly written after it arrived.
+        let certainly_later = request.timestamp.saturating_add(CLOCK_OFFSET_MAX);
+        let has_waited = || writer.host.peers.expiry_clock().now > certainly_later;
+        let cutoff = match (search, request.attempt) {
+            (SearchResult::Unconfirmed, AttemptKind::Retry(times)) => Some(times.earliest),
+            _ => request.sent_at.or_else(|| has_waited().then_some(certainly_later)),
+        };
+        LocalWriter {
+            writer,
+            request,
+            placement,
+            replica,
+            known: &found.known,
+            search,
+            tag: request.tag(placement),
+            cutoff,
+            is_primary: placement.holders.is_primary(writer.host.node),
+            required_copies: u8::try_from(found.required_copies).unwrap_or(u8::MAX),
+            fallback: found.collected.fallback(found.required_copies),
+        }
+    }
+
+    /// Tries the strong rungs, stores the write on this node, and waits until other nodes may see it.
+    async fn store_copy(&self, rungs: &[FeasibleRung]) -> Result<LocalCopy, EventualError> {
+        let is_ladder = !self.request.strong.is_empty();
+        let mut started = Instant::now();
+        let mut strong = StrongOutcome::default();
+        let (applied, durability) = if is_ladder && self.placement.supports_one_copy {
+            let stored = Box::pin(self.run_ladder(&mut strong)).await?;
+            started = Instant::now();
+            stored
+        } else {
+            self.store(None)?
+        };
+        let folds = durability.folds;
+        let memory = rungs.iter().all(|rung| rung.memory) && !folds;
+        let pending_sync = match strong.met_rung {
+            Some(_) => Some(durability.synced),
+            None => self.await_sync(&applied, durability, memory).await?,
+        };
+        invariant!(
+            !folds || strong.met_rung.is_some() || pending_sync.is_none(),
+            "a fold is on its coordinator's disk before another node sees it"
+        );
+        let stored_after = started.elapsed();
+        if is_ladder && !self.placement.supports_one_copy {
+            strong =
+                legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
+        }
+        Ok(LocalCopy { strong, memory, pending_sync, ..LocalCopy::new(applied, stored_after) })
+    }
+
+    /// Waits for the coordinator's own sync, and returns it if replication should start without it.
+    async fn await_sync(
+        &self,
+        applied: &AppliedWrite,
+        durability: Durability,
+        memory: bool,
+    ) -> Result<Option<SyncHandle>, EventualError> {
+        let Durability { folds, flush, synced } = durability;
+        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
+        let may_fold = folds || applied.replayed && self.placement.policy.is_typed();
+        if memory || may_fold {
+            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
+            self.replica.flush_appends();
+        } else {
+            flush.after_other_writes().await;
+        }
+        if memory || is_planted(Bug::AcknowledgeBeforeSync) {
+            return Ok(None);
+        }
+        let timeout = self.request.local_sync_timeout();
+        let pending = synced.wait_at_most(timeout).await?;
+        self.writer.folds.set_disk_slow(pending.is_some());
+        match pending {
+            Some(synced) if may_fold || is_planted(Bug::IgnoreStalledDisk) => {
+                self.request.await_disk(synced.wait()).await??;
+                Ok(None)
+            }
+            pending => Ok(pending),
+        }
+    }
+
+    /// Sends the write to the other holders.
+    fn replicate(
+        &self,
+        copy: &mut LocalCopy,
+        targets: Targets,
+        rungs: &[FeasibleRung],
+    ) -> SentWrite {
+        let LocalWriter { writer, request, placement, replica, .. } = *self;
+        let keeps_overlay_mark = copy.log == LogResult::Committed
+            || copy.strong.met_rung.is_some()
+            || !rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
+        if !keeps_overlay_mark {
+            replica.raise_mark();
+        }
+        let stored = StoredWrite {
+            range: request.range,
+            dot: copy.applied.record.dot,
+            store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
+            memory: copy.memory,
+            counts_as_primary: copy.applied.is_in_view
+                && writer.replicas.counts_as_primary(placement, replica),
+            replica: replica.clone(),
+            is_local_primary: self.is_primary,
+            pending_sync: copy.pending_sync.take(),
+        };
+        invariant!(
+            stored.is_local_primary || !stored.counts_as_primary,
+            "a hint is data: a stand-in's copy must not count as a primary's"
+        );
+        writer.retries.remember(&stored.store);
+        let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
+        let farthest = distances.max().unwrap_or_default();
+        SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
+    }
+
+    /// Waits for an eventual rung, unless the log has decided the write.
+    async fn await_level(
+        &self,
+        copy: &LocalCopy,
+        sent: &SentWrite,
+        rungs: &[FeasibleRung],
+        collected: &CollectedState,
+    ) -> Result<MetRung, EventualError> {
+        if copy.strong.is_reused {
+            return Err(EventualError::RequestIdReused);
+        }
+        if let Some((index, _)) = copy.strong.met_rung {
+            return Ok(MetRung { index, fallback: None, is_committed: true });
+        }
+        self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
+            .await
+    }
+
+    /// Fails if a majority of the primaries has stored a write that may have no effect there. Its retry has the same
+    /// delta, so it fails too.
+    fn check_effect(
+        &self,
+        copy: &LocalCopy,
+        tally: &Acks,
+        collected: &CollectedState,
+    ) -> Result<(), EventualError> {
+        let (record, required) = (&copy.applied.record, usize::from(self.required_copies));
+        if record.fallback != Some(Fallback::Primaries) || tally.primaries.len() < required {
+            return Ok(());
+        }
+        if copy.is_defeated {
+            let reason = "the write was stored late, and kept a value that may be older".to_owned();
+            return Err(EventualError::NotCommitted { range: self.request.range, reason });
+        }
+        if copy.applied.replayed
+            && collected.primaries.is_some_and(|responded| responded >= required)
+            && matches!(self.request.update, Update::Put(_) | Update::Delete)
+            && self.is_defeated(&collected.state, &decode_all(&record.deltas)?)
+        {
+            return Err(EventualError::RetryUnknown);
+        }
+        Ok(())
+    }
+
+    /// Adds the values that the log has beside a replicated write, so that its receipt reports them.
+    async fn add_committed_siblings(&self, copy: &mut LocalCopy) {
+        let LocalWriter { writer, request, placement, .. } = *self;
+        if !self.is_primary || copy.strong.met_rung.is_some() {
+            return;
+        }
+        if writer.host.committed_state.leader(request.range) != Some(writer.host.node) {
+            let timeout = writer.host.step_timeout(placement, request.last_deadline());
+            writer.logs.catch_up_with_log(request.range, Some(&request.key), timeout).await;
+        }
+        if let Ok(committed) = self.committed_key() {
+            copy.applied.state.join(&committed);
+        }
+    }
+
+    fn to_result(
+        &self,
+        copy: LocalCopy,
+        mut tally: Acks,
+        met: MetRung,
+        rungs: &[FeasibleRung],
+        session_missing: Dots,
+    ) -> WriteResult {
+        let LocalCopy { applied, strong, stored_after, .. } = copy;
+        strong.replicas.into_iter().for_each(|node| tally.add(node, true));
+        let is_unconfirmed = matches!(self.search, SearchResult::Unconfirmed)
+            && strong.met_rung.is_none()
+            && !applied.replayed;
+        let mut failed = strong.failed;
+        failed.extend(failure_reasons(met.index, self.request, rungs));
+        WriteResult {
+            range: self.request.range,
+            removal: applied.record.removal,
+            rung: met.index,
+            committed: strong.met_rung.map(|(_, revision)| revision),
+            is_tentative: self.placement.has_log && !met.is_committed,
+            fallback: met.fallback.max(is_unconfirmed.then_some(Fallback::Retry)),
+            session_missing,
+            failed,
+            dot: applied.record.dot,
+            dots: applied.dots,
+            tally,
+            state: applied.state,
+            replayed: applied.replayed,
+            stored_after,
+        }
+    }
+}
+
+impl KeyAccess for Writer {
+    async fn fetch_at(&self, node: NodeId, range: RangeId, fetch: &Fetch) -> Option<Fetched> {
+        if node != self.host.node {
+            return self.reader.fetch(node, range, fetch.clone()).await.ok();
+        }
+        let (replica, placement) =
+            (self.replicas.get(range).ok()?, self.host.placement(range).ok()?);
+        self.reader.handle_fetch(&replica, &placement, fetch.clone()).await.ok()
+    }
+}
