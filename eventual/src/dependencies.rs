@@ -136,6 +136,8 @@ pub struct RangePlacement {
     pub supports_one_copy: bool,
     /// Whether all nodes support tags in values, overlay marks and shared reads (cluster version 11).
     pub supports_log_first: bool,
+    /// Whether all nodes make a level of half of the primaries overlap the log's majorities (cluster version 12).
+    pub supports_half_levels: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.
@@ -191,11 +193,23 @@ impl RangePlacement {
             && self.merge.is_none()
     }
 
-    /// Whether a level overlaps the same levels as a majority in the log does, and maybe more. With an even number of
-    /// primaries, a level of half of them overlaps a majority without asking the log.
+    /// Whether a level overlaps every majority, and so must see the quorum writes in the log and be seen by the quorum
+    /// requests that the log serves. That includes a level of half of an even number of primaries.
+    pub(crate) fn overlaps_majority(&self, copies: Copies) -> bool {
+        let is_half = |required| required > 1 && required * 2 == self.holders.primaries.len();
+        self.overlaps_log(copies)
+            || self.has_log
+                && !self.holders.canonical(copies).is_local()
+                && self.holders.required_copies(copies).is_ok_and(is_half)
+    }
+
+    /// Whether a level overlaps the same levels as a majority in the log does, and maybe more. Of two primaries, `one`
+    /// overlaps a majority without asking the log.
     pub(crate) fn is_log_majority(&self, copies: Copies) -> bool {
         let primaries = self.holders.primaries.len();
-        primaries > 1 && primaries % 2 == 1 && self.overlaps_log(copies)
+        primaries > 2
+            && (primaries % 2 == 1 || self.supports_half_levels)
+            && self.overlaps_log(copies)
     }
 
     /// Whether the range is about to be split or merged.

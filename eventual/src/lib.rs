@@ -29,7 +29,6 @@ mod attempts;
 mod coordinator;
 mod dependencies;
 mod error;
-mod held_hints;
 mod host;
 mod legacy;
 mod mixed;

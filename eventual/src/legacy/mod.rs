@@ -6,6 +6,7 @@
 mod attempt_log;
 mod attempts;
 mod duplicates;
+pub(crate) mod held_hints;
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ pub(crate) use self::duplicates::{KeyWriter, RetryQueue};
 use crate::attempts::KnownAttempt;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::held_hints::HeldHints;
 use crate::host::Host;
+use crate::legacy::held_hints::HeldHints;
 use crate::request::{WriteRequest, hash_write};
 use crate::retries::SearchResult;
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_types::causal::Attempt;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, KeyState, PlannedDelta};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, Timestamp, invariant};
+use quorate_types::{Author, Timestamp};
 
 use super::fold_floors::NO_FOLDS;
 use super::overlay::Row;
@@ -12,7 +12,6 @@ use super::{PendingFlush, Replica, State, SyncHandle, hints_of};
 use crate::error::EventualError;
 use crate::replica::Stage;
 use crate::replica::log_entry::Step;
-use quorate_types::causal::WriteError;
 
 /// What all deltas of one write have in common.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +31,16 @@ pub(crate) struct Issuer {
     pub(crate) last: u64,
     /// It may fold its amounts above this counter.
     pub(crate) fold_floor: u64,
+}
+
+/// What a write in transit is planned from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlanBasis {
+    /// The dots of the view, usually without a lookup. They suffice for a put that replaces the whole view.
+    Dots,
+    View,
+    /// The key's hints, on a stand-in.
+    Hints,
 }
 
 /// A write that its coordinator has assigned dots to and applied.
@@ -138,48 +147,50 @@ impl Replica {
         })
     }
 
-    /// Like `write`, for a put or delete that goes to the log instead of the overlay. At [`Stage::Queued`] it is stored
-    /// as a hint. Unless it `needs_values`, it is planned from the dots of the view alone, usually without a lookup.
+    /// Like `write`, for a write that goes to the log instead of the overlay. At [`Stage::Queued`] it is stored as a hint.
     ///
-    /// Also returns its delta, and whether the caller must start the task that moves writes in transit on.
+    /// Also returns its deltas, and whether the caller must start the task that moves writes in transit on.
     pub(crate) fn write_in_transit(
         &self,
         key: &Bytes,
-        needs_values: bool,
+        basis: PlanBasis,
         stage: Stage,
         plan_deltas: impl FnOnce(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>,
         stamp: WriteMetadata,
-    ) -> Result<(LocalWrite, Delta, bool), EventualError> {
+    ) -> Result<(LocalWrite, Vec<Delta>, bool), EventualError> {
         let state = &mut *self.state.lock();
         self.check_not_ended(state)?;
         let mut view = match &self.committed_state {
-            Some(log) if !needs_values && !self.row_if_any(state, key)?.is_stored => {
+            _ if basis == PlanBasis::Hints => {
+                self.join_hints(state, key, |_| true)?.unwrap_or_default()
+            }
+            Some(log) if basis == PlanBasis::Dots && !self.row_if_any(state, key)?.is_stored => {
                 let mut view = KeyState::new([], log.context(self.range, key)?);
                 state.in_transit.join_into(key, &mut view);
                 view
             }
             Some(_) | None => self.read_key(state, key, &Dots::new())?.state,
         };
-        let (mut deltas, _) =
+        let (deltas, _) =
             self.assign_dots(state, NO_FOLDS, |issuer| plan_deltas(&view, issuer), stamp)?;
         view.join_deltas(&deltas);
-        let delta = deltas.pop().ok_or(WriteError::Empty("a put or delete"))?;
-        invariant!(deltas.is_empty(), "a put or delete has one delta");
-        let (dot, encoded) = (delta.dot, delta.encode());
+        let encoded: Vec<Bytes> = deltas.iter().map(Delta::encode).collect();
+        let dots = deltas.iter().map(|delta| delta.dot);
         let (done, synced) = SyncHandle::pair();
         let mut flush = PendingFlush::default();
         if stage == Stage::Queued {
-            let hints = hints_of(key, &[(dot, encoded.clone())], 1);
+            let hints = hints_of(key, &Vec::from_iter(dots.clone().zip(encoded.clone())), 1);
             let entries = self.stage_step(state, &Step::StoreHints { hints })?;
             flush = self.appends.append_deferred(entries, done);
         }
-        let is_first = state.in_transit.add(key, delta.clone(), stage);
-        let (dots, deltas) = (Dots::from_iter([dot]), vec![encoded]);
-        Ok((
-            LocalWrite { dot, dots, deltas, folds: false, state: view, flush, synced },
-            delta,
-            is_first,
-        ))
+        let mut is_first = false;
+        for delta in &deltas {
+            is_first |= state.in_transit.add(key, delta.clone(), stage);
+        }
+        let (dot, dots) = (self.first_dot(&deltas, state), dots.collect());
+        let written =
+            LocalWrite { dot, dots, deltas: encoded, folds: false, state: view, flush, synced };
+        Ok((written, deltas, is_first))
     }
 
     /// Calls `decide` under the lock, so that no write is being planned. It returns the highest counter of the amounts

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quorate_cluster::catalog::version::LOG_FIRST_VERSION;
+use quorate_cluster::catalog::version::{HALF_LEVELS_VERSION, LOG_FIRST_VERSION};
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_cluster::merges::next_aligning_move;
 use quorate_cluster::moves::NO_NODE;
@@ -151,6 +151,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 expiry_rule: catalog.expiry_rule(keyspace.options.conflict),
                 supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
                 supports_log_first: catalog.cluster_version() >= LOG_FIRST_VERSION,
+                supports_half_levels: catalog.cluster_version() >= HALF_LEVELS_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),

@@ -80,6 +80,11 @@ pub const METRICS: &[(Kind, &str, &str)] = &[
     (Gauge, "quorate_engine_memory_max_bytes", "Limit of unflushed writes in memtables, in bytes."),
     (
         Counter,
+        "quorate_eventual_writes_total",
+        "Eventual writes and ladders, by the route that met their level.",
+    ),
+    (
+        Counter,
         "quorate_fences_absorbed_total",
         "Eventual writes absorbed because a strong read or write required it.",
     ),

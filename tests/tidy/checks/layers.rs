@@ -23,7 +23,6 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "options",
             "host",
             "transport",
-            "held_hints",
             "request",
             "retries",
             "registry",

@@ -135,6 +135,9 @@ pub const EXPIRY_WITH_WINNER_VERSION: ClusterVersion = ClusterVersion(11);
 /// eventual puts and deletes alone.
 pub const LOG_FIRST_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version, the log also carries the quorum requests of a range with an even number of replicas.
+pub const HALF_LEVELS_VERSION: ClusterVersion = ClusterVersion(12);
+
 /// From this version on all nodes can continue a range from one replica, and obey a pause of rebuilds.
 pub const RECOVERY_VERSION: ClusterVersion = ClusterVersion(11);
 

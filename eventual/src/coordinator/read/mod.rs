@@ -36,8 +36,8 @@ use crate::coordinator::staleness::estimates::Estimates;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;
-use crate::held_hints::HeldHints;
 use crate::host::Host;
+use crate::legacy::held_hints::HeldHints;
 use crate::mixed::RaftLogs;
 use crate::mixed::log_steps::REACHABILITY_INTERVAL;
 use crate::quorum::Acks;
@@ -173,7 +173,7 @@ impl Reader {
         }
         let placement = self.host.placement(request.range)?;
         let mut log_timeout = placement
-            .overlaps_log(request.copies)
+            .overlaps_majority(request.copies)
             .then(|| self.host.step_timeout(&placement, request.deadline));
         if let Some(timeout) = log_timeout {
             match self.read_through_log(request, &placement, timeout).await? {
@@ -217,7 +217,7 @@ impl Reader {
             probe!("route: stand-in counted for a read");
             Some(Fallback::Primaries)
         } else {
-            is_behind_log.then_some(Fallback::Leader)
+            (is_behind_log && placement.overlaps_log(request.copies)).then_some(Fallback::Leader)
         };
         Ok(ReadResult { fallback, missing, visible_after, ..done })
     }

@@ -180,12 +180,12 @@ impl Reader {
         }
         let best_effort_at = request.wanted.best_effort_after.unwrap_or(request.deadline);
         let mut pause = SESSION_BACKOFF;
-        let overlaps_log = placement.overlaps_log(request.copies);
-        let mut with_log_tail = overlaps_log && !self.logs.is_log_reachable(request.range);
+        let needs_log = placement.overlaps_majority(request.copies);
+        let mut with_log_tail = needs_log && !self.logs.is_log_reachable(request.range);
         loop {
             let query = PageQuery { request, only, with_log_tail };
             let parts = parts(self, query, candidates.clone(), required).await?;
-            let is_behind_log = overlaps_log && !parts.iter().any(|part| part.is_caught_up);
+            let is_behind_log = needs_log && !parts.iter().any(|part| part.is_caught_up);
             if is_behind_log && !std::mem::replace(&mut with_log_tail, true) {
                 continue;
             }
@@ -202,7 +202,8 @@ impl Reader {
                     self.host.placement(request.range)?;
                 }
                 let gathered = GatherMetadata {
-                    fallback: is_behind_log.then_some(Fallback::Leader),
+                    fallback: (is_behind_log && placement.overlaps_log(request.copies))
+                        .then_some(Fallback::Leader),
                     missing: missing_dots,
                     visible_after: self.visible_after(request.range, &placement.holders, required),
                 };
@@ -375,7 +376,7 @@ async fn part(
             && reader.replicas.get(request.range).is_ok_and(|it| it.is_filled())
     };
     let must_catch_up = !with_log_tail
-        && placement.overlaps_log(request.copies)
+        && placement.overlaps_majority(request.copies)
         && (node == reader.host.node || !serves_locally());
     let log_timeout = must_catch_up.then(|| reader.host.step_timeout(&placement, request.deadline));
     let page = Page {

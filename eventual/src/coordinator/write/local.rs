@@ -18,11 +18,12 @@ use crate::coordinator::write::Writer;
 use crate::coordinator::write::planning::{PlanInput, plan_write, repeat_state};
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::held_hints::Hold;
 use crate::legacy::PlannedAttempt;
+use crate::legacy::held_hints::Hold;
 use crate::replica::log_entry::Step;
 use crate::replica::{
-    Issuer, LocalWrite, NO_FOLDS, PendingFlush, Replica, SyncHandle, WriteMetadata,
+    Issuer, LocalWrite, NO_FOLDS, PendingFlush, PlanBasis, Replica, Stage, SyncHandle,
+    WriteMetadata,
 };
 use crate::request::{AppliedRecord, AppliedWrite, AttemptKind, Fallback, Removal, WriteRequest};
 use crate::retries::SearchResult;
@@ -76,14 +77,22 @@ struct PlanNotes {
 }
 
 /// Plans deltas from a key's state.
-pub(super) type Planner<'a> =
-    &'a mut dyn FnMut(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>;
+type Planner<'a> = &'a mut dyn FnMut(&KeyState, Issuer) -> Result<Vec<PlannedDelta>, EventualError>;
+
+/// A write that is about to wait for the log.
+#[allow(clippy::large_enum_variant)] // it is matched at once
+pub(super) enum Planned {
+    /// It is in transit, with these deltas.
+    New(AppliedWrite, Vec<Delta>, Durability),
+    /// This coordinator has had an earlier attempt.
+    Earlier(AppliedRecord),
+}
 
 /// The result of storing a write.
 pub(super) type Stored = Result<(AppliedWrite, Durability), EventualError>;
 
 impl LocalWriter<'_> {
-    /// Stores the write. With `hold`, it is stored as a hint that is not delivered yet.
+    /// Stores the write. With `hold`, which only cluster version 10 uses, it is a hint that is not delivered yet.
     pub(super) fn store(&self, hold: Option<&mut Hold<'_>>) -> Stored {
         let request = self.request;
         if let Update::Assigned(deltas) = &request.update {
@@ -103,7 +112,7 @@ impl LocalWriter<'_> {
     fn store_new(&self, hold: Option<&mut Hold<'_>>) -> Stored {
         let LocalWriter { writer, request, replica, required_copies, .. } = *self;
         let is_in_view = self.is_primary && hold.is_none();
-        let (applied, durability) = self.store_planned(hold, |plan, stamp| {
+        let (applied, durability) = self.store_planned(hold.is_some(), hold, |plan, stamp| {
             if is_in_view {
                 return replica.write(&request.key, plan, stamp);
             }
@@ -113,19 +122,67 @@ impl LocalWriter<'_> {
         Ok((AppliedWrite { is_in_view, ..applied }, durability))
     }
 
-    /// Calls `write`, which must plan the deltas under the replica's lock and store them.
-    pub(super) fn store_planned(
+    /// Plans a new write, gives it its dots, and adds it to the writes in transit.
+    pub(super) fn store_in_transit(
         &self,
+        stage: Stage,
+        fallback: Option<Fallback>,
+    ) -> Result<Planned, EventualError> {
+        let LocalWriter { writer, request, placement, replica, .. } = *self;
+        if let Some(earlier) = writer.retries.begin(request, placement, self.search)? {
+            return Ok(Planned::Earlier(earlier));
+        }
+        let basis = match request.update {
+            _ if !self.is_primary => PlanBasis::Hints,
+            Update::Put(_) if request.seen.is_none() && self.cutoff.is_none() => PlanBasis::Dots,
+            _ => PlanBasis::View,
+        };
+        let mut deltas = Vec::new();
+        let mut stored = self.store_planned(!request.strong.is_empty(), None, |plan, stamp| {
+            let (written, is_first);
+            (written, deltas, is_first) =
+                replica.write_in_transit(&request.key, basis, stage, plan, stamp)?;
+            if is_first {
+                writer.transit.start(replica);
+            }
+            Ok(written)
+        });
+        if let Ok((applied, _)) = &mut stored {
+            applied.record.fallback = applied.record.fallback.max(fallback);
+        }
+        writer.retries.end(request, placement, stored.as_ref().ok().map(|it| it.0.record.clone()));
+        stored.map(|(applied, durability)| Planned::New(applied, deltas, durability))
+    }
+
+    /// Records an attempt that no replication announces.
+    pub(super) fn remember(&self, applied: &AppliedWrite, deltas: &[Delta], copies: u8) {
+        let record = &applied.record;
+        if let Some((tag, delta)) = self.tag.zip(deltas.first()).filter(|_| !record.is_repetition) {
+            let attempt = KnownAttempt {
+                dot: delta.dot,
+                copies,
+                fallback: Fallback::to_code(record.fallback),
+                has_deleted_key: record.removal == Some(Removal::All),
+                is_retry: delta.attempt.is_some_and(|it| it.is_retry()),
+            };
+            self.writer.retries.attempts.record(&self.request.key, tag, attempt);
+        }
+    }
+
+    /// Calls `write`, which must plan the deltas under the replica's lock and store them. `is_ladder`: the log will be
+    /// asked to order them.
+    fn store_planned(
+        &self,
+        is_ladder: bool,
         mut hold: Option<&mut Hold<'_>>,
         write: impl FnOnce(Planner<'_>, WriteMetadata) -> Result<LocalWrite, EventualError>,
     ) -> Stored {
         let LocalWriter { writer, request, known, .. } = *self;
-        let is_ladder = hold.is_some();
-        let early = self.read_early(is_ladder)?;
+        let early = self.read_early(hold.is_some())?;
         let mut notes = PlanNotes::default();
         let mut plan = |stored: &KeyState, issuer| {
             let deltas;
-            (deltas, notes) = self.plan_locked(&early, stored, issuer, hold.take())?;
+            (deltas, notes) = self.plan_locked(&early, stored, issuer, is_ladder, hold.take())?;
             Ok(deltas)
         };
         let mut written = write(&mut plan, self.stamp())?;
@@ -194,7 +251,7 @@ impl LocalWriter<'_> {
         }
     }
 
-    fn read_early(&self, is_ladder: bool) -> Result<EarlyReads, EventualError> {
+    fn read_early(&self, is_held: bool) -> Result<EarlyReads, EventualError> {
         let LocalWriter { writer, request, placement, replica, .. } = *self;
         let has_amounts = placement.policy.has_counters() && !request.update.is_repeatable();
         let committed = if self.cutoff.is_some() && !request.session.awaited.dots.is_empty() {
@@ -204,7 +261,7 @@ impl LocalWriter<'_> {
         };
         // A primary plans from its view even if it stores a hint. Only a fold needs the replica's lock for that.
         let own_view =
-            (self.is_primary && is_ladder).then(|| replica.key_state(&request.key)).transpose()?;
+            (self.is_primary && is_held).then(|| replica.key_state(&request.key)).transpose()?;
         // Only increments and deletes depend on which values have expired.
         let lead = if has_amounts || request.update == Update::Delete {
             writer.host.peers.expiry_clock().lead
@@ -220,10 +277,10 @@ impl LocalWriter<'_> {
         early: &EarlyReads,
         stored: &KeyState,
         issuer: Issuer,
+        is_ladder: bool,
         hold: Option<&mut Hold<'_>>,
     ) -> Result<(Vec<PlannedDelta>, PlanNotes), EventualError> {
         let LocalWriter { writer, request, placement, required_copies, .. } = *self;
-        let is_ladder = hold.is_some();
         let Issuer { actor, last, .. } = issuer;
         let view = self.planning_view(early, stored);
         let may_fold = early.has_amounts && !is_ladder && !writer.folds.is_deferred(&view, actor);
@@ -241,13 +298,13 @@ impl LocalWriter<'_> {
             SearchResult::Found(found) => repeat_state(&found.state),
             _ => plan_write(&input, || self.committed_key())?,
         };
+        let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
         if let Some(hold) = hold {
-            let dots = (last + 1..).map(|counter| Dot::new(actor, counter)).zip(&plan.deltas);
             hold.add(dots.clone().map(|(dot, _)| dot));
-            if early.has_amounts {
-                let amounts = dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
-                writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
-            }
+        }
+        if is_ladder && early.has_amounts {
+            let amounts = dots.filter(|(_, it)| it.value.as_ref().is_some_and(Part::is_amount));
+            writer.folds.add_undecided(&request.key, &amounts.map(|(dot, _)| dot).collect());
         }
         let first = Dot::new(actor, last + 1);
         let attempt = PlannedAttempt { planned: &plan.deltas, view: &view, first, is_ladder };
@@ -289,18 +346,41 @@ impl LocalWriter<'_> {
         if let Some(hold) = hold {
             hold.add(deltas.iter().map(|delta| delta.dot));
         }
-        let (synced, mut state) = if is_in_view {
-            let step = Step::accept(key.clone(), record.deltas.clone());
-            (replica.submit_step(&step)?, replica.key_state(key)?)
+        let synced = if is_in_view {
+            replica.submit_step(&Step::accept(key.clone(), record.deltas.clone()))?
         } else {
-            let synced = replica.store_hints(key, &record.deltas, self.required_copies)?;
-            let mut state = self.writer.reader.read_hints(replica, key)?.unwrap_or_default();
-            state.join_deltas(&deltas);
-            (synced, state)
+            replica.store_hints(key, &record.deltas, self.required_copies)?
         };
+        let applied = self.repeated(record, &deltas, is_in_view)?;
+        Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
+    }
+
+    /// This coordinator's earlier attempt and its deltas, without storing them again.
+    pub(super) fn recall(
+        &self,
+        record: AppliedRecord,
+    ) -> Result<(AppliedWrite, Vec<Delta>), EventualError> {
+        let deltas = decode_all(&record.deltas)?;
+        Ok((self.repeated(record, &deltas, self.is_primary)?, deltas))
+    }
+
+    /// Describes a write whose deltas already have dots, with the key's current state.
+    fn repeated(
+        &self,
+        record: AppliedRecord,
+        deltas: &[Delta],
+        is_in_view: bool,
+    ) -> Result<AppliedWrite, EventualError> {
+        let (replica, key) = (self.replica, &self.request.key);
+        let mut state = if is_in_view {
+            replica.key_state(key)?
+        } else {
+            self.writer.reader.read_hints(replica, key)?.unwrap_or_default()
+        };
+        state.join_deltas(deltas);
         state.join(self.known);
         // The client has not seen the values that have replaced its own, so its context must not cover them.
-        if let ([delta], Update::Put(_) | Update::Delete) = (&deltas[..], &self.request.update)
+        if let ([delta], Update::Put(_) | Update::Delete) = (deltas, &self.request.update)
             && !record.is_repetition
             && !state.is_live(delta.dot)
         {
@@ -309,7 +389,7 @@ impl LocalWriter<'_> {
         }
         let dots = deltas.iter().map(|delta| delta.dot).chain([record.dot]);
         let dots = dots.filter(|dot| dot.actor != Actor::LOG).collect();
-        let applied = AppliedWrite {
+        Ok(AppliedWrite {
             record,
             dots,
             state,
@@ -317,8 +397,7 @@ impl LocalWriter<'_> {
             replayed: true,
             is_discarded: false,
             legacy_attempt: None,
-        };
-        Ok((applied, Durability { folds: false, flush: PendingFlush::default(), synced }))
+        })
     }
 
     /// The message that replicates the write.

@@ -1,38 +1,42 @@
 //! The write coordinator: applies a client's write locally, replicates it, and responds once as many nodes
 //! have it as the level requires. [`Writer::write`] lists the steps.
 //!
-//! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
-//! instead of vector clocks. Not here: planning and storing a write (`planning`, `local`), and reads (`read`).
+//! `route` chooses among `batched`, `logged` and `dynamo`. All three plan and store a write in the same way (`planning`,
+//! `local`).
 
+mod batched;
 mod blind;
+mod dynamo;
 mod folds;
-mod ladder;
 mod legacy;
 mod local;
 mod logged;
 mod overlap;
 mod planning;
+mod proposal;
 mod replicate;
 pub(crate) mod replicator;
+mod route;
 mod rungs;
 mod transit;
+mod verdict;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_proto::internal::{Fetch, Fetched, Store};
+use metrics::{Counter, counter};
+use quorate_proto::internal::{Fetch, Fetched};
 use quorate_types::causal::{Dots, KeyState, Update};
-use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Copies, NodeId, RangeId, invariant};
 use tokio::time::Instant;
 
 use crate::coordinator::read::{ReadRequest, Reader};
 use crate::coordinator::write::folds::Folds;
-use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
-use crate::coordinator::write::logged::{Route, Routed};
+use crate::coordinator::write::local::LocalWriter;
 use crate::coordinator::write::overlap::CollectedState;
-use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
+use crate::coordinator::write::proposal::NOT_ORDERED;
 use crate::coordinator::write::replicator::Replicator;
+use crate::coordinator::write::route::Route;
 use crate::coordinator::write::rungs::LogResult;
 use crate::coordinator::write::rungs::{
     FeasibleRung, MetRung, StrongOutcome, failure_reasons, feasible_rungs, recount,
@@ -40,8 +44,8 @@ use crate::coordinator::write::rungs::{
 use crate::coordinator::write::transit::Transit;
 use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
-use crate::held_hints::HeldHints;
 use crate::host::Host;
+use crate::legacy::held_hints::HeldHints;
 use crate::mixed::RaftLogs;
 use crate::quorum::Acks;
 use crate::quorum::Targets;
@@ -108,11 +112,13 @@ impl LocalCopy {
     }
 }
 
-/// A write that has been sent to the other holders.
-struct SentWrite {
-    waiter: Waiter,
-    /// The longest round trip to a primary.
-    farthest: Duration,
+/// The result of storing a write.
+enum Routed {
+    Copy(Box<LocalCopy>),
+    /// It has had no effect, and must start again on this route or a later one.
+    Again(Route),
+    /// It has had no effect, because the log has another attempt.
+    Duplicate,
 }
 
 /// Coordinates writes.
@@ -126,6 +132,8 @@ pub(crate) struct Writer {
     replicator: Arc<Replicator>,
     transit: Arc<Transit>,
     folds: Folds,
+    /// The acknowledged writes, by route.
+    counters: [OnceLock<Counter>; Route::Dynamo as usize + 1],
 }
 
 impl Writer {
@@ -148,6 +156,14 @@ impl Writer {
             reader,
             replicator,
             folds: Folds::default(),
+            counters: Default::default(),
+        }
+    }
+
+    /// Moves on the writes that a replica has recovered from a crash, if there are any.
+    pub(crate) fn resume_in_transit(&self, replica: &Arc<Replica>) {
+        if replica.claim_in_transit() {
+            self.transit.start(replica);
         }
     }
 
@@ -163,7 +179,7 @@ impl Writer {
                 Route::Batched => local.store_batched(&rungs).await?,
                 Route::Blind => local.store_logged(&rungs, true).await?,
                 Route::Logged => local.store_logged(&rungs, false).await?,
-                Route::Dynamo => Routed::Copy(Box::new(local.store_copy(&rungs).await?)),
+                Route::Dynamo => local.store_copy(&rungs, NOT_ORDERED).await?,
             };
             let mut copy = match stored {
                 Routed::Copy(copy) => *copy,
@@ -176,21 +192,16 @@ impl Writer {
                     continue;
                 }
             };
-            let (met, tally) = match copy.met.take() {
-                Some(met) => met,
+            let (route, (met, tally)) = match copy.met.take() {
+                Some(met) => (found.route, met),
                 None => {
-                    let sent = local.replicate(&mut copy, targets, &rungs);
-                    let met = local.await_level(&copy, &sent, &rungs, &found.collected).await?;
-                    let tally = sent.waiter.acks();
-                    if copy.strong.met_rung.is_none() {
-                        local.check_effect(&copy, &tally, &found.collected)?;
-                    }
-                    if met.is_committed && request.seen.is_some() {
-                        Box::pin(local.add_committed_siblings(&mut copy)).await;
-                    }
-                    (met, tally)
+                    let met =
+                        local.replicate_until_met(&mut copy, targets, &rungs, &found.collected);
+                    (Route::Dynamo, met.await?)
                 }
             };
+            let register = || counter!("quorate_eventual_writes_total", "route" => route.name());
+            self.counters[route as usize].get_or_init(register).increment(1);
             return Ok(local.to_result(copy, tally, met, &rungs, found.session_missing.clone()));
         }
     }
@@ -358,161 +369,6 @@ impl<'a> LocalWriter<'a> {
             is_primary: placement.holders.is_primary(writer.host.node),
             required_copies: u8::try_from(found.required_copies).unwrap_or(u8::MAX),
             fallback: found.collected.fallback(found.required_copies),
-        }
-    }
-
-    /// Tries the strong rungs, stores the write on this node, and waits until other nodes may see it.
-    async fn store_copy(&self, rungs: &[FeasibleRung]) -> Result<LocalCopy, EventualError> {
-        let is_ladder = !self.request.strong.is_empty();
-        let mut started = Instant::now();
-        let mut strong = StrongOutcome::default();
-        let (applied, durability) = if is_ladder && self.placement.supports_one_copy {
-            let stored = Box::pin(self.run_ladder(&mut strong)).await?;
-            started = Instant::now();
-            stored
-        } else {
-            self.store(None)?
-        };
-        let folds = durability.folds;
-        let memory = rungs.iter().all(|rung| rung.memory) && !folds;
-        let pending_sync = match strong.met_rung {
-            Some(_) => Some(durability.synced),
-            None => self.await_sync(&applied, durability, memory).await?,
-        };
-        invariant!(
-            !folds || strong.met_rung.is_some() || pending_sync.is_none(),
-            "a fold is on its coordinator's disk before another node sees it"
-        );
-        let stored_after = started.elapsed();
-        if is_ladder && !self.placement.supports_one_copy {
-            strong =
-                legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
-        }
-        Ok(LocalCopy { strong, memory, pending_sync, ..LocalCopy::new(applied, stored_after) })
-    }
-
-    /// Waits for the coordinator's own sync, and returns it if replication should start without it.
-    async fn await_sync(
-        &self,
-        applied: &AppliedWrite,
-        durability: Durability,
-        memory: bool,
-    ) -> Result<Option<SyncHandle>, EventualError> {
-        let Durability { folds, flush, synced } = durability;
-        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
-        let may_fold = folds || applied.replayed && self.placement.policy.is_typed();
-        if memory || may_fold {
-            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
-            self.replica.flush_appends();
-        } else {
-            flush.after_other_writes().await;
-        }
-        if memory || is_planted(Bug::AcknowledgeBeforeSync) {
-            return Ok(None);
-        }
-        let timeout = self.request.local_sync_timeout();
-        let pending = synced.wait_at_most(timeout).await?;
-        self.writer.folds.set_disk_slow(pending.is_some());
-        match pending {
-            Some(synced) if may_fold || is_planted(Bug::IgnoreStalledDisk) => {
-                self.request.await_disk(synced.wait()).await??;
-                Ok(None)
-            }
-            pending => Ok(pending),
-        }
-    }
-
-    /// Sends the write to the other holders.
-    fn replicate(
-        &self,
-        copy: &mut LocalCopy,
-        targets: Targets,
-        rungs: &[FeasibleRung],
-    ) -> SentWrite {
-        let LocalWriter { writer, request, placement, replica, .. } = *self;
-        let keeps_overlay_mark = copy.log == LogResult::Committed
-            || copy.strong.met_rung.is_some()
-            || !rungs.iter().any(|rung| placement.overlaps_log(rung.copies));
-        if !keeps_overlay_mark {
-            replica.raise_mark();
-        }
-        let stored = StoredWrite {
-            range: request.range,
-            dot: copy.applied.record.dot,
-            store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
-            memory: copy.memory,
-            counts_as_primary: copy.applied.is_in_view
-                && writer.replicas.counts_as_primary(placement, replica),
-            replica: replica.clone(),
-            is_local_primary: self.is_primary,
-            pending_sync: copy.pending_sync.take(),
-        };
-        invariant!(
-            stored.is_local_primary || !stored.counts_as_primary,
-            "a hint is data: a stand-in's copy must not count as a primary's"
-        );
-        writer.retries.remember(&stored.store);
-        let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
-        let farthest = distances.max().unwrap_or_default();
-        SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
-    }
-
-    /// Waits for an eventual rung, unless the log has decided the write.
-    async fn await_level(
-        &self,
-        copy: &LocalCopy,
-        sent: &SentWrite,
-        rungs: &[FeasibleRung],
-        collected: &CollectedState,
-    ) -> Result<MetRung, EventualError> {
-        if copy.strong.is_reused {
-            return Err(EventualError::RequestIdReused);
-        }
-        if let Some((index, _)) = copy.strong.met_rung {
-            return Ok(MetRung { index, fallback: None, is_committed: true });
-        }
-        self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
-            .await
-    }
-
-    /// Fails if a majority of the primaries has stored a write that may have no effect there. Its retry has the same
-    /// delta, so it fails too.
-    fn check_effect(
-        &self,
-        copy: &LocalCopy,
-        tally: &Acks,
-        collected: &CollectedState,
-    ) -> Result<(), EventualError> {
-        let (record, required) = (&copy.applied.record, usize::from(self.required_copies));
-        if record.fallback != Some(Fallback::Primaries) || tally.primaries.len() < required {
-            return Ok(());
-        }
-        if copy.is_defeated {
-            let reason = "the write was stored late, and kept a value that may be older".to_owned();
-            return Err(EventualError::NotCommitted { range: self.request.range, reason });
-        }
-        if copy.applied.replayed
-            && collected.primaries.is_some_and(|responded| responded >= required)
-            && matches!(self.request.update, Update::Put(_) | Update::Delete)
-            && self.is_defeated(&collected.state, &decode_all(&record.deltas)?)
-        {
-            return Err(EventualError::RetryUnknown);
-        }
-        Ok(())
-    }
-
-    /// Adds the values that the log has beside a replicated write, so that its receipt reports them.
-    async fn add_committed_siblings(&self, copy: &mut LocalCopy) {
-        let LocalWriter { writer, request, placement, .. } = *self;
-        if !self.is_primary || copy.strong.met_rung.is_some() {
-            return;
-        }
-        if writer.host.committed_state.leader(request.range) != Some(writer.host.node) {
-            let timeout = writer.host.step_timeout(placement, request.last_deadline());
-            writer.logs.catch_up_with_log(request.range, Some(&request.key), timeout).await;
-        }
-        if let Ok(committed) = self.committed_key() {
-            copy.applied.state.join(&committed);
         }
     }
 

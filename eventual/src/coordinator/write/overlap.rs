@@ -5,7 +5,7 @@
 //! - In a `mixed` range, a read of a majority also catches up with the log (ReadIndex), and a write of a majority
 //!   also waits until the log has it. Linearizable requests therefore need no extra step.
 //!
-//! On a healthy range the log does all of that alone (`log_first`, `Reader::read_through_log`).
+//! On a healthy range the log does all of that alone (`logged`, `Reader::read_through_log`).
 //!
 //! None of this may cost availability. Each step is skipped if its nodes are unreachable, and abandoned if they
 //! are slow. The request then reports a [`Fallback`]. Only `strict` levels insist on their primaries.
@@ -140,8 +140,9 @@ impl Writer {
                 .filter(|rung| rung.strict)
                 .map_or(now + timeout, |rung| rung.deadline),
         };
-        let needs_log = !request.strong.is_empty() || placement.overlaps_log(copies);
-        let mut log_timeout = needs_log.then_some(timeout);
+        let promises_log = !request.strong.is_empty() || placement.overlaps_log(copies);
+        let mut log_timeout =
+            (promises_log || placement.overlaps_majority(copies)).then_some(timeout);
         match self.reader.read_through_log(&read, placement, timeout).await? {
             LogRead::Done(read) => {
                 let primaries = Some(read.tally.primaries.len());
@@ -169,7 +170,7 @@ impl Writer {
         Ok(CollectedState {
             state: reading.joined().unwrap_or_default(),
             primaries: Some(responded),
-            is_behind_log,
+            is_behind_log: is_behind_log && promises_log,
         })
     }
 }

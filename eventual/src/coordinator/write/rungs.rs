@@ -40,7 +40,7 @@ impl StrongOutcome {
 }
 
 /// What a write knows about the log before it waits for an eventual rung.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogResult {
     /// The log has the write.
     Committed,

@@ -1,4 +1,5 @@
-//! The hints that are not delivered yet, because they are the deltas of ladders that wait for the log.
+//! The hints that are not delivered yet, because they are the deltas of ladders that wait for the log in cluster
+//! version 10.
 //! Reads and other writes do not see them either: only the log orders them.
 
 use std::collections::BTreeMap;

@@ -1,0 +1,214 @@
+//! The route `Dynamo`: the coordinator stores a write, and replicates it to the other holders.
+//!
+//! Uses Dynamo's sloppy quorums and hinted handoff (DeCandia et al. 2007, sections 4.5 and 4.6), with dots
+//! instead of vector clocks.
+
+use std::time::Duration;
+
+use quorate_proto::internal::Store;
+use quorate_types::causal::Update;
+use quorate_types::invariant;
+use quorate_types::planted::{Bug, is_planted};
+use tokio::time::Instant;
+
+use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
+use crate::coordinator::write::overlap::CollectedState;
+use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
+use crate::coordinator::write::rungs::{FeasibleRung, LogResult, MetRung, StrongOutcome};
+use crate::coordinator::write::{LocalCopy, Routed, legacy};
+use crate::error::EventualError;
+use crate::quorum::{Acks, Targets};
+use crate::replica::SyncHandle;
+use crate::request::{AppliedWrite, Fallback};
+
+/// A write that has been sent to the other holders.
+struct SentWrite {
+    waiter: Waiter,
+    /// The longest round trip to a primary.
+    farthest: Duration,
+}
+
+impl LocalWriter<'_> {
+    /// Stores the write on this node, and waits until other nodes may see it. The strong rungs of a ladder fail with
+    /// `skip_reason`, except in older cluster versions, which try them here.
+    pub(super) async fn store_copy(
+        &self,
+        rungs: &[FeasibleRung],
+        skip_reason: &'static str,
+    ) -> Result<Routed, EventualError> {
+        let is_old_ladder = !self.request.strong.is_empty() && !self.placement.supports_log_first;
+        let mut started = Instant::now();
+        let mut strong = StrongOutcome::default();
+        let (applied, durability) = if is_old_ladder && self.placement.supports_one_copy {
+            let stored = Box::pin(self.run_ladder(&mut strong)).await?;
+            started = Instant::now();
+            stored
+        } else {
+            strong.fail_rest(self.request, skip_reason);
+            self.store(None)?
+        };
+        let folds = durability.folds;
+        let memory = rungs.iter().all(|rung| rung.memory) && !folds;
+        let pending_sync = match strong.met_rung {
+            Some(_) => Some(durability.synced),
+            None => self.await_sync(&applied, durability, memory).await?,
+        };
+        invariant!(
+            !folds || strong.met_rung.is_some() || pending_sync.is_none(),
+            "a fold is on its coordinator's disk before another node sees it"
+        );
+        let stored_after = started.elapsed();
+        if is_old_ladder && !self.placement.supports_one_copy {
+            strong =
+                legacy::try_strong_rungs(&self.writer.logs, self.request, &applied.record).await;
+        }
+        let copy =
+            LocalCopy { strong, memory, pending_sync, ..LocalCopy::new(applied, stored_after) };
+        Ok(Routed::Copy(Box::new(copy)))
+    }
+
+    /// Waits for the coordinator's own sync, and returns it if replication should start without it.
+    pub(super) async fn await_sync(
+        &self,
+        applied: &AppliedWrite,
+        durability: Durability,
+        memory: bool,
+    ) -> Result<Option<SyncHandle>, EventualError> {
+        let Durability { folds, flush, synced } = durability;
+        // A fold replaces earlier increments, so it must be durable here before any other node sees it.
+        let may_fold = folds || applied.replayed && self.placement.policy.is_typed();
+        if memory || may_fold {
+            // A clean shutdown syncs only what is queued in the WAL, and readers can already see the write.
+            self.replica.flush_appends();
+        } else {
+            flush.after_other_writes().await;
+        }
+        if memory || is_planted(Bug::AcknowledgeBeforeSync) {
+            return Ok(None);
+        }
+        let timeout = self.request.local_sync_timeout();
+        let pending = synced.wait_at_most(timeout).await?;
+        self.writer.folds.set_disk_slow(pending.is_some());
+        match pending {
+            Some(synced) if may_fold || is_planted(Bug::IgnoreStalledDisk) => {
+                self.request.await_disk(synced.wait()).await??;
+                Ok(None)
+            }
+            pending => Ok(pending),
+        }
+    }
+
+    /// Replicates a stored write, and waits until it meets a rung.
+    pub(super) async fn replicate_until_met(
+        &self,
+        copy: &mut LocalCopy,
+        targets: Targets,
+        rungs: &[FeasibleRung],
+        collected: &CollectedState,
+    ) -> Result<(MetRung, Acks), EventualError> {
+        let sent = self.replicate(copy, targets, rungs);
+        let met = self.await_level(copy, &sent, rungs, collected).await?;
+        let tally = sent.waiter.acks();
+        if copy.strong.met_rung.is_none() {
+            self.check_effect(copy, &tally, collected)?;
+        }
+        if met.is_committed && self.request.seen.is_some() {
+            Box::pin(self.add_committed_siblings(copy)).await;
+        }
+        Ok((met, tally))
+    }
+
+    /// Sends the write to the other holders.
+    fn replicate(
+        &self,
+        copy: &mut LocalCopy,
+        targets: Targets,
+        rungs: &[FeasibleRung],
+    ) -> SentWrite {
+        let LocalWriter { writer, request, placement, replica, .. } = *self;
+        let keeps_overlay_mark = copy.log == LogResult::Committed
+            || copy.strong.met_rung.is_some()
+            || !rungs.iter().any(|rung| placement.overlaps_majority(rung.copies));
+        if !keeps_overlay_mark {
+            replica.raise_mark();
+        }
+        let stored = StoredWrite {
+            range: request.range,
+            dot: copy.applied.record.dot,
+            store: Store { keeps_overlay_mark, ..self.to_store(&copy.applied) },
+            memory: copy.memory,
+            counts_as_primary: copy.applied.is_in_view
+                && writer.replicas.counts_as_primary(placement, replica),
+            replica: replica.clone(),
+            is_local_primary: self.is_primary,
+            pending_sync: copy.pending_sync.take(),
+        };
+        invariant!(
+            stored.is_local_primary || !stored.counts_as_primary,
+            "a hint is data: a stand-in's copy must not count as a primary's"
+        );
+        writer.retries.remember(&stored.store);
+        let distances = targets.primaries.iter().map(|node| writer.host.peers.distance(*node));
+        let farthest = distances.max().unwrap_or_default();
+        SentWrite { waiter: Replication::begin(&writer.replicator, stored, targets), farthest }
+    }
+
+    /// Waits for an eventual rung, unless the log has decided the write.
+    async fn await_level(
+        &self,
+        copy: &LocalCopy,
+        sent: &SentWrite,
+        rungs: &[FeasibleRung],
+        collected: &CollectedState,
+    ) -> Result<MetRung, EventualError> {
+        if copy.strong.is_reused {
+            return Err(EventualError::RequestIdReused);
+        }
+        if let Some((index, _)) = copy.strong.met_rung {
+            return Ok(MetRung { index, fallback: None, is_committed: true });
+        }
+        self.await_rungs(&sent.waiter, rungs, (&copy.applied, copy.log), collected, sent.farthest)
+            .await
+    }
+
+    /// Fails if a majority of the primaries has stored a write that may have no effect there. Its retry has the same
+    /// delta, so it fails too.
+    fn check_effect(
+        &self,
+        copy: &LocalCopy,
+        tally: &Acks,
+        collected: &CollectedState,
+    ) -> Result<(), EventualError> {
+        let (record, required) = (&copy.applied.record, usize::from(self.required_copies));
+        if record.fallback != Some(Fallback::Primaries) || tally.primaries.len() < required {
+            return Ok(());
+        }
+        if copy.is_defeated {
+            let reason = "the write was stored late, and kept a value that may be older".to_owned();
+            return Err(EventualError::NotCommitted { range: self.request.range, reason });
+        }
+        if copy.applied.replayed
+            && collected.primaries.is_some_and(|responded| responded >= required)
+            && matches!(self.request.update, Update::Put(_) | Update::Delete)
+            && self.is_defeated(&collected.state, &decode_all(&record.deltas)?)
+        {
+            return Err(EventualError::RetryUnknown);
+        }
+        Ok(())
+    }
+
+    /// Adds the values that the log has beside a replicated write, so that its receipt reports them.
+    async fn add_committed_siblings(&self, copy: &mut LocalCopy) {
+        let LocalWriter { writer, request, placement, .. } = *self;
+        if !self.is_primary || copy.strong.met_rung.is_some() {
+            return;
+        }
+        if writer.host.committed_state.leader(request.range) != Some(writer.host.node) {
+            let timeout = writer.host.step_timeout(placement, request.last_deadline());
+            writer.logs.catch_up_with_log(request.range, Some(&request.key), timeout).await;
+        }
+        if let Ok(committed) = self.committed_key() {
+            copy.applied.state.join(&committed);
+        }
+    }
+}
