@@ -43,17 +43,6 @@ pub(super) fn admit_etcd(
     gateway.admission().admit(bytes).map_err(to_etcd_status)
 }
 
-/// Like [`admit_etcd`], but also waits for CPU time, for at most half of the time until `deadline`.
-pub(super) async fn enter_etcd(
-    gateway: &Gateway,
-    bytes: usize,
-    from_client: bool,
-    deadline: Instant,
-) -> Result<RequestPermit, Status> {
-    check_serving(gateway, from_client)?;
-    gateway.admission().enter(bytes, deadline).await.map_err(to_etcd_status)
-}
-
 fn check_serving(gateway: &Gateway, from_client: bool) -> Result<(), Status> {
     if gateway.is_stopping() || gateway.node().refusal().is_some() {
         return Err(errors::stopped());
@@ -64,7 +53,7 @@ fn check_serving(gateway: &Gateway, from_client: bool) -> Result<(), Status> {
     Ok(())
 }
 
-/// Like [`enter_etcd`], but returns `None` for calls that are exempt or were admitted as part of
+/// Like [`admit_etcd`], but also waits for CPU time. Returns `None` for calls that are exempt or were admitted as part of
 /// a stream.
 pub(super) async fn admit_etcd_call(
     gateway: &Gateway,
@@ -76,10 +65,14 @@ pub(super) async fn admit_etcd_call(
         Call::Command(it) if matches!(it.operation, Some(command::Operation::LeaseRevoke(_))) => {
             check_serving(gateway, from_client).map(|()| None)
         }
-        Call::Command(_) | Call::Range(_) | Call::Lease(_) => {
-            enter_etcd(gateway, call.encoded_len(), from_client, deadline).await.map(Some)
+        // A stream's later pages name the revision of its first.
+        Call::Page(page) if page.revision != 0 => Ok(None),
+        Call::Command(_) | Call::Range(_) | Call::Page(_) | Call::Lease(_) => {
+            check_serving(gateway, from_client)?;
+            let permit = gateway.admission().enter(call.encoded_len(), deadline).await;
+            permit.map(Some).map_err(to_etcd_status)
         }
-        Call::Page(_) | Call::Keep(_) | Call::Look(_) => Ok(None),
+        Call::Keep(_) | Call::Look(_) => Ok(None),
     }
 }
 
@@ -97,7 +90,11 @@ impl EtcdStore {
         };
         let arrived = Instant::now();
         let result = match admit_etcd_call(&self.gateway, &call, true, deadline).await {
-            Ok(_admitted) => self.route_call(&call, deadline).await,
+            Ok(permit) => {
+                let result = self.route_call(&call, deadline).await;
+                permit.into_iter().for_each(|it| it.finish(deadline));
+                result
+            }
             Err(status) => Err(status),
         };
         let meters = self.gateway.meters();

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::EtcdStore;
 use super::responses::reserve_range_memory;
 use super::steps::StepDeadlines;
-use crate::admission::enter_etcd;
+use crate::admission::admit_etcd;
 
 /// Maximum number of rows per page. The byte limit is in `replica`.
 const PAGE_ROWS: i64 = 1_000;
@@ -132,7 +132,7 @@ impl EtcdStore {
         request: RangeRequest,
         deadline: Instant,
     ) -> Result<RangeResponse, Status> {
-        let _admitted = enter_etcd(&self.gateway, request.encoded_len(), true, deadline).await?;
+        let _admitted = admit_etcd(&self.gateway, request.encoded_len(), true)?;
         let mut pages = Pages::new(if is_streamable(&request) {
             request.clone()
         } else {

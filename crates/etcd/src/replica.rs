@@ -59,12 +59,14 @@ async fn serve_forwarded(gateway: &Gateway, range: RangeId, call: EtcdCall) -> E
     if view.id != range || gateway.is_stopping() {
         return reply_to_wire(Err(Unserved::Elsewhere { hint: None }));
     }
-    let _admitted = match admit_etcd_call(gateway, &call, false, deadline).await {
+    let permit = match admit_etcd_call(gateway, &call, false, deadline).await {
         Ok(admitted) => admitted,
         Err(status) => return reply_to_wire(Err(status.into())),
     };
     let (prefix, call) = (prefix(keyspace), limit_for_peer(call));
-    reply_to_wire(serve(gateway.admission(), &group, &prefix, &call, deadline).await)
+    let result = serve(gateway.admission(), &group, &prefix, &call, deadline).await;
+    permit.into_iter().for_each(|it| it.finish(deadline));
+    reply_to_wire(result)
 }
 
 /// Lowers the limit of a change to what a response between nodes can carry, so that a change whose

@@ -68,10 +68,16 @@ impl Gateway {
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
         self.check_serving(request, &context)?;
         // An expired lease or an unreleased lock causes more work than the request does.
-        let _admitted = match request {
+        let permit = match request {
             Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_) => None,
             _ => Some(self.admission().enter(request_bytes(request), context.deadline).await?),
         };
+        let result = self.execute_admitted(request, context).await;
+        permit.into_iter().for_each(|it| it.finish(context.deadline));
+        result
+    }
+
+    async fn execute_admitted(&self, request: &mut Request, context: Context) -> BoxedResult {
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
             self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }

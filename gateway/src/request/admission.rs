@@ -77,6 +77,15 @@ pub struct RequestPermit {
     turn: Option<Turn>,
 }
 
+impl RequestPermit {
+    /// Releases the permit of a request that has run to its end, and was not cancelled.
+    pub fn finish(mut self, deadline: Instant) {
+        if let Some(turn) = &mut self.turn {
+            turn.is_finished = Instant::now() < deadline;
+        }
+    }
+}
+
 /// A memory reservation for one large response; released when dropped.
 #[derive(Debug)]
 pub struct ResponseReservation {
@@ -128,7 +137,7 @@ impl Admission {
         Admission { limits, counts: Arc::default(), gate: Arc::default() }
     }
 
-    /// Admits a request of `bytes`, once the node has CPU time for it.
+    /// Admits a request of `bytes`, once the node has CPU time for it. Call [`RequestPermit::finish`] afterwards.
     ///
     /// # Errors
     ///

@@ -2,8 +2,8 @@
 //!
 //! Without it, all requests of an overloaded node would share the CPU, and all would time out. The gate lets only as many
 //! execute as can finish soon (`limit`), and refuses a request that has waited for half of its timeout. The queue is
-//! first in, first out. Only while it is long and loses requests does it serve the newest first (adaptive LIFO), because
-//! the oldest may be about to be abandoned.
+//! first in, first out. Once requests turn out to have waited too long to succeed, it serves the newest first for a while
+//! (adaptive LIFO).
 //!
 //! A request that has been executing for long waits for something else, such as a partition. It no longer counts, so it
 //! keeps no other request out. That time is counted in ticks, which are rare while the CPU is saturated.
@@ -33,9 +33,9 @@ const TICK: Duration = Duration::from_millis(10);
 const GENERATION_TICKS: u64 = 20;
 /// The interval between searches for the waiting requests that must be refused.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
-/// The newest request may be served first for this long after one was lost.
-const NEWEST_FIRST_TIME: Duration = Duration::from_secs(1);
-/// A node reports overload for this long after it has lost a request.
+/// The newest request may be served first for this long after one has waited in vain.
+const NEWEST_FIRST_TIME: Duration = Duration::from_secs(5);
+/// A node reports overload for this long after a request has left the queue without a turn.
 const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// The CPU of a simulated node, on which tasks would otherwise take no time.
@@ -61,8 +61,10 @@ struct State {
     generation: u64,
     completed: u64,
     waiting: VecDeque<Waiter>,
-    /// When a waiting request was last refused, or abandoned by its client.
-    lost_at: Option<Instant>,
+    /// When a request has last waited in vain: its client gave up, or it was admitted too late to finish.
+    missed_at: Option<Instant>,
+    /// When a request has last left the queue without a turn.
+    dropped_at: Option<Instant>,
     is_ticking: bool,
 }
 
@@ -73,16 +75,24 @@ struct Waiter {
     admit: oneshot::Sender<u64>,
 }
 
-/// Counts a request as executing until it is dropped.
+/// Counts a request as executing.
 #[derive(Debug)]
 pub(super) struct Turn {
     gate: Arc<Gate>,
     generation: u64,
+    has_waited: bool,
+    /// Whether the request has finished before its deadline. Otherwise its work may go on, in the log for example, so
+    /// it counts until its generation ends.
+    pub(super) is_finished: bool,
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         let mut state = self.gate.state.lock();
+        if !self.is_finished {
+            state.missed_at = state.missed_at.max(self.has_waited.then(Instant::now));
+            return;
+        }
         let age = (state.generation - self.generation) as usize;
         if let Some(executing) = state.executing.get_mut(age) {
             *executing -= 1;
@@ -91,12 +101,6 @@ impl Drop for Turn {
         if !state.waiting.is_empty() {
             state.admit_waiting(Instant::now());
         }
-    }
-}
-
-impl Waiter {
-    fn is_lost(&self, now: Instant) -> bool {
-        now >= self.refuse_at || self.admit.is_closed()
     }
 }
 
@@ -109,32 +113,33 @@ impl State {
         self.executing() < self.limit.get() || is_planted(Bug::AdmitEverything)
     }
 
-    fn has_lost_within(&self, time: Duration, now: Instant) -> bool {
-        self.lost_at.is_some_and(|at| now - at < time)
+    /// Whether a waiting request may still be admitted. Records why not.
+    fn may_admit(&mut self, waiter: &Waiter, now: Instant) -> bool {
+        let is_abandoned = waiter.admit.is_closed();
+        let is_dropped = is_abandoned || now >= waiter.refuse_at;
+        self.missed_at = self.missed_at.max(is_abandoned.then_some(now));
+        self.dropped_at = self.dropped_at.max(is_dropped.then_some(now));
+        !is_dropped
     }
 
     fn admit_waiting(&mut self, now: Instant) {
         while self.has_capacity() {
-            let is_newest_first = self.waiting.len() > self.limit.get()
-                && self.has_lost_within(NEWEST_FIRST_TIME, now);
+            // A short queue is served soon in any order, and the oldest request should not starve in it.
+            let is_newest_first = self.waiting.len() > self.limit.get() / 4
+                && self.missed_at.is_some_and(|at| now - at < NEWEST_FIRST_TIME);
             let next =
                 if is_newest_first { self.waiting.pop_back() } else { self.waiting.pop_front() };
             let Some(waiter) = next else { return };
-            // If the request is cancelled before it reads this, it counts until its generation ends.
-            if !waiter.is_lost(now) && waiter.admit.send(self.generation).is_ok() {
+            if self.may_admit(&waiter, now) && waiter.admit.send(self.generation).is_ok() {
                 self.executing[0] += 1;
-            } else {
-                self.lost_at = Some(now);
             }
         }
     }
 
     fn refuse_overdue(&mut self, now: Instant) {
-        let count = self.waiting.len();
-        self.waiting.retain(|waiter| !waiter.is_lost(now));
-        if self.waiting.len() < count {
-            self.lost_at = Some(now);
-        }
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|waiter| self.may_admit(waiter, now));
+        self.waiting = waiting;
     }
 }
 
@@ -154,7 +159,12 @@ impl Gate {
         }
         (state.waiting.is_empty() && state.has_capacity()).then(|| {
             state.executing[0] += 1;
-            Turn { gate: self.clone(), generation: state.generation }
+            Turn {
+                gate: self.clone(),
+                generation: state.generation,
+                has_waited: false,
+                is_finished: false,
+            }
         })
     }
 
@@ -180,7 +190,7 @@ impl Gate {
             None => {
                 let generation = admitted.await.map_err(|_| self.refusal())?;
                 histogram!("quorate_gateway_queue_seconds").record(started.elapsed());
-                Turn { gate: self.clone(), generation }
+                Turn { gate: self.clone(), generation, has_waited: true, is_finished: false }
             }
         };
         if let Some(cpu) = self.cpu.get() {
@@ -204,9 +214,9 @@ impl Gate {
         self.state.lock().waiting.len()
     }
 
-    /// Whether a request has waited in vain within the last five minutes.
+    /// Whether a request has left the queue without a turn within the last five minutes.
     pub fn is_overloaded(&self) -> bool {
-        self.state.lock().has_lost_within(OVERLOAD_REPORT_TIME, Instant::now())
+        self.state.lock().dropped_at.is_some_and(|at| at.elapsed() < OVERLOAD_REPORT_TIME)
     }
 
     /// Makes requests take time on `cpu`. Only the first call has an effect.

@@ -31,13 +31,17 @@ fn slow_gate() -> Arc<Gate> {
     gate
 }
 
+async fn serve(gate: &Arc<Gate>, deadline: Instant) -> Result<(), GatewayError> {
+    gate.wait(deadline).await.map(|mut turn| turn.is_finished = Instant::now() < deadline)
+}
+
 /// Offers 2,000 requests per second for ten seconds, with a timeout that the gate knows and one after which clients
 /// give up. Returns how many succeed.
 async fn served_of_overload(known: Duration, actual: Duration) -> usize {
     let (gate, mut requests) = (slow_gate(), Vec::new());
     for _ in 0..1_000 {
         for gate in std::iter::repeat_n(gate.clone(), 20) {
-            let request = async move { gate.wait(Instant::now() + known).await.is_ok() };
+            let request = async move { serve(&gate, Instant::now() + known).await.is_ok() };
             requests.push(tokio::spawn(timeout(actual, request)));
         }
         sleep(10 * COST).await;
@@ -48,26 +52,27 @@ async fn served_of_overload(known: Duration, actual: Duration) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn an_overloaded_node_serves_its_capacity() {
-    assert!(served_of_overload(SECOND, SECOND).await > 9_000);
+    let served = served_of_overload(SECOND, SECOND).await;
+    assert!(served > 9_000, "{served}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn it_does_so_for_clients_that_give_up_early() {
-    assert!(served_of_overload(5 * SECOND, SECOND).await > 8_000);
+    let served = served_of_overload(5 * SECOND, SECOND).await;
+    assert!(served > 8_000, "{served}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_fits_its_timeout_is_served_whole() {
     let (gate, deadline) = (slow_gate(), Instant::now() + 10 * SECOND);
-    let served = join_all((0..4_000).map(|_| async { gate.wait(deadline).await.is_ok() })).await;
+    let served = join_all((0..4_000).map(|_| async { serve(&gate, deadline).await.is_ok() })).await;
     assert!(served.into_iter().all(|it| it) && !gate.is_overloaded());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_has_no_effect_and_leaves_time_for_a_retry() {
     let (gate, deadline) = (slow_gate(), Instant::now() + 2 * SECOND);
-    let request =
-        || async { gate.wait(deadline).await.map(drop).map_err(|it| (it, Instant::now())) };
+    let request = || async { serve(&gate, deadline).await.map_err(|it| (it, Instant::now())) };
     let (error, at) = join_all((0..4_000).map(|_| request())).await.pop().unwrap().unwrap_err();
     assert_eq!((error.reason(), error.effect()), (Some(Reason::Overloaded), Effect::None));
     assert!(at + SECOND / 2 < deadline);
