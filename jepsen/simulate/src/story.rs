@@ -44,6 +44,7 @@ pub const STORIES: &[Story] = stories![
     "merkle-repair",
     "absorption-during-fail-over",
     "ladder-with-lost-answer",
+    "write-routes",
     "fence-during-partition",
     "power-cut-of-all",
 ];
