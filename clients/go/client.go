@@ -298,13 +298,14 @@ func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
 		}
 		kept := retry.gate.failed(failure, len(alternatives) > 0, time.Now())
 		if failure.needsNewConnection() && !kept.connection {
-			connection.markFailed()
+			connection.markFailed(failure.isFrozen)
 		}
 		pause, err := retry.failed(failure, kept)
 		if err != nil {
 			return none, err
 		}
 		wait(ctx, pause)
+		c.link.awaitReplacement(ctx, probeDelay(time.Until(retry.deadline)))
 	}
 }
 

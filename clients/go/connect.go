@@ -186,7 +186,7 @@ func newEndpointPool(endpoint string, config credentials.TransportCredentials) (
 	)
 	return newPool(func(names resolver.Builder) (*grpc.ClientConn, error) {
 		return grpc.NewClient("dns:///"+match[2], append(slices.Clip(options), grpc.WithResolvers(names))...)
-	}, resolver.Get("dns"))
+	}, newName(match[2]))
 }
 
 // prepare returns the context for a call, and a flag that is set once the request is handed to a connection.

@@ -5,6 +5,8 @@ package quorate
 
 import (
 	"context"
+	"math"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,8 +16,12 @@ import (
 	"google.golang.org/grpc/resolver"
 )
 
-// The minimum time between two new connections to an endpoint because of failures.
-const reconnectInterval = 500 * time.Millisecond
+const (
+	// The minimum time between two new connections to an endpoint because of failures.
+	reconnectInterval = 500 * time.Millisecond
+	// The time that a replacement has to connect. Until then, the old connection stays in use.
+	replacementTimeout = 3 * time.Second
+)
 
 // dialer creates a connection, which is established on first use.
 type dialer func(resolver.Builder) (*grpc.ClientConn, error)
@@ -34,43 +40,32 @@ type connection struct {
 
 // pool holds an endpoint's current connection, and the others that are still in use.
 type pool struct {
-	dial      dialer
-	names     resolver.Builder
-	addresses atomic.Pointer[[]resolver.Address]
-	created   time.Time
+	dial    dialer
+	name    *name
+	created time.Time
 
 	mu      sync.Mutex
 	current *connection
 	// Nil after close.
 	open map[*connection]bool
 	turn int
-	// Whether the next use replaces the current connection.
-	hasFailed bool
-	// Whether a replacement is being established in the background.
-	isReconnecting bool
-	reconnectedAt  time.Time
+	// Closed when the replacement in flight is adopted or given up, or nil if there is none.
+	replacementEnded chan struct{}
+	reconnectedAt    time.Time
 }
 
-func newPool(dial dialer, names resolver.Builder) (*pool, error) {
-	p := &pool{dial: dial, names: names, created: time.Now(), open: map[*connection]bool{}}
+func newPool(dial dialer, name *name) (*pool, error) {
+	// A random start spreads clients over the addresses of a name.
+	p := &pool{dial: dial, name: name, created: time.Now(), open: map[*connection]bool{}, turn: rand.N(math.MaxUint16)}
 	var err error
 	p.current, err = p.add()
 	return p, err
 }
 
-// acquire returns the current connection, after replacing one that has failed. The caller must release it.
+// acquire returns the current connection. The caller must release it.
 func (p *pool) acquire() *connection {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.hasFailed && !p.isReconnecting {
-		if next := p.addIfDue(); next != nil && p.current.GetState() == connectivity.TransientFailure {
-			// Requests keep failing over at once, instead of waiting for an endpoint that is probably still down.
-			p.isReconnecting = true
-			go p.establish(next)
-		} else if next != nil {
-			p.replace(next)
-		}
-	}
 	p.current.references++
 	return p.current
 }
@@ -106,17 +101,38 @@ func (p *pool) close() {
 	}
 }
 
-// establish makes a connection the current one once it has connected or failed.
-func (p *pool) establish(next *connection) {
+// establish replaces a failed connection with next, once that has connected. A node without a majority still serves
+// the weak levels, so only a frozen connection is also replaced by one that fails, and makes requests fail over at once.
+func (p *pool) establish(next, failed *connection, isFrozen bool) {
+	ctx, cancel := context.WithTimeout(context.Background(), replacementTimeout)
+	defer cancel()
 	next.Connect()
-	next.WaitForStateChange(context.Background(), connectivity.Connecting) // Closing is a change too.
+	next.WaitForStateChange(ctx, connectivity.Idle)
+	next.WaitForStateChange(ctx, connectivity.Connecting) // Closing is a change too.
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.isReconnecting = false
-	if p.hasFailed {
+	if p.current == failed && (isFrozen || next.GetState() == connectivity.Ready) {
 		p.replace(next)
 	} else {
 		next.unreference()
+	}
+	close(p.replacementEnded)
+	p.replacementEnded = nil
+}
+
+// awaitReplacement delays a retry by up to limit, if it would return to the node that failed.
+func (l *link) awaitReplacement(ctx context.Context, limit time.Duration) {
+	only := l.pools[0]
+	only.mu.Lock()
+	ended := only.replacementEnded
+	only.mu.Unlock()
+	if ended == nil || len(l.pools) > 1 {
+		return
+	}
+	select {
+	case <-ended:
+	case <-time.After(limit):
+	case <-ctx.Done():
 	}
 }
 
@@ -125,7 +141,7 @@ func (p *pool) add() (*connection, error) {
 	if p.open == nil {
 		return nil, ErrClosed
 	}
-	client, err := p.dial(rotatingResolver{p.names, p.turn, &p.addresses})
+	client, err := p.dial(rotation{p.name, p.turn})
 	if err != nil {
 		return nil, err
 	}
@@ -147,7 +163,7 @@ func (p *pool) addIfDue() *connection {
 // replace takes over a reference to next.
 func (p *pool) replace(next *connection) {
 	p.current.unreference()
-	p.current, p.hasFailed = next, false
+	p.current = next
 }
 
 func (c *connection) unreference() {
@@ -175,13 +191,17 @@ func (c *connection) adopt() {
 	}
 }
 
-// markFailed makes the endpoint's next use open a new connection, unless this one has been replaced already. One that
-// is still being established stays, or else short timeouts could keep any from completing.
-func (c *connection) markFailed() {
-	c.pool.mu.Lock()
-	defer c.pool.mu.Unlock()
-	if c == c.pool.current && c.GetState() != connectivity.Connecting {
-		c.pool.hasFailed = true
+// markFailed starts to replace the connection, unless that is done, in flight or recent.
+func (c *connection) markFailed(isFrozen bool) {
+	p := c.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if c != p.current || p.replacementEnded != nil {
+		return
+	}
+	if next := p.addIfDue(); next != nil {
+		p.replacementEnded = make(chan struct{})
+		go p.establish(next, c, isFrozen)
 	}
 }
 

@@ -5,13 +5,9 @@ package quorate
 import (
 	"errors"
 	"net"
-	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"google.golang.org/grpc/resolver"
 
 	pb "quorate/internal/proto"
 )
@@ -92,41 +88,29 @@ func TestAnIncrementAvoidsAFrozenNodeBehindABalancer(t *testing.T) {
 	must(t, err)
 }
 
-// fakeDNS resolves every name to its addresses, and fails if it has none.
-type fakeDNS struct{ addresses atomic.Pointer[[]string] }
-
-func (*fakeDNS) Scheme() string                        { return "dns" }
-func (*fakeDNS) ResolveNow(resolver.ResolveNowOptions) {}
-func (*fakeDNS) Close()                                {}
-
-func (f *fakeDNS) Build(_ resolver.Target, to resolver.ClientConn, _ resolver.BuildOptions) (resolver.Resolver, error) {
-	var state resolver.State
-	for _, address := range *f.addresses.Load() {
-		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
+// connectByName returns a client whose only endpoint is a name with these addresses. It fails while there are none.
+func connectByName(t *testing.T, addresses *atomic.Pointer[[]string]) *Client {
+	client := connectTo(t, Options{Endpoints: []string{"quorate.test:1"}})
+	client.link.pools[0].name.lookUp = func() ([]string, error) {
+		if found := *addresses.Load(); len(found) > 0 {
+			return found, nil
+		}
+		return nil, errors.New("DNS is down")
 	}
-	if len(state.Addresses) == 0 {
-		to.ReportError(errors.New("DNS is down"))
-		return f, nil
-	}
-	return f, to.UpdateState(state)
+	return client
 }
 
 func TestANameFailsOverAmongItsAddressesAndFollowsChanges(t *testing.T) {
 	t.Parallel()
 	members, _ := startMembers(t, 4)
-	slices.SortFunc(members, func(a, b *member) int { return strings.Compare(a.endpoint, b.endpoint) })
-	dns := &fakeDNS{}
-	dns.addresses.Store(&[]string{members[2].endpoint, members[0].endpoint, members[1].endpoint})
-	client := connectTo(t, Options{Endpoints: []string{"quorate.test:1"}})
-	client.link.pools[0].close() // It has resolved nothing, because it was never used.
-	var err error
-	client.link.pools[0], err = newPool(client.link.pools[0].dial, dns)
-	must(t, err)
+	var addresses atomic.Pointer[[]string]
+	addresses.Store(&[]string{members[2].endpoint, members[0].endpoint, members[1].endpoint})
+	client := connectByName(t, &addresses)
 	members[1].isIsolated.Store(true)
 	members[2].isIsolated.Store(true)
 	equal(t, servedBy(t, client, "linearizable"), members[0].id)
 
-	dns.addresses.Store(&[]string{})
+	addresses.Store(&[]string{})
 	members[0].isIsolated.Store(true)
 	members[1].server.Stop()
 	members[2].isIsolated.Store(false)
@@ -134,9 +118,9 @@ func TestANameFailsOverAmongItsAddressesAndFollowsChanges(t *testing.T) {
 
 	members[0].server.Stop()
 	members[2].server.Stop()
-	_, err = client.Put(withTimeout(t, 300*time.Millisecond), "k", nil)
+	_, err := client.Put(withTimeout(t, 300*time.Millisecond), "k", nil)
 	equal(t, isRetryable(err), true)
-	dns.addresses.Store(&[]string{members[3].endpoint})
+	addresses.Store(&[]string{members[3].endpoint})
 	equal(t, servedBy(t, client, "linearizable"), members[3].id)
 }
 

@@ -123,7 +123,7 @@ func (l *link) recheck(index int) {
 		if l.sendProbe(l.lifetime, own, probe) == probeServed {
 			l.shared.detours.restore(index)
 		} else {
-			own.connection.markFailed() // Its node may be gone for good, and the name may lead to another.
+			own.connection.markFailed(false) // Its node may be gone for good, and the name may lead to another.
 		}
 	}()
 }

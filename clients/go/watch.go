@@ -187,13 +187,14 @@ func (w *watchState) run(ctx context.Context, messages chan<- *pb.WatchResponse)
 			return err
 		}
 		if failure.needsNewConnection() {
-			connection.markFailed()
+			connection.markFailed(failure.isFrozen)
 		}
 		pause, err := w.failed(index, failure)
 		if err != nil {
 			return err
 		}
 		wait(ctx, pause)
+		w.link.awaitReplacement(ctx, probeDelayMax)
 	}
 }
 

@@ -2,7 +2,7 @@
 import type { Socket } from "node:net";
 import { ChannelCredentials, Client, connectivityState } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
-import { FIRST_ADDRESS, SCHEME } from "./resolver.js";
+import { ADDRESS_SOURCE, type Name, SCHEME } from "./resolver.js";
 
 const CHANNEL_OPTIONS = {
   // Connect to nodes directly, ignoring `http_proxy`.
@@ -20,21 +20,16 @@ const CHANNEL_OPTIONS = {
   "grpc.keepalive_time_ms": 1000,
   "grpc.keepalive_timeout_ms": 1000,
 };
-/** A handshake gets at least this long, or else requests with short timeouts could never connect over a slow link. */
-const HANDSHAKE_MS_MIN = 2000;
 
 /** A reference-counted connection, opened by its first call. Its creator has the first reference. */
 export class Connection {
   readonly client: Client;
-  /** Set after a failure that a connection to another node might not have. */
-  hasFailed = false;
-  readonly #createdAt = performance.now();
   readonly #sockets = new Set<Socket>();
   #references = 1;
 
   /** `turn` selects the first address to try, if the host name has several. */
   constructor(
-    address: string,
+    name: Name,
     readonly credentials: ChannelCredentials | undefined,
     turn: number,
   ) {
@@ -42,16 +37,12 @@ export class Connection {
       this.#sockets.add(socket.once("close", () => this.#sockets.delete(socket)));
       if (this.isClosed) this.#destroySockets();
     });
-    this.client = new Client(`${SCHEME}:${address}`, observed, { ...CHANNEL_OPTIONS, [FIRST_ADDRESS]: turn });
+    const options = { ...CHANNEL_OPTIONS, [ADDRESS_SOURCE]: () => name.addresses(turn) };
+    this.client = new Client(`${SCHEME}:${name.authority}`, observed, options);
   }
 
   get isReady(): boolean {
-    return this.#state() === connectivityState.READY;
-  }
-
-  /** Whether it is recent and still connecting. */
-  get isStarting(): boolean {
-    return this.#state() === connectivityState.CONNECTING && performance.now() - this.#createdAt < HANDSHAKE_MS_MIN;
+    return this.client.getChannel().getConnectivityState(false) === connectivityState.READY;
   }
 
   get isClosed(): boolean {
@@ -69,10 +60,6 @@ export class Connection {
     if (--this.#references > 0) return;
     this.client.close();
     this.#destroySockets();
-  }
-
-  #state(): connectivityState {
-    return this.client.getChannel().getConnectivityState(false);
   }
 
   /** gRPC leaves a socket open until the peer completes the handshake or closes it, which a frozen one never does. */

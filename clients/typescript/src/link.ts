@@ -15,7 +15,7 @@ import type { Connection } from "./connection.js";
 import { isDegraded } from "./detours.js";
 import { Endpoints } from "./endpoints.js";
 import { type Failure, needsNewConnection, readFailure } from "./failures.js";
-import { FROZEN, Liveness } from "./liveness.js";
+import { FROZEN, Liveness, probeDelay } from "./liveness.js";
 import type { Settings } from "./options.js";
 import { Prober } from "./prober.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
@@ -67,9 +67,10 @@ export class Link {
         const { failure, connection } = result;
         if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
         const kept = retry.assess(failure);
-        if (connection !== undefined && needsNewConnection(failure) && !kept.connection) connection.hasFailed = true;
+        if (connection && needsNewConnection(failure) && !kept.connection) this.transport.replace(connection);
         // If the signal interrupts the delay, the loop condition ends the request.
         await pause(retry.failed(failure, kept), undefined, { signal }).catch(() => {});
+        await this.transport.awaitReplacement(probeDelay(retry.target().left));
       }
       throw retry.abortError(signal);
     } finally {

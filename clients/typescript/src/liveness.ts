@@ -18,6 +18,11 @@ const PROBE_DELAY_MS_MAX = 250;
 /** A request that cannot be retried is preceded by a health check, unless its endpoint responded within this time. */
 const RESPONSE_FRESHNESS_MS = 1000;
 
+/** The probe delay of a request that has `left` milliseconds of its timeout. */
+export function probeDelay(left: number): number {
+  return Math.max(PROBE_DELAY_MS_MIN, Math.min(left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
+}
+
 /** The failure of an attempt that was abandoned. */
 export const FROZEN: Failure = {
   problem: "the endpoint did not respond to a health check",
@@ -51,7 +56,7 @@ export class Liveness {
     private readonly connection: Connection,
     private readonly abandon: () => void,
   ) {
-    this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
+    this.#delay = probeDelay(target.left);
     if (target.alternatives.length > 0 || shared.endpoints.count === 1) this.#wait();
   }
 
@@ -75,7 +80,7 @@ export class Liveness {
         signal?.removeEventListener("abort", cancel);
         // If the only endpoint is unreachable, the request itself reports why.
         const maySend = hasResponded || (isAlone && !isCancelled);
-        if (!maySend && !signal?.aborted) connection.hasFailed = true;
+        if (!maySend && !signal?.aborted) transport.replace(connection);
         resolve(maySend);
       });
       const cancel = () => {

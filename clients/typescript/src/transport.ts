@@ -1,12 +1,17 @@
 // The gRPC transport: each endpoint's current connection, and calls. The retry policy is in attempts.ts.
+import { randomInt } from "node:crypto";
+import { setTimeout as pause } from "node:timers/promises";
 import { type DescMessage, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { type ChannelCredentials, type ClientReadableStream, status } from "@grpc/grpc-js";
 import { Connection } from "./connection.js";
 import { abortError } from "./errors.js";
 import type { Settings } from "./options.js";
+import { Name } from "./resolver.js";
 
 /** The minimum time between replacements of an endpoint's failed connection, and between its spare connections. */
 export const RECONNECT_MS = 500;
+/** The time that a replacement has to connect and answer a health check. */
+const REPLACEMENT_TIMEOUT_MS = 3000;
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 /** Attempts share a pending health check for this long. */
@@ -22,12 +27,16 @@ interface Method<O extends DescMessage> {
 
 /** The connections of one endpoint. */
 interface Slot {
+  name: Name;
   current?: Connection;
+  /** When the latest replacement began, or was adopted. */
   replacedAt: number;
+  /** Resolves when the replacement in flight is adopted or given up. */
+  replacement?: Promise<void>;
   /** The slot has no reference to it, so it closes with its last health check. */
   spare?: Connection;
   spareOpenedAt: number;
-  /** The number of connections so far. */
+  /** Selects the first address of the next connection. */
   turn: number;
 }
 
@@ -46,7 +55,13 @@ export class Transport {
   #isClosed = false;
 
   constructor(private readonly settings: Settings) {
-    this.#slots = settings.endpoints.map(() => ({ replacedAt: -Infinity, spareOpenedAt: -Infinity, turn: 0 }));
+    this.#slots = settings.endpoints.map((endpoint) => ({
+      name: new Name(endpoint.split("://").at(-1)!),
+      replacedAt: -Infinity,
+      spareOpenedAt: -Infinity,
+      // A random start spreads clients over the addresses of a name.
+      turn: randomInt(1 << 16),
+    }));
   }
 
   /** Whether the client is closed or the signal is aborted. */
@@ -54,7 +69,7 @@ export class Transport {
     return this.#isClosed || (signal?.aborted ?? false);
   }
 
-  /** Returns the connection for an endpoint's next call. One that has failed is replaced first. */
+  /** Returns the connection for an endpoint's next call. */
   connection(index: number): Connection {
     const slot = this.#slots[index];
     const { current } = slot;
@@ -66,6 +81,34 @@ export class Transport {
     return opened;
   }
 
+  /**
+   * Starts to replace a connection after a failure that another node might not have, unless that is done, in flight or
+   * recent. It stays in use until the new one responds, because a node without a majority still serves the weak levels.
+   */
+  replace(failed: Connection): void {
+    const index = this.#slots.findIndex(({ current }) => current === failed);
+    const slot = this.#slots[index] as Slot | undefined;
+    if (slot === undefined || slot.replacement || performance.now() - slot.replacedAt < RECONNECT_MS) return;
+    slot.replacedAt = performance.now();
+    const candidate = this.open(index);
+    slot.replacement = new Promise((resolve) => {
+      const probe = this.probe(candidate, (hasResponded) => {
+        clearTimeout(timer);
+        if (hasResponded && slot.current === failed) this.adopt(index, candidate);
+        slot.replacement = undefined;
+        resolve();
+      });
+      const timer = setTimeout(() => probe.cancel(), REPLACEMENT_TIMEOUT_MS);
+    });
+    candidate.release();
+  }
+
+  /** Delays a retry by up to `limit` milliseconds, if it would return to the node that failed. */
+  async awaitReplacement(limit: number): Promise<void> {
+    const [{ replacement }, ...others] = this.#slots;
+    if (replacement && others.length === 0) await Promise.race([replacement, pause(limit, undefined, { ref: false })]);
+  }
+
   /** Whether the endpoint's calls use this connection. */
   isCurrent(index: number, connection: Connection): boolean {
     return this.#slots[index].current === connection;
@@ -74,8 +117,8 @@ export class Transport {
   /** Returns an additional connection to an endpoint, which may reach another node. The caller must release it. */
   open(index: number): Connection {
     if (this.#isClosed) throw abortError(undefined);
-    const address = this.settings.endpoints[index].split("://").at(-1)!;
-    return new Connection(address, this.#credentials(index), this.#slots[index].turn++);
+    const slot = this.#slots[index];
+    return new Connection(slot.name, this.#credentials(index), slot.turn++);
   }
 
   /** Like `open`, but callers within RECONNECT_MS share one connection. Returns undefined if that has been closed. */
@@ -200,9 +243,6 @@ export class Transport {
   }
 
   #isObsolete(index: number, connection: Connection): boolean {
-    if (connection.hasFailed && performance.now() - this.#slots[index].replacedAt >= RECONNECT_MS) {
-      if (!connection.isStarting) return true;
-    }
     // The channel would reconnect with certificates that were replaced.
     return !connection.isReady && connection.credentials !== this.#credentials(index);
   }

@@ -9,7 +9,7 @@ import { readTyped, type Typed } from "./changes.js";
 import type { Connection } from "./connection.js";
 import { abortError, QuorateError } from "./errors.js";
 import { type Failure, isNodeSpecific, needsNewConnection, readFailure, moreInformative } from "./failures.js";
-import { FROZEN, Liveness } from "./liveness.js";
+import { FROZEN, Liveness, probeDelay } from "./liveness.js";
 import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
 import type { Transport } from "./transport.js";
@@ -202,8 +202,9 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       this.#messages = undefined;
       this.#cancel();
       if (this.#isClosed || this.transport.isEnded(this.signal)) continue;
-      if (needsNewConnection(failure)) this.#connection!.hasFailed = true;
+      if (needsNewConnection(failure)) this.transport.replace(this.#connection!);
       await pause(this.#state.failed(failure, timeout), undefined, { signal: this.signal }).catch(() => {});
+      await this.transport.awaitReplacement(probeDelay(timeout));
     }
     return [];
   }

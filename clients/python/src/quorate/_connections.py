@@ -7,6 +7,7 @@ node. Each connection is a gRPC channel with a subchannel pool of its own. The I
 from __future__ import annotations
 
 import math
+import secrets
 import threading
 import time
 from typing import Any, Callable
@@ -60,8 +61,8 @@ class Connection:
         self.methods: dict[type[Any], Any] = {}
         # The calls in flight, and the callers that hold it as a candidate.
         self.users = 0
-        # Set after a failure that may be specific to its node. The endpoint's next use replaces it.
-        self.has_failed = False
+        # The health check of the latest candidate that was to replace it after a failure.
+        self.replacement: Any = None
         # A retired connection is closed when it has no users.
         self.is_retired = False
         # The candidate that all frozen-endpoint checks of this connection share.
@@ -84,25 +85,21 @@ class Connections:
         self._lock = threading.RLock()
         targets = [options.target(index) for index in range(len(options.endpoints))]
         self.names = [Name(authority) for authority, _ in targets]
-        self._current = [Connection(index, 0, credentials) for index, (_, credentials) in enumerate(targets)]
-        self._turns = [0] * len(targets)
+        # A random start spreads clients over the addresses of a name.
+        self._turns = [secrets.randbits(16) for _ in targets]
+        self._current = [Connection(index, turn, targets[index][1]) for index, turn in enumerate(self._turns)]
         self._replaced_at = [-math.inf] * len(targets)
         self._open: set[Connection] = set()
         self._is_closed = False
 
     def current(self, index: int) -> Connection:
-        """Returns the endpoint's connection: a new one after a failure, or if the certificates changed."""
+        """Returns the endpoint's connection: a new one if the certificates changed."""
         connection = self._current[index]
         credentials = connection.credentials and self._options.credentials
-        if not connection.has_failed and credentials is connection.credentials:
+        if credentials is connection.credentials:
             return connection
-        with self._lock:
-            if connection is self._current[index]:
-                if credentials is not connection.credentials:
-                    self.adopt(Connection(index, connection.turn, credentials))
-                elif time.monotonic() - self._replaced_at[index] >= REPLACEMENT_SECONDS_MIN:
-                    self.adopt(Connection(index, connection.turn + 1, credentials))
-            return self._current[index]
+        self.adopt(Connection(index, connection.turn, credentials), instead_of=connection)
+        return self._current[index]
 
     def candidate(self, index: int) -> Connection:
         """Returns an additional connection to the endpoint. `release` closes it, unless it was adopted."""
@@ -111,6 +108,17 @@ class Connections:
             connection = Connection(index, self._turns[index], self._options.target(index)[1])
             connection.users, connection.is_retired = 1, True
             return connection
+
+    def replacement(self, failed: Connection) -> Connection | None:
+        """Like `candidate`, but returns None if a replacement is done, in flight or recent."""
+        with self._lock:
+            index, now = failed.index, time.monotonic()
+            is_idle = failed.replacement is None or failed.replacement.done()
+            is_due = now - self._replaced_at[index] >= REPLACEMENT_SECONDS_MIN
+            if failed is not self._current[index] or not is_idle or not is_due:
+                return None
+            self._replaced_at[index] = now
+            return self.candidate(index)
 
     def spare(self, connection: Connection) -> Connection:
         """Like `candidate`, but concurrent callers get the same one, or the connection's successor."""
@@ -123,10 +131,14 @@ class Connections:
                 spare = connection.spare = self.candidate(connection.index)
             return spare
 
-    def adopt(self, connection: Connection) -> None:
-        """Makes this the connection of its endpoint. Calls in flight on the old one finish."""
+    def adopt(self, connection: Connection, instead_of: Connection | None = None) -> None:
+        """Makes this the connection of its endpoint, unless `instead_of` has been replaced already. Calls in
+        flight on the old one finish.
+        """
         with self._lock:
             index = connection.index
+            if instead_of not in (None, self._current[index]):
+                return
             old, self._current[index] = self._current[index], connection
             self._turns[index] = connection.turn
             self._replaced_at[index] = time.monotonic()

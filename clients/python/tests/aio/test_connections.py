@@ -16,6 +16,13 @@ def serve(request, context):
     return kv.GetResponse(found=True)
 
 
+def reconnect(client):
+    connections = client._link.transport.connections
+    candidate = connections.candidate(0)
+    connections.adopt(candidate)
+    connections.release(candidate)
+
+
 @pytest.fixture
 def isolated(fail_with):
     return lambda _, context: fail_with(context, grpc.StatusCode.UNAVAILABLE, "NO_MAJORITY", effect="none")
@@ -56,7 +63,7 @@ async def test_a_connection_is_replaced_at_most_twice_a_second(node, isolated):
 async def test_a_call_in_flight_finishes_on_a_replaced_connection(cluster):
     async with quorate.aio.connect(cluster.endpoints[0]) as client, client.watch("replaced/") as watch:
         old = client._link.transport.connections.current(0)
-        old.has_failed = True
+        reconnect(client)
         await client.put("replaced/key", "v")
         assert (await watch.next(DEADLINE_SECONDS)).text == "v"
         assert old.is_retired and watch._connection is old
@@ -76,7 +83,7 @@ async def test_a_name_fails_over_between_its_current_addresses(node, isolated, a
     addresses[:] = ["127.0.0.2", "127.0.0.1"]
     async with quorate.aio.connect(f"localhost:{port}", timeout=DEADLINE_SECONDS) as client:
         assert await client.get("k")
-        assert first.requests
+        assert second.requests
         second.stop()
         addresses[:] = ["127.0.0.3"]
         assert await client.get("k")
@@ -88,4 +95,4 @@ async def test_a_name_works_if_only_one_family_listens(node, addresses):
     async with quorate.aio.connect(node(serve).endpoint.replace("127.0.0.1", "localhost")) as client:
         for _ in range(2):
             assert await client.get("k")
-            client._link.transport.connections.current(0).has_failed = True
+            reconnect(client)

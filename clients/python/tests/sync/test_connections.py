@@ -17,6 +17,13 @@ def serve(request, context):
     return kv.GetResponse(found=True)
 
 
+def reconnect(client):
+    connections = client._link.transport.connections
+    candidate = connections.candidate(0)
+    connections.adopt(candidate)
+    connections.release(candidate)
+
+
 @pytest.fixture
 def isolated(fail_with):
     return lambda _, context: fail_with(context, grpc.StatusCode.UNAVAILABLE, "NO_MAJORITY", effect="none")
@@ -57,7 +64,7 @@ def test_a_connection_is_replaced_at_most_twice_a_second(node, isolated):
 def test_a_call_in_flight_finishes_on_a_replaced_connection(cluster):
     with quorate.connect(cluster.endpoints[0]) as client, client.watch("replaced/") as watch:
         old = client._link.transport.connections.current(0)
-        old.has_failed = True
+        reconnect(client)
         client.put("replaced/key", "v")
         assert (watch.next(DEADLINE_SECONDS)).text == "v"
         assert old.is_retired and watch._connection is old
@@ -77,7 +84,7 @@ def test_a_name_fails_over_between_its_current_addresses(node, isolated, address
     addresses[:] = ["127.0.0.2", "127.0.0.1"]
     with quorate.connect(f"localhost:{port}", timeout=DEADLINE_SECONDS) as client:
         assert client.get("k")
-        assert first.requests
+        assert second.requests
         second.stop()
         addresses[:] = ["127.0.0.3"]
         assert client.get("k")
@@ -89,4 +96,4 @@ def test_a_name_works_if_only_one_family_listens(node, addresses):
     with quorate.connect(node(serve).endpoint.replace("127.0.0.1", "localhost")) as client:
         for _ in range(2):
             assert client.get("k")
-            client._link.transport.connections.current(0).has_failed = True
+            reconnect(client)

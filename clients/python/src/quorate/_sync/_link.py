@@ -23,6 +23,7 @@ from .._routing import REFRESH_TIMEOUT_SECONDS, Attempt
 from . import _io
 from ._liveness import Liveness
 from ._probes import Prober
+from ._replacement import replace, wait_for_replacement
 
 # If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
 # Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
@@ -99,8 +100,9 @@ class Link:
                     break
                 kept = retry.assess(response)
                 if response.needs_new_connection and not kept.connection:
-                    connection.has_failed = True
+                    replace(transport, connection)
                 _io.pause(retry.failed(response, kept))
+                wait_for_replacement(transport, connection, retry.left())
                 while delay := retry.budget_delay():
                     _io.pause(delay)
         finally:

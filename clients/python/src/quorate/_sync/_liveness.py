@@ -33,6 +33,11 @@ RESPONSE_FRESHNESS_SECONDS = 1.0
 _NO_RESPONSE_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 
 
+def probe_delay(left: float) -> float:
+    """The probe delay of a request that has `left` seconds of its timeout."""
+    return max(PROBE_DELAY_SECONDS_MIN, min(left / PROBES_PER_DEADLINE, PROBE_DELAY_SECONDS_MAX))
+
+
 class Liveness:
     """Monitors the endpoint of one attempt of a request that has `left` seconds of its timeout."""
 
@@ -50,8 +55,7 @@ class Liveness:
         self._connection = connection
         self._index = connection.index
         self._alternatives = alternatives
-        delay = left / PROBES_PER_DEADLINE
-        self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
+        self._delay = probe_delay(left)
 
     def freezes_before(self, response: Any, timeout: float) -> bool:
         """Waits up to `timeout` seconds for the future `response`. Returns True if the endpoint is frozen."""
@@ -112,7 +116,7 @@ class Liveness:
                 done = [item for item in others if item.done()]
                 if any(item.done() for item in own):
                     break
-                if any(map(_has_response, done)):
+                if any(map(has_response, done)):
                     is_frozen = is_silent()
                     if candidate and is_frozen:
                         connections.adopt(candidate)
@@ -120,7 +124,7 @@ class Liveness:
                 others = [item for item in others if item not in done]
             # No alternative is left, so only the endpoint itself can end the wait.
             _io.wait_any(own, left())
-            if probe.done() and _has_response(probe):
+            if probe.done() and has_response(probe):
                 self._shared.note_response(self._index)
             return False
         finally:
@@ -130,7 +134,7 @@ class Liveness:
                 connections.release(candidate)
 
 
-def _has_response(probe: Any) -> bool:
+def has_response(probe: Any) -> bool:
     """Whether the probe got a response. Any status from the server counts."""
     if probe.cancelled():
         return False

@@ -32,6 +32,11 @@ RESPONSE_FRESHNESS_SECONDS = 1.0
 _NO_RESPONSE_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 
 
+def probe_delay(left: float) -> float:
+    """The probe delay of a request that has `left` seconds of its timeout."""
+    return max(PROBE_DELAY_SECONDS_MIN, min(left / PROBES_PER_DEADLINE, PROBE_DELAY_SECONDS_MAX))
+
+
 class Liveness:
     """Monitors the endpoint of one attempt of a request that has `left` seconds of its timeout."""
 
@@ -49,8 +54,7 @@ class Liveness:
         self._connection = connection
         self._index = connection.index
         self._alternatives = alternatives
-        delay = left / PROBES_PER_DEADLINE
-        self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
+        self._delay = probe_delay(left)
 
     async def freezes_before(self, response: Any, timeout: float) -> bool:
         """Waits up to `timeout` seconds for the future `response`. Returns True if the endpoint is frozen."""
@@ -111,7 +115,7 @@ class Liveness:
                 done = [item for item in others if item.done()]
                 if any(item.done() for item in own):
                     break
-                if any(map(_has_response, done)):
+                if any(map(has_response, done)):
                     is_frozen = is_silent()
                     if candidate and is_frozen:
                         connections.adopt(candidate)
@@ -119,7 +123,7 @@ class Liveness:
                 others = [item for item in others if item not in done]
             # No alternative is left, so only the endpoint itself can end the wait.
             await _io.wait_any(own, left())
-            if probe.done() and _has_response(probe):
+            if probe.done() and has_response(probe):
                 self._shared.note_response(self._index)
             return False
         finally:
@@ -129,7 +133,7 @@ class Liveness:
                 connections.release(candidate)
 
 
-def _has_response(probe: Any) -> bool:
+def has_response(probe: Any) -> bool:
     """Whether the probe got a response. Any status from the server counts."""
     if probe.cancelled():
         return False

@@ -15,6 +15,7 @@ from .._responses import WatchEvent, WatchPosition
 from .._watch_state import IDLE_SECONDS_MAX, WatchState
 from . import _io
 from ._liveness import Liveness
+from ._replacement import replace, wait_for_replacement
 
 if TYPE_CHECKING:
     from ._link import Link
@@ -118,7 +119,9 @@ class Watch:
                 break
             self._drop_stream()
             if self._connection is not None and failure.needs_new_connection:
-                self._connection.has_failed = True
+                replace(self._link.transport, self._connection)
+                left = idle_max if until is None else until - time.monotonic()
+                await wait_for_replacement(self._link.transport, self._connection, left)
             await _io.pause(self._state.failed(failure, timeout))
             if until is not None and time.monotonic() >= until:
                 return False
