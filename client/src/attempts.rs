@@ -15,7 +15,7 @@ use crate::error::{ClientError, Fate, LostError};
 use crate::error_priority::BestFailure;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
-use crate::liveness::Liveness;
+use crate::liveness::{Liveness, probe_delay};
 use crate::options::{WriteOptions, check_timeout};
 use crate::request::{self, Request, Response};
 use crate::request_ids::{RequestIdGuard, request_id};
@@ -234,6 +234,11 @@ impl PendingRequest<'_> {
                         return self.finish();
                     }
                     self.wait_for_budget().await;
+                    if endpoints.len() == 1 {
+                        let remaining = self.timeout.saturating_sub(self.started.elapsed());
+                        let connections = &endpoints.get(index).connections;
+                        connections.wait_for_replacement(probe_delay(shared, remaining)).await;
+                    }
                 }
                 RetryDecision::ReassignId => self.reassign_id(),
                 RetryDecision::Retry { .. } | RetryDecision::GiveUp => return self.finish(),

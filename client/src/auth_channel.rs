@@ -1,5 +1,6 @@
 //! A connection that adds the client's access token, if any, to each call.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -12,6 +13,10 @@ use tonic::transport::Channel;
 use tonic::transport::channel::ResponseFuture;
 
 use crate::bearer::Bearer;
+
+const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
+/// The gRPC frame of an empty message.
+const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
 
 /// Services in this process, which are called without a connection.
 #[doc(hidden)]
@@ -32,6 +37,18 @@ pub(crate) enum Transport {
 pub(crate) struct AuthChannel {
     pub(crate) channel: Transport,
     pub(crate) bearer: Option<Bearer>,
+}
+
+impl AuthChannel {
+    /// Sends a health check. Any response counts, whatever its status; false: the connection failed.
+    pub(crate) async fn health_check(mut self) -> bool {
+        let request = Request::post(HEALTH_CHECK_PATH)
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(Body::new(EMPTY_MESSAGE.to_owned()))
+            .expect("the path and the headers are valid constants");
+        poll_fn(|task| self.poll_ready(task)).await.is_ok() && self.call(request).await.is_ok()
+    }
 }
 
 impl Service<Request<Body>> for AuthChannel {

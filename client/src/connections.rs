@@ -1,24 +1,28 @@
 //! The connections to one endpoint, and their replacement. Behind a load balancer or a name with several
 //! addresses, a new connection is the only way to reach another node.
 //!
-//! A replaced connection closes when its last call ends.
+//! A connection is replaced only by one that has responded, and closes when its last call ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::{Mutex, RwLock};
 use quorate_tls::{
-    AddressOrder, CertificateOwner, CoalescingConnector, Connector, Credentials,
-    ordered_tcp_connector,
+    AddressOrder, CertificateOwner, CoalescingConnector, Connector, Credentials, KnownAddresses,
+    tcp_connector,
 };
 use quorate_types::FieldError;
-use tokio::time::Instant;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
 use tonic::transport::Endpoint as Settings;
 
-use crate::auth_channel::Transport;
+use crate::auth_channel::{AuthChannel, Transport};
 use crate::environment;
 use crate::limits::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEP_ALIVE, RECONNECT_INTERVAL, STREAM_WINDOW_BYTES,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEP_ALIVE, RECONNECT_INTERVAL, REPLACEMENT_TIMEOUT,
+    STREAM_WINDOW_BYTES,
 };
 use crate::options::TlsOptions;
 
@@ -46,6 +50,22 @@ pub(crate) struct Connections {
     next_index: AtomicUsize,
     /// When [`Self::dial_if_due`] last returned connections.
     dialed_at: Mutex<Option<Instant>>,
+    /// The latest replacement after a failure.
+    replacement: Mutex<Option<Replacement>>,
+}
+
+/// A task that tests new connections, and adopts them if they respond. It ends when this is dropped.
+#[derive(Debug)]
+struct Replacement {
+    task: AbortHandle,
+    ended: Shared<BoxFuture<'static, ()>>,
+    started_at: Instant,
+}
+
+impl Drop for Replacement {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 #[derive(Debug)]
@@ -91,17 +111,15 @@ impl Connections {
             Some(("http", _)) => None,
             Some(_) | None => tls.cloned(),
         };
-        // The TLS connector has its own timeouts for TCP and for the handshake.
         if tls.is_some() {
             let origin = settings.uri().to_string().replacen("http://", "https://", 1);
             let origin = origin.parse().map_err(|_| invalid_address(address, "is not an address"));
             settings = settings.origin(origin?);
-        } else {
-            settings = settings.connect_timeout(CONNECT_TIMEOUT);
         }
         // A random start spreads clients over the addresses of a name.
         let next_address = AtomicUsize::new(environment::random_u64() as usize);
-        let dialer = Dialer { settings, tls, count, next_address };
+        let dialer =
+            Dialer { settings, tls, count, next_address, known: KnownAddresses::default() };
         Ok(Self::new(dialer.dial(), Some(dialer)))
     }
 
@@ -117,6 +135,7 @@ impl Connections {
             current: RwLock::new(current),
             next_index: AtomicUsize::new(0),
             dialed_at: Mutex::new(None),
+            replacement: Mutex::new(None),
         })
     }
 
@@ -137,14 +156,46 @@ impl Connections {
         self.dialer.is_some()
     }
 
-    /// Replaces the connections of generation `failed`, at most once per [`RECONNECT_INTERVAL`].
-    pub(crate) fn replace(&self, failed: Generation) {
-        let mut current = self.current.write();
-        if current.generation == failed
-            && is_due(current.replaced_at)
-            && let Some(set) = self.dial()
-        {
-            current.replace(set);
+    /// Starts to replace the connections of generation `failed`, at most once per [`RECONNECT_INTERVAL`]. They stay
+    /// in use until new ones respond, because a node without a majority still serves the weak levels.
+    pub(crate) fn replace(self: &Arc<Self>, failed: Generation) {
+        let mut latest = self.replacement.lock();
+        let is_current = {
+            let current = self.current.read();
+            current.generation == failed && is_due(current.replaced_at)
+        };
+        let is_idle = |it: &Replacement| it.task.is_finished() && is_due(Some(it.started_at));
+        if !is_current || !latest.as_ref().is_none_or(is_idle) {
+            return;
+        }
+        let Some(set) = self.dial() else {
+            return;
+        };
+        let connections = Arc::downgrade(self);
+        let task = tokio::spawn(async move {
+            let channel = AuthChannel { channel: set.first(), bearer: None };
+            if timeout(REPLACEMENT_TIMEOUT, channel.health_check()).await == Ok(true)
+                && let Some(connections) = connections.upgrade()
+            {
+                let mut current = connections.current.write();
+                if current.generation == failed {
+                    current.replace(set);
+                }
+            }
+        });
+        *latest = Some(Replacement {
+            task: task.abort_handle(),
+            ended: task.map(drop).boxed().shared(),
+            started_at: Instant::now(),
+        });
+    }
+
+    /// Waits up to `limit` for a replacement in flight, so that a retry does not return to the node that failed.
+    pub(crate) async fn wait_for_replacement(&self, limit: Duration) {
+        let ended = self.replacement.lock().as_ref().map(|it| it.ended.clone());
+        if let Some(ended) = ended {
+            // After a timeout, the retry uses the old connections.
+            let _ = timeout(limit, ended).await;
         }
     }
 
@@ -175,19 +226,22 @@ struct Dialer {
     tls: Option<Connector>,
     count: usize,
     next_address: AtomicUsize,
+    known: KnownAddresses,
 }
 
 impl Dialer {
     /// All connections of a set start at the same address, so that eventual requests see earlier writes.
     fn dial(&self) -> ConnectionSet {
-        let order = AddressOrder::StartingAt(self.next_address.fetch_add(1, Ordering::Relaxed));
+        let first = self.next_address.fetch_add(1, Ordering::Relaxed);
+        let order = || AddressOrder::StartingAt(first, self.known.clone());
+        // The connectors have their own timeouts. That of `settings` would include the lookup.
         let connect = |_| match &self.tls {
             Some(tls) => {
-                let connector = tls.clone().with_address_order(order);
+                let connector = tls.clone().with_address_order(order());
                 self.settings.connect_with_connector_lazy(CoalescingConnector(connector))
             }
             None => {
-                let connector = ordered_tcp_connector(CONNECT_TIMEOUT, order);
+                let connector = tcp_connector(CONNECT_TIMEOUT).with_address_order(order());
                 self.settings.connect_with_connector_lazy(CoalescingConnector(connector))
             }
         };

@@ -96,7 +96,8 @@
 //! sends the endpoint a health check. If another endpoint answers one first, the request moves on.
 //!
 //! After a failure that may be specific to a node, the client opens a new connection, starting at the next
-//! address of the endpoint's name. One name or load balancer can therefore stand for the whole cluster.
+//! address of the endpoint's name. One name or load balancer can therefore stand for the whole cluster. The
+//! old connection stays in use until the new one responds, and the last addresses while the name server fails.
 //!
 //! If a response comes from a later rung of a ladder, the client searches in the background for a node that
 //! serves the first rung, and uses that node until the original one recovers. Local levels stay in their region.

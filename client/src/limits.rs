@@ -9,7 +9,7 @@ pub const PIPELINE_IN_FLIGHT_MAX: usize = 512;
 /// larger request is sent alone.
 pub const PIPELINE_IN_FLIGHT_MAX_KIB: u32 = 64 << 10;
 
-/// Timeout for establishing a connection.
+/// Timeout for establishing a TCP connection to one address. It excludes the lookup of a name.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Both the idle time before an HTTP/2 ping and the ping's timeout. A hung or partitioned server is
@@ -66,6 +66,9 @@ pub const ENDPOINT_REST: Duration = Duration::from_secs(1);
 
 /// Minimum interval at which failures replace an endpoint's connections.
 pub const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time that a replacement has to connect and answer a health check. Until then, the old connections stay in use.
+pub const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum interval between the starts of two searches for a node that serves a ladder's first rung.
 pub const PROBE_ROUND_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,7 +6,7 @@
 //! endpoint only if it stays silent while another endpoint answers one. If there is only one endpoint, a
 //! new connection to it takes the place of the others. Concurrent attempts share their health checks.
 
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::time::Duration;
 
 use futures::future::{self, BoxFuture, WeakShared};
@@ -14,9 +14,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::codegen::http::Request;
 
 use crate::auth_channel::AuthChannel;
 use crate::client::Shared;
@@ -27,9 +24,6 @@ use crate::limits::{
     CONNECT_TIMEOUT, PROBE_DELAY_MIN, PROBES_PER_ATTEMPT, PROBES_PER_DEADLINE, RESPONSE_FRESHNESS,
 };
 
-const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
-/// The gRPC frame of an empty message.
-const EMPTY_MESSAGE: &str = "\0\0\0\0\0";
 const UNRESPONSIVE: &str = "the endpoint did not respond to a health check";
 
 /// The failure of an attempt that was abandoned because its endpoint is frozen.
@@ -63,11 +57,18 @@ fn shared_health_check(
     let usable =
         latest.as_ref().filter(|it| it.generation == generation && it.sent_at.elapsed() < max_age);
     usable.and_then(|it| it.response.upgrade()).unwrap_or_else(|| {
-        let response = health_check(endpoint.channel()).boxed().shared();
+        let response = endpoint.channel().health_check().boxed().shared();
         let sent_at = Instant::now();
         *latest = response.downgrade().map(|response| Probe { response, generation, sent_at });
         response
     })
+}
+
+/// How long a request with `remaining` of its timeout waits for the response to a health check.
+pub(crate) fn probe_delay(shared: &Shared, remaining: Duration) -> Duration {
+    (remaining / PROBES_PER_DEADLINE)
+        .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
+        .max(PROBE_DELAY_MIN)
 }
 
 /// Monitors the endpoint of one attempt.
@@ -92,9 +93,7 @@ impl<'a> Liveness<'a> {
         remaining: Duration,
     ) -> Self {
         visited.add(index);
-        let delay = (remaining / PROBES_PER_DEADLINE)
-            .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
-            .max(PROBE_DELAY_MIN);
+        let delay = probe_delay(shared, remaining);
         Self { shared, index, visited, delay, may_reconnect: false }
     }
 
@@ -193,8 +192,9 @@ impl<'a> Liveness<'a> {
     async fn reconnect(self, suspect: Generation, is_silent: impl Fn() -> bool) -> bool {
         let endpoint = self.shared.endpoints.get(self.index);
         let connections = &endpoint.connections;
-        let responds =
-            |channel| tokio::time::timeout(CONNECT_TIMEOUT + self.delay, health_check(channel));
+        let responds = |channel: AuthChannel| {
+            tokio::time::timeout(CONNECT_TIMEOUT + self.delay, channel.health_check())
+        };
         while is_silent() {
             if connections.generation() != suspect {
                 if responds(endpoint.channel()).await == Ok(true) {
@@ -221,14 +221,4 @@ impl<'a> Liveness<'a> {
         }
         has_responded
     }
-}
-
-/// Sends a health check. Any response counts, whatever its status; false: the connection failed.
-async fn health_check(mut channel: AuthChannel) -> bool {
-    let request = Request::post(HEALTH_CHECK_PATH)
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(Body::new(EMPTY_MESSAGE.to_owned()))
-        .expect("the path and the headers are valid constants");
-    poll_fn(|task| channel.poll_ready(task)).await.is_ok() && channel.call(request).await.is_ok()
 }

@@ -15,7 +15,7 @@ use crate::error::{ClientError, Fate, LostError};
 use crate::error_priority::BestFailure;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
-use crate::liveness::Liveness;
+use crate::liveness::{Liveness, probe_delay};
 use crate::retry::{RetryDecision, RetryState, needs_new_connection};
 
 /// Whether a request may be retried after its response was lost.
@@ -118,6 +118,9 @@ impl Admin {
                         shared.endpoints.mark_unhealthy(index);
                     }
                     tokio::time::sleep(environment::jittered(pause)).await;
+                    if shared.endpoints.len() == 1 {
+                        connections.wait_for_replacement(probe_delay(shared, remaining)).await;
+                    }
                 }
                 RetryDecision::Retry { .. } | RetryDecision::ReassignId | RetryDecision::GiveUp => {
                     let is_mutation = policy == RetryPolicy::IfNotApplied;

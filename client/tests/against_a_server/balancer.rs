@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_client::{Client, ClientOptions};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 
 pub struct Balancer {
     address: SocketAddr,
     accepted: Arc<AtomicUsize>,
     open: Arc<AtomicUsize>,
+    listening: JoinHandle<()>,
 }
 
 impl Balancer {
@@ -18,10 +20,10 @@ impl Balancer {
     pub async fn over(backends: &[SocketAddr]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (accepted, open) = (Arc::default(), Arc::default());
-        let balancer = Self { address, accepted: Arc::clone(&accepted), open: Arc::clone(&open) };
+        let counts: [Arc<AtomicUsize>; 2] = Default::default();
+        let [accepted, open] = counts.clone();
         let backends = backends.to_vec();
-        tokio::spawn(async move {
+        let listening = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let backend = backends[accepted.fetch_add(1, Ordering::SeqCst) % backends.len()];
                 open.fetch_add(1, Ordering::SeqCst);
@@ -32,7 +34,14 @@ impl Balancer {
                 });
             }
         });
-        balancer
+        let [accepted, open] = counts;
+        Self { address, accepted, open, listening }
+    }
+
+    /// Refuses new connections, and keeps the open ones.
+    pub async fn stop_listening(self) {
+        self.listening.abort();
+        self.listening.await.unwrap_err();
     }
 
     pub fn options(&self) -> ClientOptions {

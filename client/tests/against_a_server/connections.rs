@@ -52,6 +52,17 @@ async fn a_call_on_a_replaced_connection_finishes() {
 }
 
 #[tokio::test]
+async fn a_connection_stays_until_its_replacement_works() {
+    let cluster = Cluster::start(1);
+    let balancer = Balancer::over(&cluster.addresses).await;
+    let client = balancer.client();
+    client.put("k", "before").await.unwrap();
+    balancer.stop_listening().await;
+    cluster.faults([Fault::Refuse("NO_MAJORITY", "none")]);
+    client.put("k", "after").await.unwrap();
+}
+
+#[tokio::test]
 async fn replacements_are_rate_limited() {
     let cluster = Cluster::start(1);
     let balancer = Balancer::over(&cluster.addresses).await;
@@ -61,8 +72,9 @@ async fn replacements_are_rate_limited() {
     for _ in 0..20 {
         client.get("k").await.unwrap_err();
     }
+    wait_until("a replacement is opened", || balancer.accepted() >= 2).await;
     let intervals = started.elapsed().div_duration_f64(RECONNECT_INTERVAL) as usize;
-    assert!((2..=intervals + 2).contains(&balancer.accepted()), "{}", balancer.accepted());
+    assert!(balancer.accepted() <= intervals + 2, "{}", balancer.accepted());
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::AsyncReadExt;
@@ -23,7 +22,7 @@ use crate::certificate::Certificate;
 use crate::connection_error::{self, ConnectionError};
 use crate::credentials::{Credentials, server_name};
 use crate::replay::Replay;
-use crate::resolver::AddressOrder;
+use crate::tcp::{AddressOrder, TcpConnector, tcp_connector};
 
 /// Maximum time for the handshake after TCP connects. Allows for two round trips and a busy server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,29 +47,11 @@ enum EndpointKind {
     Http,
 }
 
-/// Returns a plaintext connector for `tonic` channels, with `TCP_NODELAY` set.
-pub fn tcp_connector(connect_timeout: Duration) -> HttpConnector<AddressOrder> {
-    ordered_tcp_connector(connect_timeout, AddressOrder::System)
-}
-
-/// Like [`tcp_connector`], but tries the addresses of a name in the given order.
-pub fn ordered_tcp_connector(
-    connect_timeout: Duration,
-    order: AddressOrder,
-) -> HttpConnector<AddressOrder> {
-    let mut tcp = HttpConnector::new_with_resolver(order);
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(connect_timeout));
-    tcp
-}
-
 /// Opens TLS connections, either for `tonic` channels or directly.
 #[derive(Clone, Debug)]
 pub struct Connector {
     credentials: Arc<Credentials>,
-    connect_timeout: Duration,
-    address_order: AddressOrder,
+    tcp: TcpConnector,
     endpoint_kind: EndpointKind,
 }
 
@@ -96,18 +77,13 @@ impl Connector {
         connect_timeout: Duration,
         endpoint_kind: EndpointKind,
     ) -> Connector {
-        Connector {
-            credentials,
-            connect_timeout,
-            address_order: AddressOrder::System,
-            endpoint_kind,
-        }
+        Connector { credentials, tcp: tcp_connector(connect_timeout), endpoint_kind }
     }
 
     /// Tries the addresses of a name in the given order. The certificate must still match the name.
     #[must_use]
     pub fn with_address_order(self, address_order: AddressOrder) -> Connector {
-        Connector { address_order, ..self }
+        Connector { tcp: self.tcp.with_address_order(address_order), ..self }
     }
 
     /// Connects to the host and port of `uri`, using the latest valid certificates.
@@ -117,8 +93,7 @@ impl Connector {
     /// The connection fails, or either side rejects it. No request was sent.
     pub async fn connect(&self, uri: Uri) -> Result<SecureStream, BoxError> {
         let host = uri.host().unwrap_or_default().to_owned();
-        let mut tcp = ordered_tcp_connector(self.connect_timeout, self.address_order);
-        let tcp = tcp.call(uri).await?.into_inner();
+        let tcp = self.tcp.connect(&uri).await?;
         let config = self.config().await;
         let handshake_result = timeout(HANDSHAKE_TIMEOUT, self.handshake(tcp, config, &host)).await;
         let refused = |error: io::Error| connection_error::connection_error(&error, &host);
