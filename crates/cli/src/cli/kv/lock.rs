@@ -31,6 +31,8 @@ const TTL_DEFAULT: &str = "10s";
 const HEARTBEATS_PER_TTL: u32 = 4;
 /// How long a process that stalled waits to learn whether its lease was lost.
 const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause between two attempts to reach a cluster that has never responded.
+const REACH_PAUSE: Duration = Duration::from_millis(200);
 /// Default wait for a lock; effectively unlimited.
 const WAIT_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 
@@ -60,7 +62,7 @@ pub(in crate::cli) struct LockArgs {
     /// Lease TTL: how long others must wait if this holder fails
     #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
     ttl: Duration,
-    /// Maximum time to wait for the lock [default: unlimited]
+    /// Maximum time to wait for the cluster and the lock [default: unlimited, once a node has responded]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Grace period for COMMAND to exit after SIGTERM before it is killed
@@ -88,7 +90,7 @@ pub(in crate::cli) struct ElectArgs {
     /// Lease TTL: how long others must wait if this leader fails
     #[arg(long, value_name = "DURATION", default_value = TTL_DEFAULT, value_parser = parse_duration)]
     ttl: Duration,
-    /// Maximum time to wait to be elected [default: unlimited]
+    /// Maximum time to wait for the cluster and the election [default: unlimited, once a node has responded]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
 }
@@ -141,19 +143,48 @@ fn format_fence(fence: &Fence) -> OsString {
     std::os::unix::ffi::OsStringExt::from_vec(text)
 }
 
+/// Makes one full attempt to reach a node, and further ones until `wait` has passed.
+async fn reach_cluster(
+    client: &Client,
+    output: &Output,
+    name: &Bytes,
+    wait: Duration,
+) -> Result<(), ClientError> {
+    let started = Instant::now();
+    let attempt = async || {
+        let stale = ReadOptions { ladder: Some(Level::Stale.into()), ..ReadOptions::default() };
+        let error = client.get_with(name.clone(), stale).await.err();
+        error.filter(|error| matches!(error, ClientError::Lost(_)))
+    };
+    let Some(mut error) = attempt().await else {
+        return Ok(());
+    };
+    let Some(remaining) = wait.checked_sub(started.elapsed()) else {
+        return Err(error);
+    };
+    output.notice(&format!("waiting for the cluster: {error}"));
+    let retries = async {
+        while let Some(latest) = attempt().await {
+            error = latest;
+            tokio::time::sleep(REACH_PAUSE).await;
+        }
+    };
+    let reached = tokio::time::timeout(remaining, retries).await;
+    reached.map_err(|_| error)
+}
+
 /// Acquires the lock, or fails if the wait times out.
 async fn acquire(
     client: &Client,
+    output: &Output,
     (name, value): (Bytes, Bytes),
     ttl: Duration,
     wait: Option<Duration>,
 ) -> Result<HeldLock, CliError> {
-    let wait = wait.unwrap_or(WAIT_DEFAULT);
+    let started = Instant::now();
     // A waiter outlasts outages, but must not wait indefinitely at a wrong address.
-    let stale = ReadOptions { ladder: Some(Level::Stale.into()), ..ReadOptions::default() };
-    if let Err(error @ ClientError::Lost(_)) = client.get_with(name.clone(), stale).await {
-        return Err(error.into());
-    }
+    reach_cluster(client, output, &name, wait.unwrap_or_default()).await?;
+    let wait = wait.unwrap_or(WAIT_DEFAULT).saturating_sub(started.elapsed());
     let acquired = client.lock(name.clone(), value, ttl, wait).await?;
     acquired.ok_or_else(|| {
         CliError::refused(
@@ -169,7 +200,7 @@ pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(),
     let mut signals = ForwardedSignals::for_command()?;
     let name = input::argument(&args.name);
     let value = Bytes::from(format!("process {}", std::process::id()));
-    let acquiring = acquire(&client, (name, value), args.ttl, args.wait);
+    let acquiring = acquire(&client, &output, (name, value), args.ttl, args.wait);
     let mut guard = tokio::select! {
         guard = acquiring => guard?,
         // If the lock was just acquired, it is released when its lease expires.
@@ -269,7 +300,7 @@ pub(in crate::cli) async fn elect(args: ElectArgs, session: Session) -> Result<(
     let Session { client, mut output } = session;
     let mut signals = ForwardedSignals::for_command()?;
     let (name, value) = (input::argument(&args.name), input::argument(&args.value));
-    let acquiring = acquire(&client, (name, value), args.ttl, args.wait);
+    let acquiring = acquire(&client, &output, (name, value), args.ttl, args.wait);
     let mut guard = tokio::select! {
         guard = acquiring => guard?,
         signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
