@@ -9,10 +9,11 @@ import threading
 class Balancer:
     """Sends new connections to the endpoints in turn, starting with the first."""
 
-    def __init__(self, endpoints):
+    def __init__(self, endpoints, host="127.0.0.1", port=0):
         self._endpoints = endpoints
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self._listener = socket.create_server((host, port))
+        self.address = f"{host}:{self._listener.getsockname()[1]}"
+        self.accepted = 0
         self._sockets = []
         self._acceptor = threading.Thread(target=self._accept, daemon=True)
 
@@ -21,8 +22,18 @@ class Balancer:
         return self
 
     def __exit__(self, *exception):
+        self.close()
+
+    def close(self):
+        self.stop_listening()
+        self.disconnect()
+
+    def stop_listening(self):
+        """Refuses new connections, and keeps the open ones."""
         _close(self._listener)
         self._acceptor.join()
+
+    def disconnect(self):
         for item in self._sockets:
             _close(item)
 
@@ -32,6 +43,7 @@ class Balancer:
                 host, _, port = endpoint.rpartition(":")
                 pair = self._listener.accept()[0], socket.create_connection((host, int(port)))
                 self._sockets += pair
+                self.accepted += 1
                 for ends in (pair, pair[::-1]):
                     threading.Thread(target=_copy, args=ends, daemon=True).start()
 

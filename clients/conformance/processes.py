@@ -50,7 +50,7 @@ class Cluster:
 
     def __init__(self, home, is_secure=True):
         self.home = home
-        self._is_secure = is_secure
+        self.is_secure = is_secure
         self.program = os.environ["QUORATE"]
         self.environment = {
             name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")
@@ -70,7 +70,7 @@ class Cluster:
         self.endpoints = ready["endpoints"]
         self.pids = {node["id"]: node["pid"] for node in ready["nodes"]}
         self.nodes = {node["id"]: node for node in ready["nodes"]}
-        if not self._is_secure:
+        if not self.is_secure:
             return
         self.root_certs = self.home / ready["certs"]
         # Without a client certificate, only a token can authenticate a driver.
@@ -167,7 +167,9 @@ class Driver:
 
     def connect(self, **overrides):
         cluster = self._cluster
-        options = {"endpoints": cluster.endpoints, "certs_dir": str(cluster.ca_only), "token": cluster.token}
+        options = {"endpoints": cluster.endpoints}
+        if cluster.is_secure:
+            options |= {"certs_dir": str(cluster.ca_only), "token": cluster.token}
         self("connect", **{**options, "timeout_ms": REQUEST_TIMEOUT_MS, **overrides})
 
     def follow(self, prefix, cache_dir, max_age_ms=3_600_000, keyspace=KEYSPACE):

@@ -99,7 +99,10 @@ impl Driver {
                 timeout: Duration::from_millis(command.timeout_ms),
                 ..ClientOptions::default()
             };
-            let client = Client::connect_with_tls(options, TlsOptions::new(command.certs_dir))?;
+            let client = match &*command.certs_dir {
+                "" => Client::connect(options)?,
+                dir => Client::connect_with_tls(options, TlsOptions::new(dir))?,
+            };
             self.client = Some(match (&*command.token_file, &*command.token) {
                 ("", "") => client,
                 ("", token) => client.with_access_token(token)?,

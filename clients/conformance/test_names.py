@@ -1,0 +1,143 @@
+"""All four clients and the CLI reach a cluster through one name, whatever its name server does."""
+
+import contextlib
+import itertools
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from balancer import Balancer
+from name_server import NameServer
+from processes import DEADLINE_SECONDS, DriverError, concurrently, running_drivers
+
+PORT = 7450
+# Each case has its own name, so that it shares no lookup with an earlier one.
+NUMBERS = itertools.count()
+
+
+class Service:
+    """A name with one address per node, like a headless Service of Kubernetes."""
+
+    def __init__(self, cluster, name_server, stack):
+        self._cluster, self.name_server, self._stack = cluster, name_server, stack
+        self._name = f"service-{next(NUMBERS)}.test"
+        self.endpoint = f"{self._name}:{PORT}"
+        self.relays = []
+
+    def publish(self, subnet=1):
+        """Closes the present addresses and their connections, and gives the nodes new ones."""
+        for relay in self.relays:
+            relay.close()
+        hosts = [f"127.0.{subnet}.{node}" for node in self._cluster.nodes]
+        self.relays = [
+            self._stack.enter_context(Balancer([endpoint], host, PORT))
+            for endpoint, host in zip(self._cluster.endpoints, hosts)
+        ]
+        self.name_server.names[self._name] = hosts
+
+    def connect(self, driver, timeout_ms=20_000):
+        driver("connect", endpoints=[self.endpoint], timeout_ms=timeout_ms)
+
+    def start(self, *words):
+        """Starts a command of the CLI."""
+        command = [self._cluster.program, "--endpoints", self.endpoint, *words]
+        process = subprocess.Popen(command, env=self._cluster.environment, stdout=subprocess.PIPE, text=True)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+
+@pytest.fixture(scope="module")
+def drivers(plain_cluster):
+    with running_drivers(plain_cluster) as started:
+        started[0]("put", "default", key="greeting", value="hello", level="eventual:all")
+        yield started
+
+
+@pytest.fixture
+def service(plain_cluster):
+    with contextlib.ExitStack() as stack:
+        yield Service(plain_cluster, stack.enter_context(NameServer()), stack)
+
+
+def read(driver, **options):
+    assert driver("get", "default", key="greeting", **options) == "hello", driver
+
+
+def connect_and_read(service, drivers, **options):
+    concurrently(lambda driver: service.connect(driver, **options), drivers)
+    concurrently(lambda driver: driver.expect("get", "hello", keyspace="default", key="greeting"), drivers)
+
+
+def test_clients_start_at_different_addresses(service, drivers):
+    for subnet, driver in enumerate(drivers):
+        service.publish(subnet + 1)
+        for _ in range(60):
+            service.connect(driver)
+            read(driver)
+            if all(relay.accepted for relay in service.relays):
+                break
+        else:
+            pytest.fail(f"{driver}: {[relay.accepted for relay in service.relays]}")
+
+
+@pytest.mark.parametrize("outage", ["failing", "silent"])
+def test_clients_fail_over_while_the_name_server_is_down(service, drivers, outage):
+    service.publish()
+    connect_and_read(service, drivers, timeout_ms=4000)  # Less than the timeout of a lookup.
+    service.name_server.outage = outage
+    for relay in service.relays[:-1]:
+        relay.close()
+    service.relays[-1].disconnect()
+    concurrently(read, drivers)
+
+
+def test_a_connection_stays_until_its_replacement_works(plain_cluster, service, drivers):
+    service.publish()
+    connect_and_read(service, drivers, timeout_ms=1500)
+    for relay in service.relays:
+        relay.stop_listening()
+
+    def fail_and_read(driver):
+        with pytest.raises(DriverError):
+            for _ in range(1000):  # The partition takes a moment.
+                driver("put", "default", key="other", value="v")
+        read(driver, level="eventual:one")
+
+    with plain_cluster.partitioned(*plain_cluster.nodes):
+        concurrently(fail_and_read, drivers)
+
+
+def test_slow_lookups_only_delay_connections(service, drivers):
+    service.publish()
+    service.name_server.delay_seconds = 1.2  # More than the timeouts of a connection and of an attempt.
+    command = service.start("--timeout", "20s", "get", "greeting")
+    connect_and_read(service, drivers)
+    assert command.communicate(timeout=DEADLINE_SECONDS)[0] == "hello\n"
+    service.publish(subnet=2)
+    concurrently(read, drivers)
+
+
+def test_standbys_wait_for_a_cluster_that_starts_later(service, drivers):
+    def campaign(driver):
+        service.connect(driver, timeout_ms=1000)
+        driver("campaign", "default", key=f"early/{driver}", value="standby")
+
+    def lock(*options):
+        return service.start("--timeout", "1s", "lock", "early/cli", *options, "--", "echo", "ran")
+
+    with ThreadPoolExecutor(len(drivers)) as pool:
+        campaigns = [pool.submit(campaign, driver) for driver in drivers]
+        started, patient = time.monotonic(), lock("--wait", f"{DEADLINE_SECONDS}s")
+        try:
+            others = [lock(), lock("--wait", "0s"), lock("--wait", "2500ms")]
+            assert [item.wait(DEADLINE_SECONDS) for item in others] == [5, 5, 5]
+            assert time.monotonic() - started >= 2.5
+        finally:
+            service.publish()
+        for item in campaigns:
+            item.result()
+    assert patient.communicate(timeout=DEADLINE_SECONDS)[0] == "ran\n"
+    assert service.start("--timeout", "20s", "lock", "once", "--wait", "0s", "--", "true").wait() == 0
