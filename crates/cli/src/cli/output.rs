@@ -236,6 +236,17 @@ impl Output {
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.writer.flush().map_err(CliError::Output)
     }
+
+    /// Flushes buffered output, and returns a command's result. A closed output counts as success, so it must not
+    /// hide a failure.
+    ///
+    /// # Errors
+    ///
+    /// The error of `result`, or else as [`Output::line`].
+    pub fn finish<T>(&mut self, result: Result<T, CliError>) -> Result<T, CliError> {
+        let flushed = self.flush();
+        result.and_then(|value| flushed.map(|()| value))
+    }
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
             recovered.len()
         ))?;
     }
-    output.flush()?;
+    let printed = output.flush();
     if recovered.len() < ids.len() {
         return Err(CliError::refused(
             Exit::Condition,
@@ -84,7 +84,7 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
         let hint = "restore their keyspaces from a backup, or see `quorate salvage --help`";
         return Err(CliError::refused(Exit::DataLoss, "some ranges have no replica left", hint));
     }
-    Ok(())
+    printed
 }
 
 fn describe(lost: &LostRange) -> String {

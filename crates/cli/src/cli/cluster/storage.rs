@@ -45,11 +45,10 @@ pub(in crate::cli) fn run(command: StorageCommand, mut output: Output) -> Result
     } else {
         print(&mut output, &report, &engine)?
     }
-    output.flush()?;
-    match &report.corruption {
+    output.finish(match &report.corruption {
         Some(corruption) => Err(corrupt_log_error(corruption)),
         None => Ok(()),
-    }
+    })
 }
 
 /// Locks the directory so that no node runs in it. Concurrent writes would look like corruption.

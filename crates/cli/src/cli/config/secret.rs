@@ -126,15 +126,15 @@ fn print_report(output: &mut Output, report: &RewriteReport) -> Result<(), CliEr
         format!("{rewritten} value(s) rewritten"),
         &json!({"rewritten": rewritten, "skipped": skipped}),
     )?;
-    output.flush()?;
-    match describe_omissions(output, report) {
+    let result = match describe_omissions(output, report) {
         None => Ok(()),
         Some(problem) => Err(CliError::refused(
             Exit::Condition,
             problem,
             "write them anew, then run `quorate config secret rewrite` again",
         )),
-    }
+    };
+    output.finish(result)
 }
 
 /// Prints a notice about unreadable history, and describes the skipped keys, if any.

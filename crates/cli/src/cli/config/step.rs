@@ -115,12 +115,11 @@ pub(super) async fn diff(args: DiffArgs, session: Session) -> Result<(), CliErro
     let config = config(&client, &args.bundle.prefix)?;
     let plan = args.bundle.plan(&client, &config).await?;
     preview::print(&mut output, &plan)?;
-    output.flush()?;
-    if args.exit_code && !plan.is_empty() {
+    output.finish(if args.exit_code && !plan.is_empty() {
         Err(CliError::Reported(Exit::Condition))
     } else {
         Ok(())
-    }
+    })
 }
 
 pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliError> {

@@ -43,9 +43,8 @@ pub(in crate::cli) async fn run(args: OutcomeArgs, session: Session) -> Result<(
         output.line(text)?;
         output.print_receipt(&outcome.receipt);
     }
-    output.flush()?;
-    match outcome.state {
+    output.finish(match outcome.state {
         OutcomeState::Applied { .. } | OutcomeState::NotApplied => Ok(()),
         OutcomeState::TooOld => Err(CliError::Reported(Exit::Unknown)),
-    }
+    })
 }

@@ -207,12 +207,11 @@ async fn merged(
             output.line(format_args!("{path}: {ours} or {theirs}"))?;
         }
     }
-    output.flush()?;
-    Err(CliError::refused(
+    output.finish(Err(CliError::refused(
         Exit::Condition,
         format!("{} field(s) have conflicting changes", conflicts.len()),
         "nothing was written; resolve them with `--edit` or `--value`",
-    ))
+    )))
 }
 
 /// The format of a key's values, by its file extension. Defaults to JSON.

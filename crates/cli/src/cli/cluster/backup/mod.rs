@@ -140,6 +140,9 @@ async fn verify(
         good.iter().try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;
         problems.iter().for_each(|problem| output.notice(problem));
     }
-    output.flush()?;
-    if problems.is_empty() { Ok(()) } else { Err(CliError::Reported(Exit::DataLoss)) }
+    output.finish(if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Reported(Exit::DataLoss))
+    })
 }

@@ -72,9 +72,9 @@ pub(super) fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
         let page = html(&report, args.model.name());
         fs::write(path, page).map_err(|error| CliError::file("write", path, error))?;
     }
-    print_report(args, &report, output)?;
+    let printed = print_report(args, &report, output);
     match report.verdict {
-        Verdict::Valid => Ok(()),
+        Verdict::Valid => printed,
         Verdict::Invalid => Err(CliError::Reported(Exit::Failed)),
         Verdict::Unknown => Err(CliError::Reported(Exit::Usage)),
     }
