@@ -63,13 +63,13 @@ function card(node, certificates) {
   const [sign, word] = state(node);
   const fact = (name, text, isWrong) => [el("dt", {}, name), el("dd", { class: isWrong && "wrong" }, text)];
   const facts = node.reachable && [
-    fact("Leads", `${node.leaders} of ${counted(node.ranges, "range")}`),
+    fact("Replicas", `${node.ranges}, leading ${node.leaders}`),
     fact("Apply lag", counted(node.apply_lag, "entry").replace("entrys", "entries"), node.apply_lag > 1000),
     fact("Disk", node.disk_total_bytes
       ? `${bytes(node.disk_free_bytes)} free of ${bytes(node.disk_total_bytes)}` : "unknown",
       node.disk_free_bytes * 10 < node.disk_total_bytes),
     fact("CPU", node.processor_share === null ? "unknown" : `${Math.round(node.processor_share * 100)} % busy`),
-    fact("Memory", `${bytes(node.memory_bytes)} not flushed yet`),
+    fact("Write buffer", bytes(node.memory_bytes)),
     fact("Clock", `${node.clock_offset_ms > 0 ? "+" : ""}${node.clock_offset_ms} ms`, Math.abs(node.clock_offset_ms) > 250),
     fact("Uptime", `${span(node.uptime_seconds)}, version ${node.version}`),
     certificates.map(({ file, left }) => fact(file, expiryText(left), left < CERTIFICATE_SOON)),

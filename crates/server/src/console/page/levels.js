@@ -41,7 +41,7 @@ export function levels(status, served) {
   });
   return el("section", { "aria-labelledby": "served" },
     el("h2", { id: "served" }, "Availability by level"),
-    el("p", { class: "quiet" }, `Across ${counted(served.ranges, "range")}, as seen by this node: now, and if one more node fails.`),
+    el("p", { class: "quiet" }, `Across ${counted(served.ranges, "range")} and the catalog, as seen by this node: now, and if one more node fails.`),
     el("p", { class: "legend" },
       [["all", "served"], ["some", "refused in some ranges"], ["none", "refused"]].map(([sign, word]) =>
         el("span", {}, el("span", { class: `sign ${sign}` }), ` ${word}`))),
