@@ -24,9 +24,9 @@ async fn basic_commands_work() {
 async fn habits(cluster: &Cluster) {
     let version = cluster.expect(0, "--version").await.text();
     assert_eq!(cluster.expect(0, "version").await.text(), version);
-    let dump = cluster.dir().join("consul.json");
-    std::fs::write(&dump, r#"[{"key": "a", "flags": 0, "value": "b25l"}]"#).unwrap();
-    cluster.expect(0, &["import", dump.to_str().unwrap(), "--prefix", "habit/"]).await;
+    let dump = br#"[{"key": "dir/", "value": null}, {"key": "a", "flags": 0, "value": "b25l"}]"#;
+    let imported = cluster.cli().run_with_stdin("import - --prefix habit/", dump).await;
+    assert_eq!(imported.code, 0, "{imported:?}");
     assert_eq!(cluster.expect(0, "get habit/a --print-value-only").await.text(), "one");
     let lease = cluster.expect(0, "lease grant 600").await.text();
     cluster.expect(0, &["set", "habit/b", "two", "--lease", &lease]).await;

@@ -27,4 +27,13 @@ async fn only_a_failure_after_a_write_exits_with_6() {
         let output = command.spawn().unwrap().wait_with_output().await.unwrap();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {output:?}");
     }
+
+    // A reader that has gone, such as `head`, does not hide a failure.
+    std::fs::write(cluster.dir().join("invalid.jsonl"), "invalid\n".repeat(1000)).unwrap();
+    let (_, closed) = std::io::pipe().unwrap();
+    let mut command = cluster.command("import invalid.jsonl");
+    command.current_dir(cluster.dir()).stdout(closed).stderr(std::process::Stdio::piped());
+    let output = command.spawn().unwrap().wait_with_output().await.unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("999 more failed"), "{output:?}");
 }

@@ -457,7 +457,7 @@ mod tests {
     async fn run(store: &Memory, path: &Path, prefix: &str) -> (ImportSummary, RecordingObserver) {
         let options = ImportOptions {
             records: Default::default(),
-            path: path.to_owned(),
+            input: path.into(),
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
             follow_links: false,
         };
@@ -547,6 +547,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_the_empty_directory_keys_of_consul_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let consul =
+            r#"[{"key":"a/","value":null},{"key":"a/b","value":""},{"key":"c/","value":"dg=="}]"#;
+        for (name, text, expected) in [
+            ("consul.json", consul, &["a/b", "c/"][..]),
+            ("own.jsonl", r#"{"key":"a/","value":""}"#, &["a/"]),
+        ] {
+            let (path, store) = (dir.path().join(name), Memory::default());
+            std::fs::write(&path, text).unwrap();
+            run(&store, &path, "").await;
+            let mut keys: Vec<Bytes> = store.values.borrow().keys().cloned().collect();
+            keys.sort();
+            assert_eq!(keys, expected);
+        }
+    }
+
+    #[tokio::test]
     async fn expired_keys_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys.jsonl");
@@ -575,7 +593,7 @@ mod tests {
             for follow_links in [false, true] {
                 let options = ImportOptions {
                     records: Default::default(),
-                    path: path.clone(),
+                    input: path.as_path().into(),
                     prefix: Bytes::from_static(prefix.as_bytes()),
                     follow_links,
                 };
@@ -595,7 +613,7 @@ mod tests {
         for (name, expected) in [("empty", "neither a directory nor"), ("none", "cannot import")] {
             let options = ImportOptions {
                 records: Default::default(),
-                path: dir.path().join(name),
+                input: dir.path().join(name).as_path().into(),
                 prefix: Bytes::new(),
                 follow_links: false,
             };
@@ -612,7 +630,7 @@ mod tests {
         let (dir, store) = (tree(), Memory::default());
         let options = ImportOptions {
             records: Default::default(),
-            path: dir.path().to_owned(),
+            input: dir.path().into(),
             prefix: Bytes::new(),
             follow_links: false,
         };

@@ -12,8 +12,8 @@ use quorate_types::RESERVED_PREFIX;
 use quorate_types::config_keys::{CONFIG_FOLDERS, holds_history_value, overlapping_directories};
 use serde::Deserialize;
 
-use crate::records::{has_lines, invalid, open_text};
-use crate::{ImportOptions, TransferError, read_line};
+use crate::records::{Format, invalid};
+use crate::{ImportOptions, Input, TransferError, read_line};
 
 /// The name of the file with a directory's marks, and the suffix of that of a document.
 pub const MARKS_FILE: &str = ".quorate-secrets";
@@ -74,7 +74,7 @@ pub fn write(path: &Path, marks: &BTreeSet<String>) -> Result<(), TransferError>
 /// The file exists, but is unreadable or invalid.
 pub fn read(path: &Path) -> Result<BTreeSet<String>, TransferError> {
     let file = file_of(path);
-    match open_text(&file) {
+    match Input::from(file.as_path()).text() {
         Err(TransferError::File { source, .. })
             if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) =>
         {
@@ -96,11 +96,15 @@ pub fn of_import(options: &ImportOptions) -> Result<BTreeSet<String>, TransferEr
         secret: Vec<String>,
     }
 
-    let (path, mut marks) = (&options.path, BTreeSet::new());
-    if path.is_dir() {
+    let ImportOptions { input, records, .. } = options;
+    let (path, mut marks) = (input.name(), BTreeSet::new());
+    if input.is_dir() {
         marks = read(path)?;
-    } else if path.is_file() && has_lines(path) && options.records.key_field.is_none() {
-        let mut reader = open_text(path)?;
+    } else if input.is_file()
+        && records.key_field.is_none()
+        && Format::of(input, records)? == Format::JsonLines
+    {
+        let mut reader = input.text()?;
         // The import itself reports invalid lines, and stops at the same read error.
         while let Ok(Some(line)) = read_line(&mut reader) {
             if let Ok(Ok(text)) = line.text.map(String::from_utf8)

@@ -4,12 +4,11 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{BufReader, Read};
-use std::path::{Component, Path, PathBuf};
+use std::io::Read;
+use std::path::{Component, Path};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_documents::TextReader;
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -18,7 +17,8 @@ use walkdir::{DirEntry, WalkDir};
 use super::content::Content;
 use super::error::TransferError;
 use super::fields::ParsedLine;
-use super::records::{self, Record, RecordOptions, Records};
+use super::input::Input;
+use super::records::{self, Format, Record, RecordOptions, Records};
 use super::{jsonl, path};
 
 /// Maximum total size of the values that an import holds in memory.
@@ -32,7 +32,7 @@ const ITEMS_AHEAD_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
     /// A directory or a file of records.
-    pub path: PathBuf,
+    pub input: Input,
     /// Prepended to each key.
     pub prefix: Bytes,
     /// Whether to follow symbolic links instead of skipping them.
@@ -50,6 +50,8 @@ pub enum SkipKind {
     SpecialFile,
     /// An empty directory, which has no corresponding key.
     EmptyDir,
+    /// A key that stands for a directory in Consul.
+    DirectoryKey,
     /// A key that has expired.
     Expired,
     /// The state of a configuration instance or of a running rollout.
@@ -63,6 +65,7 @@ impl SkipKind {
             Self::SymbolicLink => "symbolic link",
             Self::SpecialFile => "special file",
             Self::EmptyDir => "empty folder",
+            Self::DirectoryKey => "directory key",
             Self::Expired => "expired key",
             Self::Transient => "instance or rollout record",
         }
@@ -74,6 +77,7 @@ impl SkipKind {
             Self::SymbolicLink => "symbolic links",
             Self::SpecialFile => "special files",
             Self::EmptyDir => "empty folders",
+            Self::DirectoryKey => "directory keys",
             Self::Expired => "expired keys",
             Self::Transient => "instance or rollout records",
         }
@@ -101,15 +105,16 @@ pub(super) enum SourceEvent {
 
 /// Counts the files in a directory or the lines in a file, or returns `None` if that fails or is a dump.
 pub fn count_items(options: &ImportOptions) -> Option<u64> {
-    if options.path.is_dir() {
-        let files = walk(&options.path, options.follow_links)
+    let input = &options.input;
+    if input.is_dir() {
+        let files = walk(input.name(), options.follow_links)
             .filter(|entry| entry.as_ref().is_ok_and(|it| !it.file_type().is_dir()));
         return Some(files.count() as u64);
     }
-    if !records::has_lines(&options.path) {
+    if !input.is_file() || matches!(Format::of(input, &options.records).ok()?, Format::Dump(_)) {
         return None;
     }
-    let mut reader = BufReader::new(TextReader::new(File::open(&options.path).ok()?));
+    let mut reader = input.text().ok()?;
     let mut lines = 0;
     while let Ok(Some(_)) = jsonl::read_line(&mut reader) {
         lines += 1;
@@ -123,14 +128,14 @@ pub fn count_items(options: &ImportOptions) -> Option<u64> {
 ///
 /// [`TransferError`] if the path does not exist or cannot be imported.
 pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<SourceEvent>, TransferError> {
-    let metadata = std::fs::metadata(&options.path)
-        .map_err(|error| TransferError::file("import", &options.path, error))?;
-    let lines = if metadata.is_file() {
-        Some(records::open(&options.path, &options.records)?)
-    } else if !metadata.is_dir() {
-        return Err(TransferError::NotImportable { path: options.path });
+    let (input, path) = (&options.input, options.input.name());
+    let lines = if input.is_file() {
+        Some(records::open(input, &options.records)?)
+    } else if !input.is_dir() {
+        std::fs::metadata(path).map_err(|error| TransferError::file("import", path, error))?;
+        return Err(TransferError::NotImportable { path: path.to_owned() });
     } else if options.records.key_field.is_some() {
-        return Err(records::invalid(&options.path, "--key-field needs a file, not a directory"));
+        return Err(records::invalid(path, "--key-field needs a file, not a directory"));
     } else {
         None
     };
@@ -144,7 +149,7 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<SourceEvent>
         // `None` means that the import ended before the input did, which is not an error here.
         let _ended_early = match lines {
             Some(file) => reader.lines(&options, file),
-            None => reader.dir(&options, &options.path),
+            None => reader.dir(&options, options.input.name()),
         };
     });
     Ok(receiver)
@@ -251,7 +256,7 @@ impl SourceReader {
 
     fn walk_error(&self, options: &ImportOptions, error: &walkdir::Error) -> Option<()> {
         let name = error.path().map_or_else(
-            || options.path.display().to_string(),
+            || options.input.name().display().to_string(),
             |path| relative_name(options, path),
         );
         match error.io_error() {
@@ -276,7 +281,7 @@ impl SourceReader {
         if !kind.is_file() {
             return self.skip(SkipKind::SpecialFile, name);
         }
-        let relative = entry.path().strip_prefix(&options.path).ok();
+        let relative = entry.path().strip_prefix(options.input.name()).ok();
         let Some(key) = relative.and_then(|it| path::path_to_key(&options.prefix, it)) else {
             return self.fail(name, "not a plain relative path");
         };
@@ -301,11 +306,18 @@ impl SourceReader {
             self.send(SourceEvent::Notice(notice))?;
         }
         let mut seen: HashSet<Bytes> = HashSet::new();
-        let (path, unit) = (options.path.display().to_string(), file.unit);
+        let (path, unit) = (options.input.name().display().to_string(), file.unit);
         for Record { line, parsed } in file.records {
             let name = format!("{path} {unit} {line}");
             match parsed {
                 Err(error) => self.fail(name, error)?,
+                Ok(ParsedLine { key, content, .. })
+                    if file.has_directory_keys
+                        && key.ends_with(b"/")
+                        && content.size_bytes() == 0 =>
+                {
+                    self.skip(SkipKind::DirectoryKey, path::display_key(&key).to_string())?;
+                }
                 Ok(parsed) => {
                     let ParsedLine { key, content, left_out } = parsed;
                     let key = prefixed(&options.prefix, key);
@@ -343,9 +355,9 @@ fn prefixed(prefix: &[u8], key: Bytes) -> Bytes {
 }
 
 fn relative_name(options: &ImportOptions, path: &Path) -> String {
-    let relative = path.strip_prefix(&options.path).unwrap_or(path);
+    let relative = path.strip_prefix(options.input.name()).unwrap_or(path);
     if relative.as_os_str().is_empty() {
-        return options.path.display().to_string();
+        return options.input.name().display().to_string();
     }
     relative.display().to_string()
 }

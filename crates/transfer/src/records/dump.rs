@@ -3,7 +3,6 @@
 //! A dump is read twice, one entry at a time, so that an invalid or truncated one imports nothing.
 
 use std::io;
-use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,24 +11,25 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::json_stream::{JsonStream, malformed};
-use super::{Record, RecordOptions, Records, Text, invalid, open_text, read_error};
+use super::{Record, RecordOptions, Records, invalid, read_error};
 use crate::error::TransferError;
 use crate::fields::ParsedLine;
+use crate::input::{Input, Text};
 
 /// The members of etcd's `RangeResponse`.
 const ETCD_MEMBERS: [&str; 4] = ["header", "kvs", "more", "count"];
 
 /// The program that wrote a dump.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Format {
+pub(crate) enum Format {
     Consul,
     Etcd,
 }
 
 impl Format {
     /// Recognizes a dump by its start. `None` for any other file.
-    fn detect(path: &Path) -> Result<Option<Self>, TransferError> {
-        let mut stream = JsonStream::new(open_text(path)?);
+    pub(super) fn detect(input: &Input) -> Result<Option<Self>, TransferError> {
+        let mut stream = JsonStream::new(input.text()?);
         if stream.expect(b'[').is_ok() {
             return Ok(matches!(stream.peek(), Ok(Some(b'{' | b']'))).then_some(Self::Consul));
         }
@@ -45,20 +45,23 @@ impl Format {
     }
 }
 
-/// `flags` is required: without it, this could be any list of pairs, whose values need not be base64.
+/// Consul's HTTP API capitalizes the names, and writes `null` for an empty value.
 #[derive(Deserialize)]
 struct ConsulEntry {
+    #[serde(alias = "Key")]
     key: String,
-    flags: u64,
-    value: String,
+    #[serde(alias = "Flags")]
+    flags: Option<u64>,
+    /// Required, or else a list of other records would erase the stored values.
+    #[serde(alias = "Value", deserialize_with = "Option::deserialize")]
+    value: Option<String>,
 }
 
 /// etcd omits empty values and zeros. Its JSON gateway writes numbers as strings.
 #[derive(Deserialize)]
 struct EtcdEntry {
     key: String,
-    #[serde(default)]
-    value: String,
+    value: Option<String>,
     lease: Option<IgnoredAny>,
 }
 
@@ -73,6 +76,18 @@ struct Entry {
 fn decode(field: &str, text: &str) -> io::Result<Bytes> {
     let bytes = STANDARD.decode(text).map_err(|_| malformed(format!("`{field}` is not base64")))?;
     Ok(bytes.into())
+}
+
+/// Decodes a value of a list without `flags`. It could be any list of pairs, and a plain value such as `8080` is
+/// valid base64 too, but hardly ever that of text.
+fn decode_text(value: &str) -> io::Result<Bytes> {
+    let bytes = decode("value", value).ok().filter(|it| std::str::from_utf8(it).is_ok());
+    bytes.ok_or_else(|| {
+        malformed(
+            "it has no `flags`, and `value` is not text in base64; for plain values, use \
+             `jq -c '.[]' FILE | quorate import -`; for binary ones in base64, add `\"flags\": 0`",
+        )
+    })
 }
 
 /// One pass over a dump.
@@ -126,17 +141,23 @@ impl DumpReader {
     }
 
     fn read_entry(&mut self) -> io::Result<Entry> {
-        let (key, value, has_metadata) = match self.format {
+        Ok(match self.format {
             Format::Consul => {
                 let ConsulEntry { key, flags, value } = self.stream.value()?;
-                (key.into(), value, flags != 0)
+                let value = value.unwrap_or_default();
+                let value = match flags {
+                    Some(_) => decode("value", &value)?,
+                    None => decode_text(&value)?,
+                };
+                Entry { key: key.into(), value, has_metadata: flags.is_some_and(|it| it != 0) }
             }
             Format::Etcd => {
                 let EtcdEntry { key, value, lease } = self.stream.value()?;
-                (decode("key", &key)?, value, lease.is_some())
+                let key = decode("key", &key)?;
+                let value = decode("value", &value.unwrap_or_default())?;
+                Entry { key, value, has_metadata: lease.is_some() }
             }
-        };
-        Ok(Entry { key, value: decode("value", &value)?, has_metadata })
+        })
     }
 }
 
@@ -172,17 +193,20 @@ fn validate(text: Text, format: Format) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 ///
-/// [`TransferError::NotImportable`] if the file is not a dump, [`TransferError::InvalidRecords`] if it is invalid.
-pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
-    let format = Format::detect(path)?;
-    let format = format.ok_or_else(|| TransferError::NotImportable { path: path.to_owned() })?;
+/// [`TransferError::InvalidRecords`] if it is invalid.
+pub(super) fn open(
+    input: &Input,
+    format: Format,
+    options: &RecordOptions,
+) -> Result<Records, TransferError> {
+    let path = input.name();
     if options.key_field.is_some() || options.has_table_options() {
         return Err(invalid(path, "options for records need a .jsonl, .ndjson, .csv or .tsv file"));
     }
     let refuse =
         |error| invalid(path, format!("invalid output of `{}`: {error}", format.command()));
-    let notices = validate(open_text(path)?, format).map_err(refuse)?;
-    let mut remaining = Some(DumpReader::start(open_text(path)?, format).map_err(refuse)?);
+    let notices = validate(input.text()?, format).map_err(refuse)?;
+    let mut remaining = Some(DumpReader::start(input.text()?, format).map_err(refuse)?);
     let records = std::iter::from_fn(move || {
         let mut reader = remaining.take()?;
         let entry = reader.next_entry().transpose()?.map_err(read_error);
@@ -192,7 +216,12 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         remaining = parsed.is_ok().then_some(reader);
         Some(Record { line, parsed })
     });
-    Ok(Records { records: Box::new(records), notices, unit: "entry" })
+    Ok(Records {
+        records: Box::new(records),
+        notices,
+        unit: "entry",
+        has_directory_keys: format == Format::Consul,
+    })
 }
 
 #[cfg(test)]
@@ -200,6 +229,7 @@ mod tests {
     use std::io::{BufReader, Read};
 
     use super::*;
+    use crate::records::plain;
 
     const CONSUL: &str = r#"[
     {"key": "app/", "flags": 0, "value": ""},
@@ -214,7 +244,7 @@ mod tests {
     fn read(content: impl AsRef<[u8]>) -> Result<(Vec<ParsedLine>, String), String> {
         let file = tempfile::NamedTempFile::with_suffix(".json").unwrap();
         std::fs::write(&file, content).unwrap();
-        let opened = crate::records::open(file.path(), &RecordOptions::default());
+        let opened = crate::records::open(&file.path().into(), &RecordOptions::default());
         let Records { records, notices, .. } = opened.map_err(|error| error.to_string())?;
         Ok((records.map(|it| it.parsed.unwrap()).collect(), notices.join("\n")))
     }
@@ -244,6 +274,18 @@ mod tests {
     }
 
     #[test]
+    fn flags_are_optional_and_null_is_an_empty_value() {
+        let expected = [("a", "v"), ("b", "")].map(|(key, value)| plain(key.into(), value.into()));
+        for text in [
+            r#"[{"key":"a","value":"dg=="},{"key":"b","flags":null,"value":null}]"#,
+            r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"dg=="},{"Key":"b","Value":null}]"#,
+            r#"{"kvs":[{"key":"YQ==","value":"dg=="},{"key":"Yg==","value":null}]}"#,
+        ] {
+            assert_eq!(read(text).unwrap().0, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn what_is_not_imported_is_reported() {
         assert_eq!(read(CONSUL).unwrap().1, "the flags of 1 key(s) are not imported");
         let notices = read(ETCD).unwrap().1;
@@ -262,7 +304,9 @@ mod tests {
     #[test]
     fn errors_name_the_entry_and_the_cause() {
         for (content, expected) in [
-            (r#"[{"key":"a","value":"text"}]"#, "entry 1: missing field `flags`"),
+            (r#"[{"key":"a","value":"text"}]"#, "entry 1: it has no `flags`"),
+            (r#"[{"key":"a","value":"plain text"}]"#, "`jq -c"),
+            (r#"[{"key":"a","name":"dg=="}]"#, "entry 1: missing field `value`"),
             (&CONSUL.replace("/wA=", "plain text"), "entry 2: `value` is not base64"),
             (&CONSUL.replace("},", "}"), "entry 1: trailing characters"),
             (&ETCD.repeat(2), "text follows the end"),

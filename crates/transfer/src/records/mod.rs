@@ -10,17 +10,17 @@ mod table;
 mod tests;
 
 use std::collections::HashSet;
-use std::fs::File;
-use std::io::{self, BufReader};
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_documents::TextReader;
 use quorate_types::query::json::members;
 
 use super::error::TransferError;
 use super::fields::{ParsedLine, parse};
+use super::input::Input;
 use super::jsonl::{self, LineError};
+use json_stream::JsonStream;
 
 /// How records become keys and values.
 #[derive(Clone, Debug, Default)]
@@ -56,28 +56,51 @@ pub(super) struct Records {
     pub notices: Vec<String>,
     /// What [`Record::line`] counts, for messages.
     pub unit: &'static str,
+    /// Whether a key that ends in a slash and has an empty value stands for a directory, as in Consul.
+    pub has_directory_keys: bool,
 }
 
-/// Whether a file's extension is that of a format with about one record per line.
-pub(super) fn has_lines(path: &Path) -> bool {
-    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
-    matches!(extension.to_str(), Some("csv" | "tsv" | "jsonl" | "ndjson"))
+/// The kinds of files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    Table,
+    JsonLines,
+    Dump(dump::Format),
 }
 
-/// Opens a file by its extension, or else by its content. A table or dump is validated completely before its
-/// first record is returned.
-pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
-    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
-    match extension.to_str() {
-        Some("csv" | "tsv") => table::open(path, options),
-        Some("jsonl" | "ndjson") if !options.has_table_options() => {
-            json_lines(path, options.key_field.clone())
+impl Format {
+    /// Recognizes a file by its extension, or else by its content. A pipe has no extension, so it is a table
+    /// unless it starts like JSON.
+    pub(super) fn of(input: &Input, options: &RecordOptions) -> Result<Self, TransferError> {
+        let extension = input.extension();
+        let is_unnamed = extension.is_empty() && input.is_copy();
+        match extension.as_str() {
+            "csv" | "tsv" => return Ok(Self::Table),
+            "jsonl" | "ndjson" => return Ok(Self::JsonLines),
+            _ => {}
         }
-        Some("jsonl" | "ndjson") => Err(invalid(
-            path,
+        let start = JsonStream::new(input.text()?).peek().ok().flatten();
+        match (dump::Format::detect(input)?, start) {
+            // A record can start with the same field as etcd's response.
+            (_, Some(b'{')) if is_unnamed && options.key_field.is_some() => Ok(Self::JsonLines),
+            (Some(format), _) => Ok(Self::Dump(format)),
+            (None, Some(b'{')) if is_unnamed => Ok(Self::JsonLines),
+            (None, _) if is_unnamed => Ok(Self::Table),
+            (None, _) => Err(TransferError::NotImportable { path: input.name().to_owned() }),
+        }
+    }
+}
+
+/// Opens a file. A table or dump is validated completely before its first record is returned.
+pub(super) fn open(input: &Input, options: &RecordOptions) -> Result<Records, TransferError> {
+    match Format::of(input, options)? {
+        Format::Table => table::open(input, options),
+        Format::JsonLines if options.has_table_options() => Err(invalid(
+            input.name(),
             "--text-field, --quoting and --decimal-separator apply only to CSV and TSV",
         )),
-        _ => dump::open(path, options),
+        Format::JsonLines => json_lines(input, options.key_field.clone()),
+        Format::Dump(format) => dump::open(input, format, options),
     }
 }
 
@@ -85,19 +108,12 @@ pub(super) fn invalid(path: &Path, problem: impl Into<String>) -> TransferError 
     TransferError::InvalidRecords { path: path.to_owned(), problem: problem.into() }
 }
 
-type Text = BufReader<TextReader<File>>;
-
-pub(super) fn open_text(path: &Path) -> Result<Text, TransferError> {
-    let file = File::open(path).map_err(|error| TransferError::file("open", path, error))?;
-    Ok(BufReader::new(TextReader::new(file)))
-}
-
 fn read_error(error: io::Error) -> LineError {
     LineError::Field(error.to_string())
 }
 
-fn json_lines(path: &Path, key_field: Option<String>) -> Result<Records, TransferError> {
-    let mut reader = Some(open_text(path)?);
+fn json_lines(input: &Input, key_field: Option<String>) -> Result<Records, TransferError> {
+    let mut reader = Some(input.text()?);
     let lines = std::iter::from_fn(move || match jsonl::read_line(reader.as_mut()?) {
         Ok(line) => line.map(|line| line.text),
         Err(error) => reader.take().map(|_| Err(read_error(error))),
@@ -117,7 +133,12 @@ fn json_lines(path: &Path, key_field: Option<String>) -> Result<Records, Transfe
         });
         Record { line, parsed }
     });
-    Ok(Records { records: Box::new(records), notices: Vec::new(), unit: "line" })
+    Ok(Records {
+        records: Box::new(records),
+        notices: Vec::new(),
+        unit: "line",
+        has_directory_keys: false,
+    })
 }
 
 /// Stores a JSON object as written, under the text or the digits of one of its members.

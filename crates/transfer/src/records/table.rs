@@ -2,11 +2,11 @@
 //! types of the columns.
 
 use std::collections::HashSet;
-use std::path::Path;
 
 use super::columns::{Column, Notation, quoted};
 use super::delimited::{Rows, is_blank};
-use super::{Record, RecordOptions, Records, Text, invalid, open_text, plain};
+use super::{Record, RecordOptions, Records, invalid, plain};
+use crate::input::{Input, Text};
 use crate::{LineError, ParsedLine, TransferError};
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
@@ -42,10 +42,10 @@ fn position(cells: &[String], name: &str) -> Option<usize> {
 }
 
 /// Finds the header, and the delimiter that splits it into the most cells.
-fn find_header(path: &Path, key_field: &str, has_quoting: bool) -> Result<Header, TransferError> {
+fn find_header(input: &Input, key_field: &str, has_quoting: bool) -> Result<Header, TransferError> {
     let (mut headers, mut widest, mut unreadable) = (Vec::new(), Vec::new(), None);
     for delimiter in DELIMITERS {
-        let mut rows = Rows::new(open_text(path)?, delimiter, has_quoting);
+        let mut rows = Rows::new(input.text()?, delimiter, has_quoting);
         for rows_before in 0..HEADER_SEARCH_ROWS {
             let cells = match rows.next_row() {
                 Ok(Some(cells)) => cells,
@@ -78,13 +78,13 @@ fn find_header(path: &Path, key_field: &str, has_quoting: bool) -> Result<Header
     best.ok_or_else(|| {
         let found: String = widest.join(", ").chars().take(200).collect();
         let missing = format!("no header row has a column {key_field:?} (found {found:?}); choose one with --key-field");
-        invalid(path, unreadable.filter(|_| widest.is_empty()).unwrap_or(missing))
+        invalid(input.name(), unreadable.filter(|_| widest.is_empty()).unwrap_or(missing))
     })
 }
 
-pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
+pub(super) fn open(input: &Input, options: &RecordOptions) -> Result<Records, TransferError> {
     let header = find_header(
-        path,
+        input,
         options.key_field.as_deref().unwrap_or("key"),
         options.quoting.unwrap_or(true),
     )?;
@@ -95,13 +95,14 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
             header.rows_before, header.line
         ));
     }
-    let mut table = Table::new(header, options).map_err(|problem| invalid(path, problem))?;
-    let mut rows = table.body(path)?;
+    let mut table =
+        Table::new(header, options).map_err(|problem| invalid(input.name(), problem))?;
+    let mut rows = table.body(input)?;
     let mut total_line = None;
     let mut merged_line = table.may_hide_rows(&table.header.cells).then_some(table.header.line);
     while let Some(row) = table
         .next_row(&mut rows)
-        .map_err(|error| invalid(path, format!("line {}: {error}", rows.line)))?
+        .map_err(|error| invalid(input.name(), format!("line {}: {error}", rows.line)))?
     {
         merged_line = merged_line.or_else(|| table.may_hide_rows(&row).then_some(rows.line));
         let key = row[table.header.key].to_lowercase();
@@ -117,10 +118,8 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
              or --quoting on if they enclose cells"
         );
         // CSV always has quoting, but many programs write TSV without it.
-        if table.header.delimiter == b'\t'
-            || path.extension().is_some_and(|it| it.eq_ignore_ascii_case("tsv"))
-        {
-            return Err(invalid(path, problem));
+        if table.header.delimiter == b'\t' || input.extension() == "tsv" {
+            return Err(invalid(input.name(), problem));
         }
         notices.push(problem);
     }
@@ -130,9 +129,9 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         }),
     );
     for column in &mut table.columns {
-        notices.extend(column.finish().map_err(|problem| invalid(path, problem))?);
+        notices.extend(column.finish().map_err(|problem| invalid(input.name(), problem))?);
     }
-    let mut remaining = Some(table.body(path)?);
+    let mut remaining = Some(table.body(input)?);
     let records = std::iter::from_fn(move || {
         let mut rows = remaining.take()?;
         let parsed = table.next_row(&mut rows).transpose()?.map(|row| table.record(row));
@@ -140,7 +139,7 @@ pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, Tran
         remaining = parsed.is_ok().then_some(rows);
         Some(Record { line, parsed })
     });
-    Ok(Records { records: Box::new(records), notices, unit: "line" })
+    Ok(Records { records: Box::new(records), notices, unit: "line", has_directory_keys: false })
 }
 
 impl Table {
@@ -181,10 +180,10 @@ impl Table {
     }
 
     /// Opens the rows after the header.
-    fn body(&self, path: &Path) -> Result<Rows<Text>, TransferError> {
-        let mut rows = Rows::new(open_text(path)?, self.header.delimiter, self.header.has_quoting);
+    fn body(&self, input: &Input) -> Result<Rows<Text>, TransferError> {
+        let mut rows = Rows::new(input.text()?, self.header.delimiter, self.header.has_quoting);
         for _ in 0..=self.header.rows_before {
-            rows.next_row().map_err(|error| invalid(path, error.to_string()))?;
+            rows.next_row().map_err(|error| invalid(input.name(), error.to_string()))?;
         }
         Ok(rows)
     }

@@ -16,7 +16,7 @@ fn read(
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(name);
     std::fs::write(&path, content).unwrap();
-    let records = open(&path, options).map_err(|error| error.to_string())?.records;
+    let records = open(&path.as_path().into(), options).map_err(|error| error.to_string())?.records;
     records.map(|it| it.parsed.map_err(|error| error.to_string())).collect()
 }
 
@@ -106,7 +106,7 @@ fn values_are_stored_as_written() {
 fn titles_totals_and_amounts_are_reported() {
     let file = tempfile::NamedTempFile::with_suffix(".csv").unwrap();
     std::fs::write(&file, "Sales\nid,price\na,$5\nTotal,$5").unwrap();
-    let notices = open(file.path(), &by_id()).unwrap().notices.join("\n");
+    let notices = open(&file.path().into(), &by_id()).unwrap().notices.join("\n");
     for expected in ["above the header", "line 4 looks like", "stored as text"] {
         assert!(notices.contains(expected), "{notices}");
     }

@@ -7,23 +7,16 @@ mod directory;
 mod tests;
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Take, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use miniz_oxide::inflate::stream::{InflateState, inflate};
-use miniz_oxide::{DataFormat, MZFlush, MZStatus};
+use flate2::bufread::DeflateDecoder;
 
 use crate::error::TransferError;
+use crate::input::{BUFFER_BYTES, unpacked_max_bytes};
 use crate::records::invalid;
 use directory::{Entry, corrupt};
 
-/// Maximum size of an extracted snapshot: twice the largest database that etcd recommends.
-const SNAPSHOT_MAX_BYTES: u64 = 16 << 30;
-/// Maximum ratio of a snapshot's size to that of its archive, against zip bombs.
-const RATIO_MAX: u64 = 100;
-/// Up to this size any ratio is accepted, because a small database consists mostly of empty pages.
-const ANY_RATIO_MAX_BYTES: u64 = 256 << 20;
-const BUFFER_BYTES: usize = 64 << 10;
 /// The magic number of bbolt, etcd's storage engine, and the offset at which it ends.
 const BOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 const BOLT_MAGIC_END: u64 = 20;
@@ -80,8 +73,7 @@ fn find_snapshot(file: &File) -> io::Result<Entry> {
         }
     }
     let entry = found.ok_or_else(|| refuse("it has no etcd snapshot"))?;
-    let max_bytes = file.metadata()?.len().saturating_mul(RATIO_MAX);
-    let max_bytes = max_bytes.clamp(ANY_RATIO_MAX_BYTES, SNAPSHOT_MAX_BYTES);
+    let max_bytes = unpacked_max_bytes(file.metadata()?.len());
     if entry.unpacked_bytes > max_bytes {
         let size_bytes = entry.unpacked_bytes;
         return Err(refuse(&format!(
@@ -96,27 +88,6 @@ fn open_entry<'a>(mut file: &'a File, entry: &Entry) -> io::Result<Box<dyn Read 
     let packed = BufReader::with_capacity(BUFFER_BYTES, file.take(entry.packed_bytes));
     Ok(match entry.method {
         STORED => Box::new(packed),
-        _ => Box::new(Inflater { packed, state: InflateState::new_boxed(DataFormat::Raw) }),
+        _ => Box::new(DeflateDecoder::new(packed)),
     })
-}
-
-/// Decompresses a Deflate stream (RFC 1951).
-struct Inflater<'a> {
-    packed: BufReader<Take<&'a File>>,
-    state: Box<InflateState>,
-}
-
-impl Read for Inflater<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let step = inflate(&mut self.state, self.packed.fill_buf()?, buffer, MZFlush::None);
-            self.packed.consume(step.bytes_consumed);
-            if step.bytes_written > 0 || step.status == Ok(MZStatus::StreamEnd) {
-                return Ok(step.bytes_written);
-            }
-            if step.status.is_err() || step.bytes_consumed == 0 {
-                return Err(corrupt());
-            }
-        }
-    }
 }

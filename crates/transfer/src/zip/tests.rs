@@ -1,8 +1,10 @@
 //! Valid, corrupt and oversized archives.
 
-use miniz_oxide::deflate::compress_to_vec;
+use flate2::Compression;
+use flate2::read::DeflateEncoder;
 
 use super::*;
+use crate::input::ANY_RATIO_MAX_BYTES;
 
 /// How [`archive`] writes its entries.
 #[derive(Clone, Copy, Default)]
@@ -26,7 +28,9 @@ fn archive(files: &[&[u8]], layout: Layout) -> Vec<u8> {
         let (method, packed) = if layout.is_stored {
             (STORED, file.to_vec())
         } else {
-            (DEFLATED, compress_to_vec(file, 1))
+            let mut packed = Vec::new();
+            DeflateEncoder::new(*file, Compression::fast()).read_to_end(&mut packed).unwrap();
+            (DEFLATED, packed)
         };
         let size = layout.claimed_bytes.unwrap_or(file.len() as u64);
         let (packed_size, offset) = (packed.len() as u64, bytes.len() as u64);

@@ -21,6 +21,7 @@ pub(super) mod scan;
 pub(super) mod sql;
 pub(super) mod touch;
 pub(super) mod transfer;
+mod transfer_failures;
 pub(super) mod txn;
 pub(super) mod update;
 pub(super) mod watch;

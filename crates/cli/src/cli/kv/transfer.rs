@@ -13,7 +13,7 @@ use quorate_client::secrets::MARK_PREFIX;
 use quorate_client::{Client, ReadOptions, ScanOptions};
 use quorate_proto::options::from_wire;
 use quorate_transfer::{
-    self as transfer, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore,
+    self as transfer, ImportOptions, ImportSummary, Input, Levels, Observer, PipelinedStore,
     RecordOptions, SkipKind, Target, TransferError,
 };
 use quorate_types::config_keys::CONFIG_FOLDERS;
@@ -21,6 +21,7 @@ use quorate_types::{ConflictPolicy, KeyspaceOptions, Mode, Reason, Revision, for
 use serde_json::{Value, json};
 
 use super::consistency::LevelArgs;
+use super::transfer_failures::Failures;
 use crate::cli::cluster::backup::from_etcd;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -40,7 +41,7 @@ const SKIPPED_LISTED_MAX: u64 = 5;
   quorate import /etc --prefix etc/
   quorate import keys.jsonl
   quorate import users.csv --key-field id --prefix user/
-  quorate import consul-export.json
+  consul kv export | quorate import -
   quorate import snapshot.db
   quorate import --from-etcd 10.0.0.5:2379
 
@@ -56,10 +57,12 @@ A table needs a header row. Without --key-field, the key is in its column `key`;
 column is `value`, that is stored as it is.
 
 The output of `consul kv export` and `etcdctl get -w json` is recognized by its content. Flags,
-leases and revisions are not imported. An etcd snapshot, which may be in a .zip, keeps its leases
-and revisions, and is imported into the keyspace `etcd`.")]
+leases, revisions and Consul's directory keys are not imported. An etcd snapshot, which may be in a
+.zip, keeps its leases and revisions, and is imported into the keyspace `etcd`.
+
+Any file may be compressed with gzip, or come from a pipe. It is then copied to $TMPDIR first.")]
 pub(in crate::cli) struct ImportArgs {
-    /// Directory, etcd snapshot, JSON from Consul or etcdctl, or .jsonl, .ndjson, .csv or .tsv file to import
+    /// Directory, etcd snapshot, JSON from Consul or etcdctl, or .jsonl, .ndjson, .csv or .tsv file to import; `-` for standard input
     #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
     path: Option<PathBuf>,
     /// Prefix to prepend to each key
@@ -140,8 +143,8 @@ async fn keyspace_options(client: &Client) -> Result<Option<KeyspaceOptions>, Cl
 }
 
 pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result<(), CliError> {
-    let path = match args.path {
-        Some(path) if !quorate_backup::etcd::is_snapshot(&path) && !transfer::is_zip(&path) => path,
+    let source = match args.path.as_deref().map(Input::open).transpose()? {
+        Some(source) if !from_etcd::is_snapshot(&source) => source,
         _ if args.prefix.is_some() => {
             return Err(CliError::usage(
                 "keys imported from etcd cannot be prefixed",
@@ -153,7 +156,7 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
     let Session { client, mut output } = session;
     let store = store(&client, &args.level).await?;
     let options = ImportOptions {
-        path,
+        input: source,
         prefix: args.prefix.as_deref().map(input::argument).unwrap_or_default(),
         follow_links: args.follow_links,
         records: RecordOptions {
@@ -181,13 +184,9 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
         // The import did not start, so there is no summary.
         return Ok(result?);
     }
-    if output.is_json() {
-        output.json(&summary_json(&summary))?
-    } else {
-        output.line(summary_text(&summary))?
-    }
-    output.flush()?;
-    Ok(result?)
+    let printed = output.text_or_json(summary_text(&summary), &summary_json(&summary));
+    output.finish(result.map_err(CliError::from))?;
+    printed
 }
 
 /// Marks the prefixes that were secret where the input was exported.
@@ -367,6 +366,7 @@ pub(in crate::cli) struct Progress {
     bytes: u64,
     skipped: BTreeMap<SkipKind, u64>,
     left_out: u64,
+    failures: Failures,
 }
 
 impl Progress {
@@ -379,7 +379,7 @@ impl Progress {
         let bar =
             ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr()).with_style(style);
         bar.enable_steady_tick(REDRAW_INTERVAL);
-        Self { bar, bytes: 0, skipped: BTreeMap::new(), left_out: 0 }
+        Self { bar, bytes: 0, skipped: BTreeMap::new(), left_out: 0, failures: Failures::default() }
     }
 
     fn print_line(&self, text: &str) {
@@ -389,6 +389,7 @@ impl Progress {
     pub(in crate::cli) fn finish(&self) {
         let elapsed = Duration::from_millis(self.bar.elapsed().as_millis() as u64);
         self.bar.finish_and_clear();
+        self.failures.repetitions().for_each(|line| self.print_line(&line));
         if !self.bar.is_hidden() {
             self.print_line(&format!("took {}", format_duration(elapsed)));
         }
@@ -423,7 +424,9 @@ impl Observer for Progress {
     }
 
     fn failed(&mut self, name: &str, problem: &str) {
-        self.print_line(&format!("error: {name}: {problem}"));
+        if let Some(line) = self.failures.record(name, problem) {
+            self.print_line(&line);
+        }
     }
 
     fn on_progress(&mut self, keys: u64, bytes: u64) {

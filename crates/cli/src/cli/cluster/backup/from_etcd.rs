@@ -2,7 +2,7 @@
 
 use std::io::Seek;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,7 +10,7 @@ use quorate_backup::etcd::{ImportSummary, Login, Source, import_live, import_sna
 use quorate_backup::{BackupError, Observer};
 use quorate_client::Admin;
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
-use quorate_transfer::{is_zip, unzip_snapshot};
+use quorate_transfer::{Input, is_zip, unzip_snapshot};
 use quorate_types::parse_duration;
 use serde_json::json;
 
@@ -80,34 +80,45 @@ async fn wait_for_switch_signal(meter: &ProgressMeter) {
     signals.next().await;
 }
 
-/// Imports the snapshot in a zip archive. The extracted copy has no name, so it cannot outlive the process.
-async fn import_zip(
+/// Whether an input is an etcd snapshot, or an archive that should contain one.
+pub(in crate::cli) fn is_snapshot(input: &Input) -> bool {
+    is_zip(input.name()) || quorate_backup::etcd::is_snapshot(&input.path())
+}
+
+/// Imports a snapshot, which may be in a zip archive. The extracted copy has no name, so it cannot outlive the
+/// process.
+async fn import_file(
     admin: &Admin,
-    path: &Path,
+    input: &Input,
     allow_no_checksum: bool,
     keyspace: &str,
     meter: &ProgressMeter,
 ) -> Result<ImportSummary, CliError> {
-    let dir = std::env::temp_dir();
-    let failed = |error| CliError::file("extract a snapshot to", &dir, error);
-    let mut copy = tempfile::tempfile_in(&dir).map_err(failed)?;
-    unzip_snapshot(path, &mut copy, &dir)?;
-    // On macOS, opening the descriptor's path shares its offset.
-    copy.rewind().map_err(failed)?;
-    let copy_path = format!("/dev/fd/{}", copy.as_raw_fd());
-    let imported = import_snapshot(admin, copy_path.as_ref(), allow_no_checksum, keyspace, meter);
+    let (mut path, mut copy) = (input.path(), None);
+    if is_zip(input.name()) {
+        let dir = std::env::temp_dir();
+        let failed = |error| CliError::file("extract a snapshot to", &dir, error);
+        let copy = copy.insert(tempfile::tempfile_in(&dir).map_err(failed)?);
+        unzip_snapshot(&path, copy, &dir)?;
+        // On macOS, opening the descriptor's path shares its offset.
+        copy.rewind().map_err(failed)?;
+        path = format!("/dev/fd/{}", copy.as_raw_fd()).into();
+    }
+    let imported = import_snapshot(admin, &path, allow_no_checksum, keyspace, meter);
     imported.await.map_err(|mut error| {
         if let BackupError::Corrupt { name: text, .. }
         | BackupError::Refused { problem: text, .. } = &mut error
+            && path != input.name()
         {
-            *text = text.replace(&copy_path, &format!("the snapshot in {}", path.display()));
+            let name = format!("the snapshot in {}", input.name().display());
+            *text = text.replace(&*path.to_string_lossy(), &name);
         }
         error.into()
     })
 }
 
 pub(in crate::cli) async fn run(
-    snapshot: Option<PathBuf>,
+    snapshot: Option<Input>,
     args: EtcdArgs,
     session: Session,
 ) -> Result<(), CliError> {
@@ -118,12 +129,7 @@ pub(in crate::cli) async fn run(
     };
     let (admin, meter) = (client.admin(), ProgressMeter::show("importing", None));
     let ImportSummary { revision, leases } = match snapshot {
-        Some(path) if is_zip(&path) => {
-            import_zip(&admin, &path, args.skip_hash_check, keyspace, &meter).await?
-        }
-        Some(path) => {
-            import_snapshot(&admin, &path, args.skip_hash_check, keyspace, &meter).await?
-        }
+        Some(input) => import_file(&admin, &input, args.skip_hash_check, keyspace, &meter).await?,
         None => {
             let source = args.source()?;
             let switch =
