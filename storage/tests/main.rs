@@ -3,6 +3,7 @@
 mod engine_amplification;
 mod engine_crash;
 mod engine_deltas;
+mod engine_flush_costs;
 mod engine_golden;
 mod engine_index;
 mod engine_kit;

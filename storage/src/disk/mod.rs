@@ -93,6 +93,12 @@ pub trait Disk: Send + Sync + Debug {
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle>;
 
+    /// Runs `work` on up to `threads` threads at once, including this one, and waits for all of them. A
+    /// simulated disk runs it once.
+    fn run_concurrently(&self, _threads: usize, work: &(dyn Fn() + Sync)) {
+        work();
+    }
+
     /// Permanently lowers the CPU priority of the calling worker. Has an effect only if the worker
     /// has its own thread.
     fn give_way(&self) {}

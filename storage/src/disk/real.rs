@@ -121,6 +121,17 @@ impl Disk for RealDisk {
         spawn_thread(name, bell, worker)
     }
 
+    fn run_concurrently(&self, threads: usize, work: &(dyn Fn() + Sync)) {
+        std::thread::scope(|scope| {
+            for _ in 1..threads {
+                let builder = std::thread::Builder::new().name("disk-read".to_owned());
+                // The threads that did start do the work.
+                drop(builder.spawn_scoped(scope, work));
+            }
+            work();
+        });
+    }
+
     fn give_way(&self) {
         platform().lower_thread_priority(BACKGROUND_NICENESS);
     }

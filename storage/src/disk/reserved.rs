@@ -164,6 +164,10 @@ impl Disk for ReservedDisk {
         self.disk.spawn(name, bell, worker)
     }
 
+    fn run_concurrently(&self, threads: usize, work: &(dyn Fn() + Sync)) {
+        self.disk.run_concurrently(threads, work);
+    }
+
     fn give_way(&self) {
         self.disk.give_way();
     }

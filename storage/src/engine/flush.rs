@@ -132,7 +132,7 @@ impl RangeTable {
         };
         let (file, common) = (engine.file_for(self.range.id), engine.common.clone());
         let work = move || {
-            delta::prefetch(&frozen.tables, &frozen.view, frozen.floor)?;
+            delta::prefetch(&frozen.tables, &frozen.view, frozen.floor, &common)?;
             write_frozen(&file, vec![frozen], Urgency::Urgent, &common)?;
             // The worker must compact the new delta run.
             file.notifier.notify();
@@ -308,8 +308,11 @@ fn flush_memtables(
             break;
         }
         let next = rows.by_ref().take(step);
-        let copied =
-            write_rows(&mut writer.tables(&transaction)?, next, destination, budget.bytes_left)?;
+        let limits = StepLimits {
+            copied_bytes: budget.bytes_left,
+            written_bytes: common.options.flush_step_bytes(),
+        };
+        let copied = write_rows(&mut writer.tables(&transaction)?, next, destination, limits)?;
         budget.bytes_left = budget.bytes_left.saturating_sub(copied);
         if rows.peek().is_some() {
             transaction = writer.commit_step(transaction)?;
@@ -318,12 +321,25 @@ fn flush_memtables(
     Ok(transaction)
 }
 
-/// Writes rows until the copies of existing data reach `copy_bytes_max`. Returns an upper bound on their size.
+/// The sizes at which [`write_rows`] stops.
+#[derive(Clone, Copy)]
+pub(super) struct StepLimits {
+    /// Copies of existing pages and values.
+    copied_bytes: u64,
+    /// New rows and history.
+    written_bytes: usize,
+}
+
+impl StepLimits {
+    pub(super) const NONE: Self = Self { copied_bytes: u64::MAX, written_bytes: usize::MAX };
+}
+
+/// Writes rows until a limit is reached. Returns an upper bound on the size of the copies of existing data.
 pub(super) fn write_rows<'a>(
     tables: &mut Tables<'_>,
     mut rows: impl Iterator<Item = FlushRow<'a>>,
     Destination { range, floor, read_floor, through, target }: Destination,
-    copy_bytes_max: u64,
+    limits: StepLimits,
 ) -> Result<u64, EngineError> {
     let mut row_writer = RowWriter {
         rows: &mut tables.rows,
@@ -336,8 +352,10 @@ pub(super) fn write_rows<'a>(
         buffer: Vec::new(),
         appends: Vec::new(),
         copied_bytes: 0,
+        row_bytes: 0,
     };
-    while row_writer.copied_bytes < copy_bytes_max
+    while row_writer.copied_bytes < limits.copied_bytes
+        && row_writer.row_bytes + row_writer.run.bytes() < limits.written_bytes
         && let Some(row) = rows.next()
     {
         row_writer.flush_key(row.key, &row.slots, row.stored)?;
@@ -405,6 +423,8 @@ struct RowWriter<'f, 't> {
     appends: Vec<(&'f [u8], Vec<u8>)>,
     /// Assumes that each row that is written in place is on a different page.
     copied_bytes: u64,
+    /// The size of the new keys and records.
+    row_bytes: usize,
 }
 
 impl<'f> RowWriter<'f, '_> {
@@ -427,8 +447,9 @@ impl<'f> RowWriter<'f, '_> {
         let old = match &slots.newest().version() {
             Some(version) => {
                 to_record(version, slots.newest().author).encode(key, &mut self.buffer);
-                let is_small = key.len() + self.buffer.len() <= delta::DELTA_ROW_BYTES_MAX;
-                if self.target == Target::DeltaRun && is_small {
+                let bytes = key.len() + self.buffer.len();
+                self.row_bytes += bytes;
+                if self.target == Target::DeltaRun && bytes <= delta::DELTA_ROW_BYTES_MAX {
                     self.appends.push((key, self.buffer.clone()));
                     if delta::needs_previous_record(key, slots, self.floor, self.index.indexes()) {
                         self.rows.get_prefetched(key, prefetched)?

@@ -65,7 +65,7 @@ fn prefetch(taken: &[FrozenData], common: &SharedState) -> Result<bool, EngineEr
     let mut has_prefetched = false;
     for frozen in taken {
         if delta::should_prefetch(frozen, common)? {
-            delta::prefetch(&frozen.tables, &frozen.view, frozen.floor)?;
+            delta::prefetch(&frozen.tables, &frozen.view, frozen.floor, common)?;
             has_prefetched = true;
         }
     }

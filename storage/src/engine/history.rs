@@ -137,6 +137,7 @@ pub(super) struct RunWriter<'h, 't> {
     block: Vec<u8>,
     last: (Vec<u8>, u64),
     record: Vec<u8>,
+    bytes: usize,
 }
 
 impl<'h, 't> RunWriter<'h, 't> {
@@ -154,7 +155,13 @@ impl<'h, 't> RunWriter<'h, 't> {
             block: Vec::new(),
             last: (Vec::new(), 0),
             record: Vec::new(),
+            bytes: 0,
         }
+    }
+
+    /// The size of the versions that have been added.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Adds a superseded version.
@@ -173,6 +180,7 @@ impl<'h, 't> RunWriter<'h, 't> {
             self.end_block()?;
         }
         push_frame(&mut self.block, key, &self.record);
+        self.bytes += bytes;
         self.last.0.clear();
         self.last.0.extend_from_slice(key);
         self.last.1 = !revision;

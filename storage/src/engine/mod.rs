@@ -144,7 +144,7 @@ pub struct EngineOptions {
     /// A range requests a flush when its oldest unflushed data is between 1 and 1.5 times this old.
     pub flush_interval: Duration,
     /// Rows that a flush writes per step. redb writes each dirty page at the end of a step, and
-    /// writes it twice if it was evicted from the cache during the step.
+    /// writes it twice if it was evicted from the cache during the step. Large rows end a step sooner.
     pub flush_step_rows: usize,
     /// Maximum records that garbage collection removes in one write transaction. History is removed
     /// in blocks of many records, so its limit is a sixteenth as many blocks.
@@ -158,7 +158,19 @@ pub struct EngineOptions {
 /// The number of records that one history block counts as in step limits.
 const RECORDS_PER_BLOCK: usize = 16;
 
+/// A step of a flush fills this fraction of its file's cache. redb buffers writes in half of the cache, and
+/// rounds a large leaf up to a power of two.
+const FLUSH_STEP_CACHE_DIVISOR: usize = 8;
+/// Each step adds a history run, so a tiny cache does not shorten the steps below this.
+const FLUSH_STEP_BYTES_MIN: usize = 64 << 10;
+
 impl EngineOptions {
+    /// The size of the rows and history at which a step of a flush ends.
+    fn flush_step_bytes(&self) -> usize {
+        let file_cache_bytes = self.cache_bytes / self.files.max(1) as usize;
+        (file_cache_bytes / FLUSH_STEP_CACHE_DIVISOR).max(FLUSH_STEP_BYTES_MIN)
+    }
+
     /// Maximum history blocks removed in one write transaction.
     fn history_blocks_max(&self) -> usize {
         (self.collect_records_max / RECORDS_PER_BLOCK).max(1)

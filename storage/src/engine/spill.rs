@@ -17,7 +17,7 @@ use redb::{ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransacti
 use super::Change;
 use super::error::EngineError;
 use super::file::{self, Writer};
-use super::flush::{self, Destination, Target};
+use super::flush::{self, Destination, StepLimits, Target};
 use super::flush_rows::{self, FlushRow};
 use super::free_space::{COPY_DIVISOR, SPACE_FACTOR};
 use super::memtable::MemTable;
@@ -121,7 +121,7 @@ fn drain_step(
     })?;
     let destination = Destination::new(range, &meta, meta.last_revision, Target::Current);
     let memtables = [Arc::new(memtable)];
-    flush::write_rows(&mut tables, flush_rows::merge(&memtables), destination, u64::MAX)?;
+    flush::write_rows(&mut tables, flush_rows::merge(&memtables), destination, StepLimits::NONE)?;
     Ok(!spilled.is_empty()?)
 }
 

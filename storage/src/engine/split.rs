@@ -61,7 +61,7 @@ fn end(engine: &Inner, range: &Arc<Range>, successors: &[Successor]) -> Result<(
     let file: Arc<EngineFile> = engine.file_for(range.id);
     // Before the lock, which other splits may need. A replica that lags can have seconds of reads left.
     if let Some(frozen) = range.frozen_data() {
-        delta::prefetch(&frozen.tables, &frozen.view, frozen.floor)?;
+        delta::prefetch(&frozen.tables, &frozen.view, frozen.floor, &engine.common)?;
     }
     let writer = file.writer()?;
     // A range that was just dropped may still hold frozen data, which must not be flushed.

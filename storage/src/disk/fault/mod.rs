@@ -187,6 +187,10 @@ impl Disk for FaultDisk {
         self.shared.real.space(path)
     }
 
+    fn run_concurrently(&self, threads: usize, work: &(dyn Fn() + Sync)) {
+        self.shared.real.run_concurrently(threads, work);
+    }
+
     fn elapsed(&self) -> Duration {
         self.shared.real.elapsed()
     }

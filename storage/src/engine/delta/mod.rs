@@ -9,9 +9,10 @@
 //! - `runs` lists a file's runs, and `filter` is the Bloom filter of each.
 //! - `rows` reads and writes the runs and `current` as one table, and `iterator` merges them.
 //! - `policy` decides which memtables go to a run.
-//! - `prefetch` reads the records that a new run supersedes.
+//! - `prefetch` reads the records that a new run supersedes, and `cold_reads` overlaps these reads.
 //! - `compaction` copies rows from the runs to `current`, and `removal` schedules their removal from the runs.
 
+mod cold_reads;
 mod compaction;
 mod filter;
 mod iterator;

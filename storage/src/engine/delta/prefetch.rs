@@ -10,9 +10,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use tracing_mutex::parkinglot::Mutex;
+
+use super::cold_reads::read_rows;
 use crate::engine::error::EngineError;
 use crate::engine::index::StoredIndex;
 use crate::engine::memtable::{MemTable, Slots};
+use crate::engine::store::SharedState;
 use crate::engine::table::RangeTable;
 use crate::engine::view::FileView;
 
@@ -61,10 +65,9 @@ impl RangeTable {
         if pending.map(|table| table.len()).sum::<usize>() < ROWS_MIN {
             return Ok(());
         }
-        let engine = &self.engine;
-        let done =
-            engine.run_in_background("engine-prefetch", move || prefetch(&tables, &view, floor));
-        engine.fail_on_fatal(done.await)
+        let (engine, common) = (&self.engine, self.engine.common.clone());
+        let work = move || prefetch(&tables, &view, floor, &common);
+        engine.fail_on_fatal(engine.run_in_background("engine-prefetch", work).await)
     }
 }
 
@@ -75,11 +78,12 @@ pub(in crate::engine) fn prefetch(
     tables: &[Arc<MemTable>],
     view: &FileView,
     floor: u64,
+    common: &SharedState,
 ) -> Result<(), EngineError> {
     let mut older_keys: HashSet<&[u8]> = HashSet::new();
     for (at, table) in tables.iter().enumerate() {
         if table.stored_records.get().is_none() {
-            let records = read_records(table, &older_keys, view, floor)?;
+            let records = read_records(table, &older_keys, view, floor, common)?;
             table.stored_records.get_or_init(|| records);
         }
         if at + 1 < tables.len() {
@@ -96,6 +100,7 @@ fn read_records(
     skipped: &HashSet<&[u8]>,
     view: &FileView,
     floor: u64,
+    common: &SharedState,
 ) -> Result<Vec<StoredRecord>, EngineError> {
     let mut records = Vec::with_capacity(table.len());
     let (mut keys, mut positions) = (Vec::new(), Vec::new());
@@ -108,15 +113,17 @@ fn read_records(
             records.push(StoredRecord::Absent);
         }
     }
-    let mut bytes_left = table.bytes() / MEMORY_DIVISOR;
-    view.rows.get_many(&keys, |at, record| {
-        records[positions[at]] = if record.len() <= bytes_left {
-            bytes_left -= record.len();
+    let found = Mutex::new((&mut records, table.bytes() / MEMORY_DIVISOR));
+    read_rows(&view.rows, &keys, &*common.space.disk, &|at, record| {
+        let (records, bytes_left) = &mut *found.lock();
+        records[positions[at]] = if record.len() <= *bytes_left {
+            *bytes_left -= record.len();
             StoredRecord::Present(record.into())
         } else {
             // The read has at least brought it into the page cache.
             StoredRecord::Unknown
         };
     })?;
+    drop(found);
     Ok(records)
 }
