@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_storage::engine::Engine;
 use quorate_storage::log::{NodeLog, Vote};
 use quorate_types::causal::Actor;
+use quorate_types::memory::Budget;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, Task, invariant};
 use tokio::time::Instant;
@@ -58,6 +59,17 @@ impl Host {
             disk: self.node.0,
             start: self.incarnation.saturating_add(former.saturating_mul(INCARNATIONS_PER_DISK)),
         }
+    }
+
+    /// Rejects data from other nodes while flushes have fallen behind. A coordinator throttles its writes only by
+    /// its own memory. Repair delivers them later.
+    pub(crate) fn check_memory(&self) -> Result<(), EventualError> {
+        let budget = self.options.memory.bytes(Budget::Memtables);
+        if self.engine.backlog_bytes() >= self.engine.memory_bytes_max().max(budget) {
+            let problem = format!("the memory for unflushed writes on node {} is full", self.node);
+            return Err(EventualError::Peer(problem));
+        }
+        Ok(())
     }
 
     /// Where a range lives.

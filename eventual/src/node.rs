@@ -59,6 +59,7 @@ struct Components {
     fences: Arc<Fences>,
     absorber: Arc<Absorber>,
     reader: Arc<Reader>,
+    replicator: Arc<Replicator>,
     writer: Arc<Writer>,
     backlog: Arc<Backlog>,
     handoff: Arc<HintedHandoff>,
@@ -74,7 +75,8 @@ impl Components {
         let host = Arc::new(host);
         let transport = Arc::new(Transport::new(host.clone()));
         let held_hints = Arc::new(HeldHints::default());
-        let attempts = Arc::new(Attempts::open(&host.log, host.committed_state.clone())?);
+        let attempts =
+            Arc::new(Attempts::open(&host.log, host.committed_state.clone(), host.options.memory)?);
         let (legacy, legacy_retries) = LegacyAttempts::open(host.clone(), held_hints.clone())?;
         let retries = Arc::new(Retries::new(host.clone(), attempts.clone(), legacy));
         let replicas = Arc::new(Replicas::new(host.clone(), attempts.clone()));
@@ -101,7 +103,7 @@ impl Components {
             replicas.clone(),
             logs.clone(),
             reader.clone(),
-            replicator,
+            replicator.clone(),
         ));
         let handoff = Arc::new(HintedHandoff::new(
             host.clone(),
@@ -142,6 +144,7 @@ impl Components {
             fences,
             absorber,
             reader,
+            replicator,
             writer,
             backlog,
             handoff,

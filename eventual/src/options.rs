@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_types::limits::MESSAGE_MAX_BYTES;
+use quorate_types::memory::MemoryLimit;
 
 use crate::write_observer::WriteObserver;
 
@@ -33,6 +34,8 @@ pub struct EventualOptions {
     pub message_max_bytes: usize,
     /// Whether the log alone serves eventual requests on a healthy `mixed` range. Tests force the Dynamo path with it.
     pub log_first: bool,
+    /// The memory from which the store derives its budgets.
+    pub memory: MemoryLimit,
     /// Observes every write. Set only by tests.
     #[doc(hidden)]
     pub witness: WriteObserver,
@@ -51,6 +54,7 @@ impl Default for EventualOptions {
             absorb_keys_max: 1_024,
             message_max_bytes: MESSAGE_MAX_BYTES - ENVELOPE_BYTES,
             log_first: true,
+            memory: MemoryLimit::default(),
             witness: WriteObserver::default(),
         }
     }

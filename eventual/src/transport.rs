@@ -14,6 +14,7 @@ use quorate_proto::internal::{
     EventualChunk as Chunk, EventualRequest, EventualResponse, eventual_request::Request,
     eventual_response::Response,
 };
+use quorate_types::memory::Budget;
 use quorate_types::{NodeId, RangeId, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -24,9 +25,6 @@ use crate::host::Host;
 
 /// Most data in one chunk.
 const CHUNK_MAX_BYTES: usize = 2 << 20;
-/// Most bytes of unfinished transfers on a node. Above it the transfers that have been idle longest
-/// are dropped; one transfer is kept whatever its size.
-const BUFFERED_MAX_BYTES: usize = 256 << 20;
 /// A transfer that makes no progress for this long is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,13 +47,18 @@ struct Buffers {
     transfers: BTreeMap<TransferId, Transfer>,
     /// How many transfers this node has numbered since it started.
     last_number: u32,
+    /// Above this size, the transfers that have been idle longest are dropped. One is kept whatever its size.
+    max_bytes: usize,
 }
 
 impl Buffers {
+    fn bytes(&self) -> usize {
+        self.transfers.values().map(|it| it.data.len()).sum()
+    }
+
     fn insert(&mut self, id: TransferId, data: Vec<u8>) {
-        let sizes = self.transfers.values().map(|it| it.data.len());
-        let mut bytes = data.len() + sizes.sum::<usize>();
-        while bytes > BUFFERED_MAX_BYTES
+        let mut bytes = data.len() + self.bytes();
+        while bytes > self.max_bytes
             && let Some((idle, _)) = self.transfers.iter().min_by_key(|(_, it)| it.last_progress)
         {
             let idle = *idle;
@@ -74,7 +77,13 @@ pub(crate) struct Transport {
 
 impl Transport {
     pub(crate) fn new(host: Arc<Host>) -> Transport {
-        Transport { host, buffers: Mutex::default() }
+        let max_bytes = host.options.memory.bytes(Budget::LargeKeys);
+        Transport { host, buffers: Mutex::new(Buffers { max_bytes, ..Buffers::default() }) }
+    }
+
+    /// The size of the unfinished transfers.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buffers.lock().bytes()
     }
 
     /// Frees the transfers that their peers have abandoned.

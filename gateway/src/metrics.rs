@@ -11,6 +11,7 @@ use metrics_exporter_prometheus::{
 };
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::memory::{Budget, BudgetUsage};
 use tonic::Code;
 
 use crate::monitoring;
@@ -270,6 +271,14 @@ impl Meters {
     }
 }
 
+/// Updates the gauges of a memory budget. `port` is the port that has it, or empty.
+pub fn observe_memory(usage: BudgetUsage, port: &'static str) {
+    let labels = [("budget", usage.budget.name()), ("port", port)];
+    let labels = Vec::from_iter(labels.into_iter().filter(|(_, value)| !value.is_empty()));
+    gauge!("quorate_memory_used_bytes", &labels).set(usage.used_bytes as f64);
+    gauge!("quorate_memory_budget_bytes", &labels).set(usage.max_bytes as f64);
+}
+
 /// Updates the admission gauges for a scrape.
 pub fn observe_admission(admission: &Admission) {
     let set = |name: &'static str, value: usize| gauge!(name).set(value as f64);
@@ -277,6 +286,10 @@ pub fn observe_admission(admission: &Admission) {
     set("quorate_gateway_queue_requests", admission.gate().waiting());
     set("quorate_gateway_request_bytes", admission.request_bytes());
     set("quorate_gateway_answer_bytes", admission.response_bytes());
+    let (requests, responses) = (Budget::Requests.name(), Budget::Responses.name());
+    gauge!("quorate_memory_used_bytes", "budget" => requests).set(admission.request_bytes() as f64);
+    gauge!("quorate_memory_used_bytes", "budget" => responses)
+        .set(admission.response_bytes() as f64);
 }
 
 /// The index of a response's level in [`LEVELS`], which equals its protobuf number.

@@ -34,9 +34,10 @@ impl Cgroups {
     }
 
     pub(crate) fn memory_limit_bytes(&self) -> Option<u64> {
-        let limits = self.directories("memory").into_iter().filter_map(|dir| {
-            let text = read(&dir, "memory.max").or_else(|| read(&dir, "memory.limit_in_bytes"))?;
-            text.parse().ok()
+        // Above `memory.high`, the kernel throttles the process so hard that it appears to hang.
+        let names = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+        let limits = self.directories("memory").into_iter().flat_map(|dir| {
+            names.into_iter().filter_map(move |name| read(&dir, name)?.parse::<u64>().ok())
         });
         limits.filter(|bytes| *bytes < UNLIMITED_BYTES).min()
     }
@@ -85,6 +86,14 @@ mod tests {
         ];
         assert_eq!(limits("0::/pod/node\n", &files), (Some(1000), Some(0.5)));
         assert_eq!(limits("0::/\n", &files), (None, None));
+    }
+
+    #[test]
+    fn the_throttling_limit_applies_too() {
+        for (max, high) in [("max", "500"), ("900", "500"), ("500", "max")] {
+            let files = [("node/memory.max", max), ("node/memory.high", high)];
+            assert_eq!(limits("0::/node\n", &files).0, Some(500));
+        }
     }
 
     #[test]

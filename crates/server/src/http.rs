@@ -23,7 +23,7 @@ use quorate_cluster::access::view::Requirement;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::rules::Rule;
 use quorate_gateway::access::{Principal, origin};
-use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission};
+use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission, observe_memory};
 use quorate_gateway::monitoring;
 use quorate_gateway::request::handler::Handler;
 use quorate_gateway::server::http::serve_port;
@@ -233,6 +233,7 @@ impl PageAuth {
 
 async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
     observe_admission(shared.gateway.admission());
+    shared.gateway.memory_usage().into_iter().for_each(|usage| observe_memory(usage, ""));
     metrics::gauge!("quorate_catalog_age_seconds").set(shared.gateway.node().catalog_age());
     let redundancy = shared.gateway.node().redundancy();
     metrics::gauge!("quorate_ranges_unavailable").set(redundancy.unavailable as f64);

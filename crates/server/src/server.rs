@@ -31,6 +31,7 @@ use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk, ReservedDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
 use quorate_tls::{CertificateOwner, CertsError, Credentials};
+use quorate_types::memory::Budget;
 use quorate_types::{ClientId, NodeId, chain, stable_hash};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -347,7 +348,7 @@ async fn serve(
     node.raft.set_load(move || NodeLoad { is_overloaded: gate.is_overloaded(), ..*load.borrow() });
     node.gateway.admin().spawn_nodes_wanted_metric();
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
-    metrics::gauge!("quorate_engine_memory_max_bytes").set(options.memory.engine_bytes as f64);
+    options.memory.report();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let peers = Services::default().add_service(peers.into_server());
     let (open, opened) = watch::channel(false);
@@ -519,8 +520,10 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         ReservedDisk::wrap(disk, &options.dir, &["log", "engine"], options.disk_reserve_bytes);
     let dir = options.dir.join("log");
     let identity = LogIdentity { cluster: cluster_tag(&options.cluster), node: options.id };
+    let memory = options.memory.limit;
     let log_options = LogOptions {
-        cache_bytes_max: options.memory.log_cache_bytes as u64,
+        cache_bytes_max: memory.bytes(Budget::LogCache) as u64,
+        queue_bytes_max: memory.bytes(Budget::LogQueue) as u64,
         ..LogOptions::default()
     };
     let log = NodeLog::open(disk.clone(), &dir, identity, log_options)
@@ -528,7 +531,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     let dir = options.dir.join("engine");
     let engine_options = EngineOptions {
         memory_bytes_max: options.memory.engine_bytes,
-        cache_bytes: options.memory.engine_cache_bytes,
+        cache_bytes: memory.bytes(Budget::EngineCache),
         ..EngineOptions::default()
     };
     let engine = Engine::open(disk.clone(), &dir, engine_options)
@@ -548,13 +551,13 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     let raft = RaftNode::start(raft_options(options), seams, log, engine).await?;
     let limits = Limits {
         request_bytes_max: options.memory.request_bytes,
-        response_bytes_max: options.memory.response_bytes,
+        response_bytes_max: memory.bytes(Budget::Responses),
         slow_request_threshold: options.slow_request_threshold,
         ..Limits::default()
     };
     let client = ClientId(randomness.next());
-    let eventual =
-        start_eventual(&raft, EventualOptions::default()).await.map_err(ServerError::Eventual)?;
+    let eventual = EventualOptions { memory, ..EventualOptions::default() };
+    let eventual = start_eventual(&raft, eventual).await.map_err(ServerError::Eventual)?;
     let gateway = start_gateway(raft.clone(), eventual.clone(), GatewayOptions { client, limits });
     tokio::spawn(crate::rollouts::run(gateway.downgrade()));
     if let Some(file) = &options.secret_keys {
@@ -654,7 +657,8 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         range_max_bytes: options.range_max_bytes,
         range_max_requests: options.range_max_requests,
         rebuild_after: options.rebuild_after,
-        peer_budget_bytes: options.memory.peer_bytes,
+        peer_budget_bytes: options.memory.limit.bytes(Budget::PeerEntries),
+        memory: options.memory.limit,
         etcd_endpoint: etcd_endpoint.unwrap_or_default(),
         bootstrap,
         join,

@@ -16,6 +16,7 @@ pub mod key;
 pub mod ladder;
 pub mod level;
 pub mod limits;
+pub mod memory;
 pub mod options;
 pub mod percentile;
 pub mod planted;

@@ -533,6 +533,7 @@ impl RepairSession<'_> {
     async fn exchange(&mut self, keys: Vec<Bytes>) -> Result<(), EventualError> {
         let mut keys = VecDeque::from(keys);
         while !keys.is_empty() && !self.result.is_paused {
+            self.repairer.host.check_memory()?;
             let states = self.next_states(&keys)?;
             let sent = states.len();
             let request =

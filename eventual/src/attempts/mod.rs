@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_storage::log::NodeLog;
 use quorate_types::causal::{Attempt, Dot, Dots, KeyState, WriteTag};
+use quorate_types::memory::MemoryLimit;
 use quorate_types::planted::{Bug, is_planted};
 use tracing_mutex::parkinglot::Mutex;
 
@@ -40,8 +41,9 @@ impl Attempts {
     pub(crate) fn open(
         log: &NodeLog,
         logs: Arc<dyn CommittedState>,
+        memory: MemoryLimit,
     ) -> Result<Attempts, EventualError> {
-        let (journal, mut table) = (Journal::open(log), AttemptTable::default());
+        let (journal, mut table) = (Journal::open(log), AttemptTable::new(memory));
         journal.read(|index, attempts| {
             table.saved_index = index - 1;
             attempts.into_iter().for_each(|(tag, attempt)| table.record(None, tag, attempt));
@@ -84,6 +86,16 @@ impl Attempts {
     pub(crate) fn find(&self, tag: WriteTag) -> Vec<KnownAttempt> {
         self.read_logs();
         self.table.lock().find(tag)
+    }
+
+    /// Whether an attempt of this age may have been dropped for lack of memory.
+    pub(crate) fn has_dropped_within(&self, age: Duration) -> bool {
+        self.table.lock().has_dropped_within(age)
+    }
+
+    /// The estimated memory of the table.
+    pub(crate) fn bytes(&self) -> usize {
+        self.table.lock().bytes()
     }
 
     /// Whether a retry of the write has taken effect.

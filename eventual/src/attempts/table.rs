@@ -2,20 +2,30 @@
 //!
 //! Nearly all writes have one attempt, which is only ever inserted. Those are kept in generations that are dropped
 //! whole. The few retried writes are kept apart, so that a busy node does not forget them.
+//!
+//! A full table drops attempts early, and records up to when. A retry from before then has an unknown outcome. An
+//! unreachable node cannot report that, so the memory budget applies only while all nodes are reachable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::causal::{Dot, Dots, KeyState, WriteTag};
+use quorate_types::memory::{Budget, MemoryLimit};
 use tokio::time::Instant;
 
 /// How long an attempt is kept at least, unless the table is full.
 pub(crate) const RETENTION: Duration = Duration::from_secs(600);
-/// A generation ends after this time, or with this many writes, which fill a hash table of 5 MB.
+/// A generation ends after this time, or when it is full.
 const GENERATION_TIME: Duration = Duration::from_secs(120);
-const GENERATION_WRITES_MAX: usize = 114_688;
-const GENERATIONS_MAX: usize = 8;
+/// The number of full generations in the budget.
+const GENERATIONS_PER_BUDGET: usize = 8;
+/// No generation begins while there are more writes than this, whatever the budget.
+const WRITES_MAX: usize = 802_816;
+/// The memory of a bucket in a hash table. Seven of eight can be used.
+const BUCKET_BYTES: usize = size_of::<(WriteTag, KnownAttempt)>() + 1;
+/// Estimated memory of a retried write.
+const RETRIED_BYTES: usize = 200;
 /// Most retried writes, and most attempts of each.
 const RETRIED_MAX: usize = 65_536;
 const ATTEMPTS_MAX: usize = 16;
@@ -59,8 +69,11 @@ struct RetriedWrite {
     latest_age: Duration,
 }
 
-#[derive(Default)]
 pub(super) struct AttemptTable {
+    /// The budget of the generations.
+    max_bytes: usize,
+    /// Attempts from before this time were dropped for lack of memory.
+    dropped_until: Option<Instant>,
     generations: VecDeque<Generation>,
     retried: BTreeMap<WriteTag, RetriedWrite>,
     /// The tags of `retried`, oldest first.
@@ -73,13 +86,52 @@ pub(super) struct AttemptTable {
     pub(super) saved_index: u64,
 }
 
+impl Default for AttemptTable {
+    fn default() -> AttemptTable {
+        AttemptTable::new(MemoryLimit::default())
+    }
+}
+
 impl AttemptTable {
+    pub(super) fn new(memory: MemoryLimit) -> AttemptTable {
+        AttemptTable {
+            max_bytes: memory.bytes(Budget::RetryAttempts),
+            dropped_until: None,
+            generations: VecDeque::new(),
+            retried: BTreeMap::new(),
+            retried_order: VecDeque::new(),
+            suspects: BTreeSet::new(),
+            unsaved: Vec::new(),
+            saved_index: 0,
+        }
+    }
+
+    /// The writes of a full generation. They fill a hash table, whose size is a power of two.
+    fn generation_writes_max(&self) -> usize {
+        let buckets = (self.max_bytes / GENERATIONS_PER_BUDGET / BUCKET_BYTES).max(8);
+        (1 << buckets.ilog2()) / 8 * 7
+    }
+
+    fn generation_bytes(&self) -> usize {
+        self.generations.iter().map(|it| it.attempts.capacity() * 8 / 7 * BUCKET_BYTES).sum()
+    }
+
+    /// The estimated memory of the table.
+    pub(super) fn bytes(&self) -> usize {
+        self.generation_bytes() + self.retried.len() * RETRIED_BYTES
+    }
+
+    pub(super) fn has_dropped_within(&self, age: Duration) -> bool {
+        self.dropped_until.is_some_and(|until| until.elapsed() <= age)
+    }
+
     /// Records an attempt. `key` is `None` if it comes from the journal.
     pub(super) fn record(&mut self, key: Option<&[u8]>, tag: WriteTag, attempt: KnownAttempt) {
         if attempt.is_retry || self.retried.contains_key(&tag) {
             return self.record_retried(key, tag, attempt);
         }
-        if self.generations.back().is_none_or(|it| it.attempts.len() >= GENERATION_WRITES_MAX) {
+        let writes_max = self.generation_writes_max();
+        if self.generations.back().is_none_or(|it| it.attempts.len() >= writes_max) {
             self.begin_generation();
         }
         let Some(generation) = self.generations.back_mut() else { return };
@@ -112,6 +164,8 @@ impl AttemptTable {
     fn retried_write(&mut self, tag: WriteTag) -> &mut RetriedWrite {
         if !self.retried.contains_key(&tag) {
             if self.retried.len() >= RETRIED_MAX {
+                let since = self.retried_order.front().map(|(since, _)| *since);
+                self.dropped_until = self.dropped_until.max(since);
                 self.forget_oldest_retry();
             }
             let attempts = self.find(tag);
@@ -175,11 +229,17 @@ impl AttemptTable {
     }
 
     fn begin_generation(&mut self) {
-        if self.generations.len() >= GENERATIONS_MAX {
-            self.drop_generation();
+        while self.generations.iter().map(|it| it.attempts.len()).sum::<usize>() > WRITES_MAX {
+            self.drop_generation_early();
         }
         let (started, first_index) = (Instant::now(), self.saved_index);
         self.generations.push_back(Generation { started, first_index, attempts: HashMap::new() });
+    }
+
+    fn drop_generation_early(&mut self) {
+        self.drop_generation();
+        let ended = self.generations.front().map_or_else(Instant::now, |next| next.started);
+        self.dropped_until = self.dropped_until.max(Some(ended));
     }
 
     /// Retried writes outlive their generation, so they are saved again.
@@ -190,7 +250,7 @@ impl AttemptTable {
         }
     }
 
-    /// Forgets what is older than [`RETENTION`].
+    /// Forgets what is older than [`RETENTION`], or exceeds the budget.
     pub(super) fn expire(&mut self) {
         while self.retried_order.front().is_some_and(|(since, _)| since.elapsed() > RETENTION) {
             self.forget_oldest_retry();
@@ -203,6 +263,9 @@ impl AttemptTable {
         }
         if self.generations.get(1).is_some_and(|next| next.started.elapsed() > RETENTION) {
             self.drop_generation();
+        }
+        while self.generations.len() > 1 && self.generation_bytes() > self.max_bytes {
+            self.drop_generation_early();
         }
     }
 
@@ -246,7 +309,7 @@ mod tests {
     #[tokio::test]
     async fn a_retried_write_outlives_a_full_table() {
         let mut table = table_with_both();
-        for number in 0..=GENERATIONS_MAX * GENERATION_WRITES_MAX {
+        for number in 0..=GENERATIONS_PER_BUDGET * table.generation_writes_max() {
             table.record(
                 None,
                 WriteTag::new(100 + number as u64),
@@ -254,9 +317,28 @@ mod tests {
             );
             table.unsaved.truncate(0);
         }
-        assert_eq!(table.generations.len(), GENERATIONS_MAX);
+        assert_eq!(table.generations.len(), GENERATIONS_PER_BUDGET);
+        assert!(table.has_dropped_within(RETENTION));
         assert_eq!(table.find(WriteTag::new(100)), []);
         assert_eq!(table.find(WriteTag::new(7)).len(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_table_shrinks_to_its_budget_and_reports_what_it_has_dropped() {
+        const WRITES: u64 = 2_000;
+        let mut table = AttemptTable::new(MemoryLimit::new(1 << 20));
+        for tag in 1..=WRITES {
+            table.record(None, WriteTag::new(tag), KnownAttempt::of_value(dot(3), false));
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        assert!(!table.has_dropped_within(RETENTION), "a node may be unreachable");
+        table.expire();
+        assert!(table.bytes() <= table.max_bytes);
+        for tag in 1..=WRITES {
+            let age = Duration::from_millis(WRITES + 1 - tag);
+            assert!(table.has_dropped_within(age) || table.find(WriteTag::new(tag)).len() == 1);
+        }
+        assert!(!table.has_dropped_within(Duration::from_millis(WRITES / 4)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -94,6 +94,9 @@ impl EventualNode {
         let may_save = has_space && holders.as_ref().is_some_and(|it| it.supports_log_first);
         let are_all_reachable = nodes.all(|node| host.can_reach(*node));
         attempts.maintain(may_save, are_all_reachable);
+        if are_all_reachable {
+            retries.expire_results();
+        }
         retries.legacy.expire(are_all_reachable, has_space);
         if !has_space {
             attempts.purge_journal();

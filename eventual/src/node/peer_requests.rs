@@ -116,12 +116,14 @@ impl EventualNode {
                 Ok(Response::FetchResults(FetchResults { results }))
             }
             Request::HandOver(hand_over) => {
+                self.parts.host.check_memory()?;
                 self.parts.handoff.take_hand_over(&replica, primary, hand_over).await
             }
             Request::Join(mut join) => {
                 if !primary && !has_left {
                     return Err(EventualError::NoRange(range));
                 }
+                self.parts.host.check_memory()?;
                 // Without its log, a former primary cannot seed rows, and would return their values as deleted.
                 if has_left && replica.lacks_log() {
                     join.states.iter_mut().for_each(|it| it.state.clear());
@@ -173,7 +175,9 @@ impl EventualNode {
             return reply(respond(Response::Problem(problem.to_owned())));
         }
         let memory = stores.memory || is_planted(Bug::AcknowledgeBeforeSync);
-        let (replica, primary, counts) = match self.parts.replicas.write_target(range) {
+        let has_memory = self.parts.host.check_memory();
+        let target = has_memory.and_then(|()| self.parts.replicas.write_target(range));
+        let (replica, primary, counts) = match target {
             Ok(storing) => storing,
             Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };

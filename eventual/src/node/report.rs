@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_proto::internal::RepairedNow;
 use quorate_storage::engine::RangeTable;
 use quorate_types::causal::{Clock, Record, settle};
+use quorate_types::memory::{Budget, BudgetUsage};
 use quorate_types::{NodeId, RangeId, Timestamp};
 
 use crate::anti_entropy::repair::RepairResult;
@@ -60,6 +61,20 @@ impl EventualNode {
     /// Whether this node has an open replica of a range.
     pub fn has_replica(&self, range: RangeId) -> bool {
         self.parts.replicas.is_open(range)
+    }
+
+    /// The use of the store's memory budgets.
+    pub fn memory_usage(&self) -> Vec<BudgetUsage> {
+        let parts = &self.parts;
+        let used = [
+            (Budget::PeerWrites, parts.replicator.queued_bytes()),
+            (Budget::WritesInTransit, parts.replicas.transit_budget.used_bytes()),
+            (Budget::LargeKeys, parts.transport.buffered_bytes()),
+            (Budget::HintIndex, parts.replicas.sum_hints(Hints::index_bytes) as usize),
+            (Budget::RetryResults, parts.retries.result_bytes()),
+            (Budget::RetryAttempts, parts.retries.attempts.bytes()),
+        ];
+        used.map(|(budget, bytes)| parts.host.options.memory.usage(budget, bytes)).into()
     }
 
     /// How many hints this node keeps, and their bytes.

@@ -29,12 +29,13 @@ use crate::host::Host;
 use crate::registry::copying::Copying;
 use crate::registry::departures::Departures;
 use crate::replica::rows::range_of_store;
-use crate::replica::{OpenParams, Replica};
+use crate::replica::{OpenParams, Replica, TransitBudget};
 
 /// This node's replicas.
 pub(crate) struct Replicas {
     host: Arc<Host>,
     attempts: Arc<Attempts>,
+    pub(crate) transit_budget: Arc<TransitBudget>,
     open: RwLock<BTreeMap<RangeId, Arc<Replica>>>,
     /// Held while a replica is opened, inherits, or changes its counter.
     opening: DiskMutex<()>,
@@ -49,6 +50,7 @@ pub(crate) struct Replicas {
 impl Replicas {
     pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>) -> Replicas {
         Replicas {
+            transit_budget: TransitBudget::new(host.options.memory),
             host,
             attempts,
             open: RwLock::default(),
@@ -146,6 +148,7 @@ impl Replicas {
             counter,
             committed_state: has_log.then(|| self.host.committed_state.clone()),
             attempts: self.attempts.clone(),
+            transit_budget: self.transit_budget.clone(),
         };
         let replica = Arc::new(Replica::open(opening, &self.host.log, &self.host.engine)?);
         // An earlier incarnation may have promised to share the counter, so assume that it did.

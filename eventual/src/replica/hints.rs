@@ -14,6 +14,9 @@ use quorate_types::{NodeId, invariant};
 
 use crate::replica::log_entry::Hint;
 
+/// Estimated memory of an index entry, without its key.
+const ENTRY_OVERHEAD_BYTES: usize = 400;
+
 /// The index entry of a stored hint.
 #[derive(Clone, Debug)]
 struct HintEntry {
@@ -40,6 +43,7 @@ pub struct Hints {
     entries: BTreeMap<Dot, HintEntry>,
     by_key: BTreeMap<Bytes, BTreeSet<Dot>>,
     bytes: usize,
+    index_bytes: usize,
 }
 
 impl Hints {
@@ -56,6 +60,7 @@ impl Hints {
             holders: hint.holders.clone(),
         };
         self.bytes += entry.bytes;
+        self.index_bytes += ENTRY_OVERHEAD_BYTES + entry.key.len();
         let dots = self.by_key.entry(entry.key.clone()).or_default();
         dots.insert(dot);
         self.entries.insert(dot, entry);
@@ -84,6 +89,7 @@ impl Hints {
             return false;
         };
         self.bytes -= entry.bytes;
+        self.index_bytes -= ENTRY_OVERHEAD_BYTES + entry.key.len();
         if let Some(dots) = self.by_key.get_mut(&entry.key) {
             dots.remove(&dot);
             if dots.is_empty() {
@@ -109,6 +115,11 @@ impl Hints {
         };
         entry.holders.push(node);
         true
+    }
+
+    /// The estimated memory of this index.
+    pub fn index_bytes(&self) -> usize {
+        self.index_bytes
     }
 
     /// The keys that have hints.

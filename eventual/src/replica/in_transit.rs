@@ -5,10 +5,13 @@
 //! a hint, so that it survives a crash or a split like any other. Hinted handoff leaves it alone meanwhile.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::causal::{Delta, Dot, Dots, KeyState};
+use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::probe;
 use tokio::time::Instant;
 
@@ -16,9 +19,8 @@ use super::log_entry::Step;
 use super::{Replica, State, hints_step};
 use crate::error::EventualError;
 
-/// With more writes or bytes in transit, further writes at `one` take the Dynamo path.
+/// With more writes in transit in one range, further writes at `one` take the Dynamo path.
 const WRITES_MAX: usize = 8_192;
-const BYTES_MAX: usize = 16 << 20;
 /// Most writes in one log entry, and the size at which it is full.
 const BATCH_WRITES_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -56,12 +58,33 @@ impl Write {
     }
 }
 
+/// The size of the writes in transit of all replicas. Above its limit, further writes at `one` take the Dynamo path.
+pub(crate) struct TransitBudget {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl TransitBudget {
+    pub(crate) fn new(memory: MemoryLimit) -> Arc<TransitBudget> {
+        let max_bytes = memory.bytes(Budget::WritesInTransit);
+        Arc::new(TransitBudget { max_bytes, used_bytes: AtomicUsize::new(0) })
+    }
+
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    fn resize(&self, before: usize, after: usize) {
+        // Wrapping arithmetic also handles a decrease.
+        self.used_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    }
+}
+
 /// The writes in transit of one replica.
-#[derive(Default)]
 pub(super) struct InTransit {
     writes: BTreeMap<Dot, Write>,
     by_key: HashMap<Bytes, Vec<Dot>>,
-    bytes: usize,
+    budget: Arc<TransitBudget>,
     /// How many have a hint.
     pub(super) hinted: usize,
     /// Whether a task is moving them on.
@@ -69,7 +92,18 @@ pub(super) struct InTransit {
     failed_at: Option<Instant>,
 }
 
+impl Drop for InTransit {
+    fn drop(&mut self) {
+        self.budget.resize(self.writes.values().map(Write::bytes).sum(), 0);
+    }
+}
+
 impl InTransit {
+    pub(super) fn new(budget: Arc<TransitBudget>) -> InTransit {
+        let (writes, by_key) = Default::default();
+        InTransit { writes, by_key, budget, hinted: 0, is_driven: false, failed_at: None }
+    }
+
     /// Adds a write. Returns whether the caller must start the task that moves it on.
     pub(super) fn add(&mut self, key: &Bytes, delta: Delta, stage: Stage) -> bool {
         self.insert(key, delta, stage, stage == Stage::Queued);
@@ -77,20 +111,20 @@ impl InTransit {
     }
 
     fn has_capacity(&self) -> bool {
-        self.writes.len() < WRITES_MAX && self.bytes < BYTES_MAX
+        self.writes.len() < WRITES_MAX && self.budget.used_bytes() < self.budget.max_bytes
     }
 
     fn insert(&mut self, key: &Bytes, delta: Delta, stage: Stage, has_hint: bool) {
         self.by_key.entry(key.clone()).or_default().push(delta.dot);
         let write = Write { key: key.clone(), delta, stage, has_hint, since: Instant::now() };
-        self.bytes += write.bytes();
+        self.budget.resize(0, write.bytes());
         self.hinted += usize::from(has_hint);
         self.writes.insert(write.delta.dot, write);
     }
 
     fn remove(&mut self, dot: Dot) -> Option<Write> {
         let write = self.writes.remove(&dot)?;
-        self.bytes -= write.bytes();
+        self.budget.resize(write.bytes(), 0);
         self.hinted -= usize::from(write.has_hint);
         if let Some(dots) = self.by_key.get_mut(&write.key) {
             dots.retain(|other| *other != dot);
@@ -179,12 +213,12 @@ impl Replica {
     pub(crate) fn advance_write(&self, dot: Dot, stage: Stage, delta: Option<Delta>) {
         let in_transit = &mut self.state.lock().in_transit;
         if let Some(write) = in_transit.writes.get_mut(&dot) {
-            in_transit.bytes -= write.bytes();
+            let bytes_before = write.bytes();
             write.stage = stage;
             if let Some(delta) = delta {
                 write.delta = delta;
             }
-            in_transit.bytes += write.bytes();
+            in_transit.budget.resize(bytes_before, write.bytes());
         }
     }
 

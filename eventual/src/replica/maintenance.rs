@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_storage::engine::Change;
+use quorate_storage::engine::{Change, Position};
+use quorate_types::batches::Batch;
 use quorate_types::causal::{Clock, ExpiryRule, Record};
 use quorate_types::{ExpiryClock, Timestamp, probe};
 
@@ -17,9 +18,21 @@ use crate::replica::rows::RowKeys;
 /// this long: that rest may never expire, and may be deleted.
 const RECHECK_MICROSECONDS: u64 = 3_600_000_000;
 
+/// Most keys in one expiry step.
+const EXPIRED_KEYS_MAX: usize = 256;
+
 /// Flushed WAL entries are purged once they have this size, or the smaller one if the WAL is kept compact.
 const PURGE_BYTES: u64 = 1 << 20;
 const COMPACT_PURGE_BYTES: u64 = 8 << 10;
+
+/// Where searches of the expiry index start. Removed rows stay at its head as tombstones until they are flushed.
+/// A row that is added before this position is found after the next flush.
+#[derive(Default)]
+pub(super) struct ExpiryHead {
+    row: Bytes,
+    /// The table's durable position when `row` was set.
+    durable: Option<Position>,
+}
 
 /// When to check a record again of which nothing could be removed at `deadline`; `None` if its usual
 /// row in the expiry index is still to come.
@@ -46,6 +59,33 @@ impl Replica {
         Ok(())
     }
 
+    /// The first rows of the expiry index that are due at `deadline`.
+    fn expired(&self, state: &mut State, deadline: Timestamp) -> Result<Vec<Bytes>, EventualError> {
+        let durable = self.table.durable();
+        if state.expiry_head.durable != durable {
+            state.expiry_head = ExpiryHead { row: Bytes::new(), durable };
+        }
+        self.expired_from(&mut state.expiry_head.row, deadline)
+    }
+
+    /// Like [`Replica::expired`], starting at the row `from`, which it moves past pages of tombstones.
+    fn expired_from(
+        &self,
+        from: &mut Bytes,
+        deadline: Timestamp,
+    ) -> Result<Vec<Bytes>, EventualError> {
+        let (start, end) = self.rows.expired(deadline);
+        while *from < end {
+            let rows = (start.clone().max(from.clone()), end.clone());
+            let page = self.page_of(rows, Batch::Expiry.size(EXPIRED_KEYS_MAX))?;
+            match page.resume {
+                Some(next) if page.rows.is_empty() => *from = next,
+                Some(_) | None => return Ok(page.rows.into_iter().map(|(row, _)| row).collect()),
+            }
+        }
+        Ok(Vec::new())
+    }
+
     /// Removes expired values. They are then dead here and on every replica that joins these records.
     pub(super) fn expire(
         &self,
@@ -60,7 +100,7 @@ impl Replica {
         // Read all records before changing any.
         let records = keys.into_iter().map(|key| Ok((key, self.row(key)?)));
         let records = records.collect::<Result<Vec<_>, EventualError>>()?;
-        let due = self.expired(deadline)?;
+        let due = if rule.whole_counters { self.expired(state, deadline)? } else { Vec::new() };
         for (key, before) in records {
             let after = rule.expire(&state.clock, &before.record, deadline);
             if rule.whole_counters && after.is_none() {
@@ -87,12 +127,13 @@ impl Replica {
         if self.has_log() {
             return Ok(false);
         }
-        let rows = self.expired(deadline)?;
+        let state = &mut *self.state.lock();
+        let rows = self.expired(state, deadline)?;
         let keys: Vec<Bytes> = rows.iter().map(RowKeys::key_of_expiry).collect();
         if keys.is_empty() {
             return Ok(false);
         }
-        self.commit_expiry(&mut self.state.lock(), deadline, keys, rule)
+        self.commit_expiry(state, deadline, keys, rule)
     }
 
     /// Like [`Replica::expire_batch`], for the values that were written ahead of the wall clock.
@@ -106,10 +147,10 @@ impl Replica {
         }
         // Held throughout, so that no record gains an older value after its check.
         let mut state = self.state.lock();
-        let Some(from) = state.expiry_sweep.start_round() else {
+        let Some(mut from) = state.expiry_sweep.start_round() else {
             return Ok(false);
         };
-        let rows = self.expired_from(from, clock.now)?;
+        let rows = self.expired_from(&mut from, clock.now)?;
         let next = rows.last().map(|row| Bytes::from([&row[..], &[0]].concat()));
         state.expiry_sweep.end_round(next);
         let mut keys = Vec::new();
@@ -180,5 +221,41 @@ impl Replica {
             state.purged = durable;
             self.log.purge(id, Box::new(|_| {}));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::ConflictPolicy;
+    use quorate_types::causal::{Actor, Delta, Dot};
+
+    use super::*;
+    use crate::replica::transfer::tests::replicas;
+
+    #[tokio::test]
+    async fn expiry_does_not_wait_for_a_flush_of_its_own_tombstones() {
+        const KEYS: u64 = 2_000;
+        let (replica, _) = replicas(false);
+        let put = |counter| {
+            let dot = Dot::new(Actor { disk: 2, start: 1 }, counter);
+            let (value, expiry) = (Some("v".into()), Some(Timestamp(counter)));
+            let delta = Delta { value, expiry, ..Delta::no_op(dot) };
+            Step::accept(counter.to_string().into(), vec![delta.encode()])
+        };
+        let expire_all = || {
+            let rule = ExpiryRule::of(ConflictPolicy::Siblings);
+            while replica.expire_batch(Timestamp(KEYS + 1), rule).unwrap() {}
+            replica.stored_bytes().unwrap()
+        };
+        replica.receive(&Vec::from_iter((1..=KEYS).map(put))).unwrap();
+        assert_eq!(expire_all(), (0, 0));
+
+        // This write arrives long after its expiry.
+        let dot = Dot::new(Actor { disk: 3, start: 1 }, 1);
+        let (value, expiry) = (Some("v".into()), Some(Timestamp(1)));
+        let late = Delta { value, expiry, ..Delta::no_op(dot) };
+        replica.receive(&[Step::accept("late".into(), vec![late.encode()])]).unwrap();
+        replica.table.flush_all(Vec::new()).await.unwrap();
+        assert_eq!(expire_all(), (0, 0));
     }
 }

@@ -15,6 +15,7 @@ use quorate_types::expiry_clock::ExpirySweep;
 
 use super::append_buffer::AppendBuffer;
 use super::dot_counter::DotCounter;
+use super::in_transit::{InTransit, TransitBudget};
 use super::overlay::Overlay;
 use super::visible::VisibleWindow;
 use super::{META_CLOCK, META_COPY, META_FILLED, Replica, State, record_hash};
@@ -40,6 +41,7 @@ pub(crate) struct OpenParams {
     /// The committed state, if the range has a Raft log.
     pub(crate) committed_state: Option<Arc<dyn CommittedState>>,
     pub(crate) attempts: Arc<crate::attempts::Attempts>,
+    pub(crate) transit_budget: Arc<TransitBudget>,
 }
 
 impl Replica {
@@ -49,8 +51,15 @@ impl Replica {
         log: &NodeLog,
         engine: &Engine,
     ) -> Result<Replica, EventualError> {
-        let OpenParams { range, actor, is_initial_member, counter, committed_state, attempts } =
-            params;
+        let OpenParams {
+            range,
+            actor,
+            is_initial_member,
+            counter,
+            committed_state,
+            attempts,
+            transit_budget,
+        } = params;
         let rows = RowKeys::new(range);
         let id = store_id(range);
         let table = engine.open_range(id, rows.interval())?;
@@ -79,6 +88,7 @@ impl Replica {
             hints_at_open: Dots::new(),
             state: DiskMutex::new(State {
                 expiry_sweep: ExpirySweep::default(),
+                expiry_head: Default::default(),
                 clock,
                 count: DotCounter::new(counter),
                 fold_floors: super::FoldFloors::new(counter),
@@ -94,7 +104,7 @@ impl Replica {
                 overlay: Overlay::default(),
                 visible: VisibleWindow::default(),
                 purged: 0,
-                in_transit: Default::default(),
+                in_transit: InTransit::new(transit_budget),
                 mark: Default::default(),
                 copied_tail: None,
             }),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
-use quorate_types::Timestamp;
 use quorate_types::batches::Batch;
 use quorate_types::causal::{Clock, Delta, Dot, Dots, KeyState, Record};
 
@@ -20,8 +19,6 @@ use crate::replica::tree::{HashTree, Sum, hash_of};
 const PAGE_ROWS_MAX: usize = 512;
 /// Most bytes read at once.
 pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Most keys in one expiry step.
-const EXPIRED_KEYS_MAX: usize = 256;
 
 /// The result of reading one key on a primary.
 pub(crate) struct KeyRead {
@@ -326,33 +323,6 @@ impl Replica {
             }
         }
         Ok((keys, page.resume.is_some()))
-    }
-
-    /// Some rows of the expiry index that are due at `deadline`.
-    pub(super) fn expired(&self, deadline: Timestamp) -> Result<Vec<Bytes>, EventualError> {
-        self.expired_from(Bytes::new(), deadline)
-    }
-
-    /// Like [`Replica::expired`], starting at the row `from`.
-    pub(super) fn expired_from(
-        &self,
-        from: Bytes,
-        deadline: Timestamp,
-    ) -> Result<Vec<Bytes>, EventualError> {
-        let (start, end) = self.rows.expired(deadline);
-        if from >= end {
-            return Ok(Vec::new());
-        }
-        let page = self.table.scan(&ScanRequest {
-            start: start.max(from),
-            end,
-            reverse: false,
-            at: None,
-            rows_max: Batch::Expiry.size(EXPIRED_KEYS_MAX),
-            bytes_max: PAGE_BYTES_MAX,
-            keys_only: true,
-        })?;
-        Ok(page.rows.into_iter().map(|(row, _)| row).collect())
     }
 
     /// Logical bytes of records and hints; for tests and reports. Reads everything.

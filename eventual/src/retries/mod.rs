@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use quorate_proto::internal::Store;
 use quorate_types::causal::{Delta, WriteTag};
+use quorate_types::memory::Budget;
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -43,7 +44,18 @@ pub(crate) struct Retries {
 
 impl Retries {
     pub(crate) fn new(host: Arc<Host>, attempts: Arc<Attempts>, legacy: LegacyAttempts) -> Retries {
-        Retries { host, attempts, legacy, started: Instant::now(), dedup: Mutex::default() }
+        let dedup = Mutex::new(DedupTable::new(host.options.memory.bytes(Budget::RetryResults)));
+        Retries { host, attempts, legacy, started: Instant::now(), dedup }
+    }
+
+    /// The memory of the writes that this node has coordinated.
+    pub(crate) fn result_bytes(&self) -> usize {
+        self.dedup.lock().bytes()
+    }
+
+    /// Forgets those that are too old to be retried.
+    pub(crate) fn expire_results(&self) {
+        self.dedup.lock().expire();
     }
 
     /// Records a write that is being replicated.

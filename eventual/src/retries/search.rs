@@ -97,8 +97,9 @@ impl Retries {
             return Ok(SearchResult::Denied);
         }
         let may_restore = legacy::may_restore_deleted_value(request, placement, &responses);
+        let may_be_forgotten = responses.iter().any(|it| it.has_dropped_attempts);
         if let AttemptKind::Retry(times) = request.attempt
-            && (times.age > RETENTION || times.is_clock_ahead || may_restore)
+            && (times.age > RETENTION || may_be_forgotten || times.is_clock_ahead || may_restore)
         {
             probe!("retry: too old to be recognized");
             return Err(EventualError::RetryUnknown);
@@ -173,7 +174,9 @@ impl Retries {
             has_deleted_key,
             ..KnownAttempt::of_value(log_dot(revision), false)
         }));
+        let age = self.host.peers.expiry_clock().now.saturating_duration_since(earliest);
         Fetched {
+            has_dropped_attempts: self.attempts.has_dropped_within(age),
             denies_attempt: is_new && remembers && attempts.is_empty(),
             may_have_forgotten: !remembers || !attempts.is_empty(),
             attempts: attempts.iter().map(to_wire).collect(),

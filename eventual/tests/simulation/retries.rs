@@ -7,10 +7,11 @@ use quorate_eventual::{
     AttemptKind, EventualError, Fallback, RetryTimes, WriteRequest, WriteResult,
 };
 use quorate_types::causal::Update;
+use quorate_types::memory::MemoryLimit;
 use quorate_types::{ClientId, Copies, RequestId, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{read, rung, write_request};
+use crate::clients::{key, read, rung, write_request};
 use crate::network::FaultRates;
 use crate::run::run;
 use crate::world::{
@@ -20,7 +21,12 @@ use crate::world::{
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 fn with_world(test: impl AsyncFnOnce(&SharedWorld)) {
-    let settings = Settings { quality: FaultRates::GOOD, ..Settings::default() };
+    with_memory(MemoryLimit::default(), test);
+}
+
+fn with_memory(memory: MemoryLimit, test: impl AsyncFnOnce(&SharedWorld)) {
+    let mut settings = Settings { quality: FaultRates::GOOD, ..Settings::default() };
+    settings.options.memory = memory;
     let outcome = run(1, settings, async |world| {
         sleep(TIMEOUT).await;
         test(&world).await;
@@ -116,6 +122,26 @@ fn a_retry_reports_that_an_unreachable_stand_in_may_have_its_first_attempt() {
         let retry = put(world, 1, first_tried, true).await.unwrap();
         assert_eq!(retry.fallback, Some(Fallback::Retry));
         delete(world, 2).await;
+        assert_eq!(settled_values(world).await, 0);
+    });
+}
+
+#[test]
+fn a_retry_that_full_tables_have_forgotten_does_not_undo_a_delete() {
+    with_memory(MemoryLimit::new(64 << 10), async |world| {
+        let first_tried = world.network.now();
+        put(world, 0, first_tried, false).await.unwrap();
+        sleep(TIMEOUT).await;
+        delete(world, 2).await;
+        for sequence in 2..120 {
+            let now = world.network.now();
+            let request_id = Some((RequestId { client: ClientId(7), sequence }, now));
+            let other = WriteRequest { key: key(0), request_id, ..put_request(world, now, false) };
+            world.node(0).unwrap().write(&other).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
+        }
+        let retry = put(world, 1, first_tried, true).await;
+        assert!(matches!(retry, Err(EventualError::RetryUnknown)), "{retry:?}");
         assert_eq!(settled_values(world).await, 0);
     });
 }

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use quorate_eventual::EventualNode;
 use quorate_proto::v1;
 use quorate_raft::RaftNode;
+use quorate_types::memory::{Budget, BudgetUsage};
 use quorate_types::{ClientId, NodeId};
 use tokio::sync::watch;
 
@@ -95,6 +96,16 @@ impl Gateway {
     /// The schema checker.
     pub fn schemas(&self) -> &Schemas {
         &self.shared.schemas
+    }
+
+    /// The use of the node's memory budgets, other than those of its ports.
+    pub fn memory_usage(&self) -> Vec<BudgetUsage> {
+        let Shared { node, eventual_store, schemas, watches, .. } = &*self.shared;
+        let mut usage = node.memory_usage();
+        usage.extend(eventual_store.memory_usage());
+        usage.extend(watches.limits().memory_usage());
+        usage.push(node.memory_limit().usage(Budget::Schemas, schemas.cached_bytes()));
+        usage
     }
 
     /// The keys that encrypt and decrypt secrets.

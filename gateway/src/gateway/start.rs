@@ -56,7 +56,7 @@ impl Gateway {
         let meters = Meters::new();
         let attempts = Arc::new(CoordinatedAttempts::default());
         let latencies = Arc::new(RecentLatencies::default());
-        let schemas = Arc::new(Schemas::default());
+        let schemas = Arc::new(Schemas::new(node.memory_limit()));
 
         let lifecycle = Arc::new(Lifecycle::new(node.clone()));
         let router = Arc::new(Router::new(node.clone(), eventual_store.clone()));
@@ -158,7 +158,7 @@ impl Gateway {
             read_points: read_points.clone(),
             secrets: secrets.clone(),
             authorizer: authorizer.clone(),
-            limits: WatchLimits::default(),
+            limits: WatchLimits::new(node.memory_limit()),
         });
         let shared = Arc::new(Shared {
             node,

@@ -111,6 +111,11 @@ const PANELS: &[Panel] = &[
         "Bps",
         &[("{{instance}}", "rate(quorate_log_bytes_total[$__rate_interval])")],
     ),
+    panel(
+        "Memory by budget",
+        "bytes",
+        &[("{{instance}}, {{budget}}", "quorate_memory_used_bytes")],
+    ),
     panel("Memtable size", "bytes", &[("{{instance}}", "quorate_engine_memory_bytes")]),
     panel("Requests in flight", "short", &[("{{instance}}", "quorate_gateway_requests_in_flight")]),
     panel(

@@ -156,6 +156,8 @@ pub const METRICS: &[(Kind, &str, &str)] = &[
     (Histogram, "quorate_log_fsync_seconds", "Latency of log fsyncs."),
     (Gauge, "quorate_log_queue_bytes", "Bytes of log entries waiting to be written to disk."),
     (Gauge, "quorate_log_segments", "Number of log segment files."),
+    (Gauge, "quorate_memory_budget_bytes", "Size of each memory budget, by budget."),
+    (Gauge, "quorate_memory_used_bytes", "Estimated use of each memory budget, by budget."),
     (
         Gauge,
         "quorate_nodes_wanted",

@@ -93,7 +93,11 @@ impl Operations {
         let has_gets = request.operations.iter().any(is_get);
         let value_bytes = usize::from(has_gets) * keyspace.options.value_max_bytes as usize;
         let results: Vec<_> = futures::stream::iter(served)
-            .buffered(part_concurrency(BATCH_CONCURRENCY_MAX, value_bytes))
+            .buffered(part_concurrency(
+                BATCH_CONCURRENCY_MAX,
+                value_bytes,
+                self.node.memory_limit(),
+            ))
             .map(|mut served| {
                 if let Ok((result, _)) = &mut served {
                     budget.fit(std::slice::from_mut(result));

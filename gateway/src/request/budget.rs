@@ -4,14 +4,12 @@ use prost::Message;
 use quorate_proto::v1;
 use quorate_raft::machine::ByteBudget;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::{Effect, Reason};
 
 use crate::request::admission::{Admission, AssemblyReservation};
 use crate::request::errors::GatewayError;
 use crate::request::response::entry_bytes;
-
-/// Bytes that the responses to the concurrent parts of one request may reach together.
-const PARTS_IN_FLIGHT_MAX_BYTES: usize = 256 << 20;
 
 /// Maximum encoded size of a page's rows. gRPC libraries reject messages above 4 MiB by default; the rest is
 /// left for the receipt and the page token.
@@ -47,9 +45,9 @@ pub(crate) fn field_bytes(message: &impl Message) -> usize {
 }
 
 /// How many parts of a request run at once, at most `parts_max`, if each may return `part_bytes`.
-pub(crate) fn part_concurrency(parts_max: usize, part_bytes: usize) -> usize {
+pub(crate) fn part_concurrency(parts_max: usize, part_bytes: usize, memory: MemoryLimit) -> usize {
     let part_bytes = part_bytes.clamp(1, RESPONSE_MAX_BYTES);
-    parts_max.min(PARTS_IN_FLIGHT_MAX_BYTES / part_bytes)
+    parts_max.min(memory.bytes(Budget::Responses) / part_bytes).max(1)
 }
 
 /// The error of a get that the response has no space for.

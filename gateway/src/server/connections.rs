@@ -22,10 +22,12 @@ use axum::body::Body;
 use futures::task::AtomicWaker;
 use metrics::{Counter, Gauge, counter, gauge};
 use quorate_tls::CertificateDer;
+use quorate_types::memory::MemoryLimit;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::metrics::observe_memory;
 use crate::server::watch_backlog::{self, WatchBacklog};
 
 /// A client that was served within this time is not evicted.
@@ -57,6 +59,7 @@ impl ConnectionLimits {
 /// The open connections of one port.
 #[derive(Debug)]
 pub(super) struct Connections {
+    port: &'static str,
     limits: ConnectionLimits,
     sockets: Arc<Semaphore>,
     table: Mutex<Table>,
@@ -106,13 +109,18 @@ impl Pool {
 
 impl Connections {
     /// Creates an empty set. `port` is the label in metrics.
-    pub(super) fn new(port: &'static str, limits: ConnectionLimits) -> Arc<Connections> {
+    pub(super) fn new(
+        port: &'static str,
+        limits: ConnectionLimits,
+        memory: MemoryLimit,
+    ) -> Arc<Connections> {
         gauge!("quorate_connections_max", "port" => port).set(limits.clients as f64);
         Arc::new(Connections {
+            port,
             limits,
             sockets: Arc::new(Semaphore::new(limits.total())),
             table: Mutex::default(),
-            watch_backlog: WatchBacklog::default(),
+            watch_backlog: WatchBacklog::new(memory),
             open: gauge!("quorate_connections", "port" => port),
             closed: counter!("quorate_connections_closed_total", "port" => port),
             refused: counter!("quorate_connections_refused_total", "port" => port),
@@ -171,6 +179,7 @@ impl Connections {
     /// Keeps the stalled watches within their limits. Never returns.
     pub(super) async fn limit_stalled_watches(&self) {
         loop {
+            observe_memory(self.watch_backlog.usage(), self.port);
             tokio::time::sleep(watch_backlog::CHECK_INTERVAL).await;
             for state in self.watch_backlog.excess() {
                 self.close(&state);
@@ -328,7 +337,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_idle_clients_are_evicted() {
-        let port = Connections::new("test", LIMITS);
+        let port = Connections::new("test", LIMITS, MemoryLimit::default());
         let (watching, idle) = (port.register().await, port.register().await);
         assert!(watching.admit() && idle.admit());
         let _watch = watching.start_request();
@@ -341,7 +350,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_gives_up_its_socket() {
-        let port = Connections::new("test", LIMITS);
+        let port = Connections::new("test", LIMITS, MemoryLimit::default());
         let (client, peer) = (port.register().await, port.register().await);
         assert!(client.admit());
         let _exchange = peer.start_request();

@@ -31,7 +31,7 @@ pub fn serve_port(
     Box::pin(async move {
         // Each connection holds a receiver until it has closed.
         let stopping = watch::Sender::new(());
-        let connections = Connections::new(service.name, listener.limits);
+        let connections = Connections::new(service.name, listener.limits, listener.memory);
         tokio::select! {
             biased;
             () = stopped => {}

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use quorate_tls::{AcceptedStream, Acceptor, Caller};
+use quorate_types::memory::MemoryLimit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 
@@ -21,19 +22,25 @@ pub struct Listener {
     pub(super) tcp: TcpListener,
     pub(super) tls: Option<Acceptor>,
     pub(super) limits: ConnectionLimits,
+    pub(super) memory: MemoryLimit,
 }
 
 impl From<TcpListener> for Listener {
     /// A plaintext listener with the limits of a gRPC port.
     fn from(tcp: TcpListener) -> Listener {
-        Listener::new(tcp, None, ConnectionLimits::GRPC)
+        Listener::new(tcp, None, ConnectionLimits::GRPC, MemoryLimit::default())
     }
 }
 
 impl Listener {
-    /// Creates a listener that uses TLS if `tls` is set.
-    pub fn new(tcp: TcpListener, tls: Option<Acceptor>, limits: ConnectionLimits) -> Listener {
-        Listener { tcp, tls, limits }
+    /// Creates a listener that uses TLS if `tls` is set. `memory` limits its unsent watch messages.
+    pub fn new(
+        tcp: TcpListener,
+        tls: Option<Acceptor>,
+        limits: ConnectionLimits,
+        memory: MemoryLimit,
+    ) -> Listener {
+        Listener { tcp, tls, limits, memory }
     }
 
     /// Whether the port uses TLS.

@@ -12,21 +12,20 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use http_body::{Frame, SizeHint};
+use quorate_types::memory::{Budget, BudgetUsage, MemoryLimit};
 use tokio::time::{Instant, Sleep, sleep};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::request::response::with_guard;
 use crate::server::connections::ConnectionState;
 
-/// No watch encodes another message while this much is unsent.
-const UNSENT_MAX_BYTES: usize = 128 << 20;
 /// The time after which a paused watch tries again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A watch has stalled if one of its messages stays unsent for this long.
 const STALL_TIME: Duration = Duration::from_secs(3);
-/// Maximum size of such messages. The rest of [`UNSENT_MAX_BYTES`] remains for clients that read.
-const STALLED_MAX_BYTES: usize = UNSENT_MAX_BYTES / 2;
-/// Maximum number of stalled watches. Each also holds the events of its next messages.
+/// Such messages may take this fraction of the budget. The rest remains for clients that read.
+const STALLED_BUDGET_DIVISOR: usize = 2;
+/// Maximum number of stalled watches, with full budgets. Each also holds the events of its next messages.
 const STALLED_WATCHES_MAX: usize = 1024;
 /// How often to call [`WatchBacklog::excess`].
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,11 +36,12 @@ pub(super) fn is_watch(path: &str) -> bool {
 }
 
 /// The unsent messages of a port's watches. Cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct WatchBacklog(Arc<Mutex<Unsent>>);
 
 #[derive(Debug, Default)]
 struct Unsent {
+    memory: MemoryLimit,
     /// By ID, and so by age.
     messages: BTreeMap<u64, Message>,
     bytes: usize,
@@ -58,6 +58,15 @@ struct Message {
 }
 
 impl WatchBacklog {
+    pub(super) fn new(memory: MemoryLimit) -> WatchBacklog {
+        WatchBacklog(Arc::new(Mutex::new(Unsent { memory, ..Unsent::default() })))
+    }
+
+    pub(super) fn usage(&self) -> BudgetUsage {
+        let unsent = self.0.lock();
+        unsent.memory.usage(Budget::WatchMessages, unsent.bytes)
+    }
+
     /// Counts the messages of a watch's response.
     pub(super) fn track(self, body: Body, connection: Arc<ConnectionState>) -> Body {
         Body::new(WatchBody { body, backlog: self, connection, first_id: None, pause: None })
@@ -67,19 +76,23 @@ impl WatchBacklog {
     pub(super) fn excess(&self) -> Vec<Arc<ConnectionState>> {
         let (mut watches, mut bytes, mut excess) = (HashSet::new(), 0, Vec::new());
         let (unsent, now) = (self.0.lock(), Instant::now());
+        let watches_max = unsent.memory.scale(STALLED_WATCHES_MAX);
+        let max_bytes = unsent.memory.bytes(Budget::WatchMessages) / STALLED_BUDGET_DIVISOR;
         let newest_first = unsent.messages.values().rev();
         for message in newest_first.skip_while(|it| now - it.encoded_at < STALL_TIME) {
             watches.insert(message.watch);
             bytes += message.bytes;
-            if watches.len() > STALLED_WATCHES_MAX || bytes > STALLED_MAX_BYTES {
+            if watches.len() > watches_max || bytes > max_bytes {
                 excess.push(message.connection.clone());
             }
         }
         excess
     }
 
+    /// Whether watches must wait before they encode another message.
     fn is_full(&self) -> bool {
-        self.0.lock().bytes >= UNSENT_MAX_BYTES
+        let usage = self.usage();
+        usage.used_bytes >= usage.max_bytes
     }
 }
 

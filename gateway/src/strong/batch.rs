@@ -103,7 +103,11 @@ impl StrongPath {
             });
         }
         let served: Vec<(Part<'_>, _)> = stream::iter(requests)
-            .buffer_unordered(part_concurrency(RANGES_SENT_MAX, part_bytes))
+            .buffer_unordered(part_concurrency(
+                RANGES_SENT_MAX,
+                part_bytes,
+                self.node.memory_limit(),
+            ))
             .map(|mut served| {
                 if let Ok(result) = &mut served.1 {
                     budget.fit(&mut result.results);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::EmptyNode;
@@ -355,6 +356,13 @@ pub(crate) fn append_to_wire(request: &AppendEntriesRequest<Consensus>) -> wire:
     }
 }
 
+/// Copies a received entry, unless it is large. The log's cache counts only its size, but a slice keeps the
+/// connection's whole buffer in memory.
+fn detach(payload: Bytes) -> Bytes {
+    const COPY_BYTES_MAX: usize = 64 << 10;
+    if payload.len() <= COPY_BYTES_MAX { Bytes::copy_from_slice(&payload) } else { payload }
+}
+
 /// The inverse of [`append_to_wire`].
 pub(crate) fn append_from_wire(
     request: wire::AppendRequest,
@@ -362,7 +370,7 @@ pub(crate) fn append_from_wire(
     let entries = request
         .entries
         .into_iter()
-        .map(|e| crate::consensus::types::decode_entry(e.term, e.index, e.payload))
+        .map(|e| crate::consensus::types::decode_entry(e.term, e.index, detach(e.payload)))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(AppendEntriesRequest {
         vote: vote_from_wire(&request.vote.unwrap_or_default()),

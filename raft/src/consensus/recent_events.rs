@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::engine::Version;
+use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::{Author, KeyInterval, Revision, invariant};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -25,8 +26,6 @@ pub(crate) const WINDOW_EVENTS_MAX_DEFAULT: usize = 8_192;
 const WINDOW_BYTES_MAX: usize = 2 << 20;
 /// The byte limit per window when the node is over its total budget.
 const WINDOW_BYTES_OVER_BUDGET: usize = 64 << 10;
-/// The node's total byte budget, above which each window shrinks.
-const WINDOWS_BYTES_MAX: usize = 64 << 20;
 /// Estimated memory overhead per event.
 const EVENT_OVERHEAD_BYTES: usize = 160;
 /// Keys and values up to this size are copied, so that they do not pin the buffer that they arrived in.
@@ -293,19 +292,26 @@ pub(crate) struct EventFeed {
 #[derive(Clone, Debug)]
 pub(crate) struct EventBudget {
     events_max: usize,
+    /// Above this total, each window shrinks.
+    bytes_max: usize,
     bytes: Arc<AtomicUsize>,
 }
 
 impl Default for EventBudget {
     fn default() -> Self {
-        EventBudget::new(WINDOW_EVENTS_MAX_DEFAULT)
+        EventBudget::new(WINDOW_EVENTS_MAX_DEFAULT, MemoryLimit::default())
     }
 }
 
 impl EventBudget {
     /// Creates a budget with `events_max` events per range.
-    pub(crate) fn new(events_max: usize) -> EventBudget {
-        EventBudget { events_max, bytes: Arc::default() }
+    pub(crate) fn new(events_max: usize, memory: MemoryLimit) -> EventBudget {
+        let bytes_max = memory.bytes(Budget::EventWindows);
+        EventBudget { events_max, bytes_max, bytes: Arc::default() }
+    }
+
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.bytes.load(Memory::Relaxed)
     }
 }
 
@@ -330,9 +336,9 @@ impl EventFeed {
             }
         }
         self.update_window(|window| {
-            let all = self.budget.bytes.load(Memory::Relaxed);
-            let is_over_budget = all > WINDOWS_BYTES_MAX;
-            let can_enlarge = window.has_backup_reader && all < WINDOWS_BYTES_MAX / 2;
+            let all = self.budget.used_bytes();
+            let is_over_budget = all > self.budget.bytes_max;
+            let can_enlarge = window.has_backup_reader && all < self.budget.bytes_max / 2;
             let factor = if can_enlarge { BACKUP_WINDOW_FACTOR.into() } else { 1 };
             let bytes_max =
                 if is_over_budget { WINDOW_BYTES_OVER_BUDGET } else { WINDOW_BYTES_MAX };

@@ -199,6 +199,11 @@ impl Store for StagedStore<'_> {
         Ok(version)
     }
 
+    fn is_flushed(&mut self, key: &[u8]) -> bool {
+        self.publish();
+        !self.entry_changes_by_key.contains_key(key) && !self.table.has_unflushed(key)
+    }
+
     fn keys(
         &mut self,
         start: &Bytes,

@@ -35,9 +35,6 @@ use crate::machine::{Machine, Results, successor_meta};
 
 /// Maximum entries per apply batch.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
-/// A batch also ends once it has read and written this many bytes, so that results and changes leave memory
-/// before more are produced.
-const APPLY_BATCH_BYTES_MAX: usize = 32 << 20;
 /// At this memory usage, a node stops applying entries that no client waits for. The rest is reserved for the
 /// ranges that it leads, whose writes would otherwise be rejected while other leaders fill its memory. Leaders
 /// that need such a follower admit about a quarter of the flush rate.
@@ -347,8 +344,8 @@ impl RangeMachine {
         }
     }
 
-    /// Applies entries, makes their changes visible, then responds to the proposers. Entries beyond
-    /// [`APPLY_BATCH_BYTES_MAX`] stay in `batch`.
+    /// Applies entries, makes their changes visible, then responds to the proposers. Once they have read and
+    /// written as much as fills a flush, the rest stay in `batch`, so that results and changes leave memory first.
     pub(crate) fn apply_batch(
         &mut self,
         batch: &mut Vec<EntryResponder<Consensus>>,
@@ -366,7 +363,7 @@ impl RangeMachine {
         let mut store = StagedStore::new(&self.shared.table, feed.is_active());
         store.key_counts = key_counts.as_deref_mut();
         let mut entries = std::mem::take(batch).into_iter();
-        while store.io_bytes < APPLY_BATCH_BYTES_MAX
+        while store.io_bytes < self.shared.table.flush_threshold_bytes()
             && let Some((entry, responder)) = entries.next()
         {
             let mut reply = Reply::default();

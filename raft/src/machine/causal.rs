@@ -11,7 +11,7 @@ use quorate_types::causal::{
     Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value, share_amendments,
 };
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Author, ExpiryClock, Revision};
+use quorate_types::{Author, ExpiryClock, Revision, invariant};
 
 use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 
@@ -19,6 +19,17 @@ use super::{ApplyOutcome, CorruptMeta, Machine, Store};
 pub(super) const META_CLOCK: &[u8] = b"c";
 /// Metadata key prefix for the per-key dots beyond the clock's base.
 pub(super) const BEYOND_PREFIX: u8 = b'b';
+
+/// The dots that the log knew when the range last froze for a flush. They include those of all flushed values.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FlushedDots(Dots);
+
+/// They are not replicated state: each replica flushes at other positions.
+impl PartialEq for FlushedDots {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
 
 /// Collects the causal metadata while the state machine is restored.
 #[derive(Default)]
@@ -162,7 +173,7 @@ impl Machine {
         };
         for (item, view) in absorb.items.into_iter().zip(views) {
             let Some(view) = view else { continue };
-            let live = self.current_values(&item.key, store.get(&item.key)?)?;
+            let live = self.values_to_join(&item.key, &view, clock, store)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
             // Also those that were replaced before they arrived.
             report_attempts(&item.key, &before, view.live(), false, store);
@@ -177,6 +188,47 @@ impl Machine {
             self.causal.merge(revision, &base);
         }
         Ok(ApplyOutcome::Written { deleted: 0, unseen: 0 })
+    }
+
+    pub(super) fn record_flushed_dots(&mut self) {
+        self.flushed_dots = FlushedDots(self.causal.clock(self.last_revision).dots().clone());
+    }
+
+    /// A key's live values, or none if the join with `view` has the same result without them. That saves a put at
+    /// `one` its read from the disk.
+    fn values_to_join(
+        &self,
+        key: &Bytes,
+        view: &KeyState,
+        clock: Option<ExpiryClock>,
+        store: &mut dyn Store,
+    ) -> Result<Vec<(Dot, Value)>, EngineError> {
+        if !self.replaces_flushed_values(key, view, clock) || !store.is_flushed(key) {
+            return self.current_values(key, store.get(key)?);
+        }
+        let is_replaced = |dot| view.context().contains(dot) && !view.is_live(dot);
+        invariant!(
+            live_values(key, store.get(key)?)?.iter().all(|(dot, _)| is_replaced(*dot)),
+            "no sibling is lost: a put that skips its read must replace every stored value"
+        );
+        Ok(Vec::new())
+    }
+
+    /// Whether `view` has seen all flushed values, and has only a new value that will be stored. Without one, the
+    /// stored values decide whether the key changes.
+    fn replaces_flushed_values(
+        &self,
+        key: &[u8],
+        view: &KeyState,
+        clock: Option<ExpiryClock>,
+    ) -> bool {
+        let mut live = view.live();
+        let (Some((dot, value)), None) = (live.next(), live.next()) else { return false };
+        let is_known = dot.actor == Actor::LOG
+            || self.causal.absorbed().contains(*dot)
+            || self.causal.beyond(key).is_some_and(|dots| dots.contains(*dot));
+        let may_be_expired = value.expiry.zip(clock).is_some_and(|(at, clock)| at <= clock.now);
+        !is_known && !may_be_expired && self.flushed_dots.0.is_subset(view.context())
     }
 
     pub(super) fn tentative(
@@ -277,5 +329,56 @@ impl Machine {
         let is_gone = live.is_empty();
         self.write_live_values(revision, key, &live, store)?;
         Ok(is_gone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::internal::{Command, absorb, command::Operation};
+    use quorate_types::Timestamp;
+
+    use super::*;
+    use crate::machine::plain_store::PlainStore;
+
+    const KEY: Bytes = Bytes::from_static(b"k");
+
+    fn put(disk: u64, context: &Dots, expiry: Option<Timestamp>) -> KeyState {
+        let dot = Dot::new(Actor { disk, start: 1 }, 1);
+        Delta { value: Some("v".into()), context: context.clone(), expiry, ..Delta::no_op(dot) }
+            .state()
+    }
+
+    fn absorb(machine: &mut Machine, store: &mut PlainStore, view: &KeyState) {
+        let items = vec![absorb::Item { key: KEY, state: view.encode() }];
+        let operation = Operation::Absorb(Absorb { items, base: view.context().to_bytes() });
+        machine.apply(Command { operation: Some(operation), ..Command::default() }, store).unwrap();
+    }
+
+    #[test]
+    fn only_a_new_put_that_has_seen_the_flushed_values_skips_its_read() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
+        let first = put(1, &Dots::new(), None);
+        absorb(&mut machine, &mut store, &first);
+        let stored = machine.take_meta().into_iter().filter_map(|(name, it)| Some((name, it?)));
+        let restored = Machine::restore(stored).unwrap();
+        let seen = machine.causal.seen(machine.last_revision, &KEY);
+        let clock = Some(ExpiryClock { now: Timestamp(9), lead: Default::default() });
+        for machine in [machine, restored] {
+            let skips = |view: KeyState| machine.replaces_flushed_values(&KEY, &view, clock);
+            assert!(skips(put(2, &seen, None)));
+            assert!(skips(put(2, &seen, Some(Timestamp(10)))));
+            assert!(!skips(put(2, &seen, Some(Timestamp(9)))), "expired");
+            assert!(!skips(put(2, &seen.without(first.context()), None)), "a sibling");
+            assert!(!skips(put(2, first.context(), None)), "may not have seen a strong write");
+            assert!(!skips(put(1, &seen, None)), "a duplicate");
+            assert!(!skips(KeyState::new([], seen.clone())), "a delete");
+        }
+    }
+
+    #[test]
+    fn the_expiry_index_does_not_keep_an_entry_in_memory() {
+        let (mut machine, entry) = (Machine::default(), Bytes::from(vec![7; 1 << 10]));
+        machine.expiry.insert(1, entry.slice(..4));
+        assert!(entry.is_unique());
     }
 }

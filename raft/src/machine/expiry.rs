@@ -23,7 +23,8 @@ impl ExpiryIndex {
     ///
     /// An older entry for the key may remain. It is dropped when it comes due and no longer matches.
     pub fn insert(&mut self, at: u64, key: Bytes) {
-        let entry = (at, key);
+        // A slice would keep the whole entry, with its value, in memory until the expiry.
+        let entry = (at, Bytes::copy_from_slice(&key));
         self.removed.remove(&entry);
         if self.due.insert(entry.clone()) {
             self.added.insert(entry);

@@ -159,7 +159,8 @@ impl Leases {
         }
         self.detach(&write.key);
         if let Some(name) = name {
-            self.attach(write.key.clone(), name);
+            // A slice would keep the whole entry, with its value, in memory.
+            self.attach(Bytes::copy_from_slice(&write.key), name);
         }
     }
 

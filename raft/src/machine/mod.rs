@@ -93,6 +93,7 @@ pub struct Machine {
     etcd: Option<Box<etcd::Revisions>>,
     usage: quota::Usage,
     causal: CommittedState,
+    flushed_dots: causal::FlushedDots,
     transactions: Transactions,
     hold: successors::LogHold,
     /// The number of the last applied restore step.
@@ -127,6 +128,7 @@ impl Default for Machine {
             etcd: None,
             usage: quota::Usage::default(),
             causal: CommittedState::default(),
+            flushed_dots: causal::FlushedDots::default(),
             transactions: Transactions::default(),
             hold: successors::LogHold::default(),
             restore_step: 0,
@@ -193,6 +195,7 @@ impl Machine {
         machine.expiry = ExpiryIndex::restore(expiries);
         machine.leases.mark_clean();
         machine.causal = causal.finish();
+        machine.record_flushed_dots();
         Ok(machine)
     }
 
@@ -228,6 +231,7 @@ impl Machine {
             records.push((name.into(), window.map(|w| w.encode_to_vec().into())));
         }
         records.extend(causal::take_meta(&mut self.causal));
+        self.record_flushed_dots();
         for (at, key, present) in self.expiry.take_changes() {
             records.push((ExpiryIndex::meta_key(at, &key), present.then(Bytes::new)));
         }

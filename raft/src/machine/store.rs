@@ -24,6 +24,11 @@ pub struct AppliedAttempt {
 pub trait Store {
     /// The live version of a key.
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError>;
+    /// Whether the key is known to be unchanged since the last [`Machine::take_meta`](super::Machine::take_meta), or
+    /// since the state machine was restored. Never reads the disk. Replicas may differ, so no result may depend on it.
+    fn is_flushed(&mut self, _key: &[u8]) -> bool {
+        false
+    }
     /// The first `limit` live keys of `[start, end)`; an empty `end` is unbounded.
     fn keys(&mut self, start: &Bytes, end: &Bytes, limit: usize)
     -> Result<Vec<Bytes>, EngineError>;

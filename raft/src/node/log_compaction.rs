@@ -8,6 +8,7 @@
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use quorate_storage::log::GroupLog;
+use quorate_types::memory::Budget;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::probe;
 
@@ -41,8 +42,11 @@ impl Inner {
     }
 
     /// Compares the logs with the budget. Unless the disk is full, it does not apply while a peer is down
-    /// or has just returned.
+    /// or has just returned. The memory budget of their index always applies.
     pub(super) fn log_size(&self) -> LogSize {
+        if self.log.index_bytes() > self.options.memory.bytes(Budget::LogIndex) {
+            return LogSize::OverBudget;
+        }
         let budget = self.log_budget_bytes();
         let live_bytes = || -> u64 {
             let groups = self.groups.matching(|_, _| true).into_iter();

@@ -62,6 +62,7 @@ use quorate_storage::disk::Disk;
 use quorate_storage::engine::{Engine, EngineError};
 use quorate_storage::log::NodeLog;
 use quorate_types::batches::Batch;
+use quorate_types::memory::{Budget, BudgetUsage, MemoryLimit};
 use quorate_types::{KeyInterval, NodeId, RangeId};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -171,6 +172,8 @@ pub struct RaftNodeOptions {
     pub region_bytes_per_second: u64,
     /// The log entries and snapshots that may be in flight to one peer, over all ranges.
     pub peer_budget_bytes: usize,
+    /// The memory from which this node and its gateway derive their budgets.
+    pub memory: MemoryLimit,
     /// The advertised `HOST:PORT` of this node's etcd API, or empty if it has none.
     pub etcd_endpoint: String,
 }
@@ -202,6 +205,7 @@ impl RaftNodeOptions {
             rebuild_after: REBUILD_AFTER_DEFAULT,
             region_bytes_per_second: REGION_BYTES_PER_SECOND_DEFAULT,
             peer_budget_bytes: PEER_BUDGET_BYTES_DEFAULT,
+            memory: MemoryLimit::default(),
             etcd_endpoint: String::new(),
         }
     }
@@ -442,6 +446,22 @@ impl RaftNode {
         &self.inner.engine
     }
 
+    /// See [`RaftNodeOptions::memory`].
+    pub fn memory_limit(&self) -> MemoryLimit {
+        self.inner.options.memory
+    }
+
+    /// The use of the memory budgets of the Raft groups, the log and the engine.
+    pub fn memory_usage(&self) -> Vec<BudgetUsage> {
+        let Inner { engine, log, calls, event_budget, options, .. } = &*self.inner;
+        let own = [
+            calls.memory_usage(),
+            options.memory.usage(Budget::LogIndex, log.index_bytes()),
+            options.memory.usage(Budget::EventWindows, event_budget.used_bytes()),
+        ];
+        [&engine.memory_usage()[..], &log.memory_usage(), &own].concat()
+    }
+
     /// The receiving side of the transport, for callers that run their own server.
     pub fn peer_handler(&self) -> Weak<dyn PeerHandler> {
         let inner: Arc<dyn PeerHandler> = self.inner.clone();
@@ -539,6 +559,7 @@ impl Inner {
                 overlay: Arc::default(),
                 event_budget: crate::consensus::recent_events::EventBudget::new(
                     options.recent_events_max,
+                    options.memory,
                 ),
                 forward: OnceLock::new(),
                 quota_checker: OnceLock::new(),

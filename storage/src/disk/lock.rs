@@ -25,6 +25,11 @@ impl<T> DiskMutex<T> {
         let guard = self.0.try_lock_for(FAST_LOCK_TIMEOUT);
         guard.unwrap_or_else(|| run_blocking(|| self.0.lock()))
     }
+
+    /// Acquires the lock if it is free.
+    pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+        self.0.try_lock()
+    }
 }
 
 #[cfg(test)]

@@ -42,6 +42,8 @@ pub(super) struct EngineFile {
     waiting_writers: AtomicUsize,
     /// The size of the memtables whose flush holds the writer lock.
     pub(super) flushing_bytes: AtomicUsize,
+    /// The size of redb's cache when the writer lock was last free.
+    cache_bytes: AtomicUsize,
     /// Locked before the state of any range, never after it.
     open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
@@ -89,6 +91,7 @@ impl EngineFile {
             open: DiskMutex::new(Some(OpenDatabase { database, _dir: dir })),
             waiting_writers: AtomicUsize::new(0),
             flushing_bytes: AtomicUsize::new(0),
+            cache_bytes: AtomicUsize::new(0),
             open_ranges: Mutex::new(OpenRanges {
                 view,
                 old_views: Vec::new(),
@@ -182,6 +185,19 @@ impl EngineFile {
         !self.frozen.lock().is_empty()
     }
 
+    /// The memory that redb's cache uses. Does not wait for the writer lock.
+    pub(super) fn cache_bytes(&self) -> usize {
+        if let Some(open) = self.open.try_lock() {
+            self.measure_cache(open.as_ref());
+        }
+        self.cache_bytes.load(Ordering::Relaxed)
+    }
+
+    fn measure_cache(&self, open: Option<&OpenDatabase>) {
+        let bytes = open.map_or(0, |open| open.database.cache_stats().used_bytes());
+        self.cache_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Whether a thread waits for the writer lock.
     pub(super) fn has_waiting_writer(&self) -> bool {
         self.waiting_writers.load(Ordering::Relaxed) > 0
@@ -232,6 +248,7 @@ impl Drop for Writer<'_> {
     /// overtake spilled ones.
     fn drop(&mut self) {
         self.file.pages.counts.incremental_sync.store(false, Ordering::Relaxed);
+        self.file.measure_cache(self.open.as_ref());
         if (self.is_partial.get() || self.view().has_spill)
             && let Some(OpenDatabase { database, .. }) = self.open.take()
         {

@@ -50,6 +50,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::Author;
+use quorate_types::memory::Budget;
 
 pub use changes::{Changes, KeyWrite};
 pub use delta::DeltaOptions;
@@ -165,6 +166,11 @@ const FLUSH_STEP_CACHE_DIVISOR: usize = 8;
 const FLUSH_STEP_BYTES_MIN: usize = 64 << 10;
 
 impl EngineOptions {
+    /// A range is flushed at this size, so that no single flush covers all of memory.
+    fn flush_threshold_bytes(&self) -> usize {
+        (self.memory_bytes_max / 4).max(1)
+    }
+
     /// The size of the rows and history at which a step of a flush ends.
     fn flush_step_bytes(&self) -> usize {
         let file_cache_bytes = self.cache_bytes / self.files.max(1) as usize;
@@ -181,8 +187,8 @@ impl Default for EngineOptions {
     fn default() -> Self {
         Self {
             files: 2,
-            cache_bytes: 64 << 20,
-            memory_bytes_max: 128 << 20,
+            cache_bytes: Budget::EngineCache.full_bytes(),
+            memory_bytes_max: Budget::Memtables.full_bytes(),
             flush_interval: Duration::from_secs(5),
             flush_step_rows: 2048,
             collect_records_max: 4096,

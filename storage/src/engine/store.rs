@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use quorate_types::memory::{Budget, BudgetUsage};
 use quorate_types::query::Index;
 use redb::ReadableTableMetadata;
 use tokio::sync::{Notify, watch};
@@ -242,8 +243,7 @@ impl Inner {
                 self.ticker.notify();
             }
         }
-        // Flush a range at a quarter of the budget, so that no single flush covers all of memory.
-        if unfrozen >= common.options.memory_bytes_max / 4 {
+        if unfrozen >= common.options.flush_threshold_bytes() {
             range.set_due();
         }
         // Wake the ticker once each time memory becomes scarce. Its regular ticks take over while
@@ -554,6 +554,23 @@ impl Engine {
     /// See [`EngineOptions::memory_bytes_max`].
     pub fn memory_bytes_max(&self) -> usize {
         self.inner.common.options.memory_bytes_max
+    }
+
+    /// The use of the memtables and the cache.
+    pub fn memory_usage(&self) -> [BudgetUsage; 2] {
+        let Inner { common, files, .. } = self.inner.as_ref();
+        [
+            BudgetUsage {
+                budget: Budget::Memtables,
+                used_bytes: common.memory_bytes(),
+                max_bytes: common.options.memory_bytes_max,
+            },
+            BudgetUsage {
+                budget: Budget::EngineCache,
+                used_bytes: files.iter().map(|file| file.cache_bytes()).sum(),
+                max_bytes: common.options.cache_bytes,
+            },
+        ]
     }
 
     /// Memory freed by flushes since the engine was opened, in bytes.

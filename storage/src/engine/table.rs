@@ -248,6 +248,16 @@ impl RangeTable {
         self.engine.common.memory_bytes()
     }
 
+    /// The size of unflushed data at which this range requests a flush at once.
+    pub fn flush_threshold_bytes(&self) -> usize {
+        self.engine.common.options.flush_threshold_bytes()
+    }
+
+    /// Whether `key` has a write that is not flushed yet. Never blocks on the disk.
+    pub fn has_unflushed(&self, key: &[u8]) -> bool {
+        self.in_memory(&self.range.state.read(), key, None).is_some()
+    }
+
     /// Backpressure: whether the writer should call [`RangeTable::freeze`] and
     /// [`RangeTable::wait_for_memory`] before it applies more. True if `percent_max` of the memory
     /// budget is used, unless this range is small. Applying itself never blocks.

@@ -30,6 +30,10 @@ impl Cache {
         Self { oldest_first: VecDeque::new(), bytes: 0, bytes_max }
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Registers entries that have been synced.
     pub(super) fn add(&mut self, group: &Arc<Group>, entries: &[LogEntry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else {

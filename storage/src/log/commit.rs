@@ -352,6 +352,7 @@ impl Committer {
             done(Ok(()));
         }
         self.cache.shrink();
+        self.shared.counts.cached_bytes.store(self.cache.bytes(), Ordering::Relaxed);
     }
 
     /// Updates slots and live-record counts for a synced request.

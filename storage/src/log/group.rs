@@ -17,6 +17,9 @@ use super::queue::{Action, Item};
 use super::record::{Record, decode};
 use super::{Done, LogEntry, LogError, LogId, Vote};
 
+/// A purge leaves a group the capacity for this many entries.
+const SLOTS_KEPT_MIN: usize = 256;
+
 /// In-memory metadata of one entry, and its payload while cached.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
@@ -161,7 +164,12 @@ impl GroupState {
         let removed = id.index.saturating_add(1).saturating_sub(self.first);
         let removed = usize::try_from(removed).unwrap_or(usize::MAX).min(self.slots.len());
         self.first += removed as u64;
-        release(self.slots.drain(..removed))
+        let released = release(self.slots.drain(..removed));
+        // A group that was once busy must not keep its memory.
+        if self.slots.capacity() > SLOTS_KEPT_MIN.max(4 * self.slots.len()) {
+            self.slots.shrink_to(SLOTS_KEPT_MIN.max(2 * self.slots.len()));
+        }
+        released
     }
 
     fn clear(&mut self) -> Released {

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_types::memory::{Budget, BudgetUsage};
 use tokio::sync::watch;
 use tracing_mutex::parkinglot::RwLock;
 
 use super::commit::Committer;
-use super::group::{Group, GroupLog, GroupState};
+use super::group::{Group, GroupLog, GroupState, Slot};
 use super::live_records::LiveRecords;
 use super::queue::{LogProgress, Queue};
 use super::recover::Replay;
@@ -72,6 +73,7 @@ pub(super) struct Counts {
     pub(super) recovered_sequence: AtomicU64,
     pub(super) synced_sequence: AtomicU64,
     pub(super) spare_bytes: AtomicU64,
+    pub(super) cached_bytes: AtomicU64,
 }
 
 impl Counts {
@@ -212,6 +214,27 @@ impl NodeLog {
             recovered_sequence: get(&shared.counts.recovered_sequence),
             synced_sequence: get(&shared.counts.synced_sequence),
         }
+    }
+
+    /// The use of the cache and the queue.
+    pub fn memory_usage(&self) -> [BudgetUsage; 2] {
+        let (shared, options) = (&self.inner.shared, self.options());
+        let usage = |budget, used: u64, max: u64| BudgetUsage {
+            budget,
+            used_bytes: used as usize,
+            max_bytes: max as usize,
+        };
+        let cached_bytes = shared.counts.cached_bytes.load(Ordering::Relaxed);
+        [
+            usage(Budget::LogCache, cached_bytes, options.cache_bytes_max),
+            usage(Budget::LogQueue, shared.queue.bytes(), options.queue_bytes_max),
+        ]
+    }
+
+    /// The memory that the positions of all entries take. Only a purge frees it. Visits every group.
+    pub fn index_bytes(&self) -> usize {
+        let groups = self.inner.shared.groups.read();
+        groups.values().map(|group| group.lock().slots.len() * size_of::<Slot>()).sum()
     }
 
     /// The size of the log's files in bytes, including those that are kept for reuse.

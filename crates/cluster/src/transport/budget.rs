@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_types::NodeId;
+use quorate_types::memory::{Budget, BudgetUsage};
 use tokio::sync::Notify;
 use tracing_mutex::parkinglot::Mutex;
 
 /// The default limit for one peer. It fills a link of 1 Gbit/s at a round-trip time of 250 ms.
-pub const PEER_BUDGET_BYTES_DEFAULT: usize = 32 << 20;
+pub const PEER_BUDGET_BYTES_DEFAULT: usize = Budget::PeerEntries.full_bytes();
 
 /// The budgets of all peers.
 #[derive(Debug)]
@@ -23,6 +24,14 @@ impl PeerBudgets {
     /// Gives each peer `max_bytes`.
     pub(super) fn new(max_bytes: usize) -> PeerBudgets {
         PeerBudgets { max_bytes, by_peer: Mutex::default() }
+    }
+
+    /// The use of the fullest budget.
+    pub(super) fn usage(&self) -> BudgetUsage {
+        let by_peer = self.by_peer.lock();
+        let used = by_peer.values().map(|budget| budget.used_bytes.load(Ordering::Relaxed));
+        let used_bytes = used.max().unwrap_or(0);
+        BudgetUsage { budget: Budget::PeerEntries, used_bytes, max_bytes: self.max_bytes }
     }
 
     /// The budget of one peer.

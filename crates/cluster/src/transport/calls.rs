@@ -15,6 +15,7 @@ use tracing_mutex::parkinglot::Mutex;
 use super::budget::{ByteBudget, PeerBudgets};
 use super::delivery::{Probes, TRANSIT_MAX};
 use super::{Class, ENVELOPE_MAX_BYTES, NODE, SendError, SharedTransport};
+use quorate_types::memory::BudgetUsage;
 
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,6 +78,11 @@ impl Calls {
     /// Limits the data in flight to a peer. Callers of [`Calls::transfer`] reserve it before they load their data.
     pub fn budget(&self, peer: NodeId) -> Arc<ByteBudget> {
         self.budgets.of(peer)
+    }
+
+    /// The use of the fullest such budget.
+    pub fn memory_usage(&self) -> BudgetUsage {
+        self.budgets.usage()
     }
 
     /// The underlying transport.

@@ -1,4 +1,4 @@
-//! Opens a node's ports, each with its share of the process's file descriptors.
+//! Opens a node's ports, each with its share of the process's file descriptors and memory.
 
 use std::io;
 use std::net::SocketAddr;
@@ -45,6 +45,9 @@ impl Listeners {
         };
         let mut budget = FileBudget::for_process(2 + etcd.iter().chain(&metrics).count());
         let mut listener = |name: &str, tcp, tls: Option<Port>, wanted: ConnectionLimits| {
+            let memory = options.memory.limit;
+            let clients = memory.scale(wanted.clients).max(METRICS_LIMITS.clients);
+            let wanted = ConnectionLimits { clients, ..wanted };
             let limits = budget.take(wanted);
             if limits != wanted {
                 tracing::warn!(
@@ -56,7 +59,7 @@ impl Listeners {
                 );
             }
             let tls = credentials.zip(tls).map(|(it, port)| Acceptor::new(it.clone(), port));
-            Listener::new(tcp, tls, limits)
+            Listener::new(tcp, tls, limits, memory)
         };
         // In ascending order of the limits, as the budget requires.
         Ok(Listeners {

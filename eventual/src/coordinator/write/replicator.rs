@@ -4,7 +4,7 @@
 //!
 //! Not here: which nodes a write goes to, and when it has enough copies (`replicate`).
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use quorate_proto::internal::{
     Fetch, Stores, StoresTaken, eventual_request::Request, eventual_response::Response,
 };
 use quorate_types::batches::Batch;
+use quorate_types::memory::Budget;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -42,8 +43,6 @@ const BATCH_STORES_MAX: usize = 128;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Most writes queued per lane. Beyond this the node is treated as unreachable.
 const WAITING_STORES_MAX: usize = 16_384;
-/// Most bytes queued per lane.
-const WAITING_BYTES_MAX: usize = 32 << 20;
 /// Acknowledgements delivered before yielding to other tasks.
 const ACKS_PER_YIELD: usize = 64;
 
@@ -80,10 +79,6 @@ struct Lane {
 }
 
 impl Lane {
-    fn has_capacity(&self) -> bool {
-        self.waiting.len() < WAITING_STORES_MAX && self.bytes < WAITING_BYTES_MAX
-    }
-
     fn has_full_batch(&self) -> bool {
         self.waiting.len() >= Batch::Replication.size(BATCH_STORES_MAX)
             || self.bytes >= BATCH_BYTES_MAX
@@ -138,23 +133,31 @@ impl Lane {
 
 /// All lanes of a node. Idle lanes are removed.
 #[derive(Default)]
-struct Lanes(Mutex<HashMap<LaneKey, Lane>>);
+struct Lanes(Mutex<LaneTable>);
+
+#[derive(Default)]
+struct LaneTable {
+    lanes: HashMap<LaneKey, Lane>,
+    /// The bytes in all lanes to each node. Beyond its budget, the node is treated as unreachable.
+    bytes_by_node: BTreeMap<NodeId, usize>,
+}
 
 impl Lanes {
     /// See [`Lane::try_delay_sender`].
     fn try_delay_sender(&self, lane_key: LaneKey) -> bool {
-        let mut lanes = self.0.lock();
-        lanes.get_mut(&lane_key).is_some_and(Lane::try_delay_sender)
+        self.0.lock().lanes.get_mut(&lane_key).is_some_and(Lane::try_delay_sender)
     }
 
     /// Takes the next batch. If it is empty, the sender must stop.
     fn next(&self, lane_key: LaneKey) -> Vec<QueuedWrite> {
-        let mut lanes = self.0.lock();
+        let LaneTable { lanes, bytes_by_node } = &mut *self.0.lock();
         let Some(lane) = lanes.get_mut(&lane_key) else {
             return Vec::new();
         };
         lane.pending_sender = None;
+        let bytes_before = lane.bytes;
         let batch = lane.take_batch();
+        *bytes_by_node.entry(lane_key.to).or_default() -= bytes_before - lane.bytes;
         lane.sent = Some(Instant::now());
         if batch.is_empty() {
             lane.senders -= 1;
@@ -183,21 +186,30 @@ impl Replicator {
         Replicator { host, transport, replication_stats, lanes: Lanes::default() }
     }
 
+    /// The most bytes that are queued for one node.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.lanes.0.lock().bytes_by_node.values().copied().max().unwrap_or(0)
+    }
+
     /// Queues a write for a node. The write is notified of the acknowledgement or the failure.
     pub(crate) fn send_store(self: &Arc<Self>, to: NodeId, write: Arc<Replication>) {
         let lane_key = LaneKey { to, range: write.range, memory: write.memory };
-        let mut lanes = self.lanes.0.lock();
-        let lane = lanes.entry(lane_key).or_default();
-        if !lane.has_capacity() {
-            drop(lanes);
+        let mut table = self.lanes.0.lock();
+        let LaneTable { lanes, bytes_by_node } = &mut *table;
+        let bytes = bytes_by_node.entry(to).or_default();
+        let has_capacity = *bytes < self.host.options.memory.bytes(Budget::PeerWrites);
+        let lane = has_capacity.then(|| lanes.entry(lane_key).or_default());
+        let Some(lane) = lane.filter(|lane| lane.waiting.len() < WAITING_STORES_MAX) else {
+            drop(table);
             return write.record_response(self, to, Err(&PeerFailure::NotSent(to)));
-        }
+        };
+        *bytes += write.bytes();
         lane.bytes += write.bytes();
         let timing = if write.is_awaited { SendTiming::Now } else { SendTiming::Delayed };
         let since = Instant::now();
         lane.waiting.push_back(QueuedWrite { write, since });
         let should_spawn = lane.try_add_sender(timing);
-        drop(lanes);
+        drop(table);
         if should_spawn {
             tokio::spawn(self.clone().send_stores(lane_key, timing));
         }

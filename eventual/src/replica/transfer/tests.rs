@@ -10,7 +10,7 @@ use quorate_types::{Author, Timestamp};
 
 use super::*;
 use crate::dependencies::{CommittedState, NoLogs};
-use crate::replica::OpenParams;
+use crate::replica::{OpenParams, TransitBudget};
 
 const WRITER: Actor = Actor { disk: 2, start: 1 };
 pub(crate) const COPY: TransferTerms =
@@ -32,6 +32,7 @@ pub(crate) fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
             attempts: Arc::new(crate::attempts::Attempts::empty(&log, Arc::new(NoLogs))),
+            transit_budget: TransitBudget::new(Default::default()),
         };
         let replica = Replica::open(params, &log, &engine).unwrap();
         assert!(!replica.build_tree_step().unwrap());

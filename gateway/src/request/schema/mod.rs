@@ -13,6 +13,7 @@ use std::sync::Arc;
 use quorate_proto::v1;
 use quorate_schema::budget::{self, Exceeded, Mode};
 use quorate_schema::{Compiled, parse_value};
+use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::{Api, KeyspaceOptions, RESERVED_PREFIX, Reason};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -24,9 +25,8 @@ use crate::request::secret_cipher::is_sealed;
 use crate::request::secret_marks::is_secret;
 use crate::request::validate::with_list_index;
 
-/// Maximum number of cached schemas, and their maximum estimated memory. A full cache is cleared.
+/// Maximum number of cached schemas. A full cache is cleared.
 const CACHED_MAX: usize = 1024;
-const CACHED_MAX_BYTES: usize = 512 << 20;
 /// The number of full checks that run at a time: half the CPU cores, within these limits.
 const FULL_CHECKS_MIN: usize = 2;
 const FULL_CHECKS_MAX: usize = 8;
@@ -43,20 +43,31 @@ struct Cache {
 /// Runs the schema checks of a node and caches compiled schemas.
 pub struct Schemas {
     cache: Mutex<Cache>,
+    cache_max_bytes: usize,
     full_checks: Semaphore,
 }
 
 impl Default for Schemas {
     fn default() -> Schemas {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Schemas {
-            cache: Mutex::default(),
-            full_checks: Semaphore::new((cores / 2).clamp(FULL_CHECKS_MIN, FULL_CHECKS_MAX)),
-        }
+        Schemas::new(MemoryLimit::default())
     }
 }
 
 impl Schemas {
+    pub(crate) fn new(memory: MemoryLimit) -> Schemas {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        Schemas {
+            cache: Mutex::default(),
+            cache_max_bytes: memory.bytes(Budget::Schemas),
+            full_checks: Semaphore::new((cores / 2).clamp(FULL_CHECKS_MIN, FULL_CHECKS_MAX)),
+        }
+    }
+
+    /// The estimated memory of the cache.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.cache.lock().size_bytes
+    }
+
     /// Checks that the schemas in `options` compile, except those that `previous` already has.
     ///
     /// # Errors
@@ -137,8 +148,8 @@ impl Schemas {
         let compiled_bytes = compilation.as_ref().map_or(0, |schema| schema.size_bytes);
         let size_bytes = text.len() + compiled_bytes;
         let mut cache = self.cache.lock();
-        let is_full =
-            cache.by_text.len() >= CACHED_MAX || cache.size_bytes + size_bytes > CACHED_MAX_BYTES;
+        let is_full = cache.by_text.len() >= CACHED_MAX
+            || cache.size_bytes + size_bytes > self.cache_max_bytes;
         let evicted = is_full.then(|| std::mem::take(&mut *cache));
         cache.by_text.insert(text.to_owned(), compilation.clone());
         cache.size_bytes += size_bytes;

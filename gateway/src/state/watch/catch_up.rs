@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quorate_raft::{Event, EventFilter, EventPosition, Group};
 use quorate_storage::engine::{EngineError, KeyWrite};
 use quorate_types::batches::Batch;
+use quorate_types::memory::{Budget, MemoryLimit};
 use quorate_types::{KeyInterval, RangeId, Revision};
 use tokio::sync::Semaphore;
 use tracing_mutex::parkinglot::Mutex;
@@ -24,8 +25,6 @@ const READS_MAX: usize = 2;
 const STEP_KEYS_MAX: usize = 512;
 /// Maximum bytes of keys and values that one read returns, unless its only event is larger.
 const SPAN_BYTES_MAX: usize = 4 << 20;
-/// Maximum bytes of keys and values in one node's cache.
-const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of reads in one node's cache.
 const CACHE_ENTRIES_MAX: usize = 64;
 
@@ -35,12 +34,8 @@ pub(crate) struct CatchUp {
     reads: Semaphore,
     /// An LRU cache; the most recently used entry is last.
     cache: Mutex<VecDeque<Arc<EventSpan>>>,
-}
-
-impl Default for CatchUp {
-    fn default() -> Self {
-        CatchUp { reads: Semaphore::new(READS_MAX), cache: Mutex::default() }
-    }
+    /// Maximum bytes of keys and values in the cache.
+    cache_max_bytes: usize,
 }
 
 /// All events of a key interval between two positions.
@@ -92,7 +87,20 @@ impl EventSpan {
     }
 }
 
+fn total_bytes(spans: &VecDeque<Arc<EventSpan>>) -> usize {
+    spans.iter().map(|span| span.bytes).sum()
+}
+
 impl CatchUp {
+    pub(super) fn new(memory: MemoryLimit) -> CatchUp {
+        let cache_max_bytes = memory.bytes(Budget::WatchCache);
+        CatchUp { reads: Semaphore::new(READS_MAX), cache: Mutex::default(), cache_max_bytes }
+    }
+
+    pub(super) fn cached_bytes(&self) -> usize {
+        total_bytes(&self.cache.lock())
+    }
+
     /// Returns the next events after `from`, up to `through`, and the position after them. A cache miss reads
     /// up to `events_max` events from history.
     ///
@@ -148,10 +156,8 @@ impl CatchUp {
     fn insert_cached(&self, span: Arc<EventSpan>) {
         let mut cache = self.cache.lock();
         cache.push_back(span);
-        let bytes =
-            |cache: &VecDeque<Arc<EventSpan>>| cache.iter().map(|span| span.bytes).sum::<usize>();
         while cache.len() > CACHE_ENTRIES_MAX
-            || (bytes(&cache) > CACHE_BYTES_MAX && cache.len() > 1)
+            || (total_bytes(&cache) > self.cache_max_bytes && cache.len() > 1)
         {
             cache.pop_front();
         }

@@ -353,8 +353,11 @@ impl Transactions {
         let operations = lists.map(|part| part.then.len() + part.otherwise.len());
         let value_bytes = txn.keyspace.options.value_max_bytes as usize;
         let part_bytes = operations.max().unwrap_or(0).saturating_mul(value_bytes);
-        let concurrency =
-            part_concurrency(if should_queue { 1 } else { STEP_CONCURRENCY_MAX }, part_bytes);
+        let concurrency = part_concurrency(
+            if should_queue { 1 } else { STEP_CONCURRENCY_MAX },
+            part_bytes,
+            self.node.memory_limit(),
+        );
         let mut responses = stream::iter(steps).buffered(concurrency);
         let mut prepared = Vec::with_capacity(txn.others.len());
         while let Some(response) = responses.next().await {
