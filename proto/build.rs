@@ -61,7 +61,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".quorate.internal.v1.Envelope.body.backup_answer")
         .boxed(".quorate.internal.v1.Command.operation.load")
         .boxed(".quorate.internal.v1.Command.operation.update")
-        .boxed(".quorate.internal.v1.LadderAttempt.command")
+        .boxed(".quorate.internal.v1.WriteProposal.command")
         .boxed(".quorate.internal.v1.Fetched.earlier_attempt")
         .boxed(".quorate.internal.v1.WriteAttempt.search")
         .boxed(".quorate.internal.v1.Command.checked")

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::internal::{
-    Command, LadderAttempt, LadderOutcome, LadderResponse, Uptime, eventual_request::Request,
+    Command, WriteProposal, LadderOutcome, LadderResponse, Uptime, eventual_request::Request,
     eventual_response::Response,
 };
 use quorate_types::planted::{Bug, is_planted};
@@ -55,7 +55,7 @@ impl LeaderClocks {
 pub(crate) struct LogAttempt {
     /// An `Update`.
     pub(crate) command: Command,
-    /// See `LadderAttempt::is_blind`.
+    /// See `WriteProposal::is_blind`.
     pub(crate) is_blind: bool,
     /// The tag of a first attempt.
     pub(crate) tag: Option<WriteTag>,
@@ -119,7 +119,7 @@ impl RaftLogs {
         for _ in 0..2 {
             let expires = self.leader_clocks.reached_at(to, deadline);
             let command = expires.map(|_| Box::new(command.clone()));
-            let request = Request::Ladder(LadderAttempt { command, expires, is_blind, tag });
+            let request = Request::Ladder(WriteProposal { command, expires, is_blind, tag });
             let timeout = deadline.saturating_duration_since(Instant::now());
             let Response::Ladder(response) =
                 self.transport.request(to, range, request, timeout).await?
@@ -139,7 +139,7 @@ impl RaftLogs {
     pub(crate) async fn handle_attempt(
         &self,
         range: RangeId,
-        attempt: LadderAttempt,
+        attempt: WriteProposal,
     ) -> Result<Response, EventualError> {
         let (incarnation, started) = (self.host.actor().start, self.leader_clocks.started);
         let expires = attempt.expires.filter(|it| it.incarnation == incarnation);
