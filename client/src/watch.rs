@@ -142,7 +142,8 @@ pub struct WatchEvent {
     /// The range that holds the key.
     pub range: RangeId,
     /// Set if tentative events were requested: the dots of the event's writes. For a committed
-    /// event, the dots of the writes whose values first appear in the log with it.
+    /// event, the dots of the writes whose values first appear in the log with it. Keys in
+    /// different ranges can have the same dots.
     pub dots: Vec<String>,
 }
 

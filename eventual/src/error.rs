@@ -62,6 +62,9 @@ pub enum EventualError {
         /// The number of responses received.
         responded: usize,
     },
+    /// A request had too little time left for its next page. No effect.
+    #[error("the request timed out before its next page was read")]
+    TimedOut,
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
         "no reachable replica of range {range} has all writes that the session has seen: missing \
@@ -186,6 +189,7 @@ impl EventualError {
             | Self::TooManyCopies(_)
             | Self::Unreachable { .. }
             | Self::TooFewResponses { .. }
+            | Self::TimedOut
             | Self::SessionBehind { .. }
             | Self::AbsenceUnknown { .. }
             | Self::Filling(_)

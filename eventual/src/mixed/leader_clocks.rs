@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::internal::{
-    Command, WriteProposal, LadderOutcome, LadderResponse, Uptime, eventual_request::Request,
+    Command, LadderOutcome, LadderResponse, Uptime, WriteProposal, eventual_request::Request,
     eventual_response::Response,
 };
 use quorate_types::planted::{Bug, is_planted};

@@ -52,10 +52,21 @@ impl Causality {
     ) -> Result<u64, GatewayError> {
         let Some(dot) = log_value(response) else { return Ok(0) };
         let (range, dots) = (key_ref.range.id, Dots::from_iter([dot]));
+        let is_replica = || {
+            let catalog = self.node.catalog();
+            catalog.serves(range)
+                && catalog
+                    .range(range)
+                    .is_some_and(|(_, it)| it.replicas.contains(&self.node.node_id()))
+        };
         loop {
-            let group = self.node.group(range).ok_or(GatewayError::RangeMoved { range })?;
-            if group.uncommitted(Some(&key_ref.key), &dots).is_empty() {
-                return committed_lease(&group, key_ref, response);
+            match self.node.group(range) {
+                Some(group) if group.uncommitted(Some(&key_ref.key), &dots).is_empty() => {
+                    return committed_lease(&group, key_ref, response);
+                }
+                None if !is_replica() => return Err(GatewayError::RangeMoved { range }),
+                // A node opens its groups after it has started to serve eventual reads.
+                Some(_) | None => {}
             }
             if Instant::now() + COMMIT_POLL_INTERVAL >= deadline {
                 return Err(GatewayError::TimedOut);

@@ -17,32 +17,12 @@ pub struct KnownFailure {
 }
 
 /// All known failures.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        name: "fast-client-clock-hides-late-attempt",
-        issue: "Fewer ways to write",
-        description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
-        text: "(with a late attempt that looked prompt)",
-    },
-    KnownFailure {
-        name: "watch-repeats-dots",
-        issue: "Release 0.6: ten thousand seeds, and a manual that is true",
-        description: "Dots are unique only within a range, so a tentative watch of several ranges can report one for two writes.",
-        text: "identifies writes in two ranges",
-    },
-    KnownFailure {
-        name: "starting-node-reports-a-move",
-        issue: "Release 0.6: ten thousand seeds, and a manual that is true",
-        description: "Just after a restart of all nodes, an eventual read can fail with RANGE_MOVED although no range has moved.",
-        text: "unjustified RANGE_MOVED: this node has no replica of range",
-    },
-    KnownFailure {
-        name: "slow-query-blames-replicas",
-        issue: "Release 0.6: ten thousand seeds, and a manual that is true",
-        description: "An eventual index query that runs out of time between its pages fails with HOLDERS_MISSING, not TIMED_OUT.",
-        text: "responded in time (Query at",
-    },
-];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
+    name: "fast-client-clock-hides-late-attempt",
+    issue: "Fewer ways to write",
+    description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
+    text: "(with a late attempt that looked prompt)",
+}];
 
 /// A violation that a known failure explains.
 #[derive(Clone, Debug)]

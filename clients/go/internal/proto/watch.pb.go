@@ -370,9 +370,9 @@ type WatchEvent struct {
 	PreviousOmitted bool `protobuf:"varint,7,opt,name=previous_omitted,json=previousOmitted,proto3" json:"previous_omitted,omitempty"`
 	// The range's ID.
 	Range uint64 `protobuf:"varint,8,opt,name=range,proto3" json:"range,omitempty"`
-	// If tentative events were requested: the dots (unique IDs) of writes, NODE.INCARNATION:COUNT. A tentative
-	// event lists its own writes. A committed event lists the writes whose values it commits for the first
-	// time.
+	// If tentative events were requested: the dots of writes, NODE.INCARNATION:COUNT. A dot identifies a write
+	// together with its key. A tentative event lists its own writes. A committed event lists the writes whose
+	// values it commits for the first time.
 	Dots          []string `protobuf:"bytes,9,rep,name=dots,proto3" json:"dots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -30,6 +30,8 @@ const PAGE_HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a page from a primary.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replicas that have had less time than this for a page are not reported as missing.
+const PAGE_TIME_MIN: Duration = Duration::from_millis(100);
 /// Most rows of a page.
 const PAGE_ROWS_MAX: usize = 10_000;
 /// Most bytes of a page; the row that crosses it is the last.
@@ -148,6 +150,11 @@ impl Reader {
                         .replicas
                         .await_takeover(request.range, started, request.deadline)
                         .await => {}
+                Err(EventualError::TooFewResponses { .. })
+                    if request.deadline <= Instant::now().min(started + PAGE_TIME_MIN) =>
+                {
+                    return Err(EventualError::TimedOut);
+                }
                 gathered => return gathered,
             }
         }

@@ -25,6 +25,7 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
         EventualError::TooFewAcks { .. } | EventualError::NotCommitted { .. } => {
             (Code::DeadlineExceeded, Reason::HoldersMissing)
         }
+        EventualError::TimedOut => (Code::DeadlineExceeded, Reason::TimedOut),
         EventualError::RetryUnknown => (Code::FailedPrecondition, Reason::BelowWindow),
         EventualError::RequestIdReused => (Code::FailedPrecondition, Reason::RequestIdReused),
         EventualError::ClockSkew { .. } => (Code::FailedPrecondition, Reason::ClockSkew),

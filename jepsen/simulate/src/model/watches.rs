@@ -3,7 +3,7 @@
 //! A tentative watch reports a write as tentative at most once, and never after its commit. It resolves a write once:
 //! in a committed event, or as settled if the log never showed the value.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,46 +27,41 @@ const WATCH_TIME: Duration = Duration::from_millis(800);
 /// Maximum pause of a slow reader between two messages.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// The dots that one stream has reported.
+/// The writes that one stream has reported. Each range numbers its own, so a dot identifies a write only with its key.
 #[derive(Default)]
 struct Reported {
-    tentative: BTreeSet<String>,
-    resolved: BTreeSet<String>,
-    /// The range and key of each dot's first event.
-    origins: BTreeMap<String, (u64, Option<Bytes>)>,
+    tentative: BTreeSet<(String, Bytes)>,
+    resolved: BTreeSet<(String, Bytes)>,
 }
 
 impl Reported {
     /// Records a message. Returns the first rule that it violates.
     fn record(&mut self, message: &WatchResponse) -> Result<(), String> {
         for event in &message.events {
+            let key = event.entry.as_ref().map(|it| it.key.clone()).unwrap_or_default();
             for dot in &event.dots {
-                let key = event.entry.as_ref().map(|it| it.key.clone());
-                let first = self.origins.entry(dot.clone()).or_insert((event.range, key.clone()));
-                if first.0 != event.range && first.1 != key {
-                    return Err(format!("{dot} identifies writes in two ranges"));
-                }
+                let write = (dot.clone(), key.clone());
                 if event.state() != State::Tentative {
-                    self.resolve(dot)?;
-                } else if self.resolved.contains(dot) {
+                    self.tentative.remove(&write);
+                    if !self.resolved.insert(write) {
+                        return Err(format!("{dot} is resolved twice"));
+                    }
+                } else if self.resolved.contains(&write) {
                     return Err(format!("{dot} is tentative after it was committed"));
-                } else if !self.tentative.insert(dot.clone()) {
+                } else if !self.tentative.insert(write) {
                     return Err(format!("{dot} is tentative twice"));
                 }
             }
         }
         for dot in &message.settled {
-            if !self.tentative.contains(dot) {
-                return Err(format!("{dot} is settled, but was never tentative"));
+            let count = self.resolved.len();
+            self.resolved.extend(self.tentative.iter().filter(|it| it.0 == *dot).cloned());
+            self.tentative.retain(|it| it.0 != *dot);
+            if self.resolved.len() == count {
+                return Err(format!("{dot} is settled, but no tentative write has it"));
             }
-            self.resolve(dot)?;
         }
         Ok(())
-    }
-
-    fn resolve(&mut self, dot: &str) -> Result<(), String> {
-        let is_new = self.resolved.insert(dot.to_owned());
-        is_new.then_some(()).ok_or_else(|| format!("{dot} is resolved twice"))
     }
 }
 

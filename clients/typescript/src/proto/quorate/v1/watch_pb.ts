@@ -222,9 +222,9 @@ export type WatchEvent = Message<"quorate.v1.WatchEvent"> & {
   range: bigint;
 
   /**
-   * If tentative events were requested: the dots (unique IDs) of writes, NODE.INCARNATION:COUNT. A tentative
-   * event lists its own writes. A committed event lists the writes whose values it commits for the first
-   * time.
+   * If tentative events were requested: the dots of writes, NODE.INCARNATION:COUNT. A dot identifies a write
+   * together with its key. A tentative event lists its own writes. A committed event lists the writes whose
+   * values it commits for the first time.
    *
    * @generated from field: repeated string dots = 9;
    */
