@@ -104,9 +104,11 @@ impl InTransit {
         InTransit { writes, by_key, budget, hinted: 0, is_driven: false, failed_at: None }
     }
 
-    /// Adds a write. Returns whether the caller must start the task that moves it on.
-    pub(super) fn add(&mut self, key: &Bytes, delta: Delta, stage: Stage) -> bool {
-        self.insert(key, delta, stage, stage == Stage::Queued);
+    /// Adds the deltas of a write. Returns whether the caller must start the task that moves them on.
+    pub(super) fn add_all(&mut self, key: &Bytes, deltas: &[Delta], stage: Stage) -> bool {
+        for delta in deltas {
+            self.insert(key, delta.clone(), stage, stage == Stage::Queued);
+        }
         !std::mem::replace(&mut self.is_driven, true)
     }
 
@@ -207,6 +209,17 @@ impl Replica {
     pub(crate) fn claim_in_transit(&self) -> bool {
         let in_transit = &mut self.state.lock().in_transit;
         !in_transit.writes.is_empty() && !std::mem::replace(&mut in_transit.is_driven, true)
+    }
+
+    /// Puts the deltas of an earlier attempt in transit again, which keeps their hints from being delivered. Returns
+    /// whether the caller must start the task that moves them on, or `None` if that attempt still has them in transit.
+    pub(crate) fn propose_again(&self, key: &Bytes, deltas: &[Delta]) -> Option<bool> {
+        let state = &mut *self.state.lock();
+        let in_transit = &mut state.in_transit;
+        if state.has_ended || deltas.iter().any(|it| in_transit.writes.contains_key(&it.dot)) {
+            return None;
+        }
+        Some(in_transit.add_all(key, deltas, Stage::Proposed))
     }
 
     /// Ends the stage `Proposed` of a write, with a delta that replaces its own.

@@ -183,10 +183,7 @@ impl Replica {
             let entries = self.stage_step(state, &Step::StoreHints { hints })?;
             flush = self.appends.append_deferred(entries, done);
         }
-        let mut is_first = false;
-        for delta in &deltas {
-            is_first |= state.in_transit.add(key, delta.clone(), stage);
-        }
+        let is_first = state.in_transit.add_all(key, &deltas, stage);
         let (dot, dots) = (self.first_dot(&deltas, state), dots.collect());
         let written =
             LocalWrite { dot, dots, deltas: encoded, folds: false, state: view, flush, synced };

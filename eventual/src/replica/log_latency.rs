@@ -7,14 +7,18 @@ use std::time::Duration;
 /// A write waits for this multiple of the last latency.
 const LATENCY_FACTOR: u32 = 4;
 
-/// The latency of a range's log, in microseconds. It is zero after a write has got no response.
+/// The latency of a range's log, in microseconds. It is zero once the log has stopped responding.
 #[derive(Debug, Default)]
 pub(crate) struct LogLatency(AtomicU64);
 
 impl LogLatency {
-    /// Records how long the log took to respond; `None`: it did not.
-    pub(crate) fn record(&self, latency: Option<Duration>) {
-        self.0.store(latency.map_or(0, |it| it.as_micros() as u64), Ordering::Relaxed);
+    /// Records how long a write has waited for the log, and whether it got a response.
+    pub(crate) fn record(&self, waited: Duration, has_responded: bool) {
+        let waited = waited.as_micros() as u64;
+        // A write with little time says nothing about a slow log.
+        if has_responded || waited > 2 * self.0.load(Ordering::Relaxed) {
+            self.0.store(if has_responded { waited } else { 0 }, Ordering::Relaxed);
+        }
     }
 
     /// How long to wait for the log: `usual`, or longer while it responds slowly.

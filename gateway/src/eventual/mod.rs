@@ -22,7 +22,7 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
-use quorate_types::{Mode, NodeId, ReadLevel, Revision};
+use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
 use crate::causality::Causality;
@@ -223,6 +223,12 @@ impl EventualPath {
             strong,
             rungs: rungs.collect(),
         };
+        // A write that has spent all its budgets waiting would be stored, and then fail with an unknown outcome.
+        let is_late =
+            |rung: &WriteRung| rung.copies != Copies::One && rung.deadline <= Instant::now();
+        if request.rungs.last().is_some_and(is_late) {
+            return Err(GatewayError::TimedOut);
+        }
         self.throttle_eventual_write(&request, context).await?;
         let done = self.write_through_splits(&mut request, context).await;
         // The replicas know the successors of a range that has just ended.

@@ -70,6 +70,8 @@ impl Gateway {
         // An expired lease or an unreleased lock causes more work than the request does.
         let permit = match request {
             Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_) => None,
+            // The permission check of a revocation looks up the lease.
+            Request::LeaseShow(_) => Some(self.admission().admit(0)?),
             _ => Some(self.admission().enter(request_bytes(request), context.deadline).await?),
         };
         let result = self.execute_admitted(request, context).await;

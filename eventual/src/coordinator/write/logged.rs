@@ -27,6 +27,7 @@ use crate::coordinator::write::{LocalCopy, Routed};
 use crate::error::EventualError;
 use crate::mixed::propose::TOO_LARGE;
 use crate::quorum::Acks;
+use crate::replica::log_entry::Step::DeleteHints;
 use crate::replica::{Replica, Stage};
 use crate::request::{AppliedWrite, Fallback, Removal};
 use crate::wire::dots_from_wire;
@@ -34,7 +35,7 @@ use crate::wire::dots_from_wire;
 /// The deltas of a write that waits for the log. If its request is cancelled, they take the Dynamo path.
 struct HiddenDeltas<'a> {
     replica: &'a Replica,
-    /// Empty for a retry, whose deltas belong to the earlier attempt.
+    /// Empty if an earlier attempt still has the deltas in transit.
     dots: Vec<Dot>,
 }
 
@@ -105,7 +106,8 @@ impl LocalWriter<'_> {
             }
             Err(error) => return Err(error),
         };
-        let dots = deltas.iter().filter(|_| !is_repeated).map(|delta| delta.dot).collect();
+        let is_hidden = !is_repeated || self.hide_again(&deltas);
+        let dots = deltas.iter().filter(|_| is_hidden).map(|delta| delta.dot).collect();
         let (hidden, strong) =
             (HiddenDeltas { replica: self.replica, dots }, StrongOutcome::default());
         let mut write = LoggedWrite { applied, deltas, hidden, is_repeated, needs_marks, strong };
@@ -126,6 +128,15 @@ impl LocalWriter<'_> {
         }
     }
 
+    /// Hides the deltas of an earlier attempt, which are hints if its range has ended. Returns whether it did.
+    fn hide_again(&self, deltas: &[Delta]) -> bool {
+        let is_first = self.replica.propose_again(&self.request.key, deltas);
+        if is_first == Some(true) {
+            self.writer.transit.start(self.replica);
+        }
+        is_first.is_some()
+    }
+
     /// Applies the log's verdict to a write. Returns the next step, and whether the deltas were discarded.
     fn decide(
         &self,
@@ -134,16 +145,23 @@ impl LocalWriter<'_> {
         rungs: &[FeasibleRung],
     ) -> Result<(Step, bool), EventualError> {
         let (verdict, is_linearizable) = (Verdict::of(outcome), write.strong.met_rung.is_some());
-        // An earlier attempt may have shown or acknowledged the deltas.
+        let is_duplicate = matches!(verdict, Verdict::Duplicate { .. });
+        // An earlier attempt may have acknowledged the deltas. They can then go only if the log has the same write, and
+        // if they have no value whose removal `attempts` would take for a client's delete.
         let is_discarded = verdict.discards(write.needs_marks)
-            && !write.is_repeated
-            && self.writer.retries.try_forget(self.request, self.placement);
+            && if write.is_repeated {
+                is_duplicate && !self.request.may_restore_value()
+            } else {
+                self.writer.retries.try_forget(self.request, self.placement)
+            };
         if is_discarded {
+            if write.is_repeated {
+                self.replica.submit_step(&DeleteHints { dots: write.hidden.dots.clone() })?;
+            }
             for dot in write.hidden.dots.drain(..) {
                 self.replica.advance_write(dot, Stage::Queued, Some(Delta::no_op(dot)));
             }
         }
-        let is_duplicate = matches!(verdict, Verdict::Duplicate { .. });
         let is_committed = verdict == Verdict::Committed
             || is_duplicate && (is_discarded || write.is_repeated && is_linearizable);
         write.applied.replayed |= is_duplicate && outcome.is_replayed;
@@ -237,11 +255,18 @@ impl LocalWriter<'_> {
             let copies = if applied.record.fallback.is_none() { COPIES_MAX } else { 1 };
             self.remember(&applied, &deltas, copies);
         }
-        // A stand-in has no view that could lack the write.
         if self.is_primary {
-            hidden.advance(Stage::Committed, deltas)
+            hidden.advance(Stage::Committed, deltas);
         } else {
-            hidden.end()
+            // A stand-in forgets the write, unless it would go on showing and folding the hints that the write replaces.
+            let key = &self.request.key;
+            if !is_discarded
+                && !matches!(self.writer.reader.read_hints(self.replica, key), Ok(None))
+            {
+                // This fails only if the range has ended, which has made hints of the deltas.
+                let _ = self.replica.store_hints(key, &applied.record.deltas, 1);
+            }
+            hidden.end();
         }
         let (index, fallback) = match strong.met_rung {
             Some((index, _)) => (index, None),

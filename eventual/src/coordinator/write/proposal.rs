@@ -72,7 +72,7 @@ impl LocalWriter<'_> {
             LogAttempt { is_blind: needs_marks, ..self.log_attempt(&applied.record, true) };
         let asked = writer.logs.attempt(request.range, placement, &attempt, deadline);
         let outcome = writer.logs.while_reachable(request.range, asked).await.and_then(Result::ok);
-        latency.record(outcome.as_ref().map(|_| now.elapsed()));
+        latency.record(now.elapsed(), outcome.is_some());
         Ok(outcome.unwrap_or_default())
     }
 

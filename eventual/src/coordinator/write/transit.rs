@@ -98,7 +98,7 @@ impl Transit {
             it = self.logs.propose(replica.range, &proposal, started + COMMIT_TIMEOUT_MAX) => it.is_ok(),
             () = sleep_while_running(replica.log_latency.timeout(COMMIT_TIMEOUT)) => false,
         };
-        replica.log_latency.record(is_committed.then(|| started.elapsed()));
+        replica.log_latency.record(started.elapsed(), is_committed);
         if is_committed {
             let (lag, now) =
                 (metrics::histogram!("quorate_absorption_lag_seconds"), Instant::now());
