@@ -6,7 +6,6 @@ import socket
 import socketserver
 import struct
 import threading
-import time
 
 HEADER_BYTES = 12
 TYPE_A = 1
@@ -15,22 +14,28 @@ SERVER_FAILURE, NO_SUCH_NAME = 2, 3
 
 
 class NameServer(socketserver.ThreadingUDPServer):
-    """Serves `names`, a dictionary of IPv4 addresses. `outage` is None, `failing` or `silent`."""
-
-    daemon_threads = True
+    """Serves `names`, a dictionary of IPv4 addresses. `outage` is None, `failing`, or `silent`."""
 
     def __init__(self):
         assert "HAS_OWN_NETWORK" in os.environ, "run this case with ./own-network"
         super().__init__(("127.0.0.1", 53), _Handler)
-        self.names, self.outage, self.delay_seconds = {}, None, 0
+        self.names, self.recovery = {}, threading.Event()
+        self.recover()
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
         return self
 
     def __exit__(self, *exception):
+        self.recover()
         self.shutdown()
         self.server_close()
+
+    def recover(self):
+        """Ends the outage and the delay, also for the queries that wait."""
+        self.outage, self.delay_seconds = None, 0
+        ended, self.recovery = self.recovery, threading.Event()
+        ended.set()
 
     def response_to(self, query):
         labels, end = [], HEADER_BYTES
@@ -51,8 +56,6 @@ class NameServer(socketserver.ThreadingUDPServer):
 class _Handler(socketserver.BaseRequestHandler):
     def handle(self):
         query, sender = self.request
-        if self.server.outage != "silent":
-            response = self.server.response_to(query)
-            time.sleep(self.server.delay_seconds)
-            with contextlib.suppress(OSError):  # The server is closed.
-                sender.sendto(response, self.client_address)
+        self.server.recovery.wait(None if self.server.outage == "silent" else self.server.delay_seconds)
+        with contextlib.suppress(OSError):  # The server is closed.
+            sender.sendto(self.server.response_to(query), self.client_address)

@@ -10,7 +10,7 @@ import pytest
 
 from balancer import Balancer
 from name_server import NameServer
-from processes import DEADLINE_SECONDS, DriverError, concurrently, running_drivers
+from processes import DEADLINE_SECONDS, DriverError, concurrently, eventually, running_drivers
 
 PORT = 7450
 # Each case has its own name, so that it shares no lookup with an earlier one.
@@ -30,12 +30,13 @@ class Service:
         """Closes the present addresses and their connections, and gives the nodes new ones."""
         for relay in self.relays:
             relay.close()
-        hosts = [f"127.0.{subnet}.{node}" for node in self._cluster.nodes]
-        self.relays = [
-            self._stack.enter_context(Balancer([endpoint], host, PORT))
-            for endpoint, host in zip(self._cluster.endpoints, hosts)
-        ]
-        self.name_server.names[self._name] = hosts
+        self.relays = [self.listen(node, subnet) for node in self._cluster.nodes]
+        self.name_server.names[self._name] = [relay.address.split(":")[0] for relay in self.relays]
+
+    def listen(self, node, subnet=1):
+        """Starts the relay at a node's address."""
+        endpoint = self._cluster.nodes[node]["endpoint"]
+        return self._stack.enter_context(Balancer([endpoint], f"127.0.{subnet}.{node}", PORT))
 
     def connect(self, driver, timeout_ms=20_000):
         driver("connect", endpoints=[self.endpoint], timeout_ms=timeout_ms)
@@ -50,16 +51,24 @@ class Service:
 
 
 @pytest.fixture(scope="module")
-def drivers(plain_cluster):
+def name_server():
+    with NameServer() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def drivers(plain_cluster, name_server):
+    """They stop before the name server, because Node.js does not exit during a lookup."""
     with running_drivers(plain_cluster) as started:
         started[0]("put", "default", key="greeting", value="hello", level="eventual:all")
         yield started
 
 
 @pytest.fixture
-def service(plain_cluster):
+def service(plain_cluster, name_server):
     with contextlib.ExitStack() as stack:
-        yield Service(plain_cluster, stack.enter_context(NameServer()), stack)
+        stack.callback(name_server.recover)
+        yield Service(plain_cluster, name_server, stack)
 
 
 def read(driver, **options):
@@ -67,8 +76,13 @@ def read(driver, **options):
 
 
 def connect_and_read(service, drivers, **options):
+    def is_served(driver):
+        # With a short timeout, a read can fail while the cluster recovers from an earlier case.
+        with contextlib.suppress(DriverError):
+            return driver("get", "default", key="greeting") == "hello"
+
     concurrently(lambda driver: service.connect(driver, **options), drivers)
-    concurrently(lambda driver: driver.expect("get", "hello", keyspace="default", key="greeting"), drivers)
+    concurrently(lambda driver: eventually(lambda: (driver, is_served(driver)), (driver, True)), drivers)
 
 
 def test_clients_start_at_different_addresses(service, drivers):
@@ -84,14 +98,15 @@ def test_clients_start_at_different_addresses(service, drivers):
 
 
 @pytest.mark.parametrize("outage", ["failing", "silent"])
-def test_clients_fail_over_while_the_name_server_is_down(service, drivers, outage):
+def test_clients_fail_over_while_the_name_server_is_down(plain_cluster, service, drivers, outage):
     service.publish()
-    connect_and_read(service, drivers, timeout_ms=4000)  # Less than the timeout of a lookup.
-    service.name_server.outage = outage
-    for relay in service.relays[:-1]:
+    for relay in service.relays[1:]:
         relay.close()
-    service.relays[-1].disconnect()
-    concurrently(read, drivers)
+    connect_and_read(service, drivers)
+    service.name_server.outage = outage
+    service.relays[1:] = [service.listen(node) for node in list(plain_cluster.nodes)[1:]]
+    with plain_cluster.partitioned(1):
+        concurrently(read, drivers)
 
 
 def test_a_connection_stays_until_its_replacement_works(plain_cluster, service, drivers):
