@@ -1,5 +1,6 @@
-//! Runs every command of the README and the getting-started guide against `quorate dev`, and compares its
-//! output with the page. The cluster uses free ports; `tests/first-start` covers the default ones.
+//! Runs every command of the README, the getting-started guide and the consistency reference against
+//! `quorate dev`, and compares its output with the page. The cluster uses free ports; `tests/first-start`
+//! covers the default ones.
 
 use std::time::{Duration, Instant};
 
@@ -133,6 +134,11 @@ async fn readme_works_as_shown() {
 #[tokio::test]
 async fn getting_started_works_as_shown() {
     follow_page("docs/guide/getting-started.md").await;
+}
+
+#[tokio::test]
+async fn consistency_reference_works_as_shown() {
+    follow_page("docs/reference/consistency.md").await;
 }
 
 #[test]
