@@ -62,8 +62,8 @@ pub enum EventualError {
         /// The number of responses received.
         responded: usize,
     },
-    /// A request had too little time left for its next page. No effect.
-    #[error("the request timed out before its next page was read")]
+    /// A request had too little time left for its next step. No effect.
+    #[error("the request timed out")]
     TimedOut,
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(

@@ -34,6 +34,8 @@ pub struct RetryTimes {
     pub latest: Timestamp,
     /// The timestamp of the retry's value.
     pub timestamp: Timestamp,
+    /// Until this time by the local clock, some node would take a delayed first attempt for a new write.
+    pub prompt_until: Timestamp,
 }
 
 impl AttemptKind {

@@ -24,6 +24,9 @@ use crate::request::{AttemptKind, Fallback, WriteRequest};
 /// Longest wait for the other nodes, in addition to the round trip to the farthest one.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The tolerated lateness of an attempt, and the offsets of a client's clock and of a node's.
+const WAIT_MAX: Duration = CLOCK_OFFSET_MAX.saturating_mul(3);
+
 /// Reads keys for a search. The coordinator provides it.
 pub(crate) trait KeyAccess {
     /// Reads a key on a node, which may be this one. `None` if that fails.
@@ -61,6 +64,7 @@ impl Retries {
     ///
     /// # Errors
     /// [`EventualError::RetryUnknown`] if the nodes may have forgotten one, or a delayed one could look like a new write.
+    /// [`EventualError::TimedOut`] if that stays so until the request's deadline.
     pub(crate) async fn search(
         &self,
         keys: &impl KeyAccess,
@@ -104,7 +108,23 @@ impl Retries {
             probe!("retry: too old to be recognized");
             return Err(EventualError::RetryUnknown);
         }
+        self.outwait_first_attempt(request).await?;
         Ok(unknown)
+    }
+
+    /// Delays a retry that some node has not heard of, until that node would recognize the first attempt as late.
+    /// Otherwise that attempt could erase a write that follows the retry.
+    async fn outwait_first_attempt(&self, request: &WriteRequest) -> Result<(), EventualError> {
+        let AttemptKind::Retry(times) = request.attempt else { return Ok(()) };
+        let wait = times.prompt_until.saturating_duration_since(self.host.peers.expiry_clock().now);
+        // A context already limits what any attempt replaces.
+        if wait.is_zero() || request.seen.is_some() {
+            return Ok(());
+        }
+        probe!("retry: waited until its first attempt would be late");
+        let until = Instant::now() + wait.min(WAIT_MAX);
+        tokio::time::sleep_until(until.min(request.last_deadline())).await;
+        if until < request.last_deadline() { Ok(()) } else { Err(EventualError::TimedOut) }
     }
 
     /// Whether a write that is not marked as a retry is one, as far as this node knows.

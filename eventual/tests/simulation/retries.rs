@@ -39,6 +39,7 @@ fn put_request(world: &World, first_tried: Timestamp, is_retry: bool) -> WriteRe
     let timestamp = world.network.now();
     let (age, latest) = (timestamp.saturating_duration_since(first_tried), first_tried);
     let times = RetryTimes {
+        prompt_until: Timestamp::ZERO,
         age,
         is_clock_ahead: false,
         earliest: first_tried,

@@ -59,11 +59,14 @@ impl EventualPath {
             latest = latest.min(time.saturating_add(CLOCK_OFFSET_MAX));
             likely = latest;
         }
+        let claimed = id.trusted_time.filter(|_| id.retry_age.is_some());
+        let prompt_until = claimed.map(|it| it.saturating_add(CLOCK_OFFSET_MAX + bounded(may_lag)));
         AttemptKind::Retry(RetryTimes {
             age,
             is_clock_ahead: matches!(id.stamp, Stamp::Ahead(_)),
             earliest: first_tried.saturating_sub(bounded(may_lag)),
             latest: latest.saturating_add(bounded(may_lead)),
+            prompt_until: prompt_until.unwrap_or(Timestamp::ZERO),
             timestamp: likely.saturating_sub(bounded(lags)),
         })
     }

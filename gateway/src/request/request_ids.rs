@@ -30,6 +30,8 @@ pub struct WriteId {
     pub retry_age: Option<Duration>,
     /// What the client claims about the time of its first attempt.
     pub(crate) stamp: Stamp,
+    /// That time before any correction, if the client's clock is trusted. It may be ahead of this node's.
+    pub(crate) trusted_time: Option<Timestamp>,
 }
 
 /// The time of a write's first attempt, as its client has sent it.
@@ -90,6 +92,7 @@ impl WriteId {
             is_generated: false,
             retry_age: id.retry_age_us.filter(|age| *age > 0).map(Duration::from_micros),
             stamp,
+            trusted_time: matches!(stamp, Stamp::Trusted(_)).then_some(claimed),
         }
     }
 
@@ -136,7 +139,14 @@ impl RequestIds {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let client = ClientId(self.base | (count % CLIENT_IDS));
         let id = RequestId { client, sequence: count / CLIENT_IDS + 1 };
-        WriteId { id, first_tried, is_generated: true, retry_age: None, stamp: Stamp::Unmarked }
+        WriteId {
+            id,
+            first_tried,
+            is_generated: true,
+            retry_age: None,
+            stamp: Stamp::Unmarked,
+            trusted_time: None,
+        }
     }
 }
 
@@ -160,7 +170,11 @@ pub(crate) fn request_id_to_wire(write_id: &WriteId) -> Option<v1::RequestId> {
 pub(crate) fn forwarded_request_id(write_id: &WriteId) -> Option<v1::RequestId> {
     let id = request_id_to_wire(write_id)?;
     let (time, clock) = match write_id.stamp {
-        Stamp::Trusted(time) => (time, v1::ClientClock::Corrected),
+        // The coordinator of a retry must know for how long the first attempt looks prompt.
+        Stamp::Trusted(time) => {
+            let claimed = write_id.trusted_time.filter(|_| write_id.retry_age.is_some());
+            (claimed.unwrap_or(time), v1::ClientClock::Corrected)
+        }
         Stamp::Ahead(time) => (time, v1::ClientClock::Estimated),
         Stamp::Untrusted(time) | Stamp::Skewed(time) if write_id.retry_age.is_none() => {
             (time, v1::ClientClock::Unspecified)

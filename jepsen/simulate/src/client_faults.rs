@@ -4,20 +4,17 @@
 //! The client library has one environment per thread, so the faults of one client are in a task-local value.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::Timestamp;
-use tokio::time::Instant;
 
-use crate::history::Violation;
 use crate::plan::one_of;
 use crate::settings::Settings;
 
-/// The range of the time for which a first attempt is held. It starts just above the 500 ms that nodes tolerate.
+/// The range of the time for which a first attempt is held.
 pub(crate) const HOLD_TIMES: (Duration, Duration) =
-    (Duration::from_millis(510), Duration::from_secs(10));
+    (Duration::from_millis(50), Duration::from_secs(10));
 /// The percentage of writes whose first attempt is held, with the setting `late-attempts`.
 pub(crate) const HOLD_PERCENT: u64 = 10;
 /// The percentage of writes whose response is lost, with the setting `lost-responses`.
@@ -27,27 +24,6 @@ pub(crate) const BREAK_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The errors of wrong clocks, on both sides of the 500 ms that nodes tolerate.
 const CLOCK_ERRORS_MS: [i64; 7] = [80, 300, 480, 1_000, 4_000, 60_000, 900_000];
 const WRONG_CLOCKS_PERCENT: u64 = 60;
-
-/// Marks a violation that the known failure `fast-client-clock-hides-late-attempt` can explain.
-pub(crate) const DISGUISED_NOTE: &str = " (with a late attempt that looked prompt)";
-
-/// The attempts that load balancers have held.
-#[derive(Default)]
-pub(crate) struct HeldAttempts {
-    /// When the last one will have ended.
-    pub(crate) end: Option<Instant>,
-    /// The keys of eventual writes that looked prompt to a node because clocks differed, as in [`Violation::key`].
-    pub(crate) disguised_keys: BTreeSet<String>,
-}
-
-impl HeldAttempts {
-    /// Adds [`DISGUISED_NOTE`] to a violation of such a key.
-    pub(crate) fn annotate(&self, violation: &mut Violation) {
-        if violation.key.as_ref().is_some_and(|it| self.disguised_keys.contains(it)) {
-            violation.text += DISGUISED_NOTE;
-        }
-    }
-}
 
 tokio::task_local! {
     static CLIENT: ClientState;

@@ -17,12 +17,7 @@ pub struct KnownFailure {
 }
 
 /// All known failures.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    name: "fast-client-clock-hides-late-attempt",
-    issue: "Fewer ways to write",
-    description: "A first attempt that is up to 1 s late erases later writes if its client's clock is up to 500 ms ahead.",
-    text: "(with a late attempt that looked prompt)",
-}];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[];
 
 /// A violation that a known failure explains.
 #[derive(Clone, Debug)]

@@ -17,10 +17,9 @@ use quorate_jepsen::levels::{Call, Health, Period, violations};
 use quorate_levels::{ClientFaults, HISTORY, Harness, Keyspace, PendingCall, Worker, Workload};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::chain;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use tokio::time::{Instant, sleep};
 
-use crate::client_faults::{ClockError, DISGUISED_NOTE, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
+use crate::client_faults::{ClockError, HOLD_PERCENT, HOLD_TIMES, LOSS_PERCENT};
 use crate::client_network::ClientNetwork;
 use crate::exemptions::Exemption;
 use crate::faults::inject;
@@ -66,16 +65,12 @@ struct Cluster {
     may_hold: AtomicBool,
     period: Mutex<Period>,
     calls: Mutex<Vec<Call>>,
-    /// The start times of the calls whose held attempt looked prompt, because the client's clock was ahead.
-    disguised: Mutex<Vec<u64>>,
 }
 
 /// The simulated cluster, as one worker sees it.
 struct WorkerHarness {
     cluster: Arc<Cluster>,
     clock: ClockError,
-    /// For how long the first attempt of the current call is held.
-    hold: Mutex<Option<Duration>>,
 }
 
 fn address(node: u64) -> String {
@@ -122,7 +117,6 @@ impl Harness for WorkerHarness {
     }
 
     fn send<'a>(&self, call: PendingCall<'a>, hold: Option<Duration>) -> PendingCall<'a> {
-        *self.hold.lock() = hold;
         Box::pin(self.clock.scope(hold, call))
     }
 
@@ -140,15 +134,6 @@ impl Harness for WorkerHarness {
             call.failure.is_none() && !call.writes.is_empty(),
             Situation::WriteAcknowledged,
         );
-        let tolerance = CLOCK_OFFSET_MAX + Duration::from_millis(ahead_ms.max(0).cast_unsigned());
-        if self
-            .hold
-            .lock()
-            .take()
-            .is_some_and(|hold| hold <= tolerance && tolerance <= CLOCK_OFFSET_MAX * 2)
-        {
-            self.cluster.disguised.lock().push(call.start_ns);
-        }
         self.cluster.calls.lock().push(call);
     }
 }
@@ -174,7 +159,6 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
         may_hold: AtomicBool::new(world.plan.settings.holds_attempts),
         period: Mutex::default(),
         calls: Mutex::default(),
-        disguised: Mutex::default(),
     });
     let workload = Arc::new(Workload::new(&[one_of(&mut rng, &Keyspace::OPTIONAL)]));
     let clocks = SeededRng::new(world.plan.execution_seed ^ 0xc11e);
@@ -191,11 +175,8 @@ pub(crate) async fn run(world: &SharedWorld) -> (u64, Vec<Violation>) {
     let found = violations(&calls, &mut Budget::unbounded()).expect("the budget has no limit");
     let found = found.iter().map(|it| {
         let calls: Vec<_> = it.calls.iter().map(ToString::to_string).collect();
-        let is_disguised =
-            it.calls.iter().any(|it| run.cluster.disguised.lock().contains(&it.start_ns));
-        let note = if is_disguised { DISGUISED_NOTE } else { "" };
         Violation::other(format!(
-            "{}: {}{note}\n    {}",
+            "{}: {}\n    {}",
             it.guarantee.name(),
             it.summary,
             calls.join("\n    ")
@@ -282,11 +263,7 @@ impl Run {
     fn worker(&mut self) -> Worker {
         let clock = ClockError::random(&self.world.plan.settings, &mut self.clocks);
         self.world.reach_if(clock.ahead_ms != 0, Situation::WrongClientClock);
-        let harness = Arc::new(WorkerHarness {
-            cluster: self.cluster.clone(),
-            clock,
-            hold: Mutex::default(),
-        });
+        let harness = Arc::new(WorkerHarness { cluster: self.cluster.clone(), clock });
         Worker::new(self.workload.clone(), harness, self.rng.next_u64())
     }
 

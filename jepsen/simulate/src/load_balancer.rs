@@ -14,14 +14,10 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use prost::Message;
 use quorate_client::{InProcess, Request, Response};
-use quorate_cluster::environment::Clock;
 use quorate_gateway::request::deadline;
 use quorate_gateway::request::handler::Handler;
 use quorate_gateway::{WatchService, status_of};
 use quorate_proto::v1::watch_server::WatchServer;
-use quorate_proto::v1::{self, operation::Operation};
-use quorate_types::Timestamp;
-use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_workloads::Random;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -94,22 +90,6 @@ fn encode(message: &impl Message) -> http::Response<Body> {
     http::Response::new(Body::new(body))
 }
 
-/// The keys that a write may change at an eventual level, each prefixed with its keyspace.
-fn eventual_keys(request: &Request) -> Vec<String> {
-    let rungs = request.consistency().map(|it| it.rungs.as_slice()).unwrap_or_default();
-    let mut keys = Vec::from_iter(request.single_key());
-    if let Request::Batch(batch) = request {
-        keys.extend(batch.operations.iter().filter_map(|it| match it.operation.as_ref()? {
-            Operation::Put(put) => Some(&put.key[..]),
-            Operation::Delete(delete) => Some(&delete.key[..]),
-            Operation::Get(_) => None,
-        }));
-    }
-    keys.retain(|_| rungs.iter().any(|it| it.level() == v1::Level::Eventual));
-    let keyspace = request.keyspace().unwrap_or_default();
-    keys.iter().map(|key| format!("{keyspace}/{}", key.escape_ascii())).collect()
-}
-
 async fn watch(
     world: &SharedWorld,
     at: usize,
@@ -139,18 +119,10 @@ impl LoadBalancer {
         let may_hold = self.holds_attempts && world.truth.lock().are_clocks_in_bounds();
         if may_hold && occurs(HOLD_PERCENT) {
             let hold = self.random.lock().between(HOLD_TIMES.0, HOLD_TIMES.1);
-            let end = world.held_attempts.lock().end.max(Some(sent + hold + timeout));
-            world.held_attempts.lock().end = end;
+            let end = (*world.held_until.lock()).max(Some(sent + hold + timeout));
+            *world.held_until.lock() = end;
             tokio::spawn(async move {
                 sleep(hold).await;
-                let first_tried = Timestamp(id.map_or(0, |it| it.first_tried));
-                let looks_prompt = |at| {
-                    world.clock(at).now().saturating_duration_since(first_tried) <= CLOCK_OFFSET_MAX
-                };
-                // Nodes tolerate that offset of the client's clock and of their own.
-                if hold <= CLOCK_OFFSET_MAX * 3 && world.all().any(looks_prompt) {
-                    world.held_attempts.lock().disguised_keys.extend(eventual_keys(&request));
-                }
                 world.reach(Situation::AttemptHeld);
                 world.serve_unanswered(at, timeout, request, sent).await;
             });

@@ -184,7 +184,6 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
         calls,
     };
     violations.extend(world.violations().into_iter().map(Violation::other));
-    violations.iter_mut().for_each(|it| world.held_attempts.lock().annotate(it));
     let exemptions = world.exemptions.lock().clone();
     world.stop_all();
     violations.extend(leaked_tasks(world).await.map(Violation::other));
@@ -255,7 +254,7 @@ async fn run_phases(world: &SharedWorld, workers: &mut [Workers]) {
         world.report_inconclusive("only the initial data was written".to_owned());
     }
     world.heal_all().await;
-    let held_until = world.held_attempts.lock().end;
+    let held_until = *world.held_until.lock();
     if let Some(time) = held_until {
         tokio::time::sleep_until(time).await;
     }

@@ -26,7 +26,6 @@ use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{RangeId, batches};
 use tokio::time::Instant;
 
-use crate::client_faults::HeldAttempts;
 use crate::cluster::{Cluster, READY_TIMEOUT, wait_until};
 use crate::exemptions::{Exemption, ExemptionCounts};
 use crate::faults::{Fault, Part, ScheduledFault, permanent_fault};
@@ -86,7 +85,8 @@ pub(crate) struct World {
     pub(crate) lost: OnceLock<usize>,
     /// When all nodes had finished the upgrade, in a run that has one.
     pub(crate) upgraded_at: OnceLock<Instant>,
-    pub(crate) held_attempts: Mutex<HeldAttempts>,
+    /// When the last attempt that a load balancer has held will have ended.
+    pub(crate) held_until: Mutex<Option<Instant>>,
     pub(crate) milestones: Arc<Milestones>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
@@ -211,7 +211,7 @@ impl World {
             exemptions: Mutex::default(),
             lost: OnceLock::new(),
             upgraded_at: OnceLock::new(),
-            held_attempts: Mutex::default(),
+            held_until: Mutex::default(),
             inconclusive: Mutex::default(),
             milestones,
             partitions: Mutex::default(),

@@ -261,7 +261,7 @@ impl Writer {
             request.await_disk(self.host.log.ready()).await?;
         }
         // The primaries may have changed during these waits. A new one must get the write, here or when it fills.
-        if placement.change.is_pending {
+        if placement.change.is_pending || may_be_repeated {
             self.place_again(request.range, placed)?;
             recount(&mut placed.rungs, &placed.placement)?;
         }

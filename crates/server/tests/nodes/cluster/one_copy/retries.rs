@@ -385,6 +385,30 @@ fn a_late_first_attempt_erases_nothing_on_a_node_that_is_cut_off_from_its_retry(
 }
 
 #[test]
+fn a_first_attempt_that_would_look_prompt_erases_nothing_after_its_retry() {
+    for ahead_us in [0, 450_000] {
+        with_cluster(45, async |world| {
+            let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+            let isolated = keyspace.followers[0];
+            world.isolate(isolated);
+            sleep(SETTLE).await;
+            let mut id =
+                v1::RequestId { clock: v1::ClientClock::Estimated.into(), ..keyspace.new_id() };
+            id.first_tried += ahead_us;
+            sleep(Duration::from_millis(100)).await;
+            let retry = v1::RequestId { retry_age_us: Some(100_000), ..id };
+            keyspace
+                .send(keyspace.leader, "k", Update::Delete, "eventual:one", retry)
+                .await
+                .unwrap();
+            keyspace.write(isolated, "k", put("newer"), "eventual:one").await;
+            _ = keyspace.send(isolated, "k", Update::Delete, "eventual:one", id).await;
+            assert_eq!(keyspace.settled("k").await, ["newer"], "{ahead_us}");
+        });
+    }
+}
+
+#[test]
 fn a_retry_from_a_clock_that_is_ahead_succeeds_only_if_all_nodes_hear_of_it() {
     with_cluster(48, async |world| {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
