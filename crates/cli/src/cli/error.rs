@@ -234,7 +234,10 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
         Reason::LevelNotServed => {
             Some("`quorate keyspace show NAME` shows the mode; `--level` selects another level")
         }
-        Reason::ValueTooLong | Reason::KeyTooLong => {
+        Reason::KeyTooLong => {
+            Some("`quorate keyspace alter NAME --key-max-bytes N` sets the limit, up to 4 KiB")
+        }
+        Reason::ValueTooLong => {
             Some("`quorate keyspace alter NAME --value-max-bytes N` sets the limit, up to 16 MiB")
         }
         Reason::RangesSpanned => Some(
