@@ -156,6 +156,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
             "eventual:local" => v1::Copies::Local,
             "eventual:local_quorum" => v1::Copies::LocalQuorum,
             "eventual:all" => v1::Copies::All,
+            "eventual:2" => v1::Copies::Count,
             _ => v1::Copies::Unspecified,
         };
         let (level, staleness_max_ms) = match name.split_once(':') {
@@ -171,6 +172,7 @@ pub fn level(text: &str) -> Option<v1::Consistency> {
             staleness_max_ms,
             budget_ms,
             copies: copies as i32,
+            copies_count: if copies == v1::Copies::Count { 2 } else { 0 },
             strict,
             ..v1::Rung::default()
         }

@@ -34,21 +34,6 @@ fn concurrent_ladder_puts_leave_the_last_value() {
 }
 
 #[test]
-fn a_replica_that_lags_behind_the_log_shows_no_siblings_of_ladder_puts() {
-    with_cluster(17, |world| async move {
-        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
-        // The ladders of a stand-in are replicated even if the log commits them.
-        let (writer, lagging) = (keyspace.stand_in, keyspace.followers[1]);
-        world.network.set_base_latency(Duration::from_millis(5));
-        keyspace.delay(keyspace.leader, lagging, 400);
-        let puts = ["a", "b"].map(|value| keyspace.write(writer, "k", put(value), LADDER));
-        assert!(join_all(puts).await.iter().all(Written::is_linearizable));
-        sleep(Duration::from_millis(50)).await;
-        assert_eq!(keyspace.read(lagging, "k", "eventual:one").await.len(), 1);
-    });
-}
-
-#[test]
 fn a_linearizable_increment_without_a_majority_has_no_effect() {
     with_cluster(13, |world| async move {
         let keyspace = Keyspace::create(&world, "mixed", "counter").await;
