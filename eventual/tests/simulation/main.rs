@@ -16,6 +16,7 @@ mod deletes;
 mod expiry;
 mod flapping;
 mod large_keys;
+mod memory;
 mod merkle;
 mod network;
 mod oracle;
