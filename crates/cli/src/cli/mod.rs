@@ -303,8 +303,11 @@ impl Drop for DetachedRuntime {
 /// woken task first, which takes each request through the whole code path alone. In FIFO order, waiting
 /// requests pass each stage together, using less CPU time. Requires the flag in `.cargo/config.toml`.
 fn server_runtime_builder() -> Builder {
-    #[cfg_attr(not(tokio_unstable), allow(unused_mut))]
+    // A thread that blocks hands its tasks to another one, so dozens of threads take turns as workers. While such a
+    // thread lives, the allocator keeps a page of 4 MiB for each size of large value that it has allocated.
+    const IDLE_THREAD_LIFETIME: std::time::Duration = std::time::Duration::from_millis(10);
     let mut builder = Builder::new_multi_thread();
+    builder.thread_keep_alive(IDLE_THREAD_LIFETIME);
     #[cfg(tokio_unstable)]
     builder.disable_lifo_slot();
     builder
