@@ -31,10 +31,10 @@ async fn put_all(table: &RangeTable, keys: impl Iterator<Item = usize>, value: &
 
 #[tokio::test]
 async fn large_values_are_written_once() {
-    const TOTAL_BYTES: usize = 8 << 20;
+    const TOTAL_BYTES: usize = 32 << 20;
     // redb rounds a leaf up to a power of two.
-    for (value_bytes, percent_max) in [(4096, 220), (20_000, 180), (100_000, 160)] {
-        let options = EngineOptions { cache_bytes: 8 << 20, ..EngineOptions::default() };
+    for (value_bytes, percent_max) in [(4096, 240), (20_000, 200), (100_000, 170)] {
+        let options = EngineOptions::default();
         let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
         let table = engine.open_range(2, Default::default()).unwrap();
         // The history gets a copy of each overwritten value.

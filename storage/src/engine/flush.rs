@@ -423,7 +423,7 @@ struct RowWriter<'f, 't> {
     appends: Vec<(&'f [u8], Vec<u8>)>,
     /// Assumes that each row that is written in place is on a different page.
     copied_bytes: u64,
-    /// The size of the new keys and records.
+    /// The size of the new rows. redb rounds the leaf of a large one up to a power of two.
     row_bytes: usize,
 }
 
@@ -448,7 +448,7 @@ impl<'f> RowWriter<'f, '_> {
             Some(version) => {
                 to_record(version, slots.newest().author).encode(key, &mut self.buffer);
                 let bytes = key.len() + self.buffer.len();
-                self.row_bytes += bytes;
+                self.row_bytes += bytes.next_power_of_two();
                 if self.target == Target::DeltaRun && bytes <= delta::DELTA_ROW_BYTES_MAX {
                     self.appends.push((key, self.buffer.clone()));
                     if delta::needs_previous_record(key, slots, self.floor, self.index.indexes()) {

@@ -160,8 +160,8 @@ pub struct EngineOptions {
 const RECORDS_PER_BLOCK: usize = 16;
 
 /// A step of a flush fills this fraction of its file's cache. redb buffers writes in half of the cache, and
-/// rounds a large leaf up to a power of two.
-const FLUSH_STEP_CACHE_DIVISOR: usize = 8;
+/// evicts from each of its 131 stripes separately.
+const FLUSH_STEP_CACHE_DIVISOR: usize = 16;
 /// Each step adds a history run, so a tiny cache does not shorten the steps below this.
 const FLUSH_STEP_BYTES_MIN: usize = 64 << 10;
 
