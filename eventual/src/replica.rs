@@ -80,8 +80,9 @@ const META_CLOCK: &[u8] = b"clock";
 const META_FILLED: &[u8] = b"filled";
 /// Key in the table's metadata that is present while the replica is an unfinished copy.
 const META_COPY: &[u8] = b"copy";
-/// Most records that one step settles. The maintenance task settles the rest.
+/// Most records that one step settles, and the size at which it stops. The maintenance task settles the rest.
 const SETTLE_KEYS_MAX: usize = 256;
+const SETTLE_BYTES_MAX: usize = 256 << 10;
 /// The WAL is purged once this many of its entries are durable in the table.
 const PURGE_ENTRIES: u64 = 4_096;
 
@@ -250,6 +251,11 @@ fn dead_dots(record: &Record, clock: &Clock, dots: impl Iterator<Item = Dot>) ->
 /// Whether a changed record has a value with one of these dots.
 fn revives(changed: Option<&Record>, dead: &BTreeSet<Dot>) -> bool {
     changed.is_some_and(|record| record.live().any(|(dot, _)| dead.contains(dot)))
+}
+
+/// The size of a record's values.
+fn payload_bytes(record: &Record) -> usize {
+    record.live().map(|(_, value)| value.payload.len()).sum()
 }
 
 /// When the first value of a record expires.
@@ -550,13 +556,18 @@ impl Replica {
         if state.unsettled.is_empty() {
             return;
         }
+        let mut bytes = 0;
         for key in state.unsettled.due(&state.clock, Batch::Cleanup.size(SETTLE_KEYS_MAX)) {
+            if bytes >= SETTLE_BYTES_MAX {
+                return;
+            }
             if except == Some(&key) {
                 continue;
             }
             // The clock has already changed, so an error on another key must not fail the step.
             match self.row(&key) {
                 Ok(before) => {
+                    bytes += payload_bytes(&before.record);
                     let after = settle(&state.clock, &before.record);
                     self.put_record(state, &key, &before, after.as_ref(), index, changes);
                 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_types::causal::{Actor, Clock, Dots, KeyState, Record};
 
+use super::clock_growth::JoinedRows;
 use super::{Replica, State, SyncHandle};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
@@ -104,16 +105,15 @@ impl Replica {
             let position = if state.is_copy { 0 } else { steps.len() };
             steps.insert(position, Step::Filled);
         }
-        let mut overlay_keys = Vec::new();
+        let mut joined = JoinedRows::default();
         if self.has_log() && inherits_clock {
-            (overlay_keys, _) = self.join_committed(state, false)?;
+            joined = self.join_committed(state, false)?.unwrap_or_default();
         }
-        let mut entries = Vec::new();
         let staged = steps.iter().try_for_each(|step| {
-            entries.extend(self.stage_step(state, step)?);
+            joined.entries.extend(self.stage_step(state, step)?);
             Ok(())
         });
-        let _: SyncHandle = self.finish_clock_growth(state, overlay_keys, entries);
+        let _: SyncHandle = self.finish_clock_growth(state, joined);
         staged
     }
 

@@ -9,7 +9,9 @@ use quorate_types::batches::Batch;
 use quorate_types::causal::{Clock, ExpiryRule, Record};
 use quorate_types::{ExpiryClock, Timestamp, probe};
 
-use super::{META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
+use super::{
+    META_CLOCK, META_COPY, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry, payload_bytes,
+};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
 use crate::replica::rows::RowKeys;
@@ -18,8 +20,11 @@ use crate::replica::rows::RowKeys;
 /// this long: that rest may never expire, and may be deleted.
 const RECHECK_MICROSECONDS: u64 = 3_600_000_000;
 
-/// Most keys in one expiry step.
+/// Most keys in one expiry step, and the size of their records at which it is full.
 const EXPIRED_KEYS_MAX: usize = 256;
+const EXPIRED_BYTES_MAX: usize = 4 << 20;
+/// Settling rewrites whole records, so it pauses once flushes start, at this share of the memtables' memory.
+const SETTLE_MEMORY_PERCENT_MAX: usize = 50;
 
 /// Flushed WAL entries are purged once they have this size, or the smaller one if the WAL is kept compact.
 const PURGE_BYTES: u64 = 1 << 20;
@@ -52,8 +57,9 @@ fn is_due_by_revision_time(record: &Record, clock: ExpiryClock, rule: ExpiryRule
 
 impl Replica {
     /// Settles all records that are due. In repair, an unsettled record differs from a peer's settled one.
+    /// While memory is scarce, it leaves the rest to a later call.
     pub(crate) async fn settle_all(&self) -> Result<(), EventualError> {
-        while self.settle_batch()? {
+        while self.settle_batch()? && !self.table.must_wait(SETTLE_MEMORY_PERCENT_MAX) {
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -129,7 +135,14 @@ impl Replica {
         }
         let state = &mut *self.state.lock();
         let rows = self.expired(state, deadline)?;
-        let keys: Vec<Bytes> = rows.iter().map(RowKeys::key_of_expiry).collect();
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for key in rows.iter().map(RowKeys::key_of_expiry) {
+            bytes += payload_bytes(&self.row(&key)?.record);
+            keys.push(key);
+            if bytes >= EXPIRED_BYTES_MAX {
+                break;
+            }
+        }
         if keys.is_empty() {
             return Ok(false);
         }

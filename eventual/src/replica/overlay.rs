@@ -496,11 +496,11 @@ impl Replica {
         if were_rows_trimmed || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
-        let (keys, mut entries) =
-            self.join_committed(state, !is_planted(Bug::MergeClockWithStaleRows))?;
+        let should_join = !is_planted(Bug::MergeClockWithStaleRows);
+        let Some(mut joined) = self.join_committed(state, should_join)? else { return Ok(None) };
         let merged = self.stage_step(state, &Step::Merge { clock })?;
-        entries.extend(merged);
-        Ok(Some(self.finish_clock_growth(state, keys, entries)))
+        joined.entries.extend(merged);
+        Ok(Some(self.finish_clock_growth(state, joined)))
     }
 
     /// The next absorption entry, with at most `keys_max` keys. `None` if there is nothing to propose.
