@@ -133,7 +133,9 @@ impl EtcdStore {
 /// Converts a gateway error to a status. Uses etcd's message where there is one, because clients match on it.
 pub(super) fn to_etcd_status(error: GatewayError) -> Status {
     let message = match &error {
-        GatewayError::Overloaded { .. } => errors::too_many_requests().message().to_owned(),
+        GatewayError::Overloaded { .. } | GatewayError::NoCpuTime => {
+            errors::too_many_requests().message().to_owned()
+        }
         GatewayError::Access(AccessError::Unauthenticated) => return errors::user_empty(),
         GatewayError::Access(AccessError::BadPassword) => return errors::auth_failed(),
         // The status details name the missing permission.

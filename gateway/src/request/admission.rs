@@ -148,7 +148,7 @@ impl Admission {
         deadline: Instant,
     ) -> Result<RequestPermit, GatewayError> {
         let mut permit = self.admit(bytes)?;
-        permit.turn = match self.gate.try_enter() {
+        permit.turn = match self.gate.try_enter()? {
             // Boxed: this is rare, and would enlarge the future of every request.
             None => Some(Box::pin(self.gate.wait(deadline)).await?),
             turn => turn,

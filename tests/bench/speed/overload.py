@@ -43,7 +43,7 @@ def pipeline_load(cluster: Cluster) -> Load:
         command = cluster.command("bench", *options, "--duration", f"{seconds}s")
         report = subprocess.run(command, capture_output=True, check=False).stdout
         # There is no report if nothing succeeds.
-        return float(json.loads(report).get("ops_per_s", 0)) if report else 0.0
+        return int(json.loads(report).get("ops", 0)) / seconds if report else 0.0
 
     return run
 

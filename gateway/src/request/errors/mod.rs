@@ -36,6 +36,8 @@ pub use wire::status_of;
 pub const ERROR_DOMAIN: &str = "quorate";
 /// The retry delay for a client that was rejected because of overload.
 pub(crate) const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The retry delay after a lack of CPU time. Each refusal takes some too, and older clients have no retry budget.
+const NO_CPU_TIME_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
 pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ranges or replicas that one error lists.
@@ -299,6 +301,9 @@ pub enum GatewayError {
         /// No effect, unless the request was executed and only its response was dropped.
         effect: Effect,
     },
+    /// The gate has refused the request. No effect.
+    #[error("the node lacks the CPU time for more requests; retry later")]
+    NoCpuTime,
     /// The response would exceed its size limit. Not retryable as it stands.
     #[error("the response exceeds the limit of {RESPONSE_MAX_BYTES} bytes; {advice}")]
     ResponseTooLarge {
@@ -496,6 +501,7 @@ impl GatewayError {
             | Self::TopologyUnknown => Code::DeadlineExceeded,
             Self::DiskFull(_)
             | Self::Overloaded { .. }
+            | Self::NoCpuTime
             | Self::QuotaExceeded { .. }
             | Self::LeaseLimit { .. } => Code::ResourceExhausted,
             Self::DataLoss { .. } => Code::DataLoss,
@@ -537,7 +543,7 @@ impl GatewayError {
             | Self::Interrupted { .. } => Reason::TimedOut,
             Self::BelowWindow { .. } | Self::RequestClosed { .. } => Reason::BelowWindow,
             Self::RequestIdReused => Reason::RequestIdReused,
-            Self::Overloaded { .. } => Reason::Overloaded,
+            Self::Overloaded { .. } | Self::NoCpuTime => Reason::Overloaded,
             Self::ResponseTooLarge { .. } => Reason::ResponseTooLarge,
             Self::DiskFull(_) => Reason::DiskFull,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
@@ -569,6 +575,7 @@ impl GatewayError {
             | Self::Overloaded { effect, .. }
             | Self::ResponseTooLarge { effect, .. } => *effect,
             Self::Eventual(error) => error.effect(),
+            Self::NoCpuTime => Effect::None,
             // If the peer's effect cannot be parsed, the request may have had any effect.
             Self::Remote(error) => error.effect.parse().unwrap_or(Effect::Unknown),
             Self::DiskFull(_)
@@ -619,6 +626,7 @@ impl GatewayError {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Overloaded { .. } => Some(OVERLOAD_RETRY_AFTER),
+            Self::NoCpuTime => Some(NO_CPU_TIME_RETRY_AFTER),
             Self::Remote(error) => Some(u64::from(error.retry_after_ms))
                 .filter(|millis| *millis > 0)
                 .map(Duration::from_millis),
@@ -730,6 +738,7 @@ impl GatewayError {
             | Self::TopologyUnknown
             | Self::CatalogUnknown
             | Self::AlreadyInUse(_)
+            | Self::NoCpuTime
             | Self::TimedOut
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }

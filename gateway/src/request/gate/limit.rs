@@ -34,11 +34,12 @@ pub(super) struct Limit {
     requests: usize,
     /// The samples of the last [`TARGET_LATENCY`], and one earlier sample.
     samples: VecDeque<Sample>,
+    saturated_at: Option<Instant>,
 }
 
 impl Default for Limit {
     fn default() -> Limit {
-        Limit { requests: LIMIT_INITIAL, samples: VecDeque::new() }
+        Limit { requests: LIMIT_INITIAL, samples: VecDeque::new(), saturated_at: None }
     }
 }
 
@@ -46,6 +47,11 @@ impl Limit {
     /// The number of requests that may execute.
     pub(super) fn get(&self) -> usize {
         self.requests
+    }
+
+    /// Whether the CPU has been saturated lately. Otherwise the limit is growing, and a queue will soon be gone.
+    pub(super) fn is_saturated(&self, now: Instant) -> bool {
+        self.saturated_at.is_some_and(|at| now - at < 4 * TARGET_LATENCY)
     }
 
     /// Adjusts the limit. `scheduling_delay` is how late the sample was taken.
@@ -60,6 +66,7 @@ impl Limit {
         let completed = (sample.completed - first.completed) as f64 * share;
         let is_saturated = scheduling_delay > SCHEDULING_DELAY_MAX
             && sample.busy.saturating_sub(first.busy) >= span.mul_f64(BUSY_SHARE_MIN);
+        self.saturated_at = self.saturated_at.max(is_saturated.then_some(sample.at));
         let wanted = match (is_saturated, has_waiters) {
             (true, _) => self.requests / 2,
             (false, true) => self.requests + self.requests / 16,

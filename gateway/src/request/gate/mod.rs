@@ -1,9 +1,9 @@
 //! The gate: the one queue in which a node's requests wait for CPU time, before they have had any effect.
 //!
 //! Without it, all requests of an overloaded node would share the CPU, and all would time out. The gate lets only as many
-//! execute as can finish soon (`limit`), and refuses a request that has waited for half of its timeout. The queue is
-//! first in, first out. Once requests turn out to have waited too long to succeed, it serves the newest first for a while
-//! (adaptive LIFO).
+//! execute as can finish soon (`limit`), and refuses a request that has waited for half of its timeout. A burst
+//! may so fill a long queue. But once a request has waited in vain, the queue is kept short for a while, and further
+//! requests are refused on arrival. That is cheaper, and those that are admitted have not been abandoned yet.
 //!
 //! A request that has been executing for long waits for something else, such as a partition. It no longer counts, so it
 //! keeps no other request out. That time is counted in ticks, which are rare while the CPU is saturated.
@@ -17,9 +17,9 @@ use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use metrics::{counter, histogram};
+use metrics::{Counter, counter, histogram};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Effect, probe};
+use quorate_types::probe;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing_mutex::parkinglot::Mutex;
@@ -33,9 +33,9 @@ const TICK: Duration = Duration::from_millis(10);
 const GENERATION_TICKS: u64 = 20;
 /// The interval between searches for the waiting requests that must be refused.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
-/// The newest request may be served first for this long after one has waited in vain.
-const NEWEST_FIRST_TIME: Duration = Duration::from_secs(5);
-/// A node reports overload for this long after a request has left the queue without a turn.
+/// The queue is kept short for this long after a request has waited in vain.
+const SHEDDING_TIME: Duration = Duration::from_secs(5);
+/// A node reports overload for this long after it has refused a request, or a client has stopped waiting.
 const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// The CPU of a simulated node, on which tasks would otherwise take no time.
@@ -51,6 +51,7 @@ pub trait SimulatedCpu: Debug + Send + Sync {
 pub struct Gate {
     state: Mutex<State>,
     cpu: OnceLock<Arc<dyn SimulatedCpu>>,
+    refused: OnceLock<Counter>,
 }
 
 #[derive(Debug, Default)]
@@ -61,9 +62,9 @@ struct State {
     generation: u64,
     completed: u64,
     waiting: VecDeque<Waiter>,
-    /// When a request has last waited in vain: its client gave up, or it was admitted too late to finish.
+    /// When a request has last waited in vain: it left the queue without a turn, or got one too late to finish.
     missed_at: Option<Instant>,
-    /// When a request has last left the queue without a turn.
+    /// When a request was last refused, or abandoned in the queue.
     dropped_at: Option<Instant>,
     is_ticking: bool,
 }
@@ -113,59 +114,69 @@ impl State {
         self.executing() < self.limit.get() || is_planted(Bug::AdmitEverything)
     }
 
-    /// Whether a waiting request may still be admitted. Records why not.
+    fn is_shedding(&self, now: Instant) -> bool {
+        self.missed_at.is_some_and(|at| now - at < SHEDDING_TIME) && self.limit.is_saturated(now)
+    }
+
+    /// Whether a waiting request may still be admitted.
     fn may_admit(&mut self, waiter: &Waiter, now: Instant) -> bool {
-        let is_abandoned = waiter.admit.is_closed();
-        let is_dropped = is_abandoned || now >= waiter.refuse_at;
-        self.missed_at = self.missed_at.max(is_abandoned.then_some(now));
-        self.dropped_at = self.dropped_at.max(is_dropped.then_some(now));
-        !is_dropped
+        let is_missed = waiter.admit.is_closed() || now >= waiter.refuse_at;
+        if is_missed {
+            (self.missed_at, self.dropped_at) = (Some(now), Some(now));
+        }
+        !is_missed
     }
 
     fn admit_waiting(&mut self, now: Instant) {
-        while self.has_capacity() {
-            // A short queue is served soon in any order, and the oldest request should not starve in it.
-            let is_newest_first = self.waiting.len() > self.limit.get() / 4
-                && self.missed_at.is_some_and(|at| now - at < NEWEST_FIRST_TIME);
-            let next =
-                if is_newest_first { self.waiting.pop_back() } else { self.waiting.pop_front() };
-            let Some(waiter) = next else { return };
+        while self.has_capacity()
+            && let Some(waiter) = self.waiting.pop_front()
+        {
             if self.may_admit(&waiter, now) && waiter.admit.send(self.generation).is_ok() {
                 self.executing[0] += 1;
             }
         }
     }
 
-    fn refuse_overdue(&mut self, now: Instant) {
+    /// Refuses the requests that are overdue, and the oldest of a queue that must be short.
+    fn sweep(&mut self, now: Instant) {
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.retain(|waiter| self.may_admit(waiter, now));
+        if self.is_shedding(now) {
+            waiting.drain(..waiting.len().saturating_sub(self.limit.get()));
+        }
         self.waiting = waiting;
     }
 }
 
 impl Gate {
     /// Admits a request at once, or returns `None` if it must call [`Gate::wait`].
-    pub(super) fn try_enter(self: &Arc<Self>) -> Option<Turn> {
+    ///
+    /// # Errors
+    ///
+    /// `OVERLOADED`, without effect.
+    pub(super) fn try_enter(self: &Arc<Self>) -> Result<Option<Turn>, GatewayError> {
         if self.cpu.get().is_some() {
-            return None;
+            return Ok(None);
         }
         self.enter(&mut self.state.lock())
     }
 
-    fn enter(self: &Arc<Self>, state: &mut State) -> Option<Turn> {
+    fn enter(self: &Arc<Self>, state: &mut State) -> Result<Option<Turn>, GatewayError> {
         if !state.is_ticking && state.executing() >= LIMIT_MIN {
             state.is_ticking = true;
             tokio::spawn(self.clone().tick_while_busy());
         }
-        (state.waiting.is_empty() && state.has_capacity()).then(|| {
+        if state.waiting.is_empty() && state.has_capacity() {
             state.executing[0] += 1;
-            Turn {
-                gate: self.clone(),
-                generation: state.generation,
-                has_waited: false,
-                is_finished: false,
-            }
-        })
+            let (gate, generation) = (self.clone(), state.generation);
+            return Ok(Some(Turn { gate, generation, has_waited: false, is_finished: false }));
+        }
+        let now = Instant::now();
+        if state.waiting.len() >= state.limit.get() && state.is_shedding(now) {
+            state.dropped_at = Some(now);
+            return Err(self.refusal());
+        }
+        Ok(None)
     }
 
     /// Waits for a request's turn, for at most half of the time until `deadline`.
@@ -178,7 +189,7 @@ impl Gate {
         let (admit, admitted) = oneshot::channel();
         let turn = {
             let mut state = self.state.lock();
-            let turn = self.enter(&mut state);
+            let turn = self.enter(&mut state)?;
             if turn.is_none() {
                 let refuse_at = started + deadline.saturating_duration_since(started) / 2;
                 state.waiting.push_back(Waiter { refuse_at, admit });
@@ -201,12 +212,8 @@ impl Gate {
 
     fn refusal(&self) -> GatewayError {
         probe!("admission: request refused for lack of CPU time");
-        counter!("quorate_gateway_queue_refused_total").increment(1);
-        GatewayError::Overloaded {
-            what: "the number of requests that this node has CPU time for",
-            limit: format!("{} at a time", self.state.lock().limit.get()).into(),
-            effect: Effect::None,
-        }
+        self.refused.get_or_init(|| counter!("quorate_gateway_queue_refused_total")).increment(1);
+        GatewayError::NoCpuTime
     }
 
     /// The number of waiting requests.
@@ -214,7 +221,7 @@ impl Gate {
         self.state.lock().waiting.len()
     }
 
-    /// Whether a request has left the queue without a turn within the last five minutes.
+    /// Whether a request was refused, or abandoned in the queue, within the last five minutes.
     pub fn is_overloaded(&self) -> bool {
         self.state.lock().dropped_at.is_some_and(|at| at.elapsed() < OVERLOAD_REPORT_TIME)
     }
@@ -253,7 +260,7 @@ impl Gate {
             }
             if now - swept_at >= SWEEP_INTERVAL {
                 swept_at = now;
-                state.refuse_overdue(now);
+                state.sweep(now);
             }
             state.admit_waiting(now);
         }

@@ -1,7 +1,7 @@
 //! Tests of the gate, with a paused clock and a simulated CPU.
 
 use futures::future::join_all;
-use quorate_types::Reason;
+use quorate_types::{Effect, Reason};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -84,6 +84,6 @@ async fn requests_that_never_end_keep_no_other_out() {
     let stuck = join_all((0..2_000).map(|_| gate.wait(deadline))).await;
     assert!(stuck.iter().all(Result::is_ok));
     sleep(2 * SECOND).await;
-    assert!(gate.try_enter().is_some());
+    assert!(gate.try_enter().unwrap().is_some());
     assert!(!gate.state.lock().is_ticking, "an idle node runs no timer");
 }

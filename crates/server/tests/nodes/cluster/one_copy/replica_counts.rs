@@ -27,8 +27,12 @@ async fn start(replication: u32) -> TestCluster {
 async fn wal_bytes(world: &TestCluster, node: usize, at: &str) -> f64 {
     let total = || world.nodes.iter().map(|it| it.log().stats().bytes_written).sum::<u64>();
     let (before, value) = (total(), "v".repeat(256));
-    let put =
-        |number| world.call(node, requests::put("data", &format!("{node}/{:02}/{number:02}", at.len()), &value).at(at));
+    let put = |number| {
+        world.call(
+            node,
+            requests::put("data", &format!("{node}/{:02}/{number:02}", at.len()), &value).at(at),
+        )
+    };
     for response in join_all((0..PUTS).map(put)).await {
         let receipt = response.receipt.unwrap();
         assert_eq!((receipt.rung, &receipt.fallback[..]), (0, ""), "{at}");
