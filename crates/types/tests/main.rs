@@ -1,6 +1,7 @@
 //! This crate's integration tests, in one binary so that they are linked only once.
 
 mod causal_conflicts;
+mod causal_exhaustive;
 mod causal_mixed;
 mod causal_model;
 mod causal_policies;
