@@ -22,6 +22,7 @@ use quorate_tls::{CoalescingStream, Replay};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::server::authority::AuthorityFilter;
 use crate::server::port::{Call, Session};
 use crate::server::request_body::RequestBodies;
 use crate::server::secure::Connection;
@@ -52,14 +53,14 @@ pub(super) async fn serve(
     session: &Session,
     stopping: watch::Receiver<()>,
 ) -> Result<(), h2::Error> {
-    let mut stream = CoalescingStream::for_server(stream);
+    let mut stream = CoalescingStream::for_server(AuthorityFilter::new(stream));
     let driver = stream.driver();
     let mut served = pin!(accept_calls(stream, session, stopping));
     poll_fn(|task| driver.poll(served.as_mut(), task)).await
 }
 
 async fn accept_calls(
-    stream: CoalescingStream<Replay<Connection>>,
+    stream: CoalescingStream<AuthorityFilter<Replay<Connection>>>,
     session: &Session,
     mut stopping: watch::Receiver<()>,
 ) -> Result<(), h2::Error> {

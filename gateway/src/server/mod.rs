@@ -2,6 +2,7 @@
 //! other gateways forward. They pass requests to [`crate::gateway::Gateway`] and implement no operation.
 //! Watches (`watch::stream`) and the etcd port (`quorate-etcd`) have their own entry points.
 
+mod authority;
 pub(crate) mod connections;
 pub mod grpc;
 pub mod http;
