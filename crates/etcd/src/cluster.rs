@@ -27,7 +27,8 @@ fn member(scheme: &str, node: v1::NodeStatus) -> Member {
         name: format!("node-{}", node.id),
         peer_ur_ls: url(node.endpoint),
         client_ur_ls: url(node.etcd),
-        is_learner: false,
+        // A drained node gives up its replicas, and clients send no requests to a learner.
+        is_learner: node.draining,
     }
 }
 

@@ -7,8 +7,8 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::version::REPLICATION_VERSION;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
-use quorate_types::NodeId;
-use quorate_types::limits::REPLICATION_DEFAULT;
+use quorate_types::limits::{REPLICATION_DEFAULT, REPLICATION_MAX};
+use quorate_types::{Api, NodeId};
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
@@ -107,7 +107,9 @@ impl Advice {
         notices.extend(status.nodes.iter().flat_map(|node| node_notices(node, cluster)));
         notices.extend(pause_notice(catalog));
         let keyspaces = catalog.keyspaces().iter().filter(|it| is_visible(&it.name));
-        notices.extend(keyspaces.filter_map(|it| replication_notice(it, catalog)));
+        notices.extend(keyspaces.filter_map(|it| {
+            replication_notice(it, catalog).or_else(|| etcd_members_notice(it, catalog))
+        }));
         let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
         notices.extend(responder.into_iter().flat_map(flapping_notices));
         notices.extend(status.hot_keys.iter().map(hot_key_notice));
@@ -449,6 +451,24 @@ fn replication_notice(keyspace: &KeyspaceView, catalog: &CatalogView) -> Option<
     Some(Notice::new(Urgency::Note, text, &[("Add replicas:", command)]))
 }
 
+/// Returns a notice for an etcd keyspace with fewer replicas than its clients see voting members.
+fn etcd_members_notice(keyspace: &KeyspaceView, catalog: &CatalogView) -> Option<Notice> {
+    let (name, replicas) = (&keyspace.name, usize::from(keyspace.options.replication));
+    let members = catalog.staying_nodes().count();
+    if keyspace.options.api != Api::Etcd || replicas >= members {
+        return None;
+    }
+    let text = format!(
+        "etcd's member list has {members} voters, but keyspace `{name}` has {}, and tolerates the failure of {}.",
+        pluralize(replicas, "replica"),
+        (replicas - 1) / 2
+    );
+    // An even number tolerates no more failures than the odd one below it.
+    let useful = (members.min(REPLICATION_MAX.into()) - 1) | 1;
+    let remedy = ("Add replicas:", format!("quorate keyspace alter {name} --replication {useful}"));
+    Some(Notice::new(Urgency::Note, text, (useful > replicas).then_some(remedy).as_slice()))
+}
+
 /// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
 fn upgrade_notice(status: &StatusResponse) -> Option<Notice> {
     let versions = status.nodes.iter().filter(|node| !is_scaled_down(node));
@@ -531,6 +551,23 @@ mod tests {
             node.alarms = vec!["clock".to_owned()];
         };
         assert_eq!(commands(3, 1, skewed), ["timedatectl set-ntp true"]);
+    }
+
+    #[test]
+    fn an_etcd_keyspace_with_fewer_replicas_than_members_gets_a_notice() {
+        let remedies = |count: u64| {
+            let node = |id| CatalogNode { id, weight: 1, ..CatalogNode::default() };
+            let first = first_catalog("c", (1..=count).map(node).collect(), &[NodeId(1)]).unwrap();
+            let catalog = CatalogView::new(first).unwrap();
+            let mut keyspace = catalog.keyspaces()[0].clone();
+            assert_eq!(etcd_members_notice(&keyspace, &catalog), None);
+            (keyspace.options.api, keyspace.options.replication) = (Api::Etcd, 3);
+            let remedies = etcd_members_notice(&keyspace, &catalog)?.remedies.into_iter();
+            Some(String::from_iter(remedies.map(|remedy| remedy.command)))
+        };
+        assert_eq!(remedies(3), None);
+        assert_eq!(remedies(4).unwrap(), "");
+        assert_eq!(remedies(6).unwrap(), "quorate keyspace alter default --replication 5");
     }
 
     #[test]

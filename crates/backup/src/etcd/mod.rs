@@ -46,6 +46,7 @@ async fn begin<'a>(
     let mut keyspace = existing.unwrap_or(SavedKeyspace {
         name: name.to_owned(),
         options: Some(to_wire(&options)),
+        has_automatic_replication: Some(true),
         ..SavedKeyspace::default()
     });
     if keyspace_options(&keyspace)?.api != Api::Etcd {

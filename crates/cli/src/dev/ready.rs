@@ -99,13 +99,8 @@ async fn ensure_etcd_keyspace(topology: &Topology) {
     if topology.etcd_endpoints().is_empty() {
         return;
     }
-    let replication = u8::try_from(topology.nodes.len()).unwrap_or(u8::MAX);
-    let options = KeyspaceOptions {
-        mode: Mode::Strong,
-        api: Api::Etcd,
-        replication: replication.min(KeyspaceOptions::default().replication),
-        ..KeyspaceOptions::default()
-    };
+    let options =
+        KeyspaceOptions { mode: Mode::Strong, api: Api::Etcd, ..KeyspaceOptions::default() };
     let make = async || {
         let client = client(topology, topology.endpoints())?;
         let admin = client.admin();
@@ -113,7 +108,11 @@ async fn ensure_etcd_keyspace(topology: &Topology) {
             Ok(Some(_)) => Ok(()),
             // A missing keyspace can also be reported as an error.
             Ok(None) | Err(_) => {
-                let created = admin.create_keyspace(ETCD_KEYSPACE_DEFAULT, &options);
+                let created = admin.create_growing_keyspace(
+                    ETCD_KEYSPACE_DEFAULT,
+                    &options,
+                    Default::default(),
+                );
                 created.await.map(|_| ())
             }
         }

@@ -50,7 +50,14 @@ pub fn with_keyspace_created(
     if settings.geography.is_some() {
         place_new_keyspace(&mut next, name)?;
     }
-    Ok(next)
+    let view = CatalogView::new(next.clone())?;
+    match view.keyspace(name).and_then(|it| view.replication_for_members(it)) {
+        Some(replication) if replication > options.replication => {
+            let options = KeyspaceOptions { replication, ..options.clone() };
+            with_keyspace_created(base, name, &options, settings)
+        }
+        Some(_) | None => Ok(next),
+    }
 }
 
 /// The next catalog, with a keyspace that a client alters. The caller must check that immutable

@@ -193,9 +193,11 @@ pub fn check_drainable(base: &wire::Catalog, node: NodeId) -> Result<(), Catalog
     let placement = Placement::new(&view);
     let remaining = view.staying_nodes().filter(|it| it.id != node).count();
     let is_stuck = |range: &RangeId| {
-        let needs_target =
-            view.replicas(*range).contains(&node) && !view.can_remove_replica(*range, node);
-        *range != RangeId::META && view.wanted_replicas(*range) > remaining
+        let wanted = view.range(*range).map(|(it, _)| view.replication_on(it, remaining).into());
+        let needs_target = view.replicas(*range).contains(&node)
+            && !view.can_remove_replica(*range, node)
+            && wanted.is_none_or(|wanted: usize| wanted >= view.replicas(*range).len());
+        wanted.is_some_and(|wanted| wanted > remaining)
             || needs_target && placement.target(*range, node, |_| true).is_none()
     };
     let Some(range) = all_ranges(&view).into_iter().find(is_stuck) else {

@@ -3,14 +3,19 @@
 //! A keyspace's replication factor is a goal. Each range approaches it by [moves](super::moves) that add or
 //! remove one replica, so that consecutive majorities overlap (Raft's single-server changes, applied to the
 //! eventual store). The next step waits for the new replica's fill, or the old one's handoff. No I/O.
+//!
+//! etcd's clients see every node as a voter. An etcd keyspace without a chosen factor therefore follows the
+//! members, as the meta range does: it has five replicas on five or more nodes, and three on fewer.
 
 use quorate_proto::internal as wire;
 use quorate_types::limits::REPLICATION_DEFAULT;
-use quorate_types::{KeyspaceOptions, RangeId, probe};
+use quorate_types::{Api, KeyspaceOptions, RangeId, probe};
 
 use crate::catalog::links::state_keyspace_name;
 use crate::catalog::regions::{keyspace_of, survival_problem};
-use crate::catalog::version::{REPLICATION_VERSION, require_version};
+use crate::catalog::version::{
+    ETCD_REPLICATION_VERSION, REPLICATION_VERSION, bootstrap_version, require_version, version_of,
+};
 use crate::catalog::{
     CatalogError, CatalogView, KEYSPACE_DEFAULT, KeyspaceView, NodeView, keyspace_mut, next_epoch,
     with_keyspace,
@@ -18,6 +23,14 @@ use crate::catalog::{
 
 #[cfg(test)]
 mod tests;
+
+/// The number of replicas that tolerates two failures.
+const REPLICATION_MANY: u8 = 5;
+
+/// Setting: present if a keyspace's replication factor follows the members.
+fn members_setting(keyspace: u32) -> String {
+    format!("replication-follows-members/{keyspace}")
+}
 
 /// Setting: whether a keyspace's replication factor grows with the cluster.
 fn setting(keyspace: u32) -> String {
@@ -30,18 +43,28 @@ pub(crate) fn is_automatic(catalog: &wire::Catalog, keyspace: &wire::CatalogKeys
     stored.unwrap_or(keyspace.name == KEYSPACE_DEFAULT)
 }
 
+/// Records whether the factor of a new keyspace is automatic, or that a client has chosen one.
 pub(crate) fn set_automatic(
     next: &mut wire::Catalog,
     name: &str,
     is_automatic: bool,
 ) -> Result<(), CatalogError> {
-    let id = keyspace_mut(next, name)?.id;
+    let keyspace = keyspace_mut(next, name)?;
+    let id = keyspace.id;
+    let is_etcd = keyspace.options.as_ref().is_some_and(|it| it.api.parse() == Ok(Api::Etcd));
     next.settings.insert(setting(id), is_automatic.to_string());
+    let version = version_of(next).max(bootstrap_version(next));
+    if is_automatic && is_etcd && version >= ETCD_REPLICATION_VERSION {
+        next.settings.insert(members_setting(id), String::new());
+    } else {
+        next.settings.remove(&members_setting(id));
+    }
     Ok(())
 }
 
 pub(crate) fn forget_keyspace(next: &mut wire::Catalog, keyspace: u32) {
     next.settings.remove(&setting(keyspace));
+    next.settings.remove(&members_setting(keyspace));
 }
 
 /// Like [`with_keyspace`], for a keyspace whose replication factor grows with the cluster.
@@ -77,12 +100,35 @@ impl CatalogView {
         self.range(range).map_or(0, |(keyspace, _)| keyspace.options.replication.into())
     }
 
+    /// Whether a keyspace's replication factor follows the members. A survival goal takes precedence.
+    fn follows_members(&self, keyspace: &KeyspaceView) -> bool {
+        keyspace.geography.survive.is_none()
+            && self.wire().settings.contains_key(&members_setting(keyspace.id.0))
+    }
+
+    /// The replication factor of a keyspace once the cluster has shrunk to `nodes`.
+    pub fn replication_on(&self, keyspace: &KeyspaceView, nodes: usize) -> u8 {
+        if nodes < usize::from(REPLICATION_MANY) && self.follows_members(keyspace) {
+            return keyspace.options.replication.min(REPLICATION_DEFAULT);
+        }
+        keyspace.options.replication
+    }
+
+    /// The replication factor that a keyspace which follows the members has with the available nodes, if
+    /// that is above the default.
+    pub(crate) fn replication_for_members(&self, keyspace: &KeyspaceView) -> Option<u8> {
+        let has_many_nodes = self.available_nodes().count() >= usize::from(REPLICATION_MANY);
+        (has_many_nodes && self.follows_members(keyspace)).then_some(REPLICATION_MANY)
+    }
+
     /// The higher replication factor that the cluster's size now gives a keyspace, if any. It is never two,
     /// with which the failure of either node would stop the keyspace.
     pub fn grown_replication(&self, keyspace: &KeyspaceView) -> Option<u8> {
         let regions = self.available_nodes().map(|node| node.region.as_str());
-        let wanted =
-            keyspace.geography.survive.map_or(REPLICATION_DEFAULT, |it| it.replication(regions));
+        let wanted = match keyspace.geography.survive {
+            Some(survive) => survive.replication(regions),
+            None => self.replication_for_members(keyspace).unwrap_or(REPLICATION_DEFAULT),
+        };
         let grows = keyspace.has_automatic_replication
             && wanted > keyspace.options.replication
             && self.available_nodes().count() >= usize::from(wanted)
@@ -91,11 +137,14 @@ impl CatalogView {
     }
 }
 
-/// The next catalog, with each [`CatalogView::grown_replication`]. `None` if there is none.
-pub fn with_replication_grown(view: &CatalogView) -> Option<wire::Catalog> {
-    let mut next = None;
+/// The next catalog, with the replication factors that the cluster's size now gives its keyspaces. `None` if
+/// none changes.
+pub fn with_replication_adjusted(view: &CatalogView) -> Option<wire::Catalog> {
+    let (mut next, nodes) = (None, view.staying_nodes().count());
     for keyspace in view.keyspaces() {
-        if let Some(replication) = view.grown_replication(keyspace) {
+        let grown = view.grown_replication(keyspace);
+        let replication = grown.unwrap_or_else(|| view.replication_on(keyspace, nodes));
+        if replication != keyspace.options.replication {
             set_replication(
                 next.get_or_insert_with(|| next_epoch(view.wire())),
                 keyspace,

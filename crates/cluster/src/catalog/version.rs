@@ -104,6 +104,8 @@ pub const REQUEST_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
 pub const ETCD_LIMITS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes free the values that the compacted revision of an etcd keyspace has superseded.
 pub const FULL_COMPACTION_VERSION: ClusterVersion = ClusterVersion(10);
+/// From this version on all nodes adjust the replicas of a new etcd keyspace to the number of members.
+pub const ETCD_REPLICATION_VERSION: ClusterVersion = ClusterVersion(12);
 /// From this version on all nodes accept contexts that record the range that issued them.
 pub const CONTEXT_SOURCE_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes remove the amounts of an expired counter together.

@@ -70,7 +70,8 @@ impl Layout {
     pub(crate) fn new(catalog: &CatalogView, cluster: &str) -> Layout {
         let ranges = || catalog.keyspaces().iter().flat_map(|one| &one.ranges);
         let keyspaces = || catalog.keyspaces().iter();
-        let replication = keyspaces().map(|one| usize::from(one.options.replication));
+        let fewest_nodes = REPLICATION_DEFAULT.into();
+        let replication = keyspaces().map(|one| catalog.replication_on(one, fewest_nodes).into());
         // The meta range gives up further replicas when their nodes are drained.
         let meta_replicas = catalog.meta_voters().len().min(REPLICATION_DEFAULT.into());
         let replication = replication.chain([meta_replicas]);

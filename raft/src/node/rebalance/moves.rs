@@ -17,7 +17,7 @@ use quorate_cluster::moves::{
 };
 use quorate_cluster::placement::{PlannedMove, plan_moves};
 use quorate_cluster::replica_ids::node_of;
-use quorate_cluster::replication::with_replication_grown;
+use quorate_cluster::replication::with_replication_adjusted;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMove;
 use quorate_types::{NodeId, RangeId, probe};
@@ -186,7 +186,7 @@ impl Rebalancer {
                     "node {node} stays unreachable; rebuilding its replicas on other nodes"
                 );
             }
-        } else if let Some(next) = with_replication_grown(view) {
+        } else if let Some(next) = with_replication_adjusted(view) {
             self.replace_catalog(view, Ok(next)).await;
         }
     }

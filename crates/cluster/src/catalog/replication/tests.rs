@@ -10,7 +10,7 @@ use crate::catalog::keyspace_rules::{Settings, with_keyspace_altered, with_keysp
 use crate::catalog::moves::{
     with_fill_finished, with_handoff_finished, with_move, with_move_ended,
 };
-use crate::catalog::placement::{Costs, plan_moves};
+use crate::catalog::placement::{Costs, check_drainable, plan_moves};
 use crate::catalog::restores::with_restore_started;
 use crate::catalog::tests::nodes;
 use crate::catalog::version::with_version_raised;
@@ -26,7 +26,7 @@ fn cluster(count: u64) -> wire::Catalog {
 fn settle(mut catalog: wire::Catalog) -> CatalogView {
     for _ in 0..100 {
         let view = CatalogView::new(catalog.clone()).unwrap();
-        if let Some(grown) = with_replication_grown(&view) {
+        if let Some(grown) = with_replication_adjusted(&view) {
             catalog = grown;
             continue;
         }
@@ -49,6 +49,36 @@ fn options(replication: u8) -> KeyspaceOptions {
 
 fn chosen() -> Settings<'static> {
     Settings { chooses_replication: true, ..Settings::default() }
+}
+
+#[test]
+fn an_etcd_keyspace_follows_the_members_unless_it_is_older_or_has_a_chosen_factor() {
+    let etcd = KeyspaceOptions { api: Api::Etcd, mode: quorate_types::Mode::Strong, ..options(3) };
+    let create = |base: &wire::Catalog, name, settings| {
+        with_keyspace_created(base, name, &etcd, settings).unwrap()
+    };
+    let sizes = |view: &CatalogView, names: [&str; 3]| {
+        names.map(|name| view.keyspace(name).unwrap().ranges[0].replicas.len())
+    };
+    let mut base = cluster(3);
+    base.settings.remove("founded-at-version");
+    base = create(&base, "older", Settings::default());
+    base = with_version_raised(&base, |_| Some(ETCD_REPLICATION_VERSION)).unwrap();
+    base = create(&create(&base, "pinned", chosen()), "early", Settings::default());
+    for (count, replicas) in [(4, 3), (7, 5), (5, 5)] {
+        base.nodes = nodes(count);
+        assert_eq!(sizes(&settle(base.clone()), ["older", "pinned", "early"]), [3, 3, replicas]);
+    }
+    let mut view =
+        CatalogView::new(create(settle(base).wire(), "late", Settings::default())).unwrap();
+    assert_eq!(sizes(&view, ["pinned", "early", "late"]), [3, 5, 5]);
+    for node in [5, 4].map(NodeId) {
+        check_drainable(view.wire(), node).unwrap();
+        view = settle(crate::catalog::moves::with_draining(view.wire(), node, true).unwrap());
+        assert_eq!(sizes(&view, ["pinned", "early", "late"]), [3, 3, 3]);
+        assert!(!view.keyspace("late").unwrap().ranges[0].replicas.contains(&node));
+    }
+    check_drainable(view.wire(), NodeId(3)).unwrap_err();
 }
 
 #[test]
