@@ -230,6 +230,14 @@ impl Store for StagedStore<'_> {
         visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.publish();
+        // A scan would also load the neighbours of a single key, which may be large.
+        if at.is_none() && end.strip_suffix(&[0]) == Some(&start[..]) {
+            if let Some(version) = self.table.get(start)? {
+                self.io_bytes += start.len() + version.bytes();
+                let _ = visit(start.clone(), version);
+            }
+            return Ok(());
+        }
         let mut next = Some(start.clone());
         let mut divisor = SCAN_FIRST_PAGE_DIVISOR;
         while let Some(start) = next {
