@@ -1,16 +1,13 @@
 //! The auth middleware of a port. Every call passes through it before reaching its service.
 
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
-use futures::future::{BoxFuture, lazy, ready};
-use http_body::Frame;
+use futures::future::{lazy, ready};
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::CatalogView;
@@ -26,6 +23,7 @@ use super::{Principal, origin};
 use crate::access::Authorizer;
 use crate::request::errors::GatewayError;
 use crate::request::handler::{Handler, ResponseFuture};
+use crate::request::interruption::interrupt_on;
 use crate::request::list_limit;
 
 /// How often a stream's token is checked for expiry while the catalog does not change.
@@ -225,7 +223,7 @@ async fn run_long_running(
         biased;
         response = response => {
             let to_status = auth.to_status;
-            response.map(|body| Body::new(RevocableBody { body, permission_lost, to_status, is_finished: false }))
+            response.map(|body| interrupt_on(permission_lost.map(to_status).boxed(), body))
         }
         error = &mut permission_lost => auth.refuse(&principal, error),
     }
@@ -252,38 +250,5 @@ async fn permission_lost(
             authorizer.audit_lost_permission(&principal, error.code());
             return error;
         }
-    }
-}
-
-/// A response body that ends early if the caller loses a required permission.
-struct RevocableBody {
-    body: Body,
-    permission_lost: BoxFuture<'static, GatewayError>,
-    to_status: fn(GatewayError) -> Status,
-    is_finished: bool,
-}
-
-impl HttpBody for RevocableBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if self.is_finished {
-            return Poll::Ready(None);
-        }
-        if let Poll::Ready(error) = self.permission_lost.poll_unpin(cx) {
-            self.is_finished = true;
-            let status = (self.to_status)(error);
-            let trailers = status.into_http::<Body>().headers().clone();
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
-        }
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.is_finished || self.body.is_end_stream()
     }
 }

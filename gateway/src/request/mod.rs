@@ -11,6 +11,7 @@ pub mod errors;
 pub mod fields;
 pub mod gate;
 pub mod handler;
+pub mod interruption;
 pub mod key;
 pub(crate) mod ladder;
 pub(crate) mod lease;
