@@ -47,9 +47,7 @@ fn all_rows_request() -> RangeRequest {
 
 /// Reads a range stream, pausing after the first part.
 async fn read_stream(mut client: KvClient<Channel>) -> Vec<KeyValue> {
-    // A sort target without a sort order has no effect: rows arrive in key order.
-    let request = RangeRequest { sort_target: SortTarget::Mod.into(), ..all_rows_request() };
-    let mut stream = client.range_stream(request).await.unwrap().into_inner();
+    let mut stream = client.range_stream(all_rows_request()).await.unwrap().into_inner();
     let mut rows = Vec::new();
     while let Some(part) = stream.message().await.unwrap() {
         let part = part.range_response.unwrap().kvs;

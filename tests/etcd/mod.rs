@@ -15,6 +15,7 @@ mod large;
 mod limits;
 mod live_watch;
 mod locks;
+mod partitions;
 mod send;
 pub mod servers;
 mod service;

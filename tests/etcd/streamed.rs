@@ -1,7 +1,8 @@
-//! A streamed range returns the same result as a unary range for any limit, in Quorate and in etcd.
+//! A streamed range returns the same result as a unary range for any limit and order, in Quorate and in etcd.
 
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::{
     PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op,
 };
@@ -71,19 +72,23 @@ async fn check_streamed_ranges(etcd: Option<Etcd>) {
         fill(&mut client).await;
         other = Some(client);
     }
-    for limit in LIMITS {
-        let request = RangeRequest {
-            key: Bytes::from_static(b"row/"),
-            range_end: Bytes::from_static(b"row0"),
-            limit,
-            ..RangeRequest::default()
-        };
+    let rows =
+        || RangeRequest { key: "row/".into(), range_end: "row0".into(), ..Default::default() };
+    let limited = LIMITS.map(|limit| RangeRequest { limit, ..rows() });
+    let sorted = [
+        RangeRequest { sort_target: SortTarget::Value.into(), ..rows() },
+        RangeRequest { sort_order: SortOrder::Descend.into(), limit: 1_500, ..rows() },
+        RangeRequest { min_mod_revision: 20, ..rows() },
+    ];
+    for request in limited.iter().chain(&sorted).cloned() {
+        let limit = request.limit;
         let whole = client.range(request.clone()).await.unwrap().into_inner();
         let whole = RangeResponse { header: None, ..whole };
         let (all, parts) = collect_stream(&mut client, request.clone()).await.unwrap();
         assert_eq!(all, whole, "limit {limit}");
         assert!(parts >= all.kvs.len().div_ceil(1_000), "{parts} parts");
-        let Some(other) = &mut other else { continue };
+        // etcd streams only in key order.
+        let Some(other) = other.as_mut().filter(|_| limited.contains(&request)) else { continue };
         match collect_stream(other, request).await {
             Ok((from_etcd, _)) => assert_eq!(all, from_etcd, "limit {limit}, versus etcd"),
             // etcd before 3.7 has no range streams.

@@ -20,6 +20,7 @@ use quorate_types::{Effect, boxed_future};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::read_only::ReadOnlyTxn;
 use super::{EtcdStore, ReplicaReply, errors};
 
 /// etcd's exact message. Its clients compare the whole text.
@@ -161,7 +162,10 @@ fn labels(call: &Call) -> Option<(OperationLabel, LevelLabel)> {
         Call::Page(range) => (OperationLabel::ETCD_PAGE, range_level(range.serializable)),
         Call::Keep(_) => (OperationLabel::ETCD_LEASE_KEEP_ALIVE, LevelLabel::LINEARIZABLE),
         Call::Lease(_) => (OperationLabel::ETCD_LEASE_SHOW, LevelLabel::LINEARIZABLE),
-        Call::Command(command) => (command_label(command)?, LevelLabel::LINEARIZABLE),
+        Call::Command(command) => {
+            let read = ReadOnlyTxn::from_command(command);
+            (command_label(command)?, range_level(read.is_some_and(ReadOnlyTxn::is_serializable)))
+        }
         Call::Look(_) => return None,
     })
 }

@@ -8,15 +8,14 @@ use std::ops::Bound;
 use quorate_cluster::catalog::CatalogError;
 use quorate_cluster::etcd_alarms::{SETTINGS, prefix_of};
 use quorate_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
-use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{Catalog, command};
 use quorate_raft::{Footprint, UpdateError};
 use tokio::time::Instant;
 use tonic::Status;
 use tracing_mutex::parkinglot::Mutex;
 
+use super::read_only::ReadOnlyTxn;
 use super::{EtcdStore, errors, find_keyspace};
 
 /// Maximum number of active alarms per keyspace.
@@ -139,7 +138,7 @@ impl EtcdStore {
     pub(super) fn check_alarms(&self, operation: &command::Operation) -> Result<(), Status> {
         let alarms = self.alarms()?;
         let is_raised = |alarm: AlarmType| alarms.iter().any(|one| one.alarm == i32::from(alarm));
-        if is_raised(AlarmType::Corrupt) && !is_read_only(operation) {
+        if is_raised(AlarmType::Corrupt) && ReadOnlyTxn::from_operation(operation).is_none() {
             return Err(errors::corrupt());
         }
         if is_raised(AlarmType::Nospace) && Footprint::of(operation).adds_data() {
@@ -148,18 +147,6 @@ impl EtcdStore {
             Ok(())
         }
     }
-}
-
-/// Whether an operation is a transaction that contains only reads.
-fn is_read_only(operation: &command::Operation) -> bool {
-    let command::Operation::Etcd(change) = operation else {
-        return false;
-    };
-    let Some(Change::Txn(txn)) = &change.request else {
-        return false;
-    };
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    operations.all(|operation| matches!(&operation.request, Some(Request::RequestRange(_))))
 }
 
 #[cfg(test)]

@@ -2,10 +2,8 @@
 
 use prost::Message;
 use quorate_cluster::version::{ETCD_LIMITS_VERSION, FULL_COMPACTION_VERSION};
-use quorate_gateway::Gateway;
 use quorate_gateway::request::request_ids::command_without_id;
 use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
-use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
 use quorate_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -19,7 +17,8 @@ use quorate_raft::machine::etcd::ETCD_LIMITS;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::pages::{Page, Pages};
+use super::pages::{Page, Pages, is_streamable};
+use super::reader::{PAGE_BYTES, PAGE_ROWS};
 use super::schemas;
 use super::steps::StepDeadlines;
 use super::streams::{ResponseStream, Sender, spawn_stream};
@@ -157,7 +156,7 @@ impl EtcdStore {
         Ok((response, header))
     }
 
-    /// Commits an operation through the range's log, unless an alarm blocks it.
+    /// Commits an operation through the range's log, unless an alarm blocks it or it only reads.
     pub(super) async fn propose(
         &self,
         operation: command::Operation,
@@ -192,13 +191,18 @@ impl EtcdStore {
         Ok((response, full_header))
     }
 
-    /// Streams a range in pages. Each page is read only after the previous one has been sent.
+    /// Streams a range in pages. Each page is read only after the previous one has been sent, unless the rows
+    /// must be sorted or filtered.
     async fn stream_range(
         self,
         request: RangeRequest,
         steps: StepDeadlines,
         parts: Sender<RangeStreamResponse>,
     ) -> Result<(), Status> {
+        if !is_streamable(&request) {
+            send_in_parts(self.range(request, steps.next()).await?, parts).await;
+            return Ok(());
+        }
         let _admitted = admit_etcd(&self.gateway, request.encoded_len(), true)?;
         let mut pages = Pages::new(request);
         while let Some(Page { response, is_last }) = pages.next(&self, steps).await? {
@@ -217,9 +221,25 @@ impl EtcdStore {
     }
 }
 
-/// etcd's `KV` service for a keyspace, to be called in process by an anonymous client.
-pub fn kv_service(gateway: Gateway, keyspace: String) -> impl Kv {
-    KvService(EtcdStore::new(gateway, keyspace, false))
+/// Streams a complete response, in parts of the size of a page.
+async fn send_in_parts(mut whole: RangeResponse, parts: Sender<RangeStreamResponse>) {
+    // The first key holds the reservation for the memory of all rows.
+    let _reservation = whole.kvs.first().map(|row| row.key.clone());
+    let part = |part| Ok(RangeStreamResponse { range_response: Some(part) });
+    let mut bytes = 0;
+    for row in std::mem::take(&mut whole.kvs) {
+        if bytes >= PAGE_BYTES || whole.kvs.len() >= PAGE_ROWS {
+            let kvs = std::mem::take(&mut whole.kvs);
+            if parts.send(part(RangeResponse { kvs, ..RangeResponse::default() })).await.is_err() {
+                return;
+            }
+            bytes = 0;
+        }
+        bytes += row.key.len() + row.value.len();
+        whole.kvs.push(row);
+    }
+    // The client may have disconnected.
+    let _ = parts.send(part(whole)).await;
 }
 
 /// The implementation of etcd's `KV` service.
@@ -246,24 +266,8 @@ impl Kv for KvService {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         self.0.authorize(&request)?;
         let steps = StepDeadlines::from_metadata(request.metadata())?;
-        let mut request = request.into_inner();
+        let request = request.into_inner();
         validate::range(&request)?;
-        let is_by_key = request.sort_target == i32::from(SortTarget::Key)
-            && request.sort_order == i32::from(SortOrder::Ascend);
-        if !is_by_key && request.sort_order != i32::from(SortOrder::None) {
-            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
-        }
-        // Without a sort order, the sort target is ignored.
-        request.sort_target = SortTarget::Key.into();
-        let filters = [
-            request.min_mod_revision,
-            request.max_mod_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        ];
-        if filters.into_iter().any(|filter| filter != 0) {
-            return Err(Status::unimplemented("RangeStream does not support revision filters"));
-        }
         let store = self.0.clone();
         Ok(Response::new(spawn_stream(move |parts| store.stream_range(request, steps, parts))))
     }

@@ -93,9 +93,14 @@ impl EtcdStore {
     }
 
     /// Renews a lease for its full TTL. The response for an unknown lease has a TTL of 0.
-    async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    async fn keep_alive(
+        &self,
+        principal: &Principal,
+        id: i64,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
         let keep = LeaseRenew { ids: vec![id.cast_unsigned()] };
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
+        self.authorize_renewal(principal, id, deadline).await?;
         let reply = self.call(Call::Keep(keep), deadline).await?;
         let Some(Answer::Kept(renewed)) = reply.answer else {
             return Err(unexpected_outcome());
@@ -196,7 +201,7 @@ impl Lease for LeaseService {
                 let message = message?;
                 let audit = store.audit_message(&principal, Rpc::EtcdLeaseLeaseKeepAlive, &message);
                 let result = match store.authorize_message(&principal, &message) {
-                    Ok(()) => store.keep_alive(message.id).await,
+                    Ok(()) => store.keep_alive(&principal, message.id).await,
                     Err(refusal) => Err(refusal),
                 };
                 audit.finish(result.as_ref().map_or_else(Status::code, |_| Code::Ok));

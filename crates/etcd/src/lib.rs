@@ -15,6 +15,7 @@ mod election;
 mod errors;
 mod json;
 mod kv;
+mod leader;
 mod lease;
 mod lock;
 mod lock_queue;
@@ -22,6 +23,8 @@ mod maintenance;
 mod metrics;
 mod pages;
 mod permissions;
+mod read_only;
+mod reader;
 mod replica;
 mod responses;
 mod schemas;
@@ -55,14 +58,14 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use self::read_only::ReadOnlyTxn;
 use self::unserved::Unserved;
 
 pub use self::json::paths_served;
-pub use self::kv::kv_service;
 pub use self::replica::etcd_for_peer;
 pub use self::serve::{
     ETCD_KEYSPACE_DEFAULT, EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN,
-    serve_etcd,
+    in_process_services, serve_etcd,
 };
 
 /// The timeout of a request whose client sets none. Same as in etcd.
@@ -167,7 +170,7 @@ impl EtcdStore {
                 Ok(reply) => return Ok(reply),
                 Err(Unserved::Refused(status)) => return Err(status),
                 Err(Unserved::Elsewhere { hint }) => search.hint(hint),
-                Err(Unserved::Unknown) if matches!(call, Call::Command(_)) => break,
+                Err(Unserved::Unknown) if is_change(call) => break,
                 Err(Unserved::NotNow(_) | Unserved::Unknown) => {}
             }
         }
@@ -213,7 +216,7 @@ impl EtcdStore {
                 Err(Unserved::Unknown)
             }
             Err(CallError::TooLarge { .. }) => Err(errors::request_too_large().into()),
-            Err(error @ CallError::ResponseTooLarge { .. }) if matches!(call, Call::Command(_)) => {
+            Err(error @ CallError::ResponseTooLarge { .. }) if is_change(call) => {
                 Err(errors::response_lost(&error).into())
             }
             Err(error @ CallError::ResponseTooLarge { .. }) => {
@@ -239,9 +242,15 @@ impl EtcdStore {
 /// Whether a call must go to the leader, which commits changes and tracks lease expiry.
 fn needs_leader(call: &Call) -> bool {
     match call {
-        Call::Command(_) | Call::Keep(_) | Call::Lease(_) => true,
+        Call::Command(_) => is_change(call),
+        Call::Keep(_) | Call::Lease(_) => true,
         Call::Range(_) | Call::Page(_) | Call::Look(_) => false,
     }
+}
+
+/// Whether a call may change keys or leases, so that it must not be repeated.
+fn is_change(call: &Call) -> bool {
+    matches!(call, Call::Command(command) if ReadOnlyTxn::from_command(command).is_none())
 }
 
 fn unexpected_outcome() -> Status {

@@ -14,9 +14,9 @@ use quorate_gateway::metrics::METRICS_CONTENT_TYPE;
 use quorate_proto::Rpc;
 use tonic::Code;
 
+use super::EtcdStore;
 use super::maintenance::ETCD_VERSION;
 use super::traffic::Traffic;
-use super::{EtcdStore, find_keyspace};
 
 /// Quorate metrics that have an etcd equivalent, and their etcd names.
 const RENAMED: [(&str, &str); 7] = [
@@ -75,9 +75,7 @@ fn format_metric((name, value, help): (&str, u64, &str)) -> String {
 /// Renders the metrics of the etcd keyspace's single range.
 async fn range_metrics(store: &EtcdStore) -> String {
     let node = store.gateway.node();
-    let range = find_keyspace(&node.catalog(), &store.keyspace).ok().map(|(_, range)| range.id);
-    let has_leader =
-        range.is_some_and(|range| store.gateway.admin().linearizable_problem(range).is_none());
+    let has_leader = store.has_leader().unwrap_or(false);
     let report = node.local_report(false, &store.keyspace).await;
     let bytes = report.node.map_or(0, |node| node.engine_bytes);
     let local = report.replicas.into_iter().find_map(|one| one.replica).unwrap_or_default();

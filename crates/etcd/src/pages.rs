@@ -17,8 +17,7 @@ use super::responses::reserve_range_memory;
 use super::steps::StepDeadlines;
 use crate::admission::admit_etcd;
 
-/// Maximum number of rows per page. The byte limit is in `replica`.
-const PAGE_ROWS: i64 = 1_000;
+const PAGE_ROWS: i64 = super::reader::PAGE_ROWS as i64;
 
 /// A read of a key range in key order, whose pages are fetched on demand.
 #[derive(Debug)]
@@ -111,7 +110,7 @@ impl Pages {
 }
 
 /// Whether rows can be returned as they are read: unfiltered and in ascending key order.
-fn is_streamable(request: &RangeRequest) -> bool {
+pub(super) fn is_streamable(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,

@@ -25,13 +25,15 @@ use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use quorate_proto::internal::etcd_command::Request as Change;
 use quorate_proto::internal::{EtcdLease, EtcdLeaseLook};
 use quorate_raft::machine::etcd::Span;
-use quorate_types::{Author, boxed_future};
+use quorate_types::limits::LEASE_KEYS_MAX;
+use quorate_types::{Author, LeaseId, boxed_future};
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
-use super::EtcdStore;
 use super::admission::to_etcd_status;
 use super::lock_queue::prefix_of;
+use super::replica::attached_keys;
+use super::{EtcdStore, find_keyspace, prefix};
 
 /// A callback that checks a permission on keys of the etcd keyspace.
 type KeyCheck<'a> = &'a mut dyn FnMut(Keys, Permission) -> Result<(), AccessError>;
@@ -140,6 +142,32 @@ impl EtcdStore {
         permitted.map_err(to_etcd_status)
     }
 
+    /// Checks that the caller may renew a lease, which keeps its keys alive.
+    pub(super) async fn authorize_renewal(
+        &self,
+        principal: &Principal,
+        id: i64,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if id == 0 || self.gateway.authorizer().may_use_any_lease(principal, &self.keyspace) {
+            return Ok(());
+        }
+        let keys = match self.local_lease_keys(id) {
+            Some(keys) => keys,
+            None => self.look_up_lease(id, true, deadline).await?.unwrap_or_default().keys,
+        };
+        self.authorize_attached_keys(principal, id, &keys, Write)
+    }
+
+    /// The keys of a lease, if this node's replica follows a leader and knows the lease. Like etcd, renewals
+    /// rely on this: a lookup at the leader can be refused under load, and the lease would then expire.
+    fn local_lease_keys(&self, id: i64) -> Option<Vec<Bytes>> {
+        let (node, catalog) = (self.gateway.node(), self.gateway.node().catalog());
+        let (keyspace, range) = find_keyspace(&catalog, &self.keyspace).ok()?;
+        let group = node.group(range.id).filter(|group| node.has_working_leader(group))?;
+        attached_keys(&group, &prefix(keyspace), LeaseId(id.cast_unsigned()))
+    }
+
     /// Checks that the caller may attach the keys of a change to their leases. The change itself reports a
     /// lease that does not exist.
     #[boxed_future]
@@ -215,14 +243,11 @@ impl EtcdStore {
         keys: &[Bytes],
         permission: Permission,
     ) -> Result<(), Status> {
-        let id = id.cast_unsigned();
-        let permitted = self.gateway.authorizer().authorize_attached_keys(
-            principal,
-            &self.keyspace,
-            id,
-            keys,
-            permission,
-        );
+        let (id, authorizer) = (id.cast_unsigned(), self.gateway.authorizer());
+        // The authorizer takes a list of the maximum length for incomplete. That of a single range never is.
+        let permitted = keys.chunks(LEASE_KEYS_MAX - 1).try_for_each(|keys| {
+            authorizer.authorize_attached_keys(principal, &self.keyspace, id, keys, permission)
+        });
         permitted.map_err(to_etcd_status)
     }
 }

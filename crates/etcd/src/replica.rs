@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use quorate_gateway::Gateway;
 use quorate_gateway::request::admission::Admission;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
-use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseOp};
+use quorate_proto::etcd::etcdserverpb::{RangeRequest, ResponseOp};
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::etcd_answer::Answer;
 use quorate_proto::internal::etcd_call::Call;
@@ -16,24 +16,21 @@ use quorate_proto::internal::{
     Command, EtcdAnswer, EtcdCall, EtcdKept, EtcdLease, EtcdLeaseLook, EtcdLeases, EtcdLook,
     EtcdLooked, EtcdRefused,
 };
-use quorate_raft::machine::etcd::{EtcdOutcome, RangeResponseBuilder, Revisions, Span, key_value};
+use quorate_raft::Group;
+use quorate_raft::machine::etcd::{EtcdOutcome, Revisions};
 use quorate_raft::machine::leases::LeaseKey;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
-use quorate_raft::{Group, KeyCounter};
-use quorate_storage::engine::{EngineError, ScanRequest};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{LeaseId, NodeId, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::responses::reserve_range_memory;
+use super::read_only::ReadOnlyTxn;
+use super::reader::{ReadFailure, Reader};
 use super::{ReplicaReply, errors, find_keyspace, prefix};
 use crate::admission::admit_etcd_call;
 use crate::unserved::Unserved;
 
-/// Maximum rows per page, and the size in bytes at which a page ends.
-const PAGE_ROWS: usize = 1_000;
-const PAGE_BYTES: usize = 1 << 20;
 /// Maximum timeout of a call forwarded by another node.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
@@ -90,27 +87,12 @@ pub(super) async fn serve(
     deadline: Instant,
 ) -> Result<ReplicaReply, Unserved> {
     let (revision, answer) = match call {
-        Call::Command(command) => propose(group, command.clone(), deadline).await?,
-        Call::Range(request) | Call::Page(request) => {
-            if !request.serializable {
-                group.read_barrier_or_redirect(None, deadline).await?;
-            } else if group.is_filling() {
-                return Err(Unserved::Elsewhere { hint: None });
-            }
-            let (answer, bytes_max) = match call {
-                Call::Page(_) => (RangeResponseBuilder::page(request), PAGE_BYTES),
-                _ => (RangeResponseBuilder::new(request), usize::MAX),
-            };
-            let latest = read_latest_key(group, prefix, request, &answer)?;
-            range_reply(match latest {
-                Some(response) => response,
-                None => {
-                    let scan =
-                        range(admission, group, prefix, request, answer, bytes_max, deadline);
-                    Box::pin(scan).await?
-                }
-            })
-        }
+        Call::Command(command) => match ReadOnlyTxn::from_command(command) {
+            Some(txn) => read(admission, group, prefix, Read::Txn(txn), deadline).await?,
+            None => propose(group, command.clone(), deadline).await?,
+        },
+        Call::Range(range) => read(admission, group, prefix, Read::Range(range), deadline).await?,
+        Call::Page(range) => read(admission, group, prefix, Read::Page(range), deadline).await?,
         Call::Look(query) => read_state(group, *query, deadline).await?,
         Call::Keep(keep) => {
             let ids = keep.ids.iter().copied().map(LeaseId).collect();
@@ -125,10 +107,60 @@ pub(super) async fn serve(
     Ok(ReplicaReply { revision, term: group.applied().term, answer: Some(answer) })
 }
 
-fn range_reply(response: RangeResponse) -> (i64, Answer) {
-    let revision = response.header.map_or(0, |header| header.revision);
-    let response = Some(Response::ResponseRange(response));
-    (revision, Answer::Done(ResponseOp { response }))
+/// A call that only reads keys.
+#[derive(Clone, Copy)]
+enum Read<'a> {
+    Range(&'a RangeRequest),
+    Page(&'a RangeRequest),
+    Txn(ReadOnlyTxn<'a>),
+}
+
+/// Serves a read from the applied state, at one revision.
+async fn read(
+    admission: &Admission,
+    group: &Group,
+    prefix: &Bytes,
+    read: Read<'_>,
+    deadline: Instant,
+) -> Result<(i64, Answer), Unserved> {
+    let is_serializable = match read {
+        Read::Range(request) | Read::Page(request) => request.serializable,
+        Read::Txn(txn) => txn.is_serializable(),
+    };
+    await_readable(group, !is_serializable, deadline).await?;
+    loop {
+        let mut reader = Reader::new(admission, group, prefix, deadline);
+        let result = match read {
+            Read::Range(request) => reader.range(request).await.map(Response::ResponseRange),
+            Read::Page(request) => reader.page(request).await.map(Response::ResponseRange),
+            Read::Txn(txn) => txn.evaluate(&mut reader).await.map(Response::ResponseTxn),
+        };
+        match result {
+            Ok(response) => {
+                let response = ResponseOp { response: Some(response) };
+                return Ok((reader.revision(), Answer::Done(response)));
+            }
+            Err(ReadFailure::Unserved(unserved)) => return Err(unserved),
+            Err(ReadFailure::Compacted) if Instant::now() >= deadline => {
+                return Err(errors::timed_out().into());
+            }
+            Err(ReadFailure::Compacted) => tokio::task::yield_now().await,
+        }
+    }
+}
+
+/// Waits until this replica may serve a read.
+async fn await_readable(
+    group: &Group,
+    is_linearizable: bool,
+    deadline: Instant,
+) -> Result<(), Unserved> {
+    if is_linearizable {
+        group.read_barrier_or_redirect(None, deadline).await?;
+    } else if group.is_filling() {
+        return Err(Unserved::Elsewhere { hint: None });
+    }
+    Ok(())
 }
 
 /// Encodes a result for the gateway that forwarded the call.
@@ -201,11 +233,7 @@ async fn read_state(
     query: EtcdLook,
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
-    if query.linearizable {
-        group.read_barrier_or_redirect(None, deadline).await?;
-    } else if group.is_filling() {
-        return Err(Unserved::Elsewhere { hint: None });
-    }
+    await_readable(group, query.linearizable, deadline).await?;
     let state = group.etcd(|revisions| {
         let timestamp = match query.revision {
             ..=0 => Ok(revisions.log_revision()),
@@ -213,10 +241,12 @@ async fn read_state(
             requested if requested > revisions.current() => Ok(revisions.log_revision()),
             requested => revisions.to_log_revision(requested),
         };
+        let revision = revisions.to_etcd_revision(Revision(query.moment));
+        let is_retained = revisions.to_log_revision(revision).is_ok_and(|it| it.0 <= query.moment);
         // The caller detects a compacted revision by comparing it with `compacted`.
         let state = EtcdLooked {
             compacted: revisions.compacted(),
-            revision: revisions.to_etcd_revision(Revision(query.moment)),
+            revision: if is_retained { revision } else { 0 },
             moment: timestamp.map_or(0, |timestamp| timestamp.0),
             leader: group.leader().map_or(0, |node| node.0),
             index: group.applied().index,
@@ -244,169 +274,21 @@ async fn leases(
     };
     let found = ids.into_iter().filter_map(|id| {
         let (lease, left) = group.lease(id)?;
-        let name = LeaseKey { id, granted: lease.granted };
-        let keys = if query.keys { group.lease_keys(name) } else { Vec::new() };
-        let user_key = |key: Bytes| key.slice(prefix.len().min(key.len())..);
+        let keys = if query.keys { attached_keys(group, prefix, id)? } else { Vec::new() };
         Some(EtcdLease {
             id: id.0,
             ttl: lease.ttl,
             owner: lease.owner.0,
             remaining: u64::try_from(left.as_micros()).unwrap_or(u64::MAX),
-            keys: keys.into_iter().map(user_key).collect(),
+            keys,
         })
     });
     let leases = EtcdLeases { leases: found.collect() };
     Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
 }
 
-/// Reads a range from the applied state.
-/// The response ends, with `more` set, once its rows reach `bytes_max`.
-async fn range(
-    admission: &Admission,
-    group: &Arc<Group>,
-    prefix: &Bytes,
-    request: &RangeRequest,
-    answer: RangeResponseBuilder<'_>,
-    bytes_max: usize,
-    deadline: Instant,
-) -> Result<RangeResponse, Unserved> {
-    loop {
-        let (current, timestamp) =
-            group.etcd(|revisions| (revisions.current(), revisions.log_revision()));
-        let at = match request.revision {
-            ..=0 => timestamp,
-            requested => group
-                .etcd(|revisions| revisions.to_log_revision(requested))
-                .map_err(errors::refusal_status)?,
-        };
-        group.count_request(None);
-        let mut scan = RangeScan::new(group, prefix, request, answer.clone(), at);
-        let mut assembling = admission.start_assembly();
-        loop {
-            let step = scan.step();
-            // Pages skip this accounting: their size is bounded, and their stream was admitted as a whole.
-            if bytes_max > PAGE_BYTES {
-                reserve_range_memory(&mut assembling, scan.answer.buffered_bytes())?;
-            }
-            match step {
-                Ok(true) if scan.bytes >= bytes_max && !request.range_end.is_empty() => {
-                    return Ok(RangeResponse { more: true, ..scan.answer.finish(current) });
-                }
-                Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
-                Ok(true) => tokio::task::yield_now().await,
-                Ok(false) => return Ok(scan.answer.finish(current)),
-                // The revision was compacted during the read: resolve the requested revision again.
-                Err(EngineError::BelowFloor { .. }) => break,
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-}
-
-/// Serves a request for the latest version of one key. Returns `None` for other requests, and if the store's
-/// revision changed during the read. The caller then reads at a fixed timestamp.
-fn read_latest_key(
-    group: &Group,
-    prefix: &Bytes,
-    request: &RangeRequest,
-    answer: &RangeResponseBuilder<'_>,
-) -> Result<Option<RangeResponse>, EngineError> {
-    if request.revision > 0 || !request.range_end.is_empty() {
-        return Ok(None);
-    }
-    let (key, before) = (&request.key, group.etcd(Revisions::current));
-    let stored = [&prefix[..], &key[..]].concat();
-    group.count_request(Some(&stored));
-    let version = group.table().get(&stored)?;
-    // This takes the state machine's lock, so the revision includes every write that apply has made visible.
-    if group.etcd(Revisions::current) != before {
-        return Ok(None);
-    }
-    let mut answer = answer.clone();
-    if let Some(version) = version {
-        answer.push(key_value(key.clone(), version)?);
-    }
-    Ok(Some(answer.finish(before)))
-}
-
-/// A page-by-page scan of a key range at one timestamp.
-struct RangeScan<'a> {
-    group: &'a Group,
-    prefix: &'a Bytes,
-    next: Option<Bytes>,
-    end: Bytes,
-    at: Revision,
-    /// The total size of the rows read for the response.
-    bytes: usize,
-    keeps_values: bool,
-    /// Counts the whole span, if the response is complete before the scan.
-    counter: KeyCounter<'a>,
-    answer: RangeResponseBuilder<'a>,
-}
-
-impl<'a> RangeScan<'a> {
-    fn new(
-        group: &'a Group,
-        prefix: &'a Bytes,
-        request: &RangeRequest,
-        answer: RangeResponseBuilder<'a>,
-        at: Revision,
-    ) -> RangeScan<'a> {
-        let span = Span::from_request(&request.key, &request.range_end);
-        let (start, end) = span.stored(prefix);
-        RangeScan {
-            group,
-            prefix,
-            counter: group.count_keys(start.clone()..end.clone(), at),
-            // The store is empty before its first change.
-            next: (!span.is_empty() && at > Revision::ZERO).then_some(start),
-            end,
-            at,
-            bytes: 0,
-            keeps_values: !request.keys_only,
-            answer,
-        }
-    }
-
-    /// Reads one page. Returns false if it was the last.
-    fn step(&mut self) -> Result<bool, EngineError> {
-        if self.answer.rows_needed() > 0
-            && let Some(start) = self.next.take()
-        {
-            self.read_rows(start)?;
-        }
-        if self.next.is_none() || self.answer.rows_needed() > 0 {
-            return Ok(self.next.is_some());
-        }
-        if self.answer.counts_all() {
-            let Some(count) = self.counter.step()? else {
-                return Ok(true);
-            };
-            self.answer.set_count(count);
-        }
-        Ok(false)
-    }
-
-    fn read_rows(&mut self, start: Bytes) -> Result<(), EngineError> {
-        let page = self.group.table().scan(&ScanRequest {
-            start,
-            end: self.end.clone(),
-            reverse: false,
-            at: Some(self.at.0),
-            rows_max: self.answer.rows_needed().min(PAGE_ROWS),
-            bytes_max: PAGE_BYTES,
-            keys_only: false,
-        })?;
-        for (key, version) in page.rows {
-            let key = key.slice(self.prefix.len().min(key.len())..);
-            let row = key_value(key, version)?;
-            self.bytes += row.key.len();
-            if self.keeps_values {
-                self.bytes += row.value.len();
-            }
-            self.answer.push(row);
-        }
-        self.next = page.resume;
-        Ok(())
-    }
+/// The keys of a lease, as applied on this replica. `None` if the replica does not know the lease.
+pub(super) fn attached_keys(group: &Group, prefix: &[u8], id: LeaseId) -> Option<Vec<Bytes>> {
+    let keys = group.lease_keys(LeaseKey { id, granted: group.lease(id)?.0.granted });
+    Some(keys.into_iter().map(|key| key.slice(prefix.len().min(key.len())..)).collect())
 }

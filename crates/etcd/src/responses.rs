@@ -13,7 +13,7 @@ use tonic::Status;
 use super::admission::to_etcd_status;
 use super::{EtcdStore, errors};
 
-/// Maximum bytes of rows that one `Range` call holds. `RangeStream` has no such limit.
+/// Maximum bytes of rows that one read holds. A `RangeStream` in key order has no such limit.
 const RANGE_MAX_BYTES: usize = 512 << 20;
 /// The response to an applied change is never dropped for load up to this size: one previous value.
 const APPLIED_MAX_BYTES: usize = 2 << 20;

@@ -34,6 +34,7 @@ use super::cluster::ClusterService;
 use super::election::ElectionService;
 use super::json::JsonGateway;
 use super::kv::KvService;
+use super::leader::require_leader;
 use super::lease::LeaseService;
 use super::lock::LockService;
 use super::maintenance::MaintenanceService;
@@ -85,31 +86,14 @@ async fn serve(
     tokio::spawn(report_health(gateway.clone(), options.keyspace.clone(), reporter));
     let admission = gateway.admission().clone();
     let store = EtcdStore::new(gateway, options.keyspace, listener.is_secure());
-    let kv = KvServer::new(KvService(store.clone()))
-        .max_decoding_message_size(MESSAGE_MAX_BYTES)
-        .max_encoding_message_size(usize::MAX);
-    let watch = WatchServer::new(WatchService {
-        store: store.clone(),
-        progress_interval: options.progress_interval.max(PROGRESS_INTERVAL_MIN),
-    });
-    let watch = watch.max_encoding_message_size(usize::MAX);
-    let services = Services::default()
-        .add_service(kv)
-        .add_service(watch)
-        .add_service(LeaseServer::new(LeaseService(store.clone())))
-        .add_service(LockServer::new(LockService(store.clone())))
-        .add_service(ElectionServer::new(ElectionService(store.clone())))
-        .add_service(ClusterServer::new(ClusterService(store.clone())))
-        .add_service(MaintenanceServer::new(MaintenanceService::new(store.clone())))
-        .add_service(AuthServer::new(AuthService(store.clone())))
-        .add_service(health);
+    let services = services(&store, options.progress_interval).add_service(health);
     let auth = AuthMiddleware {
         authorizer: store.gateway.authorizer().clone(),
         etcd_keyspace: store.keyspace.clone(),
         to_status: to_etcd_status,
     };
     let sources = Sources { store: store.clone(), traffic: Arc::default(), node: options.metrics };
-    let grpc = auth.clone().wrap(services.clone().into_handler());
+    let grpc = auth.clone().wrap(require_leader(store.clone(), services.clone().into_handler()));
     let grpc = traffic::count(sources.traffic.clone(), grpc);
     let json = JsonGateway::new(store, auth, grpc.clone())?;
     let pages = Router::new()
@@ -124,6 +108,32 @@ async fn serve(
     let service = PortService::grpc("etcd", HttpVersions::Http1And2, handler, is_probe);
     serve_port(service, listener, stopped).await;
     Ok(())
+}
+
+/// etcd's gRPC services for a keyspace, to be called in process by an anonymous client.
+pub fn in_process_services(gateway: Gateway, keyspace: String) -> Handler {
+    let store = EtcdStore::new(gateway, keyspace, false);
+    let services = services(&store, PROGRESS_INTERVAL_MIN);
+    require_leader(store, services.into_handler())
+}
+
+fn services(store: &EtcdStore, progress_interval: Duration) -> Services {
+    let kv = KvServer::new(KvService(store.clone()))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(usize::MAX);
+    let watch = WatchServer::new(WatchService {
+        store: store.clone(),
+        progress_interval: progress_interval.max(PROGRESS_INTERVAL_MIN),
+    });
+    Services::default()
+        .add_service(kv)
+        .add_service(watch.max_encoding_message_size(usize::MAX))
+        .add_service(LeaseServer::new(LeaseService(store.clone())))
+        .add_service(LockServer::new(LockService(store.clone())))
+        .add_service(ElectionServer::new(ElectionService(store.clone())))
+        .add_service(ClusterServer::new(ClusterService(store.clone())))
+        .add_service(MaintenanceServer::new(MaintenanceService::new(store.clone())))
+        .add_service(AuthServer::new(AuthService(store.clone())))
 }
 
 fn is_probe(path: &str) -> bool {

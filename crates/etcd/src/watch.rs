@@ -33,6 +33,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::leader::requires_leader;
 use super::streams::{ResponseStream, Sender, from_receiver};
 use super::{EtcdStore, TIMEOUT_DEFAULT, errors, find_keyspace};
 
@@ -49,8 +50,8 @@ const FRAGMENT_BYTES: usize = 1 << 20;
 const WATCH_IDS_MAX: usize = 2 * WATCHES_PER_CONNECTION_MAX;
 /// Maximum size of a watch's `key` and `range_end` together. The watch keeps them while it runs.
 const WATCHED_KEYS_MAX_BYTES: usize = 4 * KEY_MAX_BYTES;
-/// The metadata key with which a client asks for an error when there is no leader.
-const REQUIRE_LEADER: &str = "hasleader";
+/// The pause after a failure to fetch a page.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The implementation of etcd's `Watch` service.
 #[derive(Clone, Debug)]
@@ -74,7 +75,7 @@ impl Watch for WatchService {
             progress_interval: self.progress_interval,
             principal: Principal::from_extensions(request.extensions()).audited_per_message(),
             connection: address_of(request.extensions()),
-            requires_leader: request.metadata().contains_key(REQUIRE_LEADER),
+            is_linearizable: requires_leader(request.metadata().as_ref()),
             responses,
             watches: HashMap::new(),
             next: 0,
@@ -104,7 +105,8 @@ struct WatchSession {
     progress_interval: Duration,
     principal: Principal,
     connection: Option<std::net::SocketAddr>,
-    requires_leader: bool,
+    /// Whether a new watch must see all acknowledged writes as past. True if the client requires a leader.
+    is_linearizable: bool,
     responses: Sender<WatchResponse>,
     watches: HashMap<i64, WatchHandle>,
     next: i64,
@@ -154,7 +156,7 @@ impl WatchSession {
     async fn create(&mut self, create: WatchCreateRequest) -> Result<(), Status> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
         let query = EtcdLook {
-            linearizable: self.requires_leader,
+            linearizable: self.is_linearizable,
             moment: 0,
             revision: create.start_revision,
         };
@@ -293,7 +295,6 @@ impl WatchSession {
             responses: self.responses.clone(),
             allow_fragments: create.fragment,
             notify_interval: create.progress_notify.then_some(self.progress_interval),
-            requires_leader: self.requires_leader,
             last_sent_at: Instant::now(),
         };
         let task = tokio::spawn(async move {
@@ -369,7 +370,6 @@ struct Watcher {
     allow_fragments: bool,
     /// The interval between progress notifications, if the client requested them.
     notify_interval: Option<Duration>,
-    requires_leader: bool,
     last_sent_at: Instant,
 }
 
@@ -392,9 +392,6 @@ impl Watcher {
             };
             self.query.wait = WAIT_MAX;
             let final_message = match page {
-                Ok(page) if page.is_isolated && self.requires_leader && page.events.is_empty() => {
-                    Some(Err(errors::no_leader()))
-                }
                 Ok(page) => match self.process_page(page).await {
                     Ok(()) => self.reserve_pending().err().map(|last| Ok(*last)),
                     Err(status) => Some(Err(status)),
@@ -464,6 +461,10 @@ impl Watcher {
             ..WatchResponse::default()
         };
         self.last_sent_at = Instant::now();
+        // The position has been compacted, so no revision is known to be complete.
+        if events.is_empty() && state.revision == 0 {
+            return Ok(());
+        }
         for (fragment, events) in self.split_fragments(events) {
             let part = WatchResponse { fragment, events, ..response.clone() };
             // Ignore a send error: the stream's loop notices the disconnect.
@@ -509,7 +510,10 @@ impl Watcher {
         };
         match error.reason() {
             Some(Reason::RevisionCollected) => {
-                let state = self.store.query_state(EtcdLook::default(), deadline).await;
+                // The error may be from a replica that is ahead of the local one.
+                let linearizable = self.store.has_leader() == Some(true);
+                let query = EtcdLook { linearizable, ..EtcdLook::default() };
+                let state = self.store.query_state(query, deadline).await;
                 Some(state.map(|(reply, state)| WatchResponse {
                     compact_revision: state.compacted,
                     ..canceled(0, reply.term)
@@ -520,8 +524,10 @@ impl Watcher {
                 ..canceled(0, 0)
             })),
             Some(Reason::NodeStopping) => Some(Err(errors::stopped())),
-            _ if self.requires_leader => Some(Err(errors::no_leader())),
-            _ => None,
+            _ => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                None
+            }
         }
     }
 }

@@ -37,6 +37,7 @@ use tonic::{Code, Status};
 use self::messages::{DynamicCodec, from_json, to_json};
 use self::objects::ObjectReader;
 use self::paths::Path;
+use super::leader::REQUIRE_LEADER;
 use super::unsupported::unsupported;
 use super::{EtcdStore, deadline_of};
 
@@ -45,7 +46,7 @@ const JSON: &str = "application/json";
 const METADATA: [(&str, &str); 3] = [
     ("authorization", "authorization"),
     (deadline::TIMEOUT_HEADER, deadline::TIMEOUT_HEADER),
-    ("grpc-metadata-hasleader", "hasleader"),
+    ("grpc-metadata-hasleader", REQUIRE_LEADER),
 ];
 
 /// The JSON gateway: the gRPC services and their message descriptors. Cheap to clone.

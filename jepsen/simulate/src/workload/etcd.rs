@@ -1,11 +1,11 @@
-//! The etcd workload: linearizable registers through etcd's `Range`, `Put` and `Txn`. Each put must get a
+//! The registers of the etcd workload, through etcd's `Range`, `Put` and `Txn`. Each put must get a
 //! revision above all that were acknowledged before it began.
 
 use std::sync::atomic::Ordering;
 
-use quorate_etcd::kv_service;
+use quorate_etcd::in_process_services;
 use quorate_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
+use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcd::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
@@ -41,7 +41,8 @@ impl Client {
         let Some(process) = self.world.process(at) else {
             return;
         };
-        let kv = kv_service(process.gateway.clone(), self.keyspace().to_owned());
+        let services = in_process_services(process.gateway.clone(), self.keyspace().to_owned());
+        let mut kv = KvClient::new(services);
         if self.rng.percent(45) {
             let call = self.caller.begin("read", Some(key), Json::Null);
             let request =

@@ -26,6 +26,7 @@ use self::meter::Meter;
 pub use self::meter::{ETCD_LIMITS, EtcdLimit, response_bytes};
 pub use self::range::{RangeResponseBuilder, Span};
 pub use self::revisions::Revisions;
+pub use self::txn::{compare_matches, compare_matches_missing};
 
 /// The result of a change to an etcd keyspace.
 #[derive(Clone, Debug, PartialEq)]

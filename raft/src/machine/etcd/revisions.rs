@@ -80,12 +80,25 @@ impl Revisions {
             return Err(EtcdRefusal::Future { requested, current });
         }
         let compacted = self.compacted;
-        let found =
-            usize::try_from(requested - self.first).ok().and_then(|at| self.log_revisions.get(at));
+        let index = usize::try_from(requested.saturating_sub(self.first));
+        let found = index.ok().and_then(|at| self.log_revisions.get(at));
         match found {
             Some(log_revision) if requested >= compacted => Ok(Revision(*log_revision)),
             Some(_) | None => Err(EtcdRefusal::Compacted { requested, compacted }),
         }
+    }
+
+    /// The log revision at which a range within a transaction reads, or `None` for the current state. As in
+    /// etcd, a negative revision is the current state only until the first compaction.
+    ///
+    /// # Errors
+    ///
+    /// As [`Revisions::to_log_revision`].
+    pub fn for_range_in_txn(&self, requested: i64) -> Result<Option<Revision>, EtcdRefusal> {
+        if requested == 0 || requested < 0 && self.compacted == 0 {
+            return Ok(None);
+        }
+        self.to_log_revision(requested).map(Some)
     }
 
     /// The etcd revision at a log revision, or the oldest retained one if `log_revision` is earlier.

@@ -173,11 +173,7 @@ impl<'a> Evaluation<'a> {
             continue_if(*all_hold.insert(compare_matches(compare, &row)))
         })?;
         self.meter.check()?;
-        let all_hold = all_hold.unwrap_or_else(|| {
-            // A missing key has no value, not even an empty one.
-            let is_value = compare.target == i32::from(CompareTarget::Value);
-            !is_value && compare_matches(compare, &KeyValue::default())
-        });
+        let all_hold = all_hold.unwrap_or_else(|| compare_matches_missing(compare));
         self.compared.insert(name, all_hold);
         Ok(all_hold)
     }
@@ -188,14 +184,8 @@ impl<'a> Evaluation<'a> {
         for operation in branch(txn, succeeded) {
             match &operation.request {
                 Some(request_op::Request::RequestPut(put)) => self.validate_put(put)?,
-                // A negative revision reads the current state, unless the keyspace has been compacted.
-                Some(request_op::Request::RequestRange(range))
-                    if range.revision < 0 && self.revisions.compacted() > 0 =>
-                {
-                    self.revisions.to_log_revision(range.revision)?;
-                }
                 Some(request_op::Request::RequestRange(range)) => {
-                    self.read_revision(range)?;
+                    self.revisions.for_range_in_txn(range.revision)?;
                 }
                 Some(request_op::Request::RequestTxn(inner)) => self.validate_txn(inner)?,
                 Some(request_op::Request::RequestDeleteRange(_)) | None => {}
@@ -311,16 +301,8 @@ impl<'a> Evaluation<'a> {
         Ok(DeleteRangeResponse { header: Some(self.header()), deleted, prev_kvs })
     }
 
-    /// The log revision at which a range request reads, or `None` for the current state.
-    fn read_revision(&self, range: &RangeRequest) -> Result<Option<Revision>, EtcdRefusal> {
-        match range.revision {
-            ..=0 => Ok(None),
-            requested => self.revisions.to_log_revision(requested).map(Some),
-        }
-    }
-
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, ChangeError> {
-        let at = self.read_revision(range)?;
+        let at = self.revisions.for_range_in_txn(range.revision)?;
         let mut builder = RangeResponseBuilder::new(range);
         let span = Span::from_request(&range.key, &range.range_end);
         if !self.meter.is_exceeded() {
@@ -410,7 +392,14 @@ fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-fn compare_matches(compare: &Compare, row: &KeyValue) -> bool {
+/// Whether a compare holds for a span without keys. A missing key has no value, not even an empty one.
+pub fn compare_matches_missing(compare: &Compare) -> bool {
+    compare.target != i32::from(CompareTarget::Value)
+        && compare_matches(compare, &KeyValue::default())
+}
+
+/// Whether a compare holds for one row of its span.
+pub fn compare_matches(compare: &Compare, row: &KeyValue) -> bool {
     use std::cmp::Ordering;
     let number = |actual: i64, expected: Option<i64>| actual.cmp(&expected.unwrap_or_default());
     let union = compare.target_union.as_ref();

@@ -1,4 +1,5 @@
-//! A user cannot attach keys to another user's lease, or prevent its revocation, through either API.
+//! A user cannot attach keys to another user's lease, or prevent its revocation, through either API. Through
+//! etcd's, a user cannot renew it either.
 
 use quorate_proto::v1;
 use quorate_proto::v1::kv_client::KvClient;
@@ -84,7 +85,7 @@ async fn check_etcd_api(guarded: &AuthCluster, [owner, colleague, other]: &[Stri
     let put = |key: &str| json!({"key": key, "lease": 7});
     let (a, b, c) = ("YS8x", "Yi8x", "Yw==");
     let nested = json!({"success": [{"request_txn": {"success": [{"request_put": put(b)}]}}]});
-    let calls: [(&String, &str, Value, u16); 10] = [
+    let calls: [(&String, &str, Value, u16); 13] = [
         (owner, "lease/grant", json!({"ID": 7, "TTL": 600}), 200),
         (other, "kv/put", put(b), 403),
         (other, "kv/txn", nested, 403),
@@ -92,6 +93,10 @@ async fn check_etcd_api(guarded: &AuthCluster, [owner, colleague, other]: &[Stri
         (other, "election/campaign", json!({"name": b, "lease": 7}), 403),
         (owner, "kv/put", put(a), 200),
         (colleague, "kv/put", put(a), 200),
+        // After this read, the node's replica has the lease's keys.
+        (colleague, "kv/range", json!({"key": a}), 200),
+        (other, "lease/keepalive", json!({"ID": 7}), 403),
+        (colleague, "lease/keepalive", json!({"ID": 7}), 200),
         (&guarded.root, "kv/put", put(c), 200),
         (colleague, "lease/revoke", json!({"ID": 7}), 403),
         (owner, "lease/revoke", json!({"ID": 7}), 200),
