@@ -241,12 +241,10 @@ async fn read_state(
             requested if requested > revisions.current() => Ok(revisions.log_revision()),
             requested => revisions.to_log_revision(requested),
         };
-        let revision = revisions.to_etcd_revision(Revision(query.moment));
-        let is_retained = revisions.to_log_revision(revision).is_ok_and(|it| it.0 <= query.moment);
         // The caller detects a compacted revision by comparing it with `compacted`.
         let state = EtcdLooked {
             compacted: revisions.compacted(),
-            revision: if is_retained { revision } else { 0 },
+            revision: revisions.to_retained_revision(Revision(query.moment)).unwrap_or(0),
             moment: timestamp.map_or(0, |timestamp| timestamp.0),
             leader: group.leader().map_or(0, |node| node.0),
             index: group.applied().index,

@@ -22,7 +22,7 @@ use quorate_proto::etcd::etcdserverpb::watch_server::Watch;
 use quorate_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use quorate_proto::etcd::mvccpb::event::EventType;
 use quorate_proto::etcd::mvccpb::{Event, KeyValue};
-use quorate_proto::internal::EtcdLook;
+use quorate_proto::internal::{EtcdLook, EtcdLooked};
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
 use quorate_raft::machine::etcd::Span;
@@ -35,7 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::leader::requires_leader;
 use super::streams::{ResponseStream, Sender, from_receiver};
-use super::{EtcdStore, TIMEOUT_DEFAULT, errors, find_keyspace};
+use super::{EtcdStore, ReplicaReply, TIMEOUT_DEFAULT, errors, find_keyspace};
 
 /// Maximum number of messages queued for a stream's client, across all its watches.
 const QUEUE_MESSAGES: usize = 16;
@@ -50,6 +50,8 @@ const FRAGMENT_BYTES: usize = 1 << 20;
 const WATCH_IDS_MAX: usize = 2 * WATCHES_PER_CONNECTION_MAX;
 /// Maximum size of a watch's `key` and `range_end` together. The watch keeps them while it runs.
 const WATCHED_KEYS_MAX_BYTES: usize = 4 * KEY_MAX_BYTES;
+/// The pause before a watch that is behind is asked for its progress again.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(10);
 /// The pause after a failure to fetch a page.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -137,7 +139,10 @@ impl WatchSession {
             let result = match request.request_union {
                 Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
                 Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await,
-                Some(RequestUnion::ProgressRequest(_)) => self.progress().await,
+                Some(RequestUnion::ProgressRequest(_)) => tokio::select! {
+                    result = self.progress() => result,
+                    () = responses.closed() => return,
+                },
                 None => Ok(()),
             };
             if let Err(status) = result {
@@ -230,12 +235,7 @@ impl WatchSession {
             self.send_response(canceled).await;
             return Ok(());
         }
-        let position = match create.start_revision {
-            1.. if create.start_revision <= reply.revision => {
-                EventPosition::after(Revision(state.moment.saturating_sub(1)))
-            }
-            _ => EventPosition::after(Revision(state.moment)),
-        };
+        let position = start_position(create.start_revision, &reply, &state);
         let handle = self.start(id, &create, span, position, opened, permission)?;
         if self.watches.len() >= WATCH_IDS_MAX {
             self.watches.retain(|_, watch| !watch.task.is_finished());
@@ -337,6 +337,9 @@ impl WatchSession {
                 if handle.sent_through.changed().await.is_err() {
                     break;
                 }
+                if *handle.sent_through.borrow() < now {
+                    tokio::time::sleep(PROGRESS_PAUSE).await;
+                }
             }
         }
         self.send_response(WatchResponse {
@@ -410,13 +413,8 @@ impl Watcher {
     /// cancels the watch if they do not fit.
     fn reserve_pending(&mut self) -> Result<(), Box<WatchResponse>> {
         self.opened.set_buffered_bytes(self.pending_bytes).map_err(|error| {
-            Box::new(WatchResponse {
-                header: Some(self.store.header(0, 0)),
-                watch_id: self.id,
-                canceled: true,
-                cancel_reason: format!("etcdserver: {error}"),
-                ..WatchResponse::default()
-            })
+            let cancel_reason = format!("etcdserver: {error}");
+            Box::new(WatchResponse { cancel_reason, ..self.cancellation(0) })
         })
     }
 
@@ -498,38 +496,55 @@ impl Watcher {
 
     /// Handles a failure to fetch a page. Returns the watch's final message, or `None` to retry.
     async fn handle_fetch_error(
-        &self,
+        &mut self,
         error: GatewayError,
     ) -> Option<Result<WatchResponse, Status>> {
-        let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let canceled = |revision: i64, term: u64| WatchResponse {
-            header: Some(self.store.header(revision, term)),
-            watch_id: self.id,
-            canceled: true,
-            ..WatchResponse::default()
-        };
-        match error.reason() {
-            Some(Reason::RevisionCollected) => {
-                // The error may be from a replica that is ahead of the local one.
-                let linearizable = self.store.has_leader() == Some(true);
-                let query = EtcdLook { linearizable, ..EtcdLook::default() };
-                let state = self.store.query_state(query, deadline).await;
-                Some(state.map(|(reply, state)| WatchResponse {
-                    compact_revision: state.compacted,
-                    ..canceled(0, reply.term)
-                }))
-            }
+        let last = match error.reason() {
+            Some(Reason::RevisionCollected) => self.handle_compaction().await.transpose(),
             Some(Reason::KeyspaceNotFound) => Some(Ok(WatchResponse {
                 cancel_reason: format!("etcdserver: {error}"),
-                ..canceled(0, 0)
+                ..self.cancellation(0)
             })),
             Some(Reason::NodeStopping) => Some(Err(errors::stopped())),
-            _ => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-                None
-            }
+            _ => None,
+        };
+        if last.is_none() {
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
+        last
     }
+
+    /// Returns the response that cancels a watch whose position a replica has compacted, or `None` to retry.
+    /// That replica may be ahead of the local one.
+    async fn handle_compaction(&mut self) -> Result<Option<WatchResponse>, Status> {
+        let (moment, start) = (self.position.complete_revision(), self.start_revision);
+        let linearizable = self.store.has_leader() == Some(true);
+        let query = EtcdLook { linearizable, moment: moment.0, revision: start };
+        let (reply, state) =
+            self.store.query_state(query, Instant::now() + TIMEOUT_DEFAULT).await?;
+        let first = start_position(start, &reply, &state);
+        // The watch was created on a replica that had not reached its start revision.
+        if start >= state.compacted.max(1) && first.complete_revision() > moment {
+            self.position = first;
+            return Ok(None);
+        }
+        let knows_compaction = linearizable || state.revision == 0 && state.compacted > start;
+        let canceled = self.cancellation(reply.term);
+        Ok(knows_compaction
+            .then_some(WatchResponse { compact_revision: state.compacted, ..canceled }))
+    }
+
+    /// The response that ends this watch. As in etcd, the header's revision is 0.
+    fn cancellation(&self, term: u64) -> WatchResponse {
+        let header = Some(self.store.header(0, term));
+        WatchResponse { header, watch_id: self.id, canceled: true, ..WatchResponse::default() }
+    }
+}
+
+/// The position before a watch's first event, from the store's state at its start revision.
+fn start_position(start_revision: i64, reply: &ReplicaReply, state: &EtcdLooked) -> EventPosition {
+    let is_past = (1..=reply.revision).contains(&start_revision);
+    EventPosition::after(Revision(state.moment.saturating_sub(is_past.into())))
 }
 
 /// Waits until the node is about to stop.

@@ -443,7 +443,7 @@ impl Watches {
         let user_key = user_key(range_read.keyspace, &key);
         match event.version {
             None if range_read.keyspace.options.api == Api::Etcd => {
-                wire_event.entry = Some(etcd_delete_entry(group, user_key.clone(), revision));
+                wire_event.entry = Some(etcd_delete_entry(group, user_key.clone(), revision)?);
             }
             None => {
                 wire_event.entry = Some(v1::KeyValue {
@@ -558,18 +558,28 @@ fn is_oldest_in_etcd(keyspace: &KeyspaceView, group: &Group, revision: Revision)
         && group.etcd(|revisions| revisions.to_etcd_revision(revision) <= revisions.compacted())
 }
 
-/// A delete event in an etcd keyspace, which has its own revision numbers.
-fn etcd_delete_entry(group: &Group, key: Bytes, revision: Revision) -> v1::KeyValue {
-    let row = mvccpb::KeyValue {
-        mod_revision: group.etcd(|revisions| revisions.to_etcd_revision(revision)),
-        ..mvccpb::KeyValue::default()
+/// A delete event in an etcd keyspace, which has its own revision numbers. The window of recent events can
+/// outlast a compaction, after which the number is unknown.
+fn etcd_delete_entry(
+    group: &Group,
+    key: Bytes,
+    revision: Revision,
+) -> Result<v1::KeyValue, GatewayError> {
+    let Some(mod_revision) = group.etcd(|it| it.to_retained_revision(revision)) else {
+        let first = Revision(group.table().floor());
+        return Err(GatewayError::EventsCollected {
+            range: group.range_id(),
+            from: revision,
+            first,
+        });
     };
-    v1::KeyValue {
+    let row = mvccpb::KeyValue { mod_revision, ..mvccpb::KeyValue::default() };
+    Ok(v1::KeyValue {
         key,
         revision: revision.0,
         value: row.encode_to_vec().into(),
         ..v1::KeyValue::default()
-    }
+    })
 }
 
 pub(super) fn user_key(keyspace: &KeyspaceView, key: &Bytes) -> Bytes {

@@ -107,6 +107,12 @@ impl Revisions {
         self.first + (known - 1).max(0)
     }
 
+    /// The etcd revision at a log revision, or `None` if that has been compacted.
+    pub fn to_retained_revision(&self, log_revision: Revision) -> Option<i64> {
+        let is_retained = self.log_revisions.front().is_some_and(|first| *first <= log_revision.0);
+        is_retained.then(|| self.to_etcd_revision(log_revision))
+    }
+
     /// Assigns the next etcd revision to an entry that changed keys. Repeated calls for an entry have no
     /// effect.
     pub(super) fn advance(&mut self, log_revision: Revision) {
