@@ -3,6 +3,7 @@
 //! data is replaced by a spare, for which a host is reserved.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -21,11 +22,14 @@ use crate::logs;
 use crate::nemesis::DATA_LOSS;
 use crate::node::Node;
 use crate::plan::Plan;
+use crate::ports::free_addresses;
 use crate::regions::{locality, wan_latency};
 use crate::versions::Versions;
 
 /// The cluster name stored in the nodes' data.
 const CLUSTER_NAME: &str = "lab";
+/// The key that shows that a new cluster serves.
+pub(crate) const READY_KEY: &str = "lab/ready";
 /// Maximum time for a new cluster to start serving.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,6 +75,8 @@ pub(crate) struct Cluster {
     foreign: Option<ForeignStore>,
     monitor: OnceLock<Monitor>,
     node_arguments: Vec<String>,
+    /// Each node's address for etcd's clients; empty if they are not served.
+    etcd_addresses: Vec<SocketAddr>,
     /// The certificate directory, if nodes and clients use TLS.
     certs_dir: Option<PathBuf>,
     /// The directory of the logs.
@@ -149,6 +155,17 @@ impl Cluster {
         Self::new(hosts, nodes, dir, program).start_or_close().await
     }
 
+    /// Like [`Cluster::start_on`] with proxies, but the nodes also serve etcd's clients.
+    pub(crate) async fn start_with_etcd(
+        nodes: usize,
+        dir: &Path,
+        program: &Path,
+    ) -> Result<Self, LabError> {
+        let etcd_addresses = free_addresses(nodes).map_err(LabError::Listen)?;
+        let hosts = HostsKind::Proxy.open(nodes, PeerPort::Shared).await?;
+        Self { etcd_addresses, ..Self::new(hosts, nodes, dir, program) }.start_or_close().await
+    }
+
     /// Creates the hosts for `nodes` nodes of a third-party store, without starting the nodes.
     pub(crate) async fn foreign(
         hosts: HostsKind,
@@ -184,6 +201,7 @@ impl Cluster {
             foreign: None,
             monitor: OnceLock::new(),
             node_arguments: Vec::new(),
+            etcd_addresses: Vec::new(),
             certs_dir: None,
             dir: dir.to_owned(),
             data: dir.join("data"),
@@ -244,7 +262,7 @@ impl Cluster {
         let start_time = Instant::now();
         loop {
             let client = self.client(&self.endpoints(), "default", REQUEST_TIMEOUT)?;
-            let Err(error) = client.put("lab/ready", "yes").await else {
+            let Err(error) = client.put(READY_KEY, "yes").await else {
                 return Ok(());
             };
             if start_time.elapsed() > READY_TIMEOUT {
@@ -314,6 +332,10 @@ impl Cluster {
         self.ids().into_iter().map(|id| self.endpoint(id)).collect()
     }
 
+    pub(crate) fn etcd_addresses(&self) -> &[SocketAddr] {
+        &self.etcd_addresses
+    }
+
     /// Creates a client with its own connections.
     pub(crate) fn client(
         &self,
@@ -381,6 +403,7 @@ impl Cluster {
         command.arg(format!("--dir={}", self.data_dir(id).display()));
         command.arg(format!("--listen={}", self.hosts.listen(id)));
         command.arg(format!("--http-listen={}", self.hosts.http(id)));
+        command.args(self.etcd_addresses.get(id - 1).map(|it| format!("--etcd-listen={it}")));
         command.arg(format!("--cluster={CLUSTER_NAME}"));
         command.arg("--stdin-watch");
         // Certificates from the environment belong to the user's other clusters.

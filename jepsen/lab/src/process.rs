@@ -7,10 +7,11 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use tokio::process::{Child, ChildStdin, Command};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A child process, which is killed when this is dropped.
 pub struct Process {
@@ -113,6 +114,16 @@ impl Process {
     /// Waits for the exit. Returns `None` if none was observed in time.
     pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
         tokio::time::timeout(timeout, self.child.wait()).await.ok()?.ok()
+    }
+
+    /// Waits until the process and the rest of its group have exited.
+    pub(crate) async fn wait_for_group(&mut self) {
+        // If waiting fails, the group still shows whether the process exists.
+        let _ = self.child.wait().await;
+        let group = self.group.as_ref().and_then(|group| group.0);
+        while group.is_some_and(|group| test_kill_process_group(group).is_ok()) {
+            tokio::time::sleep(GROUP_POLL_INTERVAL).await;
+        }
     }
 
     /// Sends SIGKILL and waits for the exit.

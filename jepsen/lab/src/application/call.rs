@@ -1,11 +1,43 @@
-//! A request of the application and a node's reply, in the same form for gRPC and HTTP.
+//! A request of the application and a node's reply, in the same form for all APIs.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_proto::v1::pipeline_response::Response;
 use quorate_proto::v1::{self, expect::State, operation::Operation};
 use quorate_types::{Copies, Ladder, Level, stable_hash};
+
+use super::history::Key;
+
+/// What etcd calls the level `stale`.
+pub(super) const ETCD_STALE_LEVEL: &str = "serializable";
+/// Maximum number of keys of a batch or transaction that faults aim at.
+const KEYS_MAX: usize = 8;
+
+/// The interface that a program uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Api {
+    Grpc,
+    Http,
+    Etcd,
+}
+
+/// What a call does beyond its [`Request`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Plain,
+    /// It starts a watch, either now or at a revision.
+    Watch {
+        is_from_now: bool,
+    },
+    /// It waits at the node until it gets a lock of etcd.
+    Acquisition,
+    /// It joins the queue of such a lock, and reads the first entry.
+    QueueEntry,
+    /// It looks for its predecessor in the queue.
+    QueueCheck,
+}
 
 /// Where a request comes from, as far as the proxy can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -21,7 +53,12 @@ pub(super) type WriteId = (u64, u64);
 
 /// A request to a key-value or lease service.
 pub(super) struct Call {
+    pub(super) api: Api,
     pub(super) source: Source,
+    /// What its API calls it.
+    pub(super) name: &'static str,
+    pub(super) role: Role,
+    /// The native request that has the same effect.
     pub(super) request: Request,
     /// `None`: the keyspace's default.
     pub(super) ladder: Option<Ladder>,
@@ -52,6 +89,11 @@ impl Reply {
         Self::Unavailable { reason: "no response".to_owned(), may_apply: true }
     }
 
+    /// The reply to the start of a watch, whose events are not observed.
+    pub(super) fn watching() -> Self {
+        Self::Served(Box::new(Response::History(v1::HistoryResponse::default())), None)
+    }
+
     /// The level that was delivered.
     pub(super) fn level(&self) -> Option<Level> {
         if let Self::Served(_, level) = self { *level } else { None }
@@ -68,7 +110,64 @@ impl Reply {
     }
 }
 
+const fn name_of(request: &Request) -> &'static str {
+    match request {
+        Request::Get(_) => "get",
+        Request::Put(_) => "put",
+        Request::Delete(v1::DeleteRequest { prefix: true, .. }) => "delete-prefix",
+        Request::Delete(_) => "delete",
+        Request::Scan(_) => "scan",
+        Request::Batch(_) => "batch",
+        Request::CompareAndSet(_) => "cas",
+        Request::Txn(_) => "txn",
+        Request::History(_) => "history",
+        Request::Outcome(_) => "outcome",
+        Request::Update(_) => "update",
+        Request::AwaitConverged(_) => "await-converged",
+        Request::LeaseGrant(_) => "lease-grant",
+        Request::LeaseKeepAlive(_) => "lease-keep-alive",
+        Request::LeaseRevoke(_) => "lease-revoke",
+        Request::LeaseShow(_) => "lease-show",
+        Request::Query(_) => "query",
+        Request::Aggregate(_) => "aggregate",
+        Request::Touch(_) => "touch",
+    }
+}
+
+/// A read of a key, or else of a prefix, whose response does not show the keys.
+pub(super) fn opaque_read(keyspace: String, key: Bytes, prefix: Bytes) -> Request {
+    if key.is_empty() {
+        return Request::Aggregate(v1::AggregateRequest { keyspace, prefix, ..Default::default() });
+    }
+    Request::History(v1::HistoryRequest { keyspace, key, ..Default::default() })
+}
+
 impl Call {
+    /// A call at the default level, without a request ID.
+    pub(super) fn new(api: Api, source: Source, request: Request) -> Self {
+        let name = name_of(&request);
+        Self { api, source, name, role: Role::Plain, request, ladder: None, write_id: None }
+    }
+
+    /// Makes this call the start of a watch.
+    pub(super) fn into_watch(self, is_from_now: bool) -> Self {
+        Self { name: "watch", role: Role::Watch { is_from_now }, ..self }
+    }
+
+    /// The requested level or ladder, in the terms of its API; `None` for the default of the keyspace.
+    pub(super) fn level_name(&self) -> Option<String> {
+        match self.api {
+            Api::Etcd if self.accepts_stale_data() => Some(ETCD_STALE_LEVEL.to_owned()),
+            _ => self.ladder.as_ref().map(ToString::to_string),
+        }
+    }
+
+    /// Whether libraries send it on their own, depending on time or on faults.
+    pub(super) fn is_housekeeping(&self) -> bool {
+        matches!(self.request, Request::LeaseKeepAlive(_) | Request::Outcome(_))
+            || self.role == Role::QueueCheck
+    }
+
     /// Whether it looks like the read with which a client library searches for a better node, after a fallback.
     pub(super) fn may_be_probe(&self) -> bool {
         let rungs = self.ladder.as_ref().map_or(&[][..], |ladder| &ladder.0);
@@ -101,6 +200,48 @@ impl Call {
                 .or_else(|| self.operations().next().map(key_of))
                 .unwrap_or_default(),
         }
+    }
+
+    /// [`Call::key`], and the next keys of a batch or transaction. If it writes, they are those that it writes.
+    pub(super) fn keys(&self) -> Vec<Key> {
+        let writes = self.writes_keys();
+        let operations = self.operations().filter(|it| !writes || !matches!(it, Operation::Get(_)));
+        let mut names = Vec::from_iter(operations.take(KEYS_MAX).map(key_of));
+        names.extend(names.is_empty().then(|| self.key()));
+        names.into_iter().map(|name| Key::new(self.keyspace(), name)).collect()
+    }
+
+    /// The keys and values that it may write.
+    pub(super) fn written_values(&self) -> Vec<(&[u8], &[u8])> {
+        let (first, second): (&[v1::Operation], &[v1::Operation]) = match &self.request {
+            Request::Put(put) => return vec![(&put.key, &put.value)],
+            Request::CompareAndSet(cas) => return vec![(&cas.key, &cas.value)],
+            Request::Batch(batch) => (&batch.operations, &[]),
+            Request::Txn(txn) => (&txn.then, &txn.otherwise),
+            _ => (&[], &[]),
+        };
+        let puts = first.iter().chain(second).filter_map(|it| match &it.operation {
+            Some(Operation::Put(put)) => Some((&put.key[..], &put.value[..])),
+            _ => None,
+        });
+        puts.collect()
+    }
+
+    /// Whether [`Call::key`] is a prefix.
+    pub(super) fn is_about_prefix(&self) -> bool {
+        matches!(
+            self.request,
+            Request::Scan(_)
+                | Request::Query(_)
+                | Request::Aggregate(_)
+                | Request::Delete(v1::DeleteRequest { prefix: true, .. })
+        )
+    }
+
+    /// Whether it deletes [`Call::key`].
+    pub(super) fn deletes_key(&self) -> bool {
+        matches!(self.request, Request::Delete(_))
+            || matches!(self.operations().next(), Some(Operation::Delete(_)))
     }
 
     /// Identifies [`Call::key`] among the keys of all keyspaces.

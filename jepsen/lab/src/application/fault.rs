@@ -1,13 +1,8 @@
-//! The kinds of faults, and which of them each run gets.
+//! The kinds of faults, and their variants.
 //!
-//! Not here: how they are injected (`injectors`).
+//! Not here: which requests they hit (`coverage`), and how they are injected (`injectors`).
 
 use std::str::FromStr;
-
-use quorate_workloads::Random;
-
-use super::TestOptions;
-use super::call::{Call, Reply};
 
 /// What happens to an application's requests during one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +13,7 @@ pub enum FaultKind {
     SplitBrain,
     /// Writes are delayed, so that they overlap those of other clients.
     SlowWrites,
-    /// A lock's holder is delayed until its lease has expired.
+    /// A lock's holder is delayed until it has lost the lock.
     StalledHolder,
     /// Writes are applied, but their responses are lost.
     LostResponses,
@@ -31,21 +26,6 @@ pub enum FaultKind {
     /// The leader is frozen, and resumed.
     Pause,
 }
-
-/// The default runs. Faults that return wrong data come before those that return errors, which are easier to notice.
-const ORDER: [FaultKind; 11] = [
-    FaultKind::Lag,
-    FaultKind::SplitBrain,
-    FaultKind::SlowWrites,
-    FaultKind::StalledHolder,
-    FaultKind::LostResponses,
-    FaultKind::Lag,
-    FaultKind::Minority,
-    FaultKind::Partition,
-    FaultKind::LostResponses,
-    FaultKind::Kill,
-    FaultKind::Pause,
-];
 
 impl FaultKind {
     /// All kinds.
@@ -81,8 +61,8 @@ impl FaultKind {
         match self {
             Self::Lag => "weak reads go to a replica that has missed the latest writes",
             Self::SplitBrain => "eventual requests alternate between the sides of a partition",
-            Self::SlowWrites => "writes that follow a read are delayed",
-            Self::StalledHolder => "a lock's holder is delayed until the lock has expired",
+            Self::SlowWrites => "writes are delayed",
+            Self::StalledHolder => "a lock's holder is delayed until it has lost the lock",
             Self::LostResponses => "writes are applied, but their responses are lost",
             Self::Minority => "requests reach only a node that is cut off",
             Self::Partition => "the leader is cut off",
@@ -101,17 +81,16 @@ impl FaultKind {
         if matches!(self, Self::SplitBrain) { 5 } else { 3 }
     }
 
-    /// Why it cannot affect a command, if that is so.
-    fn obstacle(self, profile: Profile) -> Option<&'static str> {
+    /// Why a command is immune to it.
+    pub(super) const fn obstacle(self) -> &'static str {
         match self {
-            _ if profile.calls == 0 => Some("the command sent no request"),
-            Self::Lag if profile.weak_reads == 0 => Some("no read accepts stale data"),
-            Self::SplitBrain if profile.weak_writes == 0 => Some("no write accepts a minority"),
-            Self::StalledHolder if profile.locks == 0 => Some("the command takes no lock"),
-            Self::Lag | Self::SlowWrites | Self::LostResponses if profile.writes == 0 => {
-                Some("the command writes nothing")
+            Self::Lag => "no read that accepts stale data follows a write",
+            Self::SplitBrain => "no write accepts a minority",
+            Self::StalledHolder => "no write is under a lock that another request tries",
+            Self::SlowWrites | Self::LostResponses => "the command writes nothing",
+            Self::Minority | Self::Partition | Self::Kill | Self::Pause => {
+                "the command sent no request"
             }
-            _ => None,
         }
     }
 }
@@ -125,119 +104,114 @@ impl FromStr for FaultKind {
     }
 }
 
-/// The number of requests of each sort in one run.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Profile {
-    pub(super) calls: usize,
-    pub(super) writes: usize,
-    weak_reads: usize,
-    weak_writes: usize,
-    locks: usize,
+/// A variant of a fault, which has runs of its own. They are in the order of the runs: faults that return wrong data come
+/// before those that return errors, which are easier to notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trial {
+    /// A lagging replica may lack a key altogether.
+    MissedCreation,
+    SplitBrain,
+    SlowWrites,
+    StalledHolder,
+    /// A write loses one response.
+    SingleLoss,
+    /// A lagging replica only has old values, so that a test gets past its setup.
+    MissedUpdate,
+    Minority,
+    Partition,
+    /// A write's retries lose their responses too.
+    LastingLoss,
+    Kill,
+    Pause,
 }
 
-impl Profile {
-    pub(super) fn add(&mut self, call: &Call, reply: &Reply) {
-        self.calls += 1;
-        self.writes += usize::from(call.writes_keys());
-        self.weak_reads += usize::from(call.accepts_stale_data());
-        self.weak_writes += usize::from(call.writes_keys() && call.accepts_minority(reply.level()));
-        self.locks += usize::from(call.lock_attempt().is_some());
-    }
-}
+impl Trial {
+    pub(super) const ALL: [Self; 11] = [
+        Self::MissedCreation,
+        Self::SplitBrain,
+        Self::SlowWrites,
+        Self::StalledHolder,
+        Self::SingleLoss,
+        Self::MissedUpdate,
+        Self::Minority,
+        Self::Partition,
+        Self::LastingLoss,
+        Self::Kill,
+        Self::Pause,
+    ];
 
-/// What one run does.
-pub(super) struct RunPlan {
-    /// `None` in the first run.
-    pub(super) fault: Option<FaultKind>,
-    /// The number of earlier runs with this fault. It selects the fault's variant.
-    pub(super) repetition: u32,
-    /// The requests of the first run.
-    pub(super) profile: Profile,
-    /// Depends only on the seed, the fault and the repetition, so that `--fault` repeats a run.
-    pub(super) random: Random,
-}
-
-/// Yields the runs of a test.
-pub(super) struct Schedule {
-    seed: u64,
-    cycle: Vec<FaultKind>,
-    runs: Option<u32>,
-    profile: Profile,
-    /// The faults of the runs so far.
-    started: Vec<Option<FaultKind>>,
-}
-
-impl Schedule {
-    pub(super) fn new(options: &TestOptions) -> Self {
-        let mut cycle = ORDER.to_vec();
-        cycle.retain(|fault| options.faults.is_empty() || options.faults.contains(fault));
-        Self {
-            seed: options.seed,
-            cycle,
-            runs: options.runs,
-            profile: Profile::default(),
-            started: Vec::new(),
+    pub(super) const fn fault(self) -> FaultKind {
+        match self {
+            Self::MissedCreation | Self::MissedUpdate => FaultKind::Lag,
+            Self::SplitBrain => FaultKind::SplitBrain,
+            Self::SlowWrites => FaultKind::SlowWrites,
+            Self::StalledHolder => FaultKind::StalledHolder,
+            Self::SingleLoss | Self::LastingLoss => FaultKind::LostResponses,
+            Self::Minority => FaultKind::Minority,
+            Self::Partition => FaultKind::Partition,
+            Self::Kill => FaultKind::Kill,
+            Self::Pause => FaultKind::Pause,
         }
     }
 
-    /// Drops the faults that cannot affect the requests of the first run. Returns them, with the reasons.
-    pub(super) fn select(&mut self, profile: Profile) -> Vec<(FaultKind, &'static str)> {
-        let selected = FaultKind::ALL.into_iter().filter(|fault| self.cycle.contains(fault));
-        let skipped =
-            selected.filter_map(|fault| Some((fault, fault.obstacle(profile)?))).collect();
-        self.cycle.retain(|fault| fault.obstacle(profile).is_none());
-        self.profile = profile;
-        skipped
+    pub(super) const fn is_outage(self) -> bool {
+        matches!(self, Self::Minority | Self::Partition | Self::Kill | Self::Pause)
     }
 
-    pub(super) fn next_run(&mut self) -> Option<RunPlan> {
-        let fault = match self.started.len().checked_sub(1) {
-            None => None,
-            Some(index) => {
-                let runs = self.runs.map_or(self.cycle.len(), |runs| runs as usize);
-                Some(*self.cycle.iter().cycle().take(runs).nth(index)?)
-            }
-        };
-        let repetition = self.started.iter().filter(|it| **it == fault).count() as u32;
-        self.started.push(fault);
-        let purpose = u64::from(repetition) << 8 | fault.map_or(0, |fault| fault as u64 + 1);
-        Some(RunPlan {
-            fault,
-            repetition,
-            profile: self.profile,
-            random: Random::new(self.seed, purpose),
-        })
+    /// Whether one hit keeps a client waiting for a large part of its timeout.
+    pub(super) const fn is_long(self) -> bool {
+        self.is_outage() || matches!(self, Self::LastingLoss)
+    }
+
+    /// Maximum number of keys of one scenario that it hits beyond what coverage requires. Cheap faults hit more.
+    pub(super) const fn extra_keys(self) -> usize {
+        match self {
+            Self::MissedCreation | Self::MissedUpdate | Self::SingleLoss => 256,
+            Self::SplitBrain | Self::SlowWrites => 64,
+            Self::StalledHolder => 4,
+            _ => 0,
+        }
+    }
+
+    /// Maximum number of hits in a run on one operation on such a key.
+    pub(super) const fn extra_hits(self) -> usize {
+        match self {
+            Self::MissedCreation | Self::MissedUpdate | Self::SingleLoss => 4,
+            Self::SplitBrain | Self::SlowWrites => 2,
+            _ => 1,
+        }
+    }
+
+    /// The same for a key that coverage requires.
+    pub(super) const fn required_hits(self) -> usize {
+        match self {
+            // These end after a time, or cost none.
+            Self::MissedCreation | Self::MissedUpdate => usize::MAX,
+            Self::SingleLoss => 20,
+            Self::SlowWrites => 8,
+            _ => self.extra_hits(),
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// A set of trials.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Trials(u16);
 
-    fn runs(
-        cycle: &[FaultKind],
-        runs: Option<u32>,
-        profile: Profile,
-    ) -> Vec<(Option<FaultKind>, u64)> {
-        let mut schedule =
-            Schedule { seed: 7, cycle: cycle.to_vec(), runs, profile, started: Vec::new() };
-        schedule.select(profile);
-        std::iter::from_fn(|| schedule.next_run())
-            .map(|mut it| (it.fault, it.random.next()))
-            .collect()
+impl Trials {
+    pub(super) fn add_if(&mut self, trial: Trial, condition: bool) {
+        self.0 |= u16::from(condition) << trial as u16;
     }
 
-    #[test]
-    fn selecting_a_fault_repeats_its_random_choices() {
-        let profile = Profile { calls: 9, writes: 3, weak_reads: 1, ..Profile::default() };
-        let mut all = runs(&ORDER, None, profile);
-        assert_eq!(all.len(), 1 + ORDER.len() - 2);
-        all.retain(|(fault, _)| fault.is_none_or(|fault| fault == FaultKind::Lag));
-        assert_eq!(runs(&[FaultKind::Lag], Some(2), profile), all);
+    pub(super) fn extend(&mut self, other: Self) {
+        self.0 |= other.0;
     }
 
-    #[test]
-    fn command_without_requests_runs_once() {
-        assert_eq!(runs(&ORDER, Some(5), Profile::default()).len(), 1);
+    pub(super) const fn contains(self, trial: Trial) -> bool {
+        self.0 & 1 << trial as u16 != 0
+    }
+
+    pub(super) const fn is_empty(self) -> bool {
+        self.0 == 0
     }
 }

@@ -1,7 +1,10 @@
 //! The kinds of anomalies that an application can meet, and their remedies.
 
+use std::fmt;
 use std::str::FromStr;
 
+use super::call::Api;
+use super::history::Key;
 use super::probes::Probe;
 
 /// A kind of anomaly. The most specific explanations of a failure come first.
@@ -66,7 +69,66 @@ impl FindingKind {
         }
     }
 
-    pub(super) const fn remedy(self) -> &'static str {
+    /// What a program can do about it without changing to another API.
+    pub(super) const fn remedy(self, api: Api) -> &'static str {
+        match api {
+            Api::Grpc => self.grpc_remedy(),
+            Api::Http => self.http_remedy(),
+            Api::Etcd => self.etcd_remedy(),
+        }
+    }
+
+    const fn etcd_remedy(self) -> &'static str {
+        match self {
+            Self::UnfencedWrite => {
+                "Write in a transaction that compares the `create_revision` of the lock's key, as `Mutex.IsOwner` does. \
+                 Treat a failed comparison as a lost lock."
+            }
+            Self::LostUpdate | Self::UnmergedSiblings => {
+                "Write in a transaction that compares the key's `mod_revision` with that of the read, and start over if \
+                 it fails."
+            }
+            Self::MissedOwnWrite | Self::StaleRead => {
+                "If a decision depends on the value, do not make the read `serializable`."
+            }
+            Self::UnknownOutcome => {
+                "Repeat a write only if it is idempotent. Otherwise put an ID of your own in the same transaction, and \
+                 compare that its key does not exist yet."
+            }
+            Self::Refused => {
+                "Retry until your deadline. If old data will do, make reads `serializable`."
+            }
+        }
+    }
+
+    const fn http_remedy(self) -> &'static str {
+        match self {
+            Self::UnfencedWrite => {
+                "Read the key under the lock, and send its `ETag` as `If-Match`. Treat the status 412 as a lost lock."
+            }
+            Self::LostUpdate => {
+                "Read at `linearizable`, send the `ETag` as `If-Match`, and start over on the status 412."
+            }
+            Self::UnmergedSiblings => {
+                "Read all values with `format=json`, and write their merge with the `Quorate-Context` header. Or write \
+                 with `If-Match`."
+            }
+            Self::MissedOwnWrite => {
+                "Send each response's `Quorate-Session` header with the next request, starting with `new`. Or use \
+                 `linearizable` for the write and the read."
+            }
+            Self::UnknownOutcome => {
+                "Repeat a write only if it is idempotent, or with the same `If-Match`. After the status 412, read the key \
+                 to learn whether the first attempt took effect."
+            }
+            Self::StaleRead => {
+                "If a decision depends on the value, use `level=linearizable` for the write and the read."
+            }
+            Self::Refused => self.grpc_remedy(),
+        }
+    }
+
+    const fn grpc_remedy(self) -> &'static str {
         match self {
             Self::UnfencedWrite => {
                 "Write through the lock, which checks its fencing token: `lock.put`, or a transaction that compares \
@@ -99,8 +161,12 @@ impl FindingKind {
     }
 
     /// The probes that show what the remedy costs or gains in availability.
-    pub(super) const fn probes(self) -> &'static [Probe] {
+    pub(super) const fn probes(self, api: Api) -> &'static [Probe] {
         match self {
+            Self::MissedOwnWrite | Self::StaleRead | Self::Refused if matches!(api, Api::Etcd) => {
+                &[Probe::LinearizableRead, Probe::StaleRead]
+            }
+            _ if matches!(api, Api::Etcd) => &[],
             Self::LostUpdate | Self::UnmergedSiblings => {
                 &[Probe::LinearizableWrite, Probe::EventualWrite]
             }
@@ -120,5 +186,40 @@ impl FromStr for FindingKind {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|kind| kind.name() == text);
         found.ok_or_else(|| format!("valid values are {}", Self::ALL.map(Self::name).join(", ")))
+    }
+}
+
+/// Keys whose findings do not fail a test, in any keyspace. Its text is `PREFIX`, or `KIND=PREFIX` for one kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exemption {
+    kind: Option<FindingKind>,
+    prefix: String,
+}
+
+impl Exemption {
+    pub(super) fn covers(&self, kind: FindingKind, key: &Key) -> bool {
+        self.kind.is_none_or(|it| it == kind) && key.name.starts_with(self.prefix.as_bytes())
+    }
+}
+
+impl FromStr for Exemption {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (kind, prefix) = text.split_once('=').unwrap_or(("", text));
+        if prefix.is_empty() {
+            return Err("the prefix is empty; to allow a finding on all keys, omit it from --deny"
+                .to_owned());
+        }
+        let kind = (!kind.is_empty()).then(|| kind.parse()).transpose();
+        let kind =
+            kind.map_err(|valid| format!("invalid kind before `=`: {valid}, or none for all"))?;
+        Ok(Self { kind, prefix: prefix.to_owned() })
+    }
+}
+
+impl fmt::Display for Exemption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.kind.map_or("", FindingKind::name), self.prefix)
     }
 }

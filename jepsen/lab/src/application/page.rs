@@ -1,9 +1,12 @@
 //! Renders a test's report as a self-contained HTML page.
 
+use std::collections::BTreeSet;
+
 use quorate_jepsen::picture::escape;
+use quorate_types::limits::TIMEOUT_DEFAULT;
 
 use super::finding::FindingKind;
-use super::probes::{PROBE_TIMEOUT, Probe};
+use super::probes::Probe;
 use super::report::{Finding, Group, Report};
 use super::timeline::Step;
 use crate::compare::page::{head, section};
@@ -42,17 +45,42 @@ pub(super) fn html(report: &Report) -> String {
     page += &format!(
         "<body><header><h1>Application test <b class=\"badge {class}\">{outcome}</b></h1>\
          <p class=\"lead\"><code>{}</code>: {}.</p></header><main>",
-        escape(&report.command()),
+        escape(&report.masked_command),
         with_code(&report.headline())
     );
-    let findings =
-        report.findings().into_iter().map(|(kind, group, it)| finding(report, kind, group, it));
-    let findings = String::from_iter(findings);
-    page += &section(
-        "findings",
-        "Findings",
-        if findings.is_empty() { "<p>None.</p>" } else { &findings },
-    );
+    let mut remedies = BTreeSet::new();
+    let findings = String::from_iter(report.findings().into_iter().map(|(kind, group, it)| {
+        finding(report, kind, group, it) + &remedy(report, kind, it, &mut remedies) + "</article>"
+    }));
+    let mut sections = Vec::new();
+    if !findings.is_empty() || !report.has_failed() {
+        sections.push(section(
+            "findings",
+            "Findings",
+            if findings.is_empty() { "<p>None.</p>" } else { &findings },
+        ));
+    }
+    if !report.failure.requests.is_empty() {
+        let index = if report.is_explained() { sections.len() } else { 0 };
+        sections.insert(
+            index,
+            section("requests", report.requests_heading(), &timeline(&report.failure.requests)),
+        );
+    }
+    page += &sections.concat();
+    if !report.failure.output.is_empty() {
+        page += &section(
+            "output",
+            "End of the output",
+            &format!("<pre>{}</pre>", escape(&report.failure.output)),
+        );
+    }
+    if let Some(summary) = report.coverage_summary() {
+        let gaps = String::from_iter(
+            report.gaps().iter().map(|gap| format!("<li><code>{}</code>", escape(gap))),
+        );
+        page += &section("coverage", "Coverage", &format!("<p>{summary}.</p><ul>{gaps}</ul>"));
+    }
     page += &section("groups", "By key prefix and level", &groups(report));
     if !report.probes.is_empty() {
         page += &section("probes", "What each level would have served", &probes(report));
@@ -66,23 +94,34 @@ fn finding(report: &Report, kind: FindingKind, group: &Group, finding: &Finding)
     } else {
         ""
     };
-    let cost = report
-        .cost_of(kind, finding)
-        .map(|cost| format!("<p><b>Availability.</b> {}</p>", with_code(&cost)));
     format!(
         "<article><h3>{} on <code>{}</code> at <code>{}</code>{badge}</h3>\
-         <p>{} <span class=\"soft\">Cases: {}. This one is from the run <code>{}</code>.</span></p>{}\
-         <p><b>Remedy.</b> {}</p>{}</article>",
+         <p>{} <span class=\"soft\">Cases: {}. This one is from the run <code>{}</code>.</span></p>{}",
         kind.name(),
         escape(&group.keys()),
         escape(&group.level),
         kind.description(),
         finding.tally(),
         report.runs[finding.run].fault_name(),
-        timeline(&finding.timeline),
-        with_code(kind.remedy()),
-        cost.unwrap_or_default()
+        timeline(&finding.timeline)
     )
+}
+
+/// A finding's remedy and its cost, unless it is among those that were `given` already.
+fn remedy(
+    report: &Report,
+    kind: FindingKind,
+    finding: &Finding,
+    given: &mut BTreeSet<&str>,
+) -> String {
+    let remedy = kind.remedy(finding.api);
+    if !given.insert(remedy) {
+        return String::new();
+    }
+    let cost = report
+        .cost_of(kind, finding)
+        .map(|cost| format!("<p><b>Availability.</b> {}</p>", with_code(&cost)));
+    format!("<p><b>Remedy.</b> {}</p>{}", with_code(remedy), cost.unwrap_or_default())
 }
 
 fn timeline(steps: &[Step]) -> String {
@@ -136,15 +175,20 @@ fn probes(report: &Report) -> String {
         let cells = Probe::ALL.map(|probe| {
             let tally = tallies.get(&probe).copied().unwrap_or_default();
             let share = (tally.sent > 0).then(|| tally.served as f64 / tally.sent as f64);
-            format!("<td>{} <span class=\"soft\">of {}</span>", percent(share), tally.sent)
+            let slowest = time(tally.slowest.as_secs_f64() * 1e3);
+            format!(
+                "<td>{} <span class=\"soft\">of {}<br>within {slowest}</span>",
+                percent(share),
+                tally.sent
+            )
         });
         format!("<tr><td class=\"left\">{}{}", fault.name(), cells.concat())
     });
-    let timeout = time(PROBE_TIMEOUT.as_secs_f64() * 1e3);
+    let timeout = time(TIMEOUT_DEFAULT.as_secs_f64() * 1e3);
     table(&format!("<th class=\"left\">fault{}", levels.concat()), rows)
         + &format!(
-            "<p class=\"note\">When a fault affected a request, its node also got one request at each level, with a \
-             timeout of {timeout} and no retries. A client that can reach other nodes gets more served.</p>"
+            "<p class=\"note\">When a fault affected a request, another client sent one request at each level to the \
+             same node, with a timeout of {timeout}, retries and, except under <code>minority</code>, failover.</p>"
         )
 }
 
@@ -169,7 +213,7 @@ fn runs(report: &Report) -> String {
     html.extend(report.skipped_faults().map(|text| format!("<p class=\"note\">{text}.</p>")));
     html.extend(
         report
-            .repeat_command()
+            .repeat_command(&report.masked_command)
             .map(|it| format!("<p>To repeat the failed run:</p><pre>{}</pre>", escape(&it))),
     );
     html

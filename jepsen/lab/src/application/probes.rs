@@ -1,25 +1,22 @@
-//! Measures what other levels would have served. When a fault affects a request, the same node gets one probe at each
-//! level at the same moment, in a keyspace of their own.
+//! Measures what other levels would have served. When a fault affects a request, a client with the default options sends
+//! one probe at each level, in a keyspace of their own. It starts at the same node, and fails over to those it can reach.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::{Client, ClientError, ClientOptions, ReadOptions, WriteOptions};
+use quorate_client::{Client, ClientError, ReadOptions, WriteOptions};
+use quorate_types::limits::TIMEOUT_DEFAULT;
 use quorate_types::{Copies, KeyspaceOptions, Level};
-use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::testbed::Testbed;
-use crate::certificates::connect;
 use crate::error::LabError;
 use crate::run::create_keyspace;
 
 const KEYSPACE: &str = "quorate-probes";
-/// A probe that takes longer counts as not served.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A disruption lasts at least this long after a sample, so that an available level can be served.
 const RESPONSE_TIME: Duration = Duration::from_millis(300);
 /// Minimum time between the samples of one node.
@@ -68,10 +65,19 @@ impl Probe {
 }
 
 /// How many probes of one level were served.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
     pub(super) served: usize,
     pub(super) sent: usize,
+    /// The latency of the slowest that was served.
+    pub(super) slowest: Duration,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, other: Self) {
+        (self.served, self.sent) = (self.served + other.served, self.sent + other.sent);
+        self.slowest = self.slowest.max(other.slowest);
+    }
 }
 
 pub(super) type Tallies = BTreeMap<Probe, Tally>;
@@ -79,7 +85,7 @@ pub(super) type Tallies = BTreeMap<Probe, Tally>;
 /// The probes of one run.
 pub(super) struct Probes {
     testbed: Arc<Testbed>,
-    /// One for each node, without retries.
+    /// For each node, one that tries it first.
     clients: Vec<Client>,
     /// The node and the time of each sample.
     samples: Mutex<Vec<(usize, Instant)>>,
@@ -89,27 +95,22 @@ pub(super) struct Probes {
 
 impl Probes {
     /// Creates the keyspace. Every node has a replica, so the smaller side of a partition is its minority too.
-    pub(super) async fn prepare(testbed: Arc<Testbed>) -> Result<Arc<Self>, LabError> {
+    pub(super) async fn prepare(
+        testbed: Arc<Testbed>,
+        can_fail_over: bool,
+    ) -> Result<Arc<Self>, LabError> {
         let endpoints = testbed.cluster.endpoints();
         let options =
             KeyspaceOptions { replication: endpoints.len() as u8, ..KeyspaceOptions::default() };
         create_keyspace(&testbed.cluster, KEYSPACE, &options, None).await?;
-        let client = |endpoint| {
-            let (endpoints, keyspace) = (vec![endpoint], KEYSPACE.to_owned());
-            let defaults = ClientOptions::default();
-            connect(
-                ClientOptions {
-                    endpoints,
-                    keyspace,
-                    timeout: PROBE_TIMEOUT,
-                    retries: false,
-                    ..defaults
-                },
-                None,
-            )
+        let client = |first| {
+            let mut reachable = endpoints.clone();
+            reachable.rotate_left(first);
+            reachable.truncate(if can_fail_over { endpoints.len() } else { 1 });
+            testbed.cluster.client(&reachable, KEYSPACE, TIMEOUT_DEFAULT)
         };
         Ok(Arc::new(Self {
-            clients: endpoints.into_iter().map(client).collect::<Result<_, _>>()?,
+            clients: (0..endpoints.len()).map(client).collect::<Result<_, _>>()?,
             testbed,
             samples: Mutex::default(),
             tallies: Mutex::default(),
@@ -129,21 +130,23 @@ impl Probes {
         self.testbed.delay_healing(RESPONSE_TIME);
         let probes = self.clone();
         self.testbed.spawn(async move {
-            let results = join_all(Probe::ALL.map(|probe| probes.is_served(probe, node))).await;
+            let results = join_all(Probe::ALL.map(|probe| probes.measure(probe, node))).await;
             let mut tallies = probes.tallies.lock().expect("lock is not poisoned");
-            for (probe, is_served) in Probe::ALL.into_iter().zip(results) {
-                let tally = tallies.entry(probe).or_default();
-                (tally.served, tally.sent) =
-                    (tally.served + usize::from(is_served), tally.sent + 1);
+            for (probe, tally) in Probe::ALL.into_iter().zip(results) {
+                tallies.entry(probe).or_default().add(tally);
             }
             drop(permit);
         });
     }
 
-    /// A probe that waited for the end of the fault does not count as served.
-    async fn is_served(&self, probe: Probe, node: usize) -> bool {
+    async fn measure(&self, probe: Probe, node: usize) -> Tally {
         let begin = Instant::now();
-        self.send(probe, node).await.is_ok() && !self.testbed.has_healed_since(begin).await
+        let latency = self.send(probe, node).await.ok().map(|()| begin.elapsed());
+        Tally {
+            served: usize::from(latency.is_some()),
+            sent: 1,
+            slowest: latency.unwrap_or_default(),
+        }
     }
 
     async fn send(&self, probe: Probe, node: usize) -> Result<(), ClientError> {

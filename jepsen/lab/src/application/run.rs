@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::ReadOptions;
-use quorate_types::{Ack, Copies, Level, format_duration};
-use tokio::process::Command;
+use quorate_types::{Ack, Copies, Level};
 use tokio::time::Instant;
 
-use super::fault::{Profile, RunPlan};
+use super::call::Api;
+use super::command::{self, Ending};
+use super::coverage::{RunPlan, Targets, Tracked};
+use super::fault::{FaultKind, Trial};
 use super::history::{Access, Action, Event, Guard, History, Key, Outcome, Value};
 use super::probes::{Probes, Tallies};
 use super::proxy::{Listeners, Proxy};
 use super::testbed::Testbed;
-use super::{COMMAND_LOG, TestOptions, injectors};
+use super::{COMMAND_LOG, Signals, TestOptions};
 use crate::cluster::Cluster;
-use crate::error::{LabError, unless_stopped};
-use crate::hosts::HostsKind;
+use crate::error::LabError;
 use crate::logs;
-use crate::process::Process;
 
 /// The size of the cluster without faults.
 const NODES_DEFAULT: usize = 3;
@@ -27,9 +27,8 @@ const NODES_DEFAULT: usize = 3;
 const FINAL_READS_MAX: usize = 100;
 const FINAL_READ_LEVEL: Level =
     Level::Eventual { copies: Copies::All, strict: true, ack: Ack::Disk };
-/// The variables that could direct a client to another cluster, or give it credentials.
-const CLEARED_VARIABLES: [&str; 4] =
-    ["QUORATE_CONTEXT", "QUORATE_CERTS_DIR", "QUORATE_USER", "QUORATE_ACCESS_TOKEN"];
+/// How much of the end of the command's output is kept.
+const OUTPUT_MAX_BYTES: u64 = 64 << 10;
 
 /// What one run has shown.
 pub(super) struct RunResult {
@@ -38,94 +37,87 @@ pub(super) struct RunResult {
     /// The end of its output.
     pub(super) output: String,
     pub(super) took: Duration,
-    pub(super) profile: Profile,
     pub(super) history: History,
     pub(super) probes: Tallies,
 }
 
-/// Returns `None` if `stop` completes first.
-pub(super) async fn run(
-    options: &TestOptions,
-    plan: &RunPlan,
-    listeners: &Listeners,
-    stop: impl Future<Output = ()> + Clone,
-) -> Result<Option<RunResult>, LabError> {
-    let nodes = plan.fault.map_or(NODES_DEFAULT, |fault| fault.nodes());
-    let start = async {
-        let cluster =
-            Cluster::start_on(HostsKind::Proxy, nodes, &options.dir, &options.program).await?;
-        Testbed::prepare(cluster).await
-    };
-    let Ok(started) = unless_stopped(async { Ok(start.await) }, stop.clone()).await else {
-        return Ok(None);
-    };
-    let testbed = started?;
-    let result =
-        unless_stopped(async { Ok(run_on(&testbed, options, plan, listeners).await) }, stop).await;
-    testbed.close().await?;
-    result.ok().transpose()
+/// One run of the command.
+pub(super) struct Run<'a> {
+    pub(super) options: &'a TestOptions,
+    pub(super) plan: &'a RunPlan,
+    pub(super) listeners: &'a Listeners,
+    /// Receives the time so far and the number of requests, at intervals.
+    pub(super) on_progress: &'a mut dyn FnMut(Duration, usize),
 }
 
-async fn run_on(
-    testbed: &Arc<Testbed>,
-    options: &TestOptions,
-    plan: &RunPlan,
-    listeners: &Listeners,
-) -> Result<RunResult, LabError> {
-    let probes = match plan.fault {
-        Some(fault) if fault.disrupts_cluster() => Some(Probes::prepare(testbed.clone()).await?),
-        Some(_) | None => None,
-    };
-    let injector = injectors::create(plan, testbed.clone());
-    let proxy = Proxy::start(listeners, testbed.clone(), injector, probes.clone()).await;
-    testbed.spawn(testbed.clone().end_disruptions());
-
-    let begin = Instant::now();
-    let failure = run_command(options, listeners).await?;
-    let took = begin.elapsed();
-
-    let probes = match probes {
-        Some(probes) => probes.finish().await,
-        None => Tallies::new(),
-    };
-    proxy.drain().await;
-    testbed.heal().await;
-    proxy.record_secrets().await;
-    let mut history = std::mem::take(&mut *proxy.history());
-    read_siblings(testbed, &mut history).await;
-    let output = logs::tail(&options.dir, COMMAND_LOG);
-    Ok(RunResult { failure, output, took, profile: history.profile, history, probes })
-}
-
-/// Runs the command, and then kills what it has left running. Returns how it failed, if it did.
-async fn run_command(
-    options: &TestOptions,
-    listeners: &Listeners,
-) -> Result<Option<String>, LabError> {
-    let mut command = Command::new(&options.command[0]);
-    command.args(&options.command[1..]);
-    for name in CLEARED_VARIABLES {
-        command.env_remove(name);
+impl Run<'_> {
+    /// Returns `None` if a signal arrives first.
+    pub(super) async fn execute(
+        mut self,
+        targets: Option<Targets>,
+        signals: &mut Signals,
+    ) -> Result<Option<(RunResult, Tracked)>, LabError> {
+        let (options, fault) = (self.options, self.plan.trial.map(Trial::fault));
+        let start = async {
+            let nodes = fault.map_or(NODES_DEFAULT, FaultKind::nodes);
+            let cluster = Cluster::start_with_etcd(nodes, &options.dir, &options.program).await?;
+            let testbed = Testbed::prepare(cluster).await?;
+            let probes = match fault.filter(|fault| fault.disrupts_cluster()) {
+                Some(fault) => {
+                    Some(Probes::prepare(testbed.clone(), fault != FaultKind::Minority).await?)
+                }
+                None => None,
+            };
+            Ok::<_, LabError>((testbed, probes))
+        };
+        let (testbed, probes) = tokio::select! {
+            biased;
+            Some(_) = signals.recv() => return Ok(None),
+            started = start => started?,
+        };
+        let result = self.execute_on(&testbed, probes, targets, signals).await;
+        testbed.close().await?;
+        result
     }
-    command.env("QUORATE_ENDPOINTS", listeners.grpc_address.to_string());
-    command.env("QUORATE_HTTP", format!("http://{}", listeners.http_address));
-    let started = Process::start_group(&mut command, &options.dir.join(COMMAND_LOG));
-    let mut process = started.map_err(|error| {
-        let message = format!("failed to start `{}`: {error}", options.command[0].display());
-        LabError::refused(
-            message,
-            "give a program and its arguments; for a shell command, use `sh -c '…'`",
-        )
-    })?;
-    process.close_stdin();
-    Ok(match process.wait(options.run_timeout).await {
-        Some(status) if status.success() => None,
-        Some(status) => Some(status.to_string()),
-        None => Some(format!(
-            "still running after {}; see --run-timeout",
-            format_duration(options.run_timeout)
-        )),
-    })
+
+    async fn execute_on(
+        &mut self,
+        testbed: &Arc<Testbed>,
+        probes: Option<Arc<Probes>>,
+        targets: Option<Targets>,
+        signals: &mut Signals,
+    ) -> Result<Option<(RunResult, Tracked)>, LabError> {
+        let proxy =
+            Proxy::start(self.listeners, testbed.clone(), self.plan, targets, probes.clone()).await;
+        testbed.spawn(testbed.clone().end_disruptions());
+
+        let begin = Instant::now();
+        let on_progress = |elapsed| {
+            let calls = proxy.history().calls;
+            (self.on_progress)(elapsed, calls);
+        };
+        let failure =
+            match command::run(self.options, self.listeners, &proxy, signals, on_progress).await? {
+                Ending::Succeeded => None,
+                Ending::Failed(reason) => Some(reason),
+                Ending::Interrupted => return Ok(None),
+            };
+        let took = begin.elapsed();
+
+        let probes = match probes {
+            Some(probes) => probes.finish().await,
+            None => Tallies::new(),
+        };
+        proxy.drain().await;
+        proxy.end_faults().await;
+        proxy.record_secrets().await;
+        let mut history = std::mem::take(&mut *proxy.history());
+        read_siblings(testbed, &mut history).await;
+        let output = logs::read_end(&self.options.dir.join(COMMAND_LOG), OUTPUT_MAX_BYTES)
+            .unwrap_or_default();
+        let output = String::from_utf8_lossy(&output).into_owned();
+        Ok(Some((RunResult { failure, output, took, history, probes }, proxy.tracked())))
+    }
 }
 
 /// Reads the keys that may have siblings from all replicas. A key that cannot be read is skipped.
@@ -151,6 +143,8 @@ async fn read_siblings(testbed: &Testbed, history: &mut History) {
             got.entry.iter().chain(&got.siblings).map(|it| Value::new(&it.value)).collect();
         Some(Event {
             access: Access::new(Action::Get, &key.name, values),
+            api: Api::Grpc,
+            name: "get",
             source: None,
             write_id: None,
             node: got.receipt.node.0 as usize,
@@ -163,7 +157,7 @@ async fn read_siblings(testbed: &Testbed, history: &mut History) {
             outcome: Outcome::Done,
             is_delivered: true,
             fault: None,
-            outlived_lock: false,
+            lost_lock: None,
             is_first: false,
         })
     });

@@ -1,18 +1,25 @@
 //! The cluster of one run, with its current disruption, and the tasks that must end before it does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_proto::etcd::etcdserverpb::RangeRequest;
+use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
+use quorate_types::{Api, KeyspaceOptions, Mode};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, POLL_INTERVAL};
+use super::http2::channel;
+use crate::cluster::{Cluster, POLL_INTERVAL, READY_KEY};
 use crate::error::LabError;
 use crate::hosts::Link;
 
+/// The keyspace that nodes serve to etcd's clients by default.
+pub(super) const ETCD_KEYSPACE: &str = "etcd";
 /// The timeout of the lab's own requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for a new cluster to enable all features, and to name its leader.
@@ -32,6 +39,7 @@ pub(super) enum Disruption {
 struct State {
     /// The disruption, and when it is due to end.
     current: Option<(Disruption, Instant)>,
+    last_started: Option<Instant>,
     last_ended: Option<Instant>,
     error: Option<LabError>,
 }
@@ -48,7 +56,35 @@ pub(super) struct Testbed {
     earliest_healing: Mutex<Instant>,
     /// `None` once the run is over.
     tasks: Mutex<Option<JoinSet<()>>>,
-    has_command_exited: watch::Sender<bool>,
+    are_requests_released: watch::Sender<bool>,
+}
+
+/// Empties the keyspace `default`, and creates that of etcd's clients.
+async fn prepare_keyspaces(cluster: &Cluster) -> Result<(), LabError> {
+    let client = cluster.client(&cluster.endpoints(), "default", READY_TIMEOUT)?;
+    client.delete(READY_KEY).await.map_err(LabError::Prepare)?;
+    let options =
+        KeyspaceOptions { mode: Mode::Strong, api: Api::Etcd, ..KeyspaceOptions::default() };
+    let deadline = Instant::now() + READY_TIMEOUT;
+    for address in cluster.etcd_addresses() {
+        let mut etcd = KvClient::new(channel(*address));
+        while let Err(status) =
+            etcd.range(RangeRequest { key: READY_KEY.into(), ..RangeRequest::default() }).await
+        {
+            // The read shows whether this has worked, now or earlier.
+            let created = client.admin().create_keyspace(ETCD_KEYSPACE, &options).await;
+            if Instant::now() >= deadline {
+                let problem =
+                    created.err().map_or(status.to_string(), |error| format!("{status}; {error}"));
+                return Err(LabError::NotReady {
+                    waited_seconds: READY_TIMEOUT.as_secs(),
+                    problem,
+                });
+            }
+            sleep(POLL_INTERVAL / 4).await;
+        }
+    }
+    Ok(())
 }
 
 impl Testbed {
@@ -74,6 +110,7 @@ impl Testbed {
             }
             sleep(POLL_INTERVAL / 4).await;
         };
+        prepare_keyspaces(&cluster).await?;
         let replicas = range.replicas.iter().filter(|it| it.node != range.leader);
         Ok(Arc::new(Self {
             cluster,
@@ -83,13 +120,18 @@ impl Testbed {
             state: tokio::sync::Mutex::default(),
             earliest_healing: Mutex::new(Instant::now()),
             tasks: Mutex::new(Some(JoinSet::new())),
-            has_command_exited: watch::Sender::new(false),
+            are_requests_released: watch::Sender::new(false),
         }))
     }
 
     /// A client of all nodes, which bypasses the proxy.
     pub(super) fn client(&self, keyspace: &str) -> Result<Client, LabError> {
         self.cluster.client(&self.cluster.endpoints(), keyspace, REQUEST_TIMEOUT)
+    }
+
+    /// A connection to a node's port for etcd's clients, which bypasses the proxy.
+    pub(super) fn etcd_channel(&self, node: usize) -> Channel {
+        channel(self.cluster.etcd_addresses()[node - 1])
     }
 
     /// Runs a task until [`Testbed::close`] at most.
@@ -100,18 +142,18 @@ impl Testbed {
         }
     }
 
-    /// Delays a request until `deadline`, or until the command exits.
-    pub(super) async fn hold_until(&self, deadline: Instant) {
-        let mut has_exited = self.has_command_exited.subscribe();
+    /// Delays a request until `deadline`. Returns false as soon as all requests are released.
+    pub(super) async fn hold_until(&self, deadline: Instant) -> bool {
+        let mut are_released = self.are_requests_released.subscribe();
         tokio::select! {
-            () = sleep_until(deadline) => {}
-            _ = has_exited.wait_for(|has_exited| *has_exited) => {}
+            () = sleep_until(deadline) => true,
+            _ = are_released.wait_for(|are_released| *are_released) => false,
         }
     }
 
     /// Lets all delayed requests proceed.
     pub(super) fn release_requests(&self) {
-        self.has_command_exited.send_replace(true);
+        self.are_requests_released.send_replace(true);
     }
 
     pub(super) async fn disruption(&self) -> Option<Disruption> {
@@ -126,8 +168,42 @@ impl Testbed {
         }
     }
 
-    pub(super) async fn has_healed_since(&self, time: Instant) -> bool {
-        self.state.lock().await.last_ended.is_some_and(|at| at > time)
+    /// Lets the disruption last for `duration` from now, unless it is older than `age_max`. Returns whether it does.
+    pub(super) async fn prolong(&self, duration: Duration, age_max: Duration) -> bool {
+        let state = &mut *self.state.lock().await;
+        let is_young = state.last_started.is_some_and(|at| at.elapsed() < age_max);
+        let current = state.current.as_mut().filter(|_| is_young);
+        current.map(|(_, end)| *end = Instant::now() + duration).is_some()
+    }
+
+    /// Waits at most `timeout` until a node has applied what the other replicas of a keyspace have. Returns whether it has.
+    pub(super) async fn wait_for_catch_up(
+        &self,
+        node: usize,
+        keyspace: &str,
+        timeout: Duration,
+    ) -> bool {
+        let Ok(admin) = self.client(keyspace).map(|client| client.admin()) else { return false };
+        let mut wanted = BTreeMap::new();
+        let wait = async {
+            loop {
+                let ranges = admin.ranges(keyspace, false).await.unwrap_or_default();
+                let mut is_done = true;
+                for range in &ranges {
+                    let latest = range.replicas.iter().map(|it| it.applied.max(it.committed)).max();
+                    let wanted = *wanted.entry(range.id).or_insert(latest.unwrap_or_default());
+                    let mut own = range.replicas.iter().filter(|it| it.node == node as u64);
+                    let are_reachable = range.replicas.iter().all(|it| it.role != "unreachable");
+                    is_done &=
+                        range.leader != 0 && are_reachable && own.all(|it| it.applied >= wanted);
+                }
+                if is_done {
+                    return;
+                }
+                sleep(POLL_INTERVAL / 4).await;
+            }
+        };
+        tokio::time::timeout(timeout, wait).await.is_ok()
     }
 
     /// Starts a disruption that ends after `duration`, unless one is in effect.
@@ -143,6 +219,7 @@ impl Testbed {
             Disruption::Pause(node) => cluster.node(*node).await.pause().map(drop),
         };
         state.error = state.error.take().or(result.err());
+        state.last_started = Some(Instant::now());
         state.current = Some((disruption, Instant::now() + duration));
     }
 

@@ -1,16 +1,23 @@
-//! Describes the few requests that show an anomaly. Stored bytes become printable text, and secrets are masked.
+//! Describes the few requests that show an anomaly or a failure. Stored bytes become printable text, and secrets are masked.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::secrets::MASK;
 use serde::Serialize;
 
 use super::analysis::Anomaly;
+use super::call::Api;
 use super::history::{Action, Event, Guard, History, Key, Outcome, Value};
 
 const KEY_MAX_CHARS: usize = 80;
 /// Maximum number of values of one read that are shown.
 const VALUES_MAX: usize = 4;
+/// The number of latest acquisitions that are shown for a lost lock.
+const ACQUISITIONS_MAX: usize = 3;
+/// The numbers of requests that are shown before and after the one that is closest to a failure.
+const REQUESTS_BEFORE: usize = 12;
+const REQUESTS_AFTER: usize = 7;
 
 /// One request of a timeline.
 #[derive(Clone, Debug, Serialize)]
@@ -24,7 +31,7 @@ pub(super) struct Step {
     pub(super) request: String,
     pub(super) result: String,
     pub(super) fault: Option<&'static str>,
-    /// Whether this request shows the anomaly.
+    /// Whether this request shows the anomaly or, around a failure, has met the fault.
     pub(super) is_marked: bool,
 }
 
@@ -41,14 +48,56 @@ pub(super) fn printable(bytes: &[u8]) -> String {
 
 /// The timeline of an anomaly, in the order in which its requests ended.
 pub(super) fn of(history: &History, key: &Key, anomaly: &Anomaly<'_>) -> Vec<Step> {
-    let mut events = anomaly.related.clone();
-    events.push(anomaly.event);
-    events.sort_by_key(|event| event.end);
-    events.dedup_by(|one, other| std::ptr::eq(*one, *other));
-    let start = events.iter().map(|event| event.begin).min().unwrap_or_default();
+    let mut events =
+        Vec::from_iter(anomaly.related.iter().chain([&anomaly.event]).map(|it| (key, *it)));
+    if let Some(lock) = &anomaly.event.lost_lock {
+        events.extend(acquisitions(history, lock, anomaly.event.end));
+    }
+    events.sort_by_key(|(_, event)| event.end);
+    events.dedup_by(|one, other| std::ptr::eq(one.1, other.1));
+    steps(history, &events, |event| std::ptr::eq(event, anomaly.event))
+}
+
+/// The latest requests before `time` that took a lock, or joined its queue.
+fn acquisitions<'a>(history: &'a History, lock: &Key, time: Duration) -> Vec<(&'a Key, &'a Event)> {
+    let is_queue = lock.name.ends_with(b"/");
+    let keys = history
+        .keys
+        .range(lock..)
+        .take_while(|(key, _)| *key == lock || is_queue && lock.is_prefix_of(key));
+    let events = keys.flat_map(|(key, events)| events.iter().map(move |event| (key, event)));
+    let mut taken = Vec::from_iter(events.filter(|(_, it)| {
+        it.access.action == Action::Put && it.outcome == Outcome::Done && it.end < time
+    }));
+    taken.sort_by_key(|(_, event)| event.end);
+    taken.split_off(taken.len().saturating_sub(ACQUISITIONS_MAX))
+}
+
+/// The requests around the latest one with the highest rank, and the latest before them that has met a fault.
+pub(super) fn around<R: Ord>(history: &History, rank: impl Fn(&Key, &Event) -> R) -> Vec<Step> {
+    let mut requests = history.requests();
+    requests
+        .retain(|(_, event)| event.name != "lease-keep-alive" || event.outcome != Outcome::Done);
+    let Some(center) = (0..requests.len()).max_by_key(|at| rank(requests[*at].0, requests[*at].1))
+    else {
+        return Vec::new();
+    };
+    let mut shown =
+        BTreeSet::from_iter(center.saturating_sub(REQUESTS_BEFORE)..=center + REQUESTS_AFTER);
+    shown.extend(requests[..=center].iter().rposition(|(_, event)| event.fault.is_some()));
+    let events = Vec::from_iter(shown.into_iter().filter_map(|at| requests.get(at).copied()));
+    steps(history, &events, |event| event.fault.is_some())
+}
+
+fn steps(
+    history: &History,
+    events: &[(&Key, &Event)],
+    is_marked: impl Fn(&Event) -> bool,
+) -> Vec<Step> {
+    let start = events.iter().map(|(_, event)| event.begin).min().unwrap_or_default();
     let ms = |time: Duration| (time - start).as_millis() as u64;
     let mut clients = Vec::new();
-    let step = |event: &Event| {
+    let step = |&(key, event): &(&Key, &Event)| {
         let client = history.client_of(event).map(|client| {
             if !clients.contains(&client) {
                 clients.push(client);
@@ -59,19 +108,22 @@ pub(super) fn of(history: &History, key: &Key, anomaly: &Anomaly<'_>) -> Vec<Ste
                 .find_map(|(it, name)| (*it == client).then_some(name))
                 .unwrap_or('?')
         });
-        let values = describe_values(&event.access.values, history.is_secret(key));
+        let values = describe_values(
+            &event.access.values,
+            event.access.action != Action::Other && history.is_secret(key),
+        );
         Step {
             begin_ms: ms(event.begin),
             end_ms: ms(event.end),
             client: client.map_or("lab".to_owned(), String::from),
             node: event.node,
-            request: describe_request(event, &printable(&key.name), &values),
-            result: describe_result(event, &values),
+            request: describe_request(event, key, &values),
+            result: describe_result(event, key, &values),
             fault: event.fault,
-            is_marked: std::ptr::eq(event, anomaly.event),
+            is_marked: is_marked(event),
         }
     };
-    events.into_iter().map(step).collect()
+    events.iter().map(step).collect()
 }
 
 fn describe_values(values: &[Value], is_secret: bool) -> String {
@@ -86,27 +138,40 @@ fn describe_values(values: &[Value], is_secret: bool) -> String {
     shown.join(" | ")
 }
 
-fn describe_request(event: &Event, key: &str, values: &str) -> String {
-    let request = match event.access.action {
-        Action::Get => format!("get {key}"),
-        Action::Put => format!("put {key} = {values}"),
-        Action::Delete => format!("delete {key}"),
-        Action::Update => format!("update {key}"),
-        Action::DeletePrefix => format!("delete the prefix {key}"),
-        Action::Other(name) => format!("{name} {key}"),
+fn describe_request(event: &Event, key: &Key, values: &str) -> String {
+    let (name, action) = (event.name, event.access.action);
+    let named = printable(
+        &key.name[..event.access.scanned_bytes.unwrap_or(usize::MAX).min(key.name.len())],
+    );
+    let operation = match action {
+        _ if !matches!(name, "txn" | "batch") => "",
+        Action::Get => ": get",
+        Action::Put => ": put",
+        Action::Delete => ": delete",
+        Action::Update | Action::DeletePrefix | Action::Other => "",
     };
+    let value = if action == Action::Put { format!(" = {values}") } else { String::new() };
+    let request = format!("{name}{operation} {named}{value}");
     let guard = match event.access.guard {
         Guard::None => "",
+        Guard::Condition if operation.is_empty() && name != "delete" && name != "put" => "",
         Guard::Context => " with a context",
         Guard::Condition => " with a condition",
     };
     format!("{}{guard}", request.trim_end())
 }
 
-fn describe_result(event: &Event, values: &str) -> String {
+fn describe_result(event: &Event, key: &Key, values: &str) -> String {
     let mut result = match (&event.outcome, event.access.action) {
+        (Outcome::Done, Action::Get) if event.access.scanned_bytes.is_some() => {
+            match printable(&key.name) {
+                key if values.is_empty() => format!("lacks {key}"),
+                key => format!("has {key} = {values}"),
+            }
+        }
+        (Outcome::Done, Action::Other) if values.is_empty() => "done".to_owned(),
         (Outcome::Done, Action::Get) if values.is_empty() => "not found".to_owned(),
-        (Outcome::Done, Action::Get) => values.to_owned(),
+        (Outcome::Done, Action::Get | Action::Other) => values.to_owned(),
         (Outcome::Done, Action::Update) => format!("applied, now {values}"),
         (Outcome::Done, _) => "applied".to_owned(),
         (Outcome::ConditionFailed, _) => "the condition failed".to_owned(),
@@ -116,7 +181,10 @@ fn describe_result(event: &Event, values: &str) -> String {
     if let hidden @ 1.. = event.access.hidden_values {
         result += &format!(" and {hidden} more, not returned");
     }
-    result.extend(event.served_level.map(|level| format!(" ({level})")));
+    let requested = event.level.clone().filter(|_| event.api == Api::Etcd);
+    result.extend(
+        event.served_level.map(|it| it.to_string()).or(requested).map(|it| format!(" ({it})")),
+    );
     if !event.is_delivered && event.fault != Some("response lost") {
         result += ", after the client had stopped waiting";
     }

@@ -9,6 +9,7 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use super::call::{Api, ETCD_STALE_LEVEL};
 use super::finding::FindingKind;
 use super::history::{Action, Event, Guard, History, Key, Outcome};
 
@@ -24,6 +25,14 @@ pub(super) struct Anomaly<'a> {
     pub(super) related: Vec<&'a Event>,
     /// For a read: the time since the first write that it missed was acknowledged.
     pub(super) age: Option<Duration>,
+    /// For a refusal: whether a later attempt was served.
+    pub(super) is_recovered: bool,
+}
+
+impl<'a> Anomaly<'a> {
+    fn new(kind: FindingKind, event: &'a Event, related: Vec<&'a Event>) -> Self {
+        Self { kind, event, related, age: None, is_recovered: false }
+    }
 }
 
 /// All attempts of a write that may have taken effect.
@@ -140,21 +149,20 @@ impl<'a> KeyHistory<'a> {
     }
 
     fn anomalies(&self) -> Vec<Anomaly<'a>> {
-        let anomaly = |kind, event, related| Anomaly { kind, event, related, age: None };
+        let anomaly = Anomaly::new;
         let mut found = Vec::from_iter(self.reads.iter().filter_map(|read| self.stale_read(read)));
         found.extend(self.lost_updates());
         found.extend(self.unmerged_siblings());
         for write in &self.writes {
             let event = write.event;
             if !write.is_resolved && !matches!(event.outcome, Outcome::Refused(_)) {
-                let later = &self.events[self.events.partition_point(|it| it.end <= event.end)..];
                 found.push(anomaly(
                     FindingKind::UnknownOutcome,
                     event,
-                    later.iter().take(3).collect(),
+                    self.events_after(event).take(3).collect(),
                 ));
             }
-            if event.outlived_lock
+            if event.lost_lock.is_some()
                 && event.outcome == Outcome::Done
                 && event.access.guard != Guard::Condition
             {
@@ -168,8 +176,24 @@ impl<'a> KeyHistory<'a> {
             .events
             .iter()
             .filter(|it| it.is_first && matches!(it.outcome, Outcome::Refused(_)));
-        found.extend(refused.map(|event| anomaly(FindingKind::Refused, event, Vec::new())));
+        found.extend(refused.map(|event| {
+            let is_served = |it: &&Event| {
+                it.name == event.name
+                    && matches!(it.outcome, Outcome::Done | Outcome::ConditionFailed)
+            };
+            let retry = self.events_after(event).find(is_served);
+            Anomaly {
+                is_recovered: retry.is_some(),
+                ..anomaly(FindingKind::Refused, event, Vec::from_iter(retry))
+            }
+        }));
         found
+    }
+
+    fn events_after(&self, event: &Event) -> impl Iterator<Item = &'a Event> + use<'a> {
+        self.events[self.events.partition_point(|it| it.end <= event.end)..]
+            .iter()
+            .take(LOOKBACK_MAX)
     }
 
     /// The latest writes that began before `time`, and may have taken effect.
@@ -182,6 +206,10 @@ impl<'a> KeyHistory<'a> {
     /// Checks whether a read returned only what was written before some acknowledged write began.
     fn stale_read(&self, read: &'a Event) -> Option<Anomaly<'a>> {
         let client = self.history.client_of(read)?;
+        // The translation of etcd's transactions omits some writes, which must not make other reads look stale.
+        if read.api == Api::Etcd && read.level.as_deref() != Some(ETCD_STALE_LEVEL) {
+            return None;
+        }
         let values = &read.access.values;
         let writes = self.writes_before(read.end);
         let may_have_vanished = |write: &Write<'_>| {
@@ -209,6 +237,7 @@ impl<'a> KeyHistory<'a> {
             event: read,
             related: newest.into_iter().chain([own.unwrap_or(first)]).map(|it| it.event).collect(),
             age: first.acknowledged.map(|at| read.begin - at),
+            is_recovered: false,
         })
     }
 
@@ -229,6 +258,21 @@ impl<'a> KeyHistory<'a> {
                 && self.is_same_client(it.event, write.event)
         });
         (!is_used).then_some(*read)
+    }
+
+    /// Whether a write has raced with the one that it replaced. A fixture also reads a key and overwrites it later, but
+    /// while no other write is in flight, and usually with a value that it has written before without reading.
+    fn has_raced(&self, write: &Write<'a>, basis: &Event, replaced: &Write<'a>) -> bool {
+        let hash = |event: &Event| event.access.values.first().map(|it| it.hash);
+        let mut earlier = self.writes.iter().take(1).chain(self.writes_before(write.begin));
+        let is_reset = earlier.any(|it| {
+            it.begin < write.begin
+                && hash(it.event) == hash(write.event)
+                && self.basis_of(it).is_none()
+        });
+        let was_stale = replaced.applied_by() < basis.begin;
+        replaced.event.end > write.begin
+            || !is_reset && (was_stale || self.basis_of(replaced).is_some())
     }
 
     /// Finds the unguarded puts that replaced a value which their basis did not have.
@@ -253,16 +297,13 @@ impl<'a> KeyHistory<'a> {
                 it.access.hidden_values > 0 || replaced.is_seen_by(it) && write.is_seen_by(it)
             });
             let is_value = replaced.event.access.action == Action::Put;
-            (is_value && !was_seen && !has_survived).then(|| Anomaly {
-                kind: FindingKind::LostUpdate,
-                event: write.event,
-                related: self
-                    .basis_of(replaced)
-                    .into_iter()
-                    .chain([replaced.event, basis])
-                    .collect(),
-                age: None,
-            })
+            (is_value && !was_seen && !has_survived && self.has_raced(write, basis, replaced)).then(
+                || {
+                    let related =
+                        self.basis_of(replaced).into_iter().chain([replaced.event, basis]);
+                    Anomaly::new(FindingKind::LostUpdate, write.event, related.collect())
+                },
+            )
         };
         applied.windows(2).filter_map(check).collect()
     }
@@ -282,6 +323,6 @@ impl<'a> KeyHistory<'a> {
         // The finding belongs to the level of a write, not to that of the read.
         let event = *related.first()?;
         related[0] = read;
-        Some(Anomaly { kind: FindingKind::UnmergedSiblings, event, related, age: None })
+        Some(Anomaly::new(FindingKind::UnmergedSiblings, event, related))
     }
 }

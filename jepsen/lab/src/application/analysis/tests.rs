@@ -36,6 +36,8 @@ fn event(text: &str) -> Event {
     let lifetime = has("ttl").then_some(Duration::from_millis(5));
     Event {
         access: Access { guard, lifetime, ..Access::new(action, b"k", values) },
+        api: Api::Grpc,
+        name: "get",
         source: Some(Source::Connection(client.as_bytes()[0].into())),
         write_id: has("id").then_some((1, 1)),
         node: 1,
@@ -48,7 +50,7 @@ fn event(text: &str) -> Event {
         outcome: if has("refused") { Outcome::Refused(String::new()) } else { Outcome::Done },
         is_delivered: !has("lost"),
         fault: None,
-        outlived_lock: has("late"),
+        lost_lock: has("late").then(|| Key::new("default", b"lock")),
         is_first: true,
     }
 }
@@ -85,6 +87,14 @@ fn an_update_is_lost_only_if_an_unguarded_put_follows_a_read() {
         ["lost-update"]
     );
     assert_eq!(found(&["0-1 a get -", "2-3 a put 1", "4-5 b get 1", "6-7 b put 2"]), NONE);
+}
+
+#[test]
+fn a_reset_without_a_concurrent_writer_loses_no_update() {
+    let reset = |last| found(&["0-1 f put 0", "2-3 f get 0", "4-5 a get 0", "6-7 a cas 1", last]);
+    assert_eq!(reset("8-9 f put 0"), NONE);
+    assert_eq!(reset("5-9 f put 0"), ["lost-update"]);
+    assert_eq!(found(&["2-3 f get -", "6-7 a put 1", "8-9 f put 0"]), NONE);
 }
 
 #[test]

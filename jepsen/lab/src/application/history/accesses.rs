@@ -14,7 +14,15 @@ use crate::application::call::{Call, key_of};
 impl Access {
     pub(in crate::application) fn new(action: Action, key: &[u8], values: Vec<Value>) -> Self {
         let key = Bytes::copy_from_slice(key);
-        Self { key, action, guard: Guard::None, values, hidden_values: 0, lifetime: None }
+        Self {
+            key,
+            action,
+            guard: Guard::None,
+            values,
+            hidden_values: 0,
+            lifetime: None,
+            scanned_bytes: None,
+        }
     }
 
     fn put(key: &[u8], value: &[u8], ttl_ms: u64, lease: u64) -> Self {
@@ -58,12 +66,13 @@ pub(super) fn of(
     response: Option<&Response>,
     written_keys: impl FnOnce(&Bytes) -> BTreeSet<Bytes>,
 ) -> Vec<Access> {
-    let other = |name| Access::new(Action::Other(name), call.key(), Vec::new());
+    let summary =
+        |text: String| Access::new(Action::Other, call.key(), vec![Value::new(text.as_bytes())]);
+    let other = Access::new(Action::Other, call.key(), Vec::new());
     let single = match (&call.request, response) {
         (Request::Get(get), Some(Response::Get(got))) if get.at_revision == 0 => {
             read(&get.key, got)
         }
-        (Request::Get(_), _) => other("get"),
         (Request::Put(put), _) => Access::put(&put.key, &put.value, put.ttl_ms, put.lease)
             .guarded(context_guard(put.context.as_ref())),
         (Request::CompareAndSet(cas), _) => {
@@ -86,23 +95,23 @@ pub(super) fn of(
             };
             Access::new(Action::Update, &update.key, result.map(typed).into_iter().collect())
         }
-        (Request::Scan(scan), Some(Response::Scan(page)))
-            if scan.at_revision == 0 && scan.page_token.is_empty() =>
-        {
-            return [other("scan")].into_iter().chain(rows(scan, page, written_keys)).collect();
+        (Request::Scan(scan), Some(Response::Scan(page))) => {
+            let mut accesses = vec![summary(format!("{} key(s)", page.entries.len()))];
+            if scan.at_revision == 0 && scan.page_token.is_empty() {
+                let scanned = |row| Access { scanned_bytes: Some(scan.prefix.len()), ..row };
+                accesses.extend(rows(scan, page, written_keys).into_iter().map(scanned));
+            }
+            return accesses;
         }
-        (Request::Scan(_), _) => other("scan"),
         (Request::Batch(batch), response) => {
             let results =
                 if let Some(Response::Batch(done)) = response { &done.results[..] } else { &[] };
-            return or_else(operations(&batch.operations, results, Guard::None), other("batch"));
+            return or_else(operations(&batch.operations, results, Guard::None), other);
         }
         (Request::Txn(txn), response) => {
-            return or_else(transaction(txn, response), other("transaction"));
+            return or_else(transaction(txn, response), other);
         }
-        (Request::Touch(_), _) => other("touch"),
-        _ if call.is_about_lease() => other("lease"),
-        _ => other("read"),
+        _ => other,
     };
     vec![single]
 }

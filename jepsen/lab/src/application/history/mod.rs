@@ -2,21 +2,22 @@
 
 mod accesses;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::secrets::Secrets;
 use quorate_types::{Level, stable_hash};
 
-use super::call::{Call, Reply, Source, WriteId};
-use super::fault::Profile;
+use super::call::{Api, Call, Reply, Source, WriteId};
 use super::injectors::Route;
 
 /// Maximum number of events. Later requests are only counted.
-const EVENTS_MAX: usize = 100_000;
+pub(super) const EVENTS_MAX: usize = 100_000;
 /// Maximum bytes of distinct keys.
-const KEYS_MAX_BYTES: usize = 16 << 20;
+pub(super) const KEYS_MAX_BYTES: usize = 16 << 20;
+/// Maximum bytes of the written values and their keys, which are kept to mask those that turn out to be secrets.
+const WRITTEN_MAX_BYTES: usize = 32 << 20;
 /// Maximum number of keys of one request, and of values of one key, that are recorded.
 const ITEMS_MAX: usize = 100;
 const PREVIEW_MAX_BYTES: usize = 48;
@@ -24,10 +25,27 @@ const PREVIEW_MAX_BYTES: usize = 48;
 const PREVIEWS_MAX: usize = 4;
 
 /// A key and its keyspace.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
     pub(super) keyspace: String,
     pub(super) name: Bytes,
+}
+
+impl Key {
+    /// Copies the name, because a slice would keep a whole message in memory.
+    pub(super) fn new(keyspace: &str, name: &[u8]) -> Self {
+        Self { keyspace: keyspace.to_owned(), name: Bytes::copy_from_slice(name) }
+    }
+
+    pub(super) fn is_prefix_of(&self, other: &Self) -> bool {
+        self.keyspace == other.keyspace && other.name.starts_with(&self.name)
+    }
+
+    /// The name up to its first `/` or `:`.
+    pub(super) fn prefix(&self) -> &[u8] {
+        let end = self.name.iter().position(|byte| b"/:".contains(byte));
+        &self.name[..end.map_or(self.name.len(), |at| at + 1)]
+    }
 }
 
 /// A stored value.
@@ -55,8 +73,8 @@ pub(super) enum Action {
     Update,
     /// Deletes the keys that have this key as a prefix.
     DeletePrefix,
-    /// Any other request, by its name. The key is its prefix, if it has one.
-    Other(&'static str),
+    /// Any other request. The key is its prefix, if it has one, and the value sums up its response.
+    Other,
 }
 
 /// What keeps a write from replacing a value that its client has not seen.
@@ -79,6 +97,8 @@ pub(super) struct Access {
     pub(super) hidden_values: u32,
     /// The shortest time that a written value may last; `None` if it does not expire.
     pub(super) lifetime: Option<Duration>,
+    /// For a row of a scan, the length of the scan's prefix.
+    pub(super) scanned_bytes: Option<usize>,
 }
 
 /// How a request ended at the node.
@@ -96,6 +116,9 @@ pub(super) enum Outcome {
 #[derive(Clone, Debug)]
 pub(super) struct Event {
     pub(super) access: Access,
+    pub(super) api: Api,
+    /// What its API calls the request.
+    pub(super) name: &'static str,
     /// `None` for the lab's final reads.
     pub(super) source: Option<Source>,
     pub(super) write_id: Option<WriteId>,
@@ -113,7 +136,8 @@ pub(super) struct Event {
     /// Whether the client received the node's response.
     pub(super) is_delivered: bool,
     pub(super) fault: Option<&'static str>,
-    pub(super) outlived_lock: bool,
+    /// The sender's lock, if its next holder has written while the request was delayed.
+    pub(super) lost_lock: Option<Key>,
     /// Whether it is the first event of its request.
     pub(super) is_first: bool,
 }
@@ -133,7 +157,8 @@ pub(super) struct Exchange<'a> {
 pub(super) struct History {
     /// The events of each key, in the order in which they ended.
     pub(super) keys: BTreeMap<Key, Vec<Event>>,
-    pub(super) profile: Profile,
+    /// The number of requests.
+    pub(super) calls: usize,
     /// The number of requests that a fault has affected.
     pub(super) faulted_calls: usize,
     /// The number of requests that did not fit.
@@ -148,6 +173,8 @@ pub(super) struct History {
     /// All marks that each keyspace has had.
     secrets: BTreeMap<String, Vec<Secrets>>,
     masks_all: bool,
+    written: HashSet<(Key, Box<[u8]>)>,
+    written_bytes: usize,
 }
 
 /// A client of the application.
@@ -183,7 +210,8 @@ impl History {
         if self.has_fallen_back && call.may_be_probe() {
             return;
         }
-        self.profile.add(call, reply);
+        self.calls += 1;
+        self.keep_written_values(call);
         self.faulted_calls += usize::from(route.fault.is_some());
         if self.events >= EVENTS_MAX || self.key_bytes >= KEYS_MAX_BYTES {
             self.unrecorded_calls += 1;
@@ -207,13 +235,15 @@ impl History {
         if let (None, Some(level)) = (&call.ladder, reply.level()) {
             self.default_levels.insert(call.keyspace().to_owned(), level);
         }
-        let level = call.ladder.as_ref().map(ToString::to_string);
+        let level = call.level_name();
         let accesses =
             accesses::of(call, response, |prefix| self.written_keys(call.keyspace(), prefix));
         for (index, access) in accesses.into_iter().enumerate() {
             // A transaction whose condition fails runs its other operations.
             let is_applied = access.guard != Guard::Condition || access.action == Action::Get;
             let event = Event {
+                api: call.api,
+                name: call.name,
                 source: Some(call.source),
                 write_id: call.write_id,
                 node: route.node,
@@ -230,7 +260,7 @@ impl History {
                 },
                 is_delivered: exchange.is_delivered,
                 fault: route.fault,
-                outlived_lock: route.outlived_lock,
+                lost_lock: route.lost_lock.clone(),
                 is_first: index == 0,
                 access,
             };
@@ -243,13 +273,40 @@ impl History {
         for value in event.access.values.iter_mut().skip(PREVIEWS_MAX) {
             (value.preview, value.is_truncated) = (Box::default(), true);
         }
-        // A slice would keep the whole message in memory.
-        let name = Bytes::copy_from_slice(&std::mem::take(&mut event.access.key));
-        let key_bytes = keyspace.len() + name.len();
-        let events = self.keys.entry(Key { keyspace: keyspace.to_owned(), name }).or_default();
+        let key = Key::new(keyspace, &std::mem::take(&mut event.access.key));
+        let key_bytes = keyspace.len() + key.name.len();
+        let events = self.keys.entry(key).or_default();
         self.key_bytes += if events.is_empty() { key_bytes } else { 0 };
         self.events += 1 + event.access.values.len() / PREVIEWS_MAX;
         events.push(event);
+    }
+
+    /// All events but the rows of scans, in the order in which their requests began.
+    pub(super) fn requests(&self) -> Vec<(&Key, &Event)> {
+        let all = self.keys.iter().flat_map(|(key, events)| events.iter().map(move |it| (key, it)));
+        let mut requests = Vec::from_iter(
+            all.filter(|(_, it)| it.source.is_some() && it.access.scanned_bytes.is_none()),
+        );
+        requests.sort_by_key(|(_, event)| (event.begin, !event.is_first));
+        requests
+    }
+
+    fn keep_written_values(&mut self, call: &Call) {
+        for (key, value) in call.written_values() {
+            if self.written_bytes <= WRITTEN_MAX_BYTES
+                && self.written.insert((Key::new(call.keyspace(), key), value.into()))
+            {
+                self.written_bytes += size_of::<(Key, Box<[u8]>)>() + key.len() + value.len();
+            }
+        }
+    }
+
+    /// The secrets that the command has written, or `None` if some may be missing.
+    pub(super) fn secret_values(&self) -> Option<Vec<&[u8]>> {
+        let is_complete =
+            !self.masks_all && (self.written_bytes <= WRITTEN_MAX_BYTES || self.secrets.is_empty());
+        let secret = self.written.iter().filter(|(key, _)| self.is_secret(key));
+        is_complete.then(|| secret.map(|(_, value)| &value[..]).collect())
     }
 
     /// The first keys with a prefix that have had a put.

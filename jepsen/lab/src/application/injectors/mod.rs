@@ -1,5 +1,5 @@
 //! Injects faults around an application's requests. Random faults would rarely hit a short test, so each injector
-//! reacts to the requests: it starts its fault just before one that is sensitive to it.
+//! starts its fault just before the requests that `coverage` aims at.
 //!
 //! An injector may delay a request, choose its node and discard its response. It never changes either.
 
@@ -10,14 +10,17 @@ mod stalled_holder;
 mod writes;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_workloads::Random;
 
 use super::call::{Call, Reply};
-use super::fault::{FaultKind, RunPlan};
+use super::coverage::{Aim, RunPlan};
+use super::fault::Trial;
+use super::history::Key;
+use super::locks::Locks;
 use super::testbed::Testbed;
 
 /// How long a fault lasts. Clients retry for 5 s by default, which leaves time for an election.
@@ -36,17 +39,17 @@ pub(super) struct Route {
     /// How the fault affects it, if it does.
     pub(super) fault: Option<&'static str>,
     pub(super) loses_response: bool,
-    /// Whether another client took the sender's lock while the request was delayed.
-    pub(super) outlived_lock: bool,
+    /// The sender's lock, if its next holder has written while the request was delayed.
+    pub(super) lost_lock: Option<Key>,
 }
 
 impl Route {
-    const fn to(node: usize) -> Self {
-        Self { node, fault: None, loses_response: false, outlived_lock: false }
+    pub(super) const fn to(node: usize) -> Self {
+        Self { node, fault: None, loses_response: false, lost_lock: None }
     }
 
-    const fn affected(node: usize, fault: &'static str) -> Self {
-        Self { node, fault: Some(fault), loses_response: false, outlived_lock: false }
+    pub(super) const fn affected(node: usize, fault: &'static str) -> Self {
+        Self { node, fault: Some(fault), loses_response: false, lost_lock: None }
     }
 }
 
@@ -54,7 +57,7 @@ impl Route {
 #[async_trait]
 pub(super) trait Injector: Send + Sync {
     /// Chooses a call's route, and returns when the call may be sent.
-    async fn route(&self, call: &Call) -> Route;
+    async fn route(&self, call: &Call, aim: &Aim) -> Route;
 
     /// Learns a call's result, before its client does.
     async fn observe(&self, _call: &Call, _reply: &Reply) {}
@@ -74,36 +77,34 @@ struct NoFault(usize);
 
 #[async_trait]
 impl Injector for NoFault {
-    async fn route(&self, _call: &Call) -> Route {
+    async fn route(&self, _call: &Call, _aim: &Aim) -> Route {
         Route::to(self.0)
     }
 }
 
 /// Creates the injector of a run.
-pub(super) fn create(plan: &RunPlan, testbed: Arc<Testbed>) -> Box<dyn Injector> {
-    match plan.fault {
-        None => Box::new(NoFault(testbed.leader)),
-        Some(FaultKind::Lag) => Box::new(lag::Lag::new(plan, testbed)),
-        Some(FaultKind::SplitBrain) => Box::new(split_brain::SplitBrain::new(plan, testbed)),
-        Some(FaultKind::SlowWrites) => Box::new(writes::SlowWrites::new(plan, testbed)),
-        Some(FaultKind::StalledHolder) => {
-            Box::new(stalled_holder::StalledHolder::new(plan, testbed))
+pub(super) fn create(
+    plan: &RunPlan,
+    testbed: Arc<Testbed>,
+    locks: Arc<Mutex<Locks>>,
+) -> Box<dyn Injector> {
+    let Some(trial) = plan.trial else { return Box::new(NoFault(testbed.leader)) };
+    match trial {
+        Trial::MissedCreation | Trial::MissedUpdate => Box::new(lag::Lag::new(plan, testbed)),
+        Trial::SplitBrain => Box::new(split_brain::SplitBrain::new(plan, testbed)),
+        Trial::SlowWrites => Box::new(writes::SlowWrites::new(plan, testbed)),
+        Trial::StalledHolder => Box::new(stalled_holder::StalledHolder::new(testbed, locks)),
+        Trial::SingleLoss | Trial::LastingLoss => {
+            Box::new(writes::LostResponses::new(plan, &testbed))
         }
-        Some(FaultKind::LostResponses) => Box::new(writes::LostResponses::new(plan, &testbed)),
-        Some(
-            kind
-            @ (FaultKind::Minority | FaultKind::Partition | FaultKind::Kill | FaultKind::Pause),
-        ) => Box::new(outage::Outage::new(kind, plan, testbed)),
+        Trial::Minority | Trial::Partition | Trial::Kill | Trial::Pause => {
+            Box::new(outage::Outage::new(trial.fault(), plan, testbed))
+        }
     }
 }
 
-/// Returns true for about `wanted` of `expected` calls, which spreads a fault over a long test.
-fn is_sampled(random: &mut Random, wanted: usize, expected: usize) -> bool {
-    random.below(expected.max(1)) < wanted
-}
-
 /// Adds an entry to a map of bounded size, which forgets everything when it is full.
-fn remember<V>(map: &mut HashMap<u64, V>, key: u64, value: V) {
+fn remember<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
     if map.len() >= REMEMBERED_MAX {
         map.clear();
     }

@@ -1,4 +1,4 @@
-//! Cuts off, kills or freezes a node, first the leader, at a random request and again after each rest.
+//! Cuts off, kills or freezes the leader just before a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,15 +7,14 @@ use async_trait::async_trait;
 use quorate_workloads::Random;
 use tokio::sync::Mutex;
 
-use super::{FAULT_TIME, Injector, Route};
+use super::{FAULT_TIME, Injector, RECONNECT_TIME, Route};
 use crate::application::call::Call;
-use crate::application::fault::{FaultKind, RunPlan};
+use crate::application::coverage::{Aim, RunPlan};
+use crate::application::fault::FaultKind;
 use crate::application::testbed::{Disruption, Testbed};
 
-/// The time between outages, in which every request can succeed.
-const REST_TIME: Duration = Duration::from_secs(5);
-/// The first outage starts within this share of the expected requests, so that some follow it.
-const START_MAX_PERCENT: usize = 60;
+/// How long outages last after the first. It exceeds an election, and the clients' first attempt.
+const LATER_FAULT_TIME: Duration = Duration::from_millis(1200);
 
 pub(super) struct Outage {
     testbed: Arc<Testbed>,
@@ -24,25 +23,39 @@ pub(super) struct Outage {
 }
 
 struct State {
-    /// Chooses the targets.
-    schedule: Random,
-    /// Chooses nodes for requests, whose number varies.
+    /// Chooses nodes for requests.
     balancer: Random,
-    calls_before_start: usize,
+    duration: Duration,
     /// The node that the current or the last outage has hit.
     target: Option<usize>,
 }
 
 impl Outage {
     pub(super) fn new(kind: FaultKind, plan: &RunPlan, testbed: Arc<Testbed>) -> Self {
-        let mut schedule = plan.random.clone();
-        let calls_before_start = plan.profile.calls * schedule.below(START_MAX_PERCENT) / 100;
-        let balancer = Random::new(schedule.next(), 0);
-        Self {
-            testbed,
-            kind,
-            state: Mutex::new(State { schedule, balancer, calls_before_start, target: None }),
+        let duration = if plan.repetition == 0 { FAULT_TIME } else { LATER_FAULT_TIME };
+        let state = State { balancer: plan.random.clone(), duration, target: None };
+        Self { testbed, kind, state: Mutex::new(state) }
+    }
+
+    /// Starts an outage of a keyspace's leader, unless the cluster has yet to recover from the last one.
+    async fn start(&self, state: &mut State, keyspace: &str) -> Option<usize> {
+        let testbed = &self.testbed;
+        if testbed.disruption().await.is_some() {
+            return None;
         }
+        if let Some(last) = state.target {
+            testbed.wait_for_catch_up(last, keyspace, RECONNECT_TIME).await.then_some(())?;
+        }
+        let leaders = testbed.cluster.leaders(keyspace, &testbed.cluster.ids()).await;
+        let target = leaders.into_values().next().unwrap_or(testbed.leader);
+        let disruption = match self.kind {
+            FaultKind::Kill => Disruption::Kill(target),
+            FaultKind::Pause => Disruption::Pause(target),
+            _ => Disruption::Isolate(vec![target]),
+        };
+        testbed.disrupt(disruption, std::mem::replace(&mut state.duration, LATER_FAULT_TIME)).await;
+        state.target = Some(target);
+        state.target
     }
 
     /// The route of any request at this moment.
@@ -67,24 +80,15 @@ impl Outage {
 
 #[async_trait]
 impl Injector for Outage {
-    async fn route(&self, _call: &Call) -> Route {
-        let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
-        if state.calls_before_start > 0 {
-            state.calls_before_start -= 1;
-        } else if testbed.healthy_for().await > REST_TIME {
-            let target = match state.target {
-                None => testbed.leader,
-                Some(_) => *state.schedule.pick(&testbed.cluster.ids()),
-            };
-            let disruption = match self.kind {
-                FaultKind::Kill => Disruption::Kill(target),
-                FaultKind::Pause => Disruption::Pause(target),
-                _ => Disruption::Isolate(vec![target]),
-            };
-            testbed.disrupt(disruption, FAULT_TIME).await;
-            state.target = Some(target);
+    async fn route(&self, call: &Call, aim: &Aim) -> Route {
+        let state = &mut *self.state.lock().await;
+        let target = if aim.is_target { self.start(state, call.keyspace()).await } else { None };
+        let route = self.current_route(state).await;
+        // A load balancer would notice at once that a node refuses connections.
+        Route {
+            node: target.filter(|_| self.kind != FaultKind::Kill).unwrap_or(route.node),
+            ..route
         }
-        self.current_route(state).await
     }
 
     async fn other_node(&self) -> Option<usize> {

@@ -2,7 +2,7 @@
 //!
 //! A read goes to the side of the key's next write, so it misses the previous one, and the two become siblings.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +13,12 @@ use tokio::time::sleep;
 
 use super::{CATCH_UP_TIME, Injector, RECONNECT_TIME, Route, remember};
 use crate::application::call::{Call, Reply};
-use crate::application::fault::RunPlan;
+use crate::application::coverage::{Aim, RunPlan};
+use crate::application::history::Key;
 use crate::application::testbed::{Disruption, Testbed};
 
 /// Longer than other faults, because requests in the minority are slow, and none waits for the end.
 const PARTITION_TIME: Duration = Duration::from_secs(3);
-/// The time between partitions, in which clients can read the siblings.
-const REST_TIME: Duration = Duration::from_secs(5);
 
 pub(super) struct SplitBrain {
     testbed: Arc<Testbed>,
@@ -31,8 +30,8 @@ pub(super) struct SplitBrain {
 
 #[derive(Default)]
 struct State {
-    /// Whether the next write of a key goes to the minority.
-    sides: HashMap<u64, bool>,
+    /// For the keys that the current partition splits, whether the next write goes to the minority.
+    sides: BTreeMap<Key, bool>,
     /// The levels at which keyspaces have served requests that named none, by the hash of their names.
     default_levels: HashMap<u64, Level>,
 }
@@ -49,27 +48,40 @@ impl SplitBrain {
 
 #[async_trait]
 impl Injector for SplitBrain {
-    async fn route(&self, call: &Call) -> Route {
+    async fn route(&self, call: &Call, aim: &Aim) -> Route {
         let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
         if call.needs_all_replicas() && testbed.heal().await {
             sleep(RECONNECT_TIME).await;
         }
         let default_level = state.default_levels.get(&stable_hash(call.keyspace().as_bytes()));
-        if !call.accepts_minority(default_level.copied()) {
+        if !aim.is_target && !call.accepts_minority(default_level.copied()) {
             return Route::to(testbed.leader);
         }
-        if call.writes_keys() && testbed.healthy_for().await > REST_TIME {
-            sleep(CATCH_UP_TIME).await;
-            testbed.disrupt(Disruption::Isolate(self.minority.clone()), PARTITION_TIME).await;
-        }
+        let key = Key::new(call.keyspace(), call.key());
         if testbed.disruption().await.is_none() {
+            state.sides.clear();
+        }
+        if aim.is_target && !state.sides.contains_key(&key) {
+            if !testbed.prolong(PARTITION_TIME, PARTITION_TIME).await {
+                testbed.heal().await;
+                // The sides exchange what they have written.
+                sleep(
+                    RECONNECT_TIME.saturating_sub(testbed.healthy_for().await).max(CATCH_UP_TIME),
+                )
+                .await;
+                testbed.disrupt(Disruption::Isolate(self.minority.clone()), PARTITION_TIME).await;
+                state.sides.clear();
+            }
+            state.sides.insert(key.clone(), self.starts_in_minority);
+        }
+        let is_covered = |it: &Key| *it == key || call.is_about_prefix() && key.is_prefix_of(it);
+        let Some((_, side)) =
+            state.sides.range_mut(key.clone()..).next().filter(|(it, _)| is_covered(it))
+        else {
             return Route::to(testbed.leader);
-        }
-        let is_minority =
-            state.sides.get(&call.key_hash()).copied().unwrap_or(self.starts_in_minority);
-        if call.writes_keys() {
-            remember(&mut state.sides, call.key_hash(), !is_minority);
-        }
+        };
+        let is_minority = *side;
+        *side ^= call.writes_keys();
         if is_minority {
             Route::affected(self.minority[0], "minority side")
         } else {

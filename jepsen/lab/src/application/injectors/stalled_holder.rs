@@ -1,163 +1,181 @@
-//! Delays the first write under a lock, and the lock's renewals, until another client has taken the lock and written.
+//! Delays a write of a lock's holder until another client has taken the lock and written.
 //!
-//! A lock is a key that was created with a condition, and that has a lease or a TTL. The next write of another key is
-//! taken to be its holder's: that may be another process, as under `quorate lock`.
+//! A write is delayed only while another request tries or waits for the lock, and for less than the clients' default
+//! timeout. The lab then removes the lease or the key, as its expiry would: after a short TTL, or ahead of a long one.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_proto::v1::pipeline_request::Request;
-use quorate_proto::v1::pipeline_response::Response;
-use tokio::sync::watch;
-use tokio::time::Instant;
+use quorate_proto::etcd::etcdserverpb::LeaseRevokeRequest;
+use quorate_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use quorate_types::LeaseId;
+use tokio::time::{Instant, timeout};
 
-use super::{Injector, Route, remember};
-use crate::application::call::{Call, Reply, WriteId};
-use crate::application::fault::RunPlan;
-use crate::application::testbed::Testbed;
+use super::{Injector, Route};
+use crate::application::call::{Call, Reply, Source, WriteId};
+use crate::application::coverage::Aim;
+use crate::application::history::Key;
+use crate::application::locks::{Claim, ClaimState, Locks, POLL_INTERVAL_MAX, SHORT_TTL};
+use crate::application::testbed::{ETCD_KEYSPACE, Testbed};
 
-/// A lock with a longer TTL is left alone.
-const TTL_MAX: Duration = Duration::from_secs(30);
-/// The time after the TTL in which another client can take the lock and write.
-const TAKEOVER_TIME: Duration = Duration::from_secs(3);
+/// How long a write waits for a contender to appear. It is the longest delay of `slow-writes`.
+const CONTENDER_TIMEOUT: Duration = Duration::from_millis(500);
+/// When a lock with a long TTL is lost. A contender that has tried only once has given up by then.
+const EARLY_EXPIRY: Duration = POLL_INTERVAL_MAX.saturating_add(CONTENDER_TIMEOUT);
+/// Maximum delay of a write.
+const STALL_MAX: Duration = Duration::from_millis(4200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct StalledHolder {
     testbed: Arc<Testbed>,
-    state: Mutex<State>,
-    /// Set once the delayed requests may proceed.
-    is_released: watch::Sender<bool>,
+    locks: Arc<Mutex<Locks>>,
+    stalls: Mutex<Vec<Arc<Stall>>>,
 }
 
-#[derive(Default)]
-struct State {
-    lease_ttls: HashMap<u64, Duration>,
-    /// The number of holders that still go undisturbed.
-    spared_holders: u32,
-    lock: Option<Lock>,
-    stall: Option<Stall>,
-}
-
-/// The lock whose holder is to be stalled.
-struct Lock {
-    key: Vec<u8>,
-    lease: u64,
-    ttl: Duration,
-    /// The write that acquired it, whose retries succeed too.
-    write_id: Option<WriteId>,
-}
-
-/// The write that is delayed. There is one in a run.
+/// A write that is delayed, with all its attempts.
 struct Stall {
-    key_hash: u64,
+    claim: Claim,
+    key: Key,
+    source: Source,
     write_id: Option<WriteId>,
-    until: Instant,
-    has_successor: bool,
+    since: Instant,
+    progress: Mutex<Progress>,
 }
 
-impl Lock {
-    fn is_renewed_by(&self, call: &Call) -> bool {
-        match &call.request {
-            Request::LeaseKeepAlive(renewal) => renewal.ids.contains(&self.lease),
-            Request::Touch(touch) => touch.key == self.key,
-            _ => false,
-        }
-    }
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    is_lock_lost: bool,
+    has_successor: bool,
+    /// Whether the next holder has written the same key, or one like it.
+    is_overtaken: bool,
+    is_over: bool,
+}
 
-    fn is_released_by(&self, call: &Call) -> bool {
-        match &call.request {
-            Request::LeaseRevoke(revoke) => revoke.id == self.lease,
-            Request::Delete(delete) => delete.key == self.key,
-            _ => false,
-        }
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("lock is not poisoned")
 }
 
 impl StalledHolder {
-    pub(super) fn new(plan: &RunPlan, testbed: Arc<Testbed>) -> Self {
-        let state = Mutex::new(State { spared_holders: plan.repetition % 3, ..State::default() });
-        Self { testbed, state, is_released: watch::Sender::new(false) }
+    pub(super) fn new(testbed: Arc<Testbed>, locks: Arc<Mutex<Locks>>) -> Self {
+        Self { testbed, locks, stalls: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("lock is not poisoned")
+    /// The stall that a call begins or, as a retry, joins.
+    fn stall_of(&self, call: &Call, aim: &Aim) -> Option<Arc<Stall>> {
+        let mut stalls = lock(&self.stalls);
+        stalls.retain(|stall| !lock(&stall.progress).is_over);
+        if let Some(stall) =
+            stalls.iter().find(|it| it.write_id.is_some() && it.write_id == call.write_id)
+        {
+            return Some(stall.clone());
+        }
+        let claim = lock(&self.locks).held_by(call).filter(|_| aim.is_target)?;
+        // The next holder must be able to write.
+        if stalls.iter().any(|it| it.claim.lock == claim.lock && it.claim.id != claim.id) {
+            return None;
+        }
+        stalls.push(Arc::new(Stall {
+            claim,
+            key: Key::new(call.keyspace(), call.key()),
+            source: call.source,
+            write_id: call.write_id,
+            since: Instant::now(),
+            progress: Mutex::default(),
+        }));
+        stalls.last().cloned()
     }
 
-    /// Until when a call is delayed at most, if it is.
-    fn delay_of(&self, call: &Call) -> Option<Instant> {
-        let State { lock, stall, .. } = &mut *self.state();
-        let held = lock.as_ref().filter(|_| !*self.is_released.borrow())?;
-        if let Some(stall) = stall {
-            let is_retry = call.write_id.is_some() && call.write_id == stall.write_id;
-            return (is_retry || !stall.has_successor && held.is_renewed_by(call))
-                .then_some(stall.until);
+    /// Updates a stall's progress. Returns whether the caller must end the claim.
+    fn advance(&self, stall: &Stall) -> bool {
+        let (mut locks, mut progress) = (lock(&self.locks), lock(&stall.progress));
+        let (claim, now, waited) =
+            (&stall.claim, self.testbed.started.elapsed(), stall.since.elapsed());
+        progress.is_over |= waited >= STALL_MAX || progress.is_overtaken;
+        if progress.is_lock_lost {
+            let has_successor = locks.successor_of(claim, now).is_some();
+            progress.is_over |= progress.has_successor && !has_successor;
+            progress.has_successor |= has_successor;
+            return false;
         }
-        if held.is_released_by(call) {
-            *lock = None;
-        } else if call.writes_keys() && call.key() != held.key && call.lock_attempt().is_none() {
-            let until = Instant::now() + held.ttl + TAKEOVER_TIME;
-            *stall = Some(Stall {
-                key_hash: call.key_hash(),
-                write_id: call.write_id,
-                until,
-                has_successor: false,
-            });
+        let expiry = if claim.ttl <= SHORT_TTL { claim.ttl } else { EARLY_EXPIRY };
+        match locks.state_of(claim, now) {
+            ClaimState::Released => progress.is_over = true,
+            ClaimState::Expired => progress.is_lock_lost = true,
+            ClaimState::Held { is_contended: false } => {
+                progress.is_over |= waited >= CONTENDER_TIMEOUT
+            }
+            ClaimState::Held { .. } if waited >= expiry && !progress.is_over => {
+                locks.expire(claim);
+                progress.is_lock_lost = true;
+                return true;
+            }
+            ClaimState::Held { .. } => {}
         }
-        stall.as_ref().map(|stall| stall.until)
+        false
+    }
+
+    /// Removes what the expiry of a claim would. If that fails, no client takes the lock, and the stall times out.
+    async fn end(&self, claim: &Claim) -> Option<()> {
+        let keyspace = &claim.lock.keyspace;
+        if keyspace == ETCD_KEYSPACE {
+            let channel = self.testbed.etcd_channel(self.testbed.leader);
+            let request = LeaseRevokeRequest { id: claim.lease.cast_signed() };
+            return LeaseClient::new(channel).lease_revoke(request).await.ok().map(drop);
+        }
+        let client = self.testbed.client(keyspace).ok()?;
+        match claim.lease {
+            0 => client.delete(claim.key.clone()).await.ok().map(drop),
+            lease => client.revoke_lease(LeaseId(lease)).await.ok().map(drop),
+        }
     }
 }
 
 #[async_trait]
 impl Injector for StalledHolder {
-    async fn route(&self, call: &Call) -> Route {
-        let Some(until) = self.delay_of(call) else { return Route::to(self.testbed.leader) };
-        let mut is_released = self.is_released.subscribe();
-        tokio::select! {
-            () = self.testbed.hold_until(until) => {}
-            _ = is_released.wait_for(|is_released| *is_released) => {}
+    async fn route(&self, call: &Call, aim: &Aim) -> Route {
+        let Some(stall) = self.stall_of(call, aim) else { return Route::to(self.testbed.leader) };
+        while !lock(&stall.progress).is_over
+            && self.testbed.hold_until(Instant::now() + CHECK_INTERVAL).await
+        {
+            if self.advance(&stall) {
+                let _ = timeout(
+                    STALL_MAX.saturating_sub(stall.since.elapsed()),
+                    self.end(&stall.claim),
+                )
+                .await;
+            }
         }
-        self.is_released.send_replace(true);
-        let outlived_lock =
-            call.writes_keys() && self.state().stall.as_ref().is_some_and(|it| it.has_successor);
-        Route {
-            outlived_lock,
-            ..Route::affected(self.testbed.leader, "delayed beyond the lock's TTL")
-        }
+        let progress = *lock(&stall.progress);
+        let fault = if progress.is_lock_lost {
+            "delayed until the lock was lost"
+        } else {
+            "delayed under a lock"
+        };
+        let lost_lock = progress.is_overtaken.then(|| stall.claim.lock.clone());
+        Route { lost_lock, ..Route::affected(self.testbed.leader, fault) }
     }
 
     async fn observe(&self, call: &Call, reply: &Reply) {
-        let state = &mut *self.state();
-        if let Reply::Served(response, _) = reply
-            && let Response::LeaseGrant(lease) = &**response
-        {
-            remember(&mut state.lease_ttls, lease.id, Duration::from_millis(lease.ttl_ms));
-        }
-        if !reply.has_succeeded() {
+        if !call.writes_keys() || !reply.has_succeeded() || call.lock_attempt().is_some() {
             return;
         }
-        match (&mut state.stall, &state.lock, call.lock_attempt()) {
-            (Some(stall), Some(lock), Some(attempt)) => {
-                let is_retry = call.write_id.is_some() && call.write_id == lock.write_id;
-                stall.has_successor |= attempt.key == lock.key && !is_retry;
-            }
-            (Some(stall), _, None) => {
-                if stall.has_successor && call.writes_keys() && call.key_hash() == stall.key_hash {
-                    self.is_released.send_replace(true);
-                }
-            }
-            (None, _, Some(_)) if state.spared_holders > 0 => state.spared_holders -= 1,
-            (None, _, Some(attempt)) => {
-                let ttl = state.lease_ttls.get(&attempt.lease).copied().unwrap_or(attempt.ttl);
-                let lock = Lock {
-                    key: attempt.key.to_vec(),
-                    lease: attempt.lease,
-                    ttl,
-                    write_id: call.write_id,
-                };
-                state.lock = (!ttl.is_zero() && ttl <= TTL_MAX).then_some(lock);
-            }
-            (Some(_), None, Some(_)) | (None, _, None) => {}
+        let (keys, now) = (call.keys(), self.testbed.started.elapsed());
+        for stall in lock(&self.stalls).iter() {
+            let successor = lock(&self.locks).successor_of(&stall.claim, now).map(|it| it.source);
+            // A client that has only started under the lock may be unrelated, so it needs the stronger evidence.
+            let are_holders = stall.source == stall.claim.source && successor == Some(call.source);
+            let is_alike = |key: &Key| {
+                *key == stall.key
+                    || are_holders
+                        && key.prefix() == stall.key.prefix()
+                        && !stall.claim.lock.is_prefix_of(key)
+            };
+            let mut progress = lock(&stall.progress);
+            progress.is_overtaken |= progress.is_lock_lost
+                && !progress.is_over
+                && successor.is_some()
+                && keys.iter().any(is_alike);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The proxy's gRPC port. Messages are decoded to observe them, but forwarded as they came.
+//! Serves gRPC, for the native API and for etcd's. Messages are decoded to observe them, but forwarded as they came.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -6,35 +6,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::http::request::Parts;
-use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_client::level_from_wire;
-use quorate_proto::v1::{self, pipeline_response};
+use quorate_proto::v1::{self, pipeline_request, pipeline_response};
 use quorate_types::limits::{LADDER_RUNGS_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::{Effect, Ladder, Rung};
-use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::{Proxy, next_connection};
-use crate::application::call::{Call, Reply, Source};
+use super::{Proxy, etcd};
+use crate::application::call::{Api, Call, Reply, Source, opaque_read};
+use crate::application::http2;
 
 /// A message's compression flag and length.
 const HEADER_BYTES: usize = 5;
 /// Maximum requests in flight on one stream, as on a node.
 const STREAM_IN_FLIGHT_MAX: usize = 1024;
 const PIPELINE: &str = "Kv/Pipeline";
+const WATCH: &str = "Watch/Watch";
 const KEEP_ALIVE: &str = "Lease/KeepAlive";
 /// The methods that are observed, with the field of `PipelineRequest` and `PipelineResponse` that has their messages.
 const FIELDS: [(&str, u32); 18] = [
@@ -65,6 +66,15 @@ const CATALOG_CHANGES: [&str; 5] = [
     "Admin/DropIndex",
 ];
 
+/// How the messages of an observed method are decoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Pipeline,
+    /// As this field of a pipeline's messages.
+    Field(u32),
+    Etcd(etcd::Method),
+}
+
 /// One connection of the application.
 #[derive(Clone)]
 struct Connection {
@@ -81,30 +91,28 @@ struct Buffered {
     trailers: Option<HeaderMap>,
 }
 
-pub(super) async fn accept(proxy: Arc<Proxy>, listener: Arc<TcpListener>) {
-    let connect =
-        |address| Endpoint::from_shared(format!("http://{address}")).map(|it| it.connect_lazy());
-    let channels: Result<Arc<[Channel]>, _> =
-        proxy.testbed.cluster.endpoints().into_iter().map(connect).collect();
-    let channels = channels.expect("a socket address is a valid authority");
-    for number in 0.. {
-        let stream = TokioIo::new(next_connection(&listener).await);
-        let source = Source::Connection(number);
-        let connection = Connection { proxy: proxy.clone(), source, channels: channels.clone() };
-        let service = service_fn(move |request| {
-            let connection = connection.clone();
-            async move {
-                Ok::<_, Infallible>(
-                    connection.handle(request).await.unwrap_or_else(Status::into_http),
-                )
-            }
-        });
-        proxy.testbed.spawn(async move {
-            let mut server = http2::Builder::new(TokioExecutor::new());
-            // An error only ends this connection.
-            let _ = server.max_concurrent_streams(None).serve_connection(stream, service).await;
-        });
-    }
+/// Serves one connection until it closes.
+pub(super) async fn serve(proxy: Arc<Proxy>, api: Api, source: Source, stream: TcpStream) {
+    let testbed = &proxy.testbed;
+    let connect = |node| match api {
+        Api::Etcd => testbed.etcd_channel(node),
+        Api::Grpc | Api::Http => http2::channel(testbed.cluster.hosts().listen(node)),
+    };
+    let channels = testbed.cluster.ids().into_iter().map(connect).collect();
+    let connection = Connection { proxy, source, channels };
+    let service = service_fn(move |request| {
+        let connection = connection.clone();
+        async move {
+            Ok::<_, Infallible>(connection.handle(request).await.unwrap_or_else(Status::into_http))
+        }
+    });
+    // An error only ends this connection.
+    let _ = http2::server().serve_connection(TokioIo::new(stream), service).await;
+}
+
+async fn only_message(body: Incoming) -> Result<Bytes, Status> {
+    let body = Limited::new(body, HEADER_BYTES + MESSAGE_MAX_BYTES).collect().await;
+    Ok(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
 }
 
 /// What a load balancer returns when it has lost a response. It has no details, so the outcome is unknown.
@@ -116,20 +124,36 @@ impl Connection {
     async fn handle(self, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         let method = parts.uri.path().strip_prefix("/quorate.v1.").unwrap_or_default().to_owned();
-        let field = FIELDS.iter().find(|(name, _)| *name == method).map(|(_, field)| *field);
-        if method == PIPELINE || method == KEEP_ALIVE {
-            return Ok(self.serve_stream(parts, field, body));
-        }
-        if field.is_some() {
-            let body = Limited::new(body, HEADER_BYTES + MESSAGE_MAX_BYTES).collect().await;
-            let message = body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes();
-            let permit = self.proxy.admit(message.len()).await;
-            return self
-                .serve_message(parts, field, message, permit)
-                .await
-                .map(Buffered::into_response);
-        }
-        let request = Request::from_parts(parts, Body::new(body));
+        let field =
+            FIELDS.iter().find(|(name, _)| *name == method).map(|(_, field)| Format::Field(*field));
+        let is_grpc = parts
+            .headers
+            .get("content-type")
+            .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        let format =
+            field.or(etcd::Method::at(parts.uri.path()).filter(|_| is_grpc).map(Format::Etcd));
+        let body = match format {
+            _ if method == PIPELINE => return Ok(self.serve_stream(parts, Format::Pipeline, body)),
+            _ if method == WATCH => {
+                return self.serve_watch(parts, only_message(body).await?).await;
+            }
+            Some(Format::Etcd(etcd::Method::Watch)) => self.observe_etcd_watches(body),
+            Some(format)
+                if method == KEEP_ALIVE || format == Format::Etcd(etcd::Method::LeaseKeepAlive) =>
+            {
+                return Ok(self.serve_stream(parts, format, body));
+            }
+            Some(format) => {
+                let message = only_message(body).await?;
+                let permit = self.proxy.admit(message.len()).await;
+                return self
+                    .serve_message(parts, format, message, permit)
+                    .await
+                    .map(Buffered::into_response);
+            }
+            None => Body::new(body),
+        };
+        let request = Request::from_parts(parts, body);
         let response = if CATALOG_CHANGES.contains(&method.as_str()) {
             self.proxy.change_catalog(|node| self.send(node, request)).await
         } else {
@@ -155,31 +179,76 @@ impl Connection {
         })
     }
 
-    /// Sends one message as a call of its own. `field` is `None` for a message of a pipeline.
+    /// Routes and records the start of a watch, and streams its events.
+    async fn serve_watch(self, parts: Parts, message: Bytes) -> Result<Response<Body>, Status> {
+        let watch = decode::<v1::WatchRequest>(None, &message).unwrap_or_default();
+        let is_from_now = watch.from_revision == 0 && watch.positions.is_empty();
+        let read = opaque_read(watch.keyspace, watch.key, watch.prefix);
+        let call = Call::new(Api::Grpc, self.source, read).into_watch(is_from_now);
+        let (proxy, permit) = (self.proxy.clone(), self.proxy.admit(message.len()).await);
+        let token = proxy.locks().watch(&call);
+        let send = move |node| async move {
+            let response =
+                self.send(node, Request::from_parts(parts, Body::new(Full::new(message)))).await?;
+            Some((Reply::watching(), response))
+        };
+        let response = proxy.serve(call, permit, send).await.ok_or_else(lost)?;
+        let keep_token = move |frame| {
+            let _kept = &token;
+            frame
+        };
+        Ok(response.map(|body| Body::new(body.map_frame(keep_token))))
+    }
+
+    /// Passes on the requests of a watch stream, once the injector has seen those that start a watch.
+    fn observe_etcd_watches(&self, body: Incoming) -> Body {
+        let (proxy, source) = (self.proxy.clone(), self.source);
+        let mut tokens = Vec::new();
+        let observed = messages(body).and_then(move |message| {
+            let (proxy, payload) = (proxy.clone(), payload(&message).unwrap_or_default());
+            if etcd::Method::cancels_watch(payload.clone()) {
+                tokens.pop();
+            }
+            let call = etcd::Method::Watch.to_call(source, payload);
+            tokens.extend(call.as_ref().and_then(|call| proxy.locks().watch(call)));
+            async move {
+                if let Some(call) = call {
+                    let permit = proxy.admit(message.len()).await;
+                    proxy
+                        .serve(call, permit, |_| std::future::ready(Some((Reply::watching(), ()))))
+                        .await;
+                }
+                Ok(Frame::data(message))
+            }
+        });
+        Body::new(StreamBody::new(observed))
+    }
+
+    /// Sends one message as a call of its own.
     async fn serve_message(
         self,
         parts: Parts,
-        field: Option<u32>,
+        format: Format,
         message: Bytes,
         permit: tokio::sync::OwnedSemaphorePermit,
     ) -> Result<Buffered, Status> {
-        let Some(call) = decode_call(self.source, field, &message) else {
+        let Some(call) = decode_call(self.source, format, &message) else {
             // The node explains what is wrong with it.
             return self
                 .exchange(self.proxy.other_node().await, parts, message)
                 .await
                 .ok_or_else(lost);
         };
-        let proxy = self.proxy.clone();
+        let (proxy, request) = (self.proxy.clone(), call.request.clone());
         let send = move |node| async move {
             let response = self.exchange(node, parts, message).await?;
-            Some((response.to_reply(field), response))
+            Some((response.to_reply(format, &request), response))
         };
         proxy.serve(call, permit, send).await.ok_or_else(lost)
     }
 
     /// Routes each message of a stream by itself. A lost response ends the stream.
-    fn serve_stream(self, mut parts: Parts, field: Option<u32>, body: Incoming) -> Response<Body> {
+    fn serve_stream(self, mut parts: Parts, format: Format, body: Incoming) -> Response<Body> {
         parts.headers.remove("grpc-timeout");
         let proxy = self.proxy.clone();
         let admitted = messages(body).then(move |message| {
@@ -189,13 +258,16 @@ impl Connection {
         let responses = admitted.map(move |(permit, message)| {
             let (connection, parts) = (self.clone(), parts.clone());
             async move {
-                let response = connection.serve_message(parts, field, message?, permit).await?;
+                let response = connection.serve_message(parts, format, message?, permit).await?;
                 response.error().map_or(Ok(response.data), Err)
             }
         });
         // Only the responses of a pipeline may be reordered.
-        let responses =
-            responses.buffer_unordered(if field.is_none() { STREAM_IN_FLIGHT_MAX } else { 1 });
+        let responses = responses.buffer_unordered(if format == Format::Pipeline {
+            STREAM_IN_FLIGHT_MAX
+        } else {
+            1
+        });
         let frames = stream::unfold(Some(Box::pin(responses)), async |responses| {
             let mut responses = responses?;
             let status = match responses.next().await {
@@ -221,7 +293,19 @@ impl Buffered {
         status.filter(|status| status.code() != Code::Ok)
     }
 
-    fn to_reply(&self, field: Option<u32>) -> Reply {
+    fn to_reply(&self, format: Format, request: &pipeline_request::Request) -> Reply {
+        let field = match (format, self.error()) {
+            (Format::Etcd(_), Some(status)) => {
+                return etcd::error_reply(status.code(), status.message());
+            }
+            (Format::Etcd(method), None) => {
+                return payload(&self.data)
+                    .and_then(|it| method.to_reply(request, it))
+                    .unwrap_or(Reply::Other);
+            }
+            (Format::Field(field), _) => Some(field),
+            (Format::Pipeline, _) => None,
+        };
         if let Some(status) = self.error() {
             let Some(info) = status.get_details_error_info() else {
                 return error_reply(status.code(), status.code().description(), "");
@@ -291,10 +375,14 @@ fn messages(body: Incoming) -> impl Stream<Item = Result<Bytes, Status>> {
     })
 }
 
+/// A message without its header, unless it is compressed.
+fn payload(message: &Bytes) -> Option<Bytes> {
+    (message.len() >= HEADER_BYTES && message[0] == 0).then(|| message.slice(HEADER_BYTES..))
+}
+
 /// Decodes a message of a pipeline or, with `field`, another message as if it were that field of one.
 fn decode<M: Message + Default>(field: Option<u32>, message: &Bytes) -> Option<M> {
-    let payload = (message.len() >= HEADER_BYTES && message[0] == 0)
-        .then(|| message.slice(HEADER_BYTES..))?;
+    let payload = payload(message)?;
     let Some(field) = field else { return M::decode(payload).ok() };
     let mut wrapped = BytesMut::new();
     encode_key(field, WireType::LengthDelimited, &mut wrapped);
@@ -303,7 +391,12 @@ fn decode<M: Message + Default>(field: Option<u32>, message: &Bytes) -> Option<M
     M::decode(wrapped.freeze()).ok()
 }
 
-fn decode_call(source: Source, field: Option<u32>, message: &Bytes) -> Option<Call> {
+fn decode_call(source: Source, format: Format, message: &Bytes) -> Option<Call> {
+    let field = match format {
+        Format::Etcd(method) => return method.to_call(source, payload(message)?),
+        Format::Field(field) => Some(field),
+        Format::Pipeline => None,
+    };
     let mut request = decode::<v1::PipelineRequest>(field, message)?.request?;
     let write_id =
         request.request_id_mut().and_then(|id| id.as_ref()).map(|id| (id.client, id.sequence));
@@ -315,7 +408,7 @@ fn decode_call(source: Source, field: Option<u32>, message: &Bytes) -> Option<Ca
         .map(to_rung)
         .collect();
     let ladder = Option::<Vec<Rung>>::filter(rungs, |rungs| !rungs.is_empty()).map(Ladder);
-    Some(Call { source, request, ladder, write_id })
+    Some(Call { ladder, write_id, ..Call::new(Api::Grpc, source, request) })
 }
 
 fn to_rung(rung: &v1::Rung) -> Option<Rung> {

@@ -1,4 +1,4 @@
-//! The proxy's HTTP port. Requests for keys are translated to observe them, but forwarded as they came.
+//! Serves HTTP, for the native API and for etcd's JSON API. Requests for keys are translated to observe them, but forwarded as they came.
 
 use std::io;
 use std::sync::Arc;
@@ -23,11 +23,12 @@ use quorate_proto::v1::{
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use quorate_types::{Effect, parse_duration, stable_hash};
 use serde_json::Value as Json;
-use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tonic::Code;
 use tonic::body::Body;
 
-use super::{Proxy, next_connection};
-use crate::application::call::{Call, Reply, Source};
+use super::{Proxy, etcd};
+use crate::application::call::{Api, Call, Reply, Role, Source, opaque_read};
 
 /// The level at which a node reads feature flags by default.
 const FLAG_LADDER: &str = "linearizable@250ms > stale";
@@ -36,20 +37,23 @@ type HttpRequest<B> = hyper::Request<B>;
 type HttpResponse<B> = hyper::Response<B>;
 
 #[derive(Clone)]
-struct Forwarder {
+pub(super) struct Forwarder {
     proxy: Arc<Proxy>,
+    api: Api,
     client: Client<HttpConnector, Body>,
 }
 
-pub(super) async fn accept(proxy: Arc<Proxy>, listener: Arc<TcpListener>) {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    let forwarder =
-        Forwarder { proxy, client: Client::builder(TokioExecutor::new()).build(connector) };
-    loop {
-        let (stream, served) = (TokioIo::new(next_connection(&listener).await), forwarder.clone());
+impl Forwarder {
+    pub(super) fn new(proxy: Arc<Proxy>, api: Api) -> Self {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        Self { proxy, api, client: Client::builder(TokioExecutor::new()).build(connector) }
+    }
+
+    /// Serves one connection until it closes.
+    pub(super) async fn serve(self, stream: TcpStream) {
         let service = service_fn(move |request| {
-            let served = served.clone();
+            let served = self.clone();
             // The error closes the connection without a response.
             async move {
                 served
@@ -58,13 +62,9 @@ pub(super) async fn accept(proxy: Arc<Proxy>, listener: Arc<TcpListener>) {
                     .ok_or(io::Error::from(io::ErrorKind::ConnectionAborted))
             }
         });
-        forwarder.proxy.testbed.spawn(async move {
-            let _ = http1::Builder::new().serve_connection(stream, service).await;
-        });
+        let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
     }
-}
 
-impl Forwarder {
     async fn handle(self, request: HttpRequest<Incoming>) -> Option<HttpResponse<Body>> {
         let (parts, body) = request.into_parts();
         let Ok(body) = Limited::new(body, MESSAGE_MAX_BYTES).collect().await else {
@@ -74,19 +74,32 @@ impl Forwarder {
                 .ok();
         };
         let body = body.to_bytes();
-        let Some(call) = to_call(&parts, &body) else {
+        let method = etcd::Method::at(parts.uri.path());
+        let call = match self.api {
+            Api::Etcd => method.and_then(|method| to_etcd_call(method, &parts, &body)),
+            Api::Grpc | Api::Http => to_call(&parts, &body),
+        };
+        let Some(call) = call else {
             return Some(
                 self.send(self.proxy.other_node().await, parts, body).await?.map(Body::new),
             );
         };
-        let (proxy, request) = (self.proxy.clone(), call.request.clone());
+        let (proxy, request, role) = (self.proxy.clone(), call.request.clone(), call.role);
         let permit = proxy.admit(body.len()).await;
         let send = move |node| async move {
-            let (head, data) = self.send(node, parts, body).await?.into_parts();
+            let response = self.send(node, parts, body).await?;
+            if matches!(role, Role::Watch { .. }) {
+                return Some((Reply::watching(), response.map(Body::new)));
+            }
+            let (head, data) = response.into_parts();
             let response = HttpResponse::from_parts(head, data.collect().await.ok()?.to_bytes());
-            Some((to_reply(&request, &response), response))
+            let reply = match method {
+                Some(method) => to_etcd_reply(method, &request, &response).unwrap_or(Reply::Other),
+                None => to_reply(&request, &response),
+            };
+            Some((reply, response.map(|data| Body::new(Full::new(data)))))
         };
-        Some(proxy.serve(call, permit, send).await?.map(|data| Body::new(Full::new(data))))
+        proxy.serve(call, permit, send).await
     }
 
     async fn send(
@@ -95,7 +108,12 @@ impl Forwarder {
         mut parts: Parts,
         body: Bytes,
     ) -> Option<HttpResponse<Incoming>> {
-        let address = self.proxy.testbed.cluster.hosts().http(node);
+        let cluster = &self.proxy.testbed.cluster;
+        let address = if self.api == Api::Etcd {
+            cluster.etcd_addresses()[node - 1]
+        } else {
+            cluster.hosts().http(node)
+        };
         parts.uri = format!("http://{address}{}", parts.uri.path_and_query()?).parse().ok()?;
         self.client.request(HttpRequest::from_parts(parts, Body::new(Full::new(body)))).await.ok()
     }
@@ -111,6 +129,29 @@ fn parameter(parts: &Parts, name: &str) -> Option<String> {
     Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned())
 }
 
+fn source_of(parts: &Parts) -> Source {
+    Source::UserAgent(stable_hash(
+        header(&parts.headers, "user-agent").unwrap_or_default().as_bytes(),
+    ))
+}
+
+fn to_etcd_call(method: etcd::Method, parts: &Parts, body: &Bytes) -> Option<Call> {
+    method.to_call(source_of(parts), method.encode_json(&serde_json::from_slice(body).ok()?, true)?)
+}
+
+fn to_etcd_reply(
+    method: etcd::Method,
+    request: &Request,
+    response: &HttpResponse<Bytes>,
+) -> Option<Reply> {
+    let json: Json = serde_json::from_slice(response.body()).ok()?;
+    if response.status().is_success() {
+        return method.to_reply(request, method.encode_json(&json, false)?);
+    }
+    let code = Code::from(i32::try_from(json["code"].as_i64()?).ok()?);
+    Some(etcd::error_reply(code, json["message"].as_str()?))
+}
+
 /// The request that the node will make of an HTTP request, with the fields that matter to the proxy.
 fn to_call(parts: &Parts, body: &Bytes) -> Option<Call> {
     let (path, headers) = (parts.uri.path(), &parts.headers);
@@ -118,6 +159,18 @@ fn to_call(parts: &Parts, body: &Bytes) -> Option<Call> {
         |route| path.strip_prefix(route).map(|rest| Bytes::from_iter(percent_decode_str(rest)));
     let mut level = parameter(parts, "level");
     let mut keyspace = parameter(parts, "keyspace");
+    if path == "/v1/watch" {
+        let [key, prefix] =
+            ["key", "prefix"].map(|name| parameter(parts, name).unwrap_or_default().into());
+        let call = Call::new(
+            Api::Http,
+            source_of(parts),
+            opaque_read(keyspace.unwrap_or_default(), key, prefix),
+        );
+        return Some(call.into_watch(
+            parameter(parts, "from").is_none() && !headers.contains_key("last-event-id"),
+        ));
+    }
     let mut request = if let Some(key) = after("/v1/kv/") {
         key_request(parts, key, body)?
     } else if path == "/v1/kv" {
@@ -142,14 +195,15 @@ fn to_call(parts: &Parts, body: &Bytes) -> Option<Call> {
     *request.keyspace_mut()? = keyspace.unwrap_or_default();
     let session_token = header(headers, "quorate-session").map_or(Bytes::new(), |_| "token".into());
     *request.consistency_mut()? = Some(v1::Consistency { session_token, ..Default::default() });
-    Some(Call {
-        source: Source::UserAgent(stable_hash(
-            header(headers, "user-agent").unwrap_or_default().as_bytes(),
-        )),
-        request,
-        ladder: level.and_then(|level| level.parse().ok()),
-        write_id: None,
-    })
+    let call = Call::new(Api::Http, source_of(parts), request);
+    let name = match call.request {
+        Request::CompareAndSet(_) => "put",
+        Request::Touch(_) => "patch",
+        Request::Aggregate(_) if path.starts_with("/ofrep/") => "evaluate-flags",
+        Request::Aggregate(_) => "get-config",
+        _ => call.name,
+    };
+    Some(Call { name, ladder: level.and_then(|level| level.parse().ok()), ..call })
 }
 
 fn key_request(parts: &Parts, key: Bytes, body: &Bytes) -> Option<Request> {

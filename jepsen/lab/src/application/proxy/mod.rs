@@ -2,10 +2,12 @@
 //!
 //! Requests for keys and leases go through the run's injector, and into its history. All others are streamed.
 
+mod etcd;
 mod grpc;
 mod http;
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -14,9 +16,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::call::{Call, Reply};
+use super::TestOptions;
+use super::call::{Api, Call, Reply, Role, Source};
+use super::coverage::{RunPlan, Targets, Tracked, Tracker};
 use super::history::{Exchange, History};
-use super::injectors::Injector;
+use super::injectors::{self, Injector};
+use super::locks::Locks;
 use super::probes::Probes;
 use super::testbed::Testbed;
 use crate::cluster::POLL_INTERVAL;
@@ -31,30 +36,38 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which all nodes learn of a new keyspace, and its ranges elect leaders.
 const CATALOG_SPREAD_TIME: Duration = Duration::from_millis(300);
 
+/// One port of the proxy.
+pub(super) struct Port {
+    listener: Arc<TcpListener>,
+    pub(super) address: SocketAddr,
+}
+
 /// The proxy's ports, which stay the same in all runs.
 pub(super) struct Listeners {
-    grpc: Arc<TcpListener>,
-    http: Arc<TcpListener>,
-    pub(super) grpc_address: SocketAddr,
-    pub(super) http_address: SocketAddr,
+    pub(super) grpc: Port,
+    pub(super) http: Port,
+    pub(super) etcd: Port,
 }
 
 impl Listeners {
-    /// Listens on `port` and the next one, or on free ports if it is 0.
-    pub(super) async fn bind(port: u16) -> Result<Self, LabError> {
-        let bind = async |port| {
+    pub(super) async fn bind(options: &TestOptions) -> Result<Self, LabError> {
+        let bind = async |port, option| {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-            let bound = listener.and_then(|it| Ok((it.local_addr()?, Arc::new(it))));
+            let bound = listener
+                .and_then(|it| Ok(Port { address: it.local_addr()?, listener: Arc::new(it) }));
             bound.map_err(|error| {
                 LabError::refused(
                     format!("failed to listen on port {port}: {error}"),
-                    "--port 0 picks free ports",
+                    format!("{option} 0 picks free ports"),
                 )
             })
         };
-        let (grpc_address, grpc) = bind(port).await?;
-        let (http_address, http) = bind(if port == 0 { 0 } else { port.saturating_add(1) }).await?;
-        Ok(Self { grpc, http, grpc_address, http_address })
+        let port = options.port;
+        Ok(Self {
+            grpc: bind(port, "--port").await?,
+            http: bind(if port == 0 { 0 } else { port.saturating_add(1) }, "--port").await?,
+            etcd: bind(options.etcd_port, "--etcd-port").await?,
+        })
     }
 }
 
@@ -64,6 +77,10 @@ pub(super) struct Proxy {
     injector: Box<dyn Injector>,
     probes: Option<Arc<Probes>>,
     history: Mutex<History>,
+    /// Locked after `tracker`.
+    locks: Arc<Mutex<Locks>>,
+    tracker: Mutex<Tracker>,
+    connections: AtomicU64,
     in_flight: Arc<Semaphore>,
 }
 
@@ -72,16 +89,71 @@ impl Proxy {
     pub(super) async fn start(
         listeners: &Listeners,
         testbed: Arc<Testbed>,
-        injector: Box<dyn Injector>,
+        plan: &RunPlan,
+        targets: Option<Targets>,
         probes: Option<Arc<Probes>>,
     ) -> Arc<Self> {
-        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX_BYTES as usize));
-        let proxy =
-            Arc::new(Self { testbed, injector, probes, history: Mutex::default(), in_flight });
+        let locks = Arc::<Mutex<Locks>>::default();
+        let proxy = Arc::new(Self {
+            injector: injectors::create(plan, testbed.clone(), locks.clone()),
+            testbed,
+            probes,
+            history: Mutex::default(),
+            locks,
+            tracker: Mutex::new(Tracker::new(targets)),
+            connections: AtomicU64::new(0),
+            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX_BYTES as usize)),
+        });
         proxy.move_leaders().await;
-        proxy.testbed.spawn(grpc::accept(proxy.clone(), listeners.grpc.clone()));
-        proxy.testbed.spawn(http::accept(proxy.clone(), listeners.http.clone()));
+        for (api, port) in [
+            (Api::Grpc, &listeners.grpc),
+            (Api::Http, &listeners.http),
+            (Api::Etcd, &listeners.etcd),
+        ] {
+            proxy.testbed.spawn(proxy.clone().accept(api, port.listener.clone()));
+        }
         proxy
+    }
+
+    async fn accept(self: Arc<Self>, api: Api, listener: Arc<TcpListener>) {
+        let forwarder = http::Forwarder::new(self.clone(), api);
+        loop {
+            let (stream, proxy, forwarder) =
+                (next_connection(&listener).await, self.clone(), forwarder.clone());
+            let source = Source::Connection(self.connections.fetch_add(1, Ordering::Relaxed));
+            self.testbed.spawn(async move {
+                if api == Api::Grpc || api == Api::Etcd && is_http2(&stream).await {
+                    grpc::serve(proxy, api, source, stream).await;
+                } else {
+                    forwarder.serve(stream).await;
+                }
+            });
+        }
+    }
+
+    fn locks(&self) -> MutexGuard<'_, Locks> {
+        self.locks.lock().expect("lock is not poisoned")
+    }
+
+    fn tracker(&self) -> MutexGuard<'_, Tracker> {
+        self.tracker.lock().expect("lock is not poisoned")
+    }
+
+    /// The time that faults have added to the run.
+    pub(super) fn added_time(&self) -> Duration {
+        self.tracker().added_time()
+    }
+
+    /// Serves all further requests without faults.
+    pub(super) async fn end_faults(&self) {
+        self.tracker().stop();
+        self.testbed.release_requests();
+        self.testbed.heal().await;
+    }
+
+    /// The trace of the requests so far.
+    pub(super) fn tracked(&self) -> Tracked {
+        self.tracker().finish(&self.locks())
     }
 
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
@@ -123,6 +195,7 @@ impl Proxy {
     async fn change_catalog<T>(&self, change: impl AsyncFnOnce(usize) -> T) -> T {
         let node = self.other_node().await;
         self.testbed.heal().await;
+        self.tracker().converge(self.testbed.started.elapsed());
         let result = change(node).await;
         self.record_secrets().await;
         if !self.injector.followers_only().is_empty() {
@@ -149,7 +222,7 @@ impl Proxy {
     }
 
     /// Routes a call, lets `send` pass it to a node, and records it. Returns the node's response, unless that is lost.
-    /// The call continues if its client gives up, as a delayed packet would.
+    /// The call continues if its client gives up, as a delayed packet would. Only the wait for a lock ends then.
     async fn serve<T, Sent>(
         self: Arc<Self>,
         call: Call,
@@ -160,32 +233,48 @@ impl Proxy {
         T: Send + 'static,
         Sent: Future<Output = Option<(Reply, T)>> + Send,
     {
-        let (sender, receiver) = oneshot::channel();
+        let (mut sender, receiver) = oneshot::channel();
         self.testbed.clone().spawn(async move {
             let begin = self.testbed.started.elapsed();
-            let route = self.injector.route(&call).await;
+            self.locks().begin(&call, begin);
+            let aim = self.tracker().begin(&call, &self.locks(), begin);
+            let route = self.injector.route(&call, &aim).await;
+            let delay = self.testbed.started.elapsed() - begin;
+            if route.fault.is_some() {
+                self.tracker().hit(&aim);
+            }
             if let Some(probes) = self.probes.as_ref().filter(|_| route.fault.is_some()) {
                 probes.sample(route.node);
             }
-            let (reply, response) = send(route.node).await.unzip();
+            let sent = tokio::select! {
+                sent = send(route.node) => sent,
+                () = sender.closed(), if call.role == Role::Acquisition => None,
+            };
+            let (reply, response) = sent.unzip();
             let reply = reply.unwrap_or_else(Reply::no_response);
+            self.locks().end(&call, &reply, self.testbed.started.elapsed());
             self.injector.observe(&call, &reply).await;
             let response = response.filter(|_| !route.loses_response && !sender.is_closed());
             let (end, is_delivered) = (self.testbed.started.elapsed(), response.is_some());
-            self.history().record(&Exchange {
-                call: &call,
-                reply: &reply,
-                route: &route,
-                begin,
-                end,
-                is_delivered,
-            });
+            let exchange =
+                Exchange { call: &call, reply: &reply, route: &route, begin, end, is_delivered };
+            self.tracker().end(&aim, &exchange, delay);
+            self.history().record(&exchange);
             drop(permit);
             // The client may just have given up.
             let _ = sender.send(response);
         });
         receiver.await.ok().flatten()
     }
+}
+
+/// Whether a connection begins with HTTP/2's preface, `PRI`. No other method begins with `PR` and is served.
+async fn is_http2(stream: &TcpStream) -> bool {
+    let mut start = [0; 2];
+    while matches!(stream.peek(&mut start).await, Ok(1)) {
+        sleep(POLL_INTERVAL).await;
+    }
+    start == *b"PR"
 }
 
 /// Waits for a connection. Errors are temporary, such as a lack of file descriptors.

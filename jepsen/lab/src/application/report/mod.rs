@@ -1,29 +1,38 @@
 //! Sums up the runs of a test, by key prefix and level. Its size does not grow with the number of requests.
 
+mod json;
 mod text;
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_types::Level;
 use serde::Serialize;
-use serde_json::{Value as Json, json};
 
 use super::TestOptions;
 use super::analysis::{self, Anomaly};
-use super::fault::{FaultKind, RunPlan};
+use super::call::{Api, ETCD_STALE_LEVEL};
+use super::closeness::{Closeness, Evidence};
+use super::coverage::{Coverage, Divergence, RunPlan};
+use super::fault::{FaultKind, Trial};
 use super::finding::FindingKind;
-use super::history::{Action, Event, History, Key};
+use super::history::{Event, History, Key};
+use super::masking::{mask, secret_variables};
 use super::probes::{Probe, Tallies};
 use super::run::RunResult;
 use super::timeline::{self, Step, printable};
+use crate::compare::table::time;
 use crate::plan::shell_argument;
 use crate::results::Outcome;
 
 /// Maximum number of groups. The keys of further ones count as one more group for each level.
 const GROUPS_MAX: usize = 100;
 const OTHER_PREFIXES: &str = "(other)";
+/// The number of last lines of a failed run's output that are quoted.
+const OUTPUT_LINES_MAX: usize = 100;
+const WITHHELD: &str = "(not shown: it may contain secrets that cannot be masked)";
 
 /// The requests at one level for the keys with one prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -49,22 +58,48 @@ pub(super) struct Finding {
     pub(super) count: usize,
     /// The greatest age of a stale read.
     pub(super) age_max: Option<Duration>,
-    /// The index of the last run that had a case, and that run's first case.
+    /// The index of the last run that had a case, and that run's most relevant case.
     pub(super) run: usize,
     pub(super) timeline: Vec<Step>,
+    pub(super) api: Api,
+    relevance: Relevance,
+}
+
+/// How likely a case is to explain why its run has failed, from the strongest sign to the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Relevance {
+    is_denied: bool,
+    /// False for a refusal that a retry has overcome.
+    has_effect: bool,
+    closeness: Closeness,
+    kind: Reverse<FindingKind>,
+    /// When its key was last used.
+    last_use: Duration,
+}
+
+/// What a report quotes from a failed run.
+#[derive(Default)]
+pub(super) struct Failure {
+    /// The requests around the fault that is closest to the failure.
+    pub(super) requests: Vec<Step>,
+    closeness: Closeness,
+    /// The end of the command's output, with secrets masked.
+    pub(super) output: String,
 }
 
 /// One run of the command.
 #[derive(Debug)]
-pub struct RunSummary {
+pub(super) struct RunSummary {
     pub(super) fault: Option<FaultKind>,
-    repetition: u32,
+    pub(super) repetition: u32,
     pub(super) requests: usize,
     /// The requests that the fault affected.
     pub(super) faulted_requests: usize,
     /// How the command failed, if it did.
     pub(super) failure: Option<String>,
     pub(super) findings: BTreeMap<FindingKind, usize>,
+    /// The kinds of its findings that fail the test.
+    denied: BTreeSet<FindingKind>,
     pub(super) took: Duration,
 }
 
@@ -72,15 +107,26 @@ pub struct RunSummary {
 pub struct Report {
     options: TestOptions,
     pub(super) runs: Vec<RunSummary>,
-    pub(super) skipped: Vec<(FaultKind, &'static str)>,
+    pub(super) coverage: Coverage,
     pub(super) groups: BTreeMap<Group, Counts>,
     pub(super) probes: BTreeMap<FaultKind, Tallies>,
     /// The level of requests that name none, by keyspace.
     default_levels: HashMap<String, Level>,
     unrecorded_requests: usize,
     is_interrupted: bool,
-    /// The end of the last run's output. It may contain secrets, so only the terminal shows it.
-    output: String,
+    pub(super) failure: Failure,
+    /// The command line, with the secrets of the latest run masked.
+    pub(super) masked_command: String,
+}
+
+/// Masks the secrets of a run and of the environment.
+fn masked(history: &History, text: &str) -> String {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let variables = secret_variables(variables);
+    let Some(mut secrets) = history.secret_values() else { return WITHHELD.to_owned() };
+    secrets.extend(variables.iter().map(String::as_bytes));
+    mask(text, &secrets)
 }
 
 impl Report {
@@ -88,13 +134,14 @@ impl Report {
         Self {
             options: options.clone(),
             runs: Vec::new(),
-            skipped: Vec::new(),
+            coverage: Coverage::default(),
             groups: BTreeMap::new(),
             probes: BTreeMap::new(),
             default_levels: HashMap::new(),
             unrecorded_requests: 0,
             is_interrupted: false,
-            output: String::new(),
+            failure: Failure::default(),
+            masked_command: String::new(),
         }
     }
 
@@ -102,12 +149,9 @@ impl Report {
         self.is_interrupted = true;
     }
 
-    pub(super) fn skip(&mut self, skipped: Vec<(FaultKind, &'static str)>) {
-        self.skipped = skipped;
-    }
-
-    pub(super) fn add(&mut self, plan: &RunPlan, result: RunResult) -> &RunSummary {
-        let RunResult { failure, output, took, history, probes, .. } = result;
+    pub(super) fn add(&mut self, plan: &RunPlan, result: RunResult, divergence: Divergence) {
+        let RunResult { failure, output, took, history, probes } = result;
+        let fault = plan.trial.map(Trial::fault);
         self.default_levels.extend(history.default_levels.clone());
         for (key, events) in &history.keys {
             for event in events.iter().filter(|event| event.is_first) {
@@ -116,40 +160,70 @@ impl Report {
                 counts.fallbacks += usize::from(event.fell_back);
             }
         }
-        let mut findings = BTreeMap::new();
+        let evidence = failure
+            .as_ref()
+            .map(|_| Evidence::new(&history, &output, divergence))
+            .unwrap_or_default();
+        let (mut findings, mut denied, mut suspects) =
+            (BTreeMap::new(), BTreeSet::new(), HashMap::new());
         for (key, anomalies) in analysis::anomalies(&history) {
             for anomaly in anomalies {
-                *findings.entry(anomaly.kind).or_default() += 1;
-                self.add_anomaly(&history, key, &anomaly);
+                let (kind, options) = (anomaly.kind, &self.options);
+                let relevance = Relevance {
+                    is_denied: options.denied.contains(&kind)
+                        && !options.exemptions.iter().any(|it| it.covers(kind, key)),
+                    has_effect: !anomaly.is_recovered,
+                    closeness: evidence.closeness(key),
+                    kind: Reverse(kind),
+                    last_use: history.keys[key]
+                        .iter()
+                        .rev()
+                        .find(|it| it.source.is_some())
+                        .map_or(Duration::ZERO, |it| it.end),
+                };
+                *findings.entry(kind).or_default() += 1;
+                denied.extend(relevance.is_denied.then_some(kind));
+                let suspect: &mut (bool, Option<Reverse<FindingKind>>) =
+                    suspects.entry(key).or_default();
+                *suspect = (*suspect)
+                    .max((relevance.is_denied, relevance.has_effect.then_some(relevance.kind)));
+                self.add_anomaly(&history, key, &anomaly, relevance);
             }
         }
-        for (fault, (probe, tally)) in plan.fault.into_iter().cycle().zip(probes) {
-            let total = self.probes.entry(fault).or_default().entry(probe).or_default();
-            (total.served, total.sent) = (total.served + tally.served, total.sent + tally.sent);
+        for (fault, (probe, tally)) in fault.into_iter().cycle().zip(probes) {
+            self.probes.entry(fault).or_default().entry(probe).or_default().add(tally);
         }
         self.unrecorded_requests += history.unrecorded_calls;
-        self.output = output;
+        self.masked_command = masked(&history, &self.command());
+        if failure.is_some() || !denied.is_empty() {
+            let requests = timeline::around(&history, |key, event| {
+                let (is_denied, kind) = suspects.get(key).copied().unwrap_or_default();
+                (is_denied, evidence.closeness(key), kind, event.fault.is_some())
+            });
+            let closeness =
+                history.keys.keys().map(|key| evidence.closeness(key)).max().unwrap_or_default();
+            let output = masked(&history, &output);
+            let lines = Vec::from_iter(output.lines());
+            let output = lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n");
+            self.failure = Failure { requests, closeness, output };
+        }
         self.runs.push(RunSummary {
-            fault: plan.fault,
+            fault,
             repetition: plan.repetition,
-            requests: history.profile.calls,
+            requests: history.calls,
             faulted_requests: history.faulted_calls,
             failure,
             findings,
+            denied,
             took,
         });
-        &self.runs[self.runs.len() - 1]
     }
 
     fn counts_of(&mut self, key: &Key, event: &Event) -> &mut Counts {
-        let end = key
-            .name
-            .iter()
-            .position(|byte| b"/:".contains(byte))
-            .map_or(key.name.len(), |at| at + 1);
-        let prefix = match event.access.action {
-            Action::Other("lease") => "(leases)".to_owned(),
-            _ => printable(&key.name[..end]),
+        let prefix = if event.name.starts_with("lease-") {
+            "(leases)".to_owned()
+        } else {
+            printable(key.prefix())
         };
         let default_level = self.default_levels.get(&key.keyspace).map(Level::to_string);
         let mut group = Group {
@@ -166,21 +240,27 @@ impl Report {
         self.groups.entry(group).or_default()
     }
 
-    fn add_anomaly(&mut self, history: &History, key: &Key, anomaly: &Anomaly<'_>) {
-        let run = self.runs.len();
-        let new = || Finding { count: 0, age_max: None, run, timeline: Vec::new() };
+    fn add_anomaly(
+        &mut self,
+        history: &History,
+        key: &Key,
+        anomaly: &Anomaly<'_>,
+        relevance: Relevance,
+    ) {
+        let (run, api) = (self.runs.len(), anomaly.event.api);
+        let new = || Finding { count: 0, age_max: None, run, timeline: Vec::new(), api, relevance };
         let finding =
             self.counts_of(key, anomaly.event).findings.entry(anomaly.kind).or_insert_with(new);
-        if finding.count == 0 || finding.run != run {
-            (finding.run, finding.timeline) = (run, timeline::of(history, key, anomaly));
+        if finding.count == 0 || finding.run != run || relevance > finding.relevance {
+            (finding.run, finding.api, finding.relevance) = (run, api, relevance);
+            finding.timeline = timeline::of(history, key, anomaly);
         }
         finding.count += 1;
         finding.age_max = finding.age_max.max(anomaly.age);
     }
 
     fn denied_kinds(&self) -> Vec<&'static str> {
-        let kinds = self.runs.last().into_iter().flat_map(|run| run.findings.keys());
-        kinds.filter(|kind| self.options.denied.contains(kind)).map(|kind| kind.name()).collect()
+        self.runs.last().into_iter().flat_map(|run| &run.denied).map(|kind| kind.name()).collect()
     }
 
     /// Whether the last run has failed. No other follows such a run.
@@ -194,6 +274,8 @@ impl Report {
             Outcome::Broken
         } else if self.is_interrupted || self.runs.iter().all(|run| run.faulted_requests == 0) {
             Outcome::Open
+        } else if self.options.requires_coverage && !self.coverage.gaps.is_empty() {
+            Outcome::Broken
         } else {
             Outcome::Held
         }
@@ -217,29 +299,31 @@ impl Report {
         });
         match (self.outcome(), &last.failure) {
             (Outcome::Broken, Some(failure)) => format!("the command failed ({failure}) {circumstances}"),
+            (Outcome::Broken, None) if !self.has_failed() => {
+                format!("--require-coverage applies: {} access pattern(s) did not meet their faults", self.coverage.gaps.len())
+            }
             (Outcome::Broken, None) => format!("--deny {} applies {circumstances}", self.denied_kinds().join(",")),
             (Outcome::Held, _) => {
                 let runs = self.runs.iter().filter(|run| run.faulted_requests > 0).count();
                 format!("the command succeeded in {runs} run(s) in which its requests met a fault")
             }
             (Outcome::Open, _) if self.runs[0].requests == 0 => {
-                "the command sent no request, so it met no fault. It must connect to $QUORATE_ENDPOINTS or \
-                 $QUORATE_HTTP, or to the ports in --port. If it is `go test`, add -count=1"
+                "the command sent no request, so it met no fault. It must connect to $QUORATE_ENDPOINTS, \
+                 $QUORATE_HTTP or $ETCDCTL_ENDPOINTS, or to the ports in --port or --etcd-port. If it is `go test`, add -count=1"
                     .to_owned()
             }
             (Outcome::Open, _) => "no request of the command met a fault".to_owned(),
         }
     }
 
-    /// The findings, first those of a failed run, and among them the most specific.
+    /// The findings, first those of a failed run, and among them those that are closest to the failure.
     pub(super) fn findings(&self) -> Vec<(FindingKind, &Group, &Finding)> {
         let groups = self.groups.iter();
         let mut all = Vec::from_iter(groups.flat_map(|(group, counts)| {
             counts.findings.iter().map(move |(kind, it)| (*kind, group, it))
         }));
-        let is_denied = |kind| self.options.denied.contains(&kind);
-        all.sort_by_key(|(kind, _, finding)| {
-            (!self.is_in_failed_run(finding), !is_denied(*kind), *kind)
+        all.sort_by_key(|(.., finding)| {
+            Reverse((self.is_in_failed_run(finding), finding.relevance))
         });
         all
     }
@@ -253,21 +337,30 @@ impl Report {
         let tallies = self.probes.get(&self.runs[finding.run].fault?)?;
         let describe = |probe: &Probe| {
             let tally = tallies.get(probe)?;
+            let is_renamed = finding.api == Api::Etcd && *probe == Probe::StaleRead;
+            let level =
+                if is_renamed { ETCD_STALE_LEVEL.to_owned() } else { probe.level().to_string() };
+            let slowest = (tally.served > 0)
+                .then(|| format!(" within {}", time(tally.slowest.as_secs_f64() * 1e3)));
             Some(format!(
-                "{} of {} {}s at `{}`",
+                "{} of {} {}s at `{level}`{}",
                 tally.served,
                 tally.sent,
                 probe.operation(),
-                probe.level()
+                slowest.unwrap_or_default()
             ))
         };
-        let served = Vec::from_iter(kind.probes().iter().filter_map(describe));
-        (!served.is_empty())
-            .then(|| format!("At the same moments, the same nodes served {}.", served.join(", ")))
+        let served = Vec::from_iter(kind.probes(finding.api).iter().filter_map(describe));
+        (!served.is_empty()).then(|| {
+            format!(
+                "At the same moments, a client with retries and failover completed {}.",
+                served.join(", ")
+            )
+        })
     }
 
-    /// The command line that repeats the fault of a failed run.
-    pub(super) fn repeat_command(&self) -> Option<String> {
+    /// The command line that repeats the fault of a failed run of `command`.
+    pub(super) fn repeat_command(&self, command: &str) -> Option<String> {
         let last = self.runs.last().filter(|_| self.has_failed())?;
         let (fault, runs, seed) = (last.fault?.name(), last.repetition + 1, self.options.seed);
         let mut flags = format!("--seed {seed} --fault {fault} --runs {runs}");
@@ -276,7 +369,13 @@ impl Report {
                 .then(|| format!(" --deny {}", self.denied_kinds().join(","))),
         );
         flags.extend((self.options.port != 0).then(|| format!(" --port {}", self.options.port)));
-        Some(format!("quorate dev test {flags} -- {}", self.command()))
+        flags.extend(
+            (self.options.etcd_port != 0)
+                .then(|| format!(" --etcd-port {}", self.options.etcd_port)),
+        );
+        let exemptions = self.options.exemptions.iter().filter(|_| !self.denied_kinds().is_empty());
+        flags.extend(exemptions.map(|it| format!(" --exempt {}", shell_argument(&it.to_string()))));
+        Some(format!("quorate dev test {flags} -- {command}"))
     }
 
     pub(super) fn command(&self) -> String {
@@ -297,61 +396,5 @@ impl Report {
     /// The path of the HTML page.
     pub(super) fn page_path(&self) -> PathBuf {
         self.options.dir.join(crate::run::REPORT)
-    }
-
-    /// The content of `results.json`.
-    pub fn to_json(&self) -> Json {
-        let run = |run: &RunSummary| {
-            json!({
-                "fault": run.fault.map(FaultKind::name),
-                "requests": run.requests,
-                "faulted_requests": run.faulted_requests,
-                "failure": run.failure,
-                "findings": BTreeMap::from_iter(run.findings.iter().map(|(kind, count)| (kind.name(), count))),
-                "took_ms": run.took.as_millis() as u64,
-            })
-        };
-        let group = |(group, counts): (&Group, &Counts)| {
-            let mut object = json!(group);
-            (object["requests"], object["fallbacks"]) =
-                (json!(counts.requests), json!(counts.fallbacks));
-            let count_of = |kind: FindingKind| {
-                (kind.name(), counts.findings.get(&kind).map_or(0, |it| it.count))
-            };
-            object["findings"] = json!(BTreeMap::from(FindingKind::ALL.map(count_of)));
-            object
-        };
-        let finding = |(kind, group, finding): (FindingKind, &Group, &Finding)| {
-            json!({
-                "kind": kind.name(),
-                "keyspace": group.keyspace,
-                "prefix": group.prefix,
-                "level": group.level,
-                "count": finding.count,
-                "age_max_ms": finding.age_max.map(|age| age.as_millis() as u64),
-                "run": finding.run,
-                "in_failed_run": self.is_in_failed_run(finding),
-                "timeline": finding.timeline,
-                "remedy": kind.remedy(),
-            })
-        };
-        let probes = self.probes.iter().flat_map(|(fault, tallies)| {
-            tallies.iter().map(|(probe, tally)| {
-                let (operation, level) = (probe.operation(), probe.level().to_string());
-                json!({"fault": fault.name(), "operation": operation, "level": level, "served": tally.served, "sent": tally.sent})
-            })
-        });
-        json!({
-            "outcome": self.outcome_name(),
-            "headline": self.headline(),
-            "seed": self.options.seed,
-            "repeat": self.repeat_command(),
-            "runs": Vec::from_iter(self.runs.iter().map(run)),
-            "skipped": BTreeMap::from_iter(self.skipped.iter().map(|(fault, reason)| (fault.name(), reason))),
-            "groups": Vec::from_iter(self.groups.iter().map(group)),
-            "findings": Vec::from_iter(self.findings().into_iter().map(finding)),
-            "probes": Vec::from_iter(probes),
-            "unrecorded_requests": self.unrecorded_requests,
-        })
     }
 }

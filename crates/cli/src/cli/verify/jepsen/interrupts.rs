@@ -14,10 +14,14 @@ impl Interrupts {
     }
 
     pub(in crate::cli) async fn next(&mut self) {
+        self.next_signal().await;
+    }
+
+    pub(in crate::cli) async fn next_signal(&mut self) -> Signal {
         loop {
             let signal = self.0.next().await;
             if signal == Signal::HUP || is_termination(signal) {
-                return;
+                return signal;
             }
         }
     }
