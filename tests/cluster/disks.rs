@@ -32,7 +32,7 @@ async fn all_ranges_have_voters(cluster: &Cluster, nodes: &[u64]) -> bool {
     })
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     for entry in walkdir::WalkDir::new(from) {
         let entry = entry.unwrap();
         let target = to.join(entry.path().strip_prefix(from).unwrap());

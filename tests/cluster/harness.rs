@@ -388,6 +388,18 @@ impl Node {
         self.spawn(Command::new(BINARY));
     }
 
+    /// Replaces an address wherever the next start uses it.
+    pub fn replace_address(&mut self, old: SocketAddr, new: SocketAddr) {
+        for argument in &mut self.arguments {
+            if let Some(option) = argument.strip_suffix(&format!("={old}")) {
+                *argument = format!("{option}={new}");
+            }
+        }
+        if self.listen == old {
+            self.listen = new;
+        }
+    }
+
     /// Like `start`, with the fallbacks for other systems than Linux.
     pub fn start_portable(&mut self) {
         let mut command = Command::new(BINARY);

@@ -257,7 +257,11 @@ impl BackupWriter<'_> {
                 let saved = backup.iter().map(|it| &it.catalog).chain(drafted);
                 let mut current = catalog.clone();
                 self.filter_catalog(&mut current);
-                if Collisions::among(saved.chain([&current])).problem().is_some() {
+                if let Some(name) = saved.clone().find_map(|it| recovered_since(it, &current)) {
+                    self.observer.on_message(&format!(
+                        "keyspace {name} was recovered after backup {id}; starting a new backup"
+                    ));
+                } else if Collisions::among(saved.chain([&current])).problem().is_some() {
                     self.observer.on_message(&format!(
                         "backup {id} confuses a keyspace with the state of a link; starting a new backup"
                     ));
@@ -461,6 +465,16 @@ impl BackupWriter<'_> {
             .keep_history(v1::KeepHistoryRequest { incarnations: Vec::new(), ..active.retention })
             .await;
     }
+}
+
+/// The name of a keyspace that has had a recovery between two catalogs. A pass would copy it in full anyway, because it
+/// has a new incarnation. A new backup also leaves the earlier one to restore the lost writes.
+fn recovered_since<'a>(saved: &SavedCatalog, current: &'a SavedCatalog) -> Option<&'a str> {
+    let mut recovered = current.keyspaces.iter().filter(|it| it.recovered_at > 0);
+    let is_new = |now: &&v1::SavedKeyspace| {
+        saved.keyspaces.iter().any(|it| it.name == now.name && it.incarnation != now.incarnation)
+    };
+    recovered.find(is_new).map(|it| it.name.as_str())
 }
 
 fn is_snapshot_gone(reason: Option<Reason>) -> bool {

@@ -7,10 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use quorate_client::Admin;
+use quorate_cluster::history_start::etcd_revision_after_loss;
 use quorate_proto::v1::index::State;
 use quorate_proto::v1::{self, SavedKeyspace, SavedLease, SavedPage, SavedRow};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyspaceOptions, Mode, Reason};
+use quorate_types::{Api, KeyspaceOptions, Mode, Reason, Revision};
 use tokio::time::Instant;
 
 use crate::cluster::{keyspace_options, with_retries};
@@ -166,6 +167,15 @@ impl<'a> Loader<'a> {
                 saved.link
             ));
         }
+        if options.api == Api::Etcd
+            && saved.incarnation != 0
+            && saved.compacts_automatically.is_none()
+        {
+            observer.on_message(&format!(
+                "an earlier release did not save whether keyspace {name} is compacted automatically; to enable \
+                 that, run `quorate keyspace alter {name} --history DURATION`"
+            ));
+        }
         let keyspace = v1::KeyspaceRef { name: saved.name.clone(), incarnation };
         Ok(Loader {
             secret_keys: NeededKeys::new(&options),
@@ -265,10 +275,11 @@ impl<'a> Loader<'a> {
     }
 
     /// Skips the revisions that the source may have issued after `as_of`, so that none is reused.
-    /// Assumes at most one etcd revision per microsecond.
     pub(crate) fn skip_lost_revisions(&mut self, as_of: u64, now: u64) {
         self.end_request.through = self.end_request.through.max(as_of);
-        self.end_request.etcd_revision += now.saturating_sub(as_of).cast_signed();
+        let last = self.end_request.etcd_revision;
+        self.end_request.etcd_revision =
+            etcd_revision_after_loss(last, Revision(as_of), Revision(now));
     }
 
     /// Opens the keyspace to clients.

@@ -8,6 +8,7 @@ pub mod colocation;
 pub mod dead_nodes;
 pub mod eviction;
 pub mod history_retention;
+pub mod history_start;
 pub mod indexes;
 pub mod keyspace_rules;
 pub mod links;
@@ -32,7 +33,7 @@ use prost::Message;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::{internal as wire, v1};
 use quorate_types::{
-    KeyInterval, KeyspaceId, KeyspaceOptions, NodeId, RangeId, Ring, RingNode, Splitting,
+    KeyInterval, KeyspaceId, KeyspaceOptions, NodeId, RangeId, Revision, Ring, RingNode, Splitting,
     encode_key, probe,
 };
 
@@ -43,6 +44,7 @@ use crate::catalog::replica_ids::{new_keyspace_incarnation, replica_id_in};
 use crate::catalog::restores::Restore;
 use crate::catalog::splits::Lineage;
 use crate::catalog::version::ClusterVersion;
+use crate::etcd_settings;
 
 /// The key of the meta range that holds the catalog.
 pub const CATALOG_KEY: &[u8] = b"\0\0\0\0catalog";
@@ -141,6 +143,11 @@ pub struct KeyspaceView {
     pub link: Option<v1::Link>,
     /// The restore that created it, if any.
     pub restore: Option<Restore>,
+    /// The revision at which a restore or a recovery last discarded writes. Zero if none did, and after a restore
+    /// before cluster version 12. See [`history_start`].
+    pub history_start: Revision,
+    /// Whether etcd revisions are compacted once they are older than its history.
+    pub compacts_automatically: bool,
     /// Its ranges in the order of their intervals (and buckets).
     pub ranges: Vec<RangeView>,
     /// Ranges that do not serve requests: they wait for a parent to end, or have ended.
@@ -236,6 +243,8 @@ impl CatalogView {
                 has_automatic_replication: replication::is_automatic(&wire, keyspace),
                 colocation_separator: keyspace.together.clone(),
                 restore: restores::restore_record(&wire, keyspace.id),
+                history_start: history_start::history_start_in(&wire, keyspace.id),
+                compacts_automatically: etcd_settings::compacts_automatically(&wire, keyspace.id),
                 ranges: Vec::new(),
                 inactive_ranges: Vec::new(),
             });
@@ -549,11 +558,13 @@ pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalo
     Ok(next)
 }
 
-/// Removes a keyspace, its ranges and its restore record.
+/// Removes a keyspace, its ranges and its settings.
 pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
     next.keyspaces.retain(|k| k.id != id);
     next.ranges.retain(|r| r.keyspace != id);
     restores::set_restore_record(next, id, None);
+    history_start::set_history_start(next, id, Revision::ZERO);
+    etcd_settings::set_compaction(next, id, false);
     replication::forget_keyspace(next, id);
 }
 

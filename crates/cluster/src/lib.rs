@@ -14,10 +14,11 @@ pub mod etcd_alarms;
 pub mod etcd_settings;
 pub mod failure_detector;
 pub mod node_clock;
+pub mod quorum;
 pub mod transport;
 
 pub use catalog::{
-    access, colocation, dead_nodes, eviction, history_retention, indexes, keyspace_rules, links,
-    merges, meta_voters, moves, placement, recovery, regions, replacement, replica_ids,
-    replication, restores, split_policy, splits, version,
+    access, colocation, dead_nodes, eviction, history_retention, history_start, indexes,
+    keyspace_rules, links, merges, meta_voters, moves, placement, recovery, regions, replacement,
+    replica_ids, replication, restores, split_policy, splits, version,
 };

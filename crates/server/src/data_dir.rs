@@ -1,10 +1,23 @@
-//! The permissions and the file system of a node's data directory. New files are created private; earlier releases
-//! created them with the process's umask.
+//! The permissions, the lock, the old copies and the file system of a node's data directory. New files are created
+//! private; earlier releases created them with the process's umask.
 
-use std::path::Path;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_client::private_files;
 use quorate_platform::platform;
+use quorate_raft::OldCopy;
+use tokio::time::{Instant, sleep};
+
+use crate::node_load::disk_usage_bytes;
+
+/// How long a starting node waits for its previous process to exit.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The name of a directory with outdated data. A number follows.
+const OLD_COPY_PREFIX: &str = "old-copy-";
 
 /// The subdirectories of a data directory. Each may be a symbolic link to another disk.
 const SUBDIRECTORIES: [&str; 3] = ["log", "engine", "audit"];
@@ -35,6 +48,45 @@ pub(crate) fn restrict(dir: &Path) {
         let dir = dir.display();
         tracing::warn!(%error, "failed to make the data in {dir} private; run `chmod -R go= {dir}` as its owner");
     }
+}
+
+/// Waits briefly while another process has locked the directory. Opening its ports or the directory reports any problem.
+pub(crate) async fn await_unlocked(dir: &Path) {
+    let deadline = Instant::now() + LOCK_WAIT_MAX;
+    let Ok(lock) = File::open(dir.join("LOCK")) else { return };
+    while matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))
+        && Instant::now() < deadline
+    {
+        sleep(LOCK_POLL_INTERVAL).await;
+    }
+}
+
+/// The numbers of the old copies, in ascending order.
+fn old_copy_numbers(dir: &Path) -> Vec<u64> {
+    let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.file_name());
+    let numbers =
+        names.filter_map(|it| it.to_str()?.strip_prefix(OLD_COPY_PREFIX)?.parse::<u32>().ok());
+    let mut numbers = Vec::from_iter(numbers.map(u64::from));
+    numbers.sort_unstable();
+    numbers
+}
+
+/// The outdated data that [`set_aside`] has moved, oldest first.
+pub(crate) fn old_copies(dir: &Path) -> Vec<OldCopy> {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let dirs =
+        old_copy_numbers(&dir).into_iter().map(|it| dir.join(format!("{OLD_COPY_PREFIX}{it}")));
+    dirs.map(|dir| OldCopy { bytes: disk_usage_bytes(&dir), dir }).collect()
+}
+
+/// Moves outdated data into a new subdirectory, without deleting anything. Returns that directory.
+pub(crate) fn set_aside(dir: &Path) -> io::Result<PathBuf> {
+    let number = old_copy_numbers(dir).last().map_or(1, |last| last + 1);
+    let aside = dir.join(format!("{OLD_COPY_PREFIX}{number}"));
+    private_files::create_dir_all(&aside)?;
+    let mut existing = ["log", "engine"].into_iter().filter(|part| dir.join(part).exists());
+    existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))?;
+    Ok(aside)
 }
 
 /// Warns if the engine's file system keeps the space of deleted data.

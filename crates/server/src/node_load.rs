@@ -119,7 +119,7 @@ impl Trend {
 }
 
 /// The disk usage of a directory. Files that are deleted during the walk are skipped.
-fn disk_usage_bytes(dir: &Path) -> u64 {
+pub(crate) fn disk_usage_bytes(dir: &Path) -> u64 {
     let files = WalkDir::new(dir).into_iter().flatten();
     let blocks = files.filter_map(|file| Some(file.metadata().ok()?.blocks()));
     blocks.sum::<u64>().saturating_mul(BLOCK_BYTES)

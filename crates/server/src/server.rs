@@ -263,10 +263,20 @@ struct Node {
 /// [`ServerError`] if the node fails to start or fails while running.
 pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
     let (mut metrics, mut signals) = (None, None);
-    while serve(&options, &mut metrics, &mut signals).await? == ExitReason::OldCopy {
-        set_aside(&options.dir)?;
+    crate::data_dir::await_unlocked(&options.dir).await;
+    loop {
+        match serve(&options, &mut metrics, &mut signals).await? {
+            ExitReason::Stopped => return Ok(()),
+            ExitReason::Restart => {}
+            ExitReason::OldCopy => {
+                let aside = crate::data_dir::set_aside(&options.dir);
+                let aside = aside
+                    .map_err(|source| ServerError::Dir { dir: options.dir.clone(), source })?;
+                let aside = aside.display();
+                tracing::warn!(target: LOG_TARGET, "moved an old copy of this node's data to {aside}, which can be deleted");
+            }
+        }
     }
-    Ok(())
 }
 
 /// The reason for a clean shutdown.
@@ -276,22 +286,8 @@ enum ExitReason {
     Stopped,
     /// The data directory is an outdated copy, so the node restarts with an empty one.
     OldCopy,
-}
-
-/// Moves outdated data into a subdirectory, without deleting anything.
-fn set_aside(dir: &Path) -> Result<(), ServerError> {
-    let names = (1..).map(|number: u32| dir.join(format!("old-copy-{number}")));
-    let aside = names.into_iter().find(|name| !name.exists());
-    let aside = aside.unwrap_or_else(|| dir.join("old-copy"));
-    let moved = quorate_client::private_files::create_dir_all(&aside).and_then(|()| {
-        let parts = ["log", "engine"].into_iter();
-        let mut existing = parts.filter(|part| dir.join(part).exists());
-        existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
-    });
-    moved.map_err(|source| ServerError::Dir { dir: dir.to_owned(), source })?;
-    let aside = aside.display();
-    tracing::warn!(target: LOG_TARGET, "moved an old copy of this node's data to {aside}, which can be deleted");
-    Ok(())
+    /// A range was recovered from that copy, so the node restarts with it.
+    Restart,
 }
 
 /// Serves until the node shuts down. The metrics recorder and the signal handlers are installed once per
@@ -394,13 +390,14 @@ async fn serve(
         failed = wait_for_disk_failure(&node.raft) => Err(failed),
         departure = node.raft.await_departure() => match departure {
             Departure::Reset => Ok(ExitReason::OldCopy),
+            Departure::Restart => Ok(ExitReason::Restart),
             Departure::Duplicate(reason) => Err(ServerError::DuplicateId(reason)),
         },
         _ = &mut serving => Ok(ExitReason::Stopped),
     };
     tracing::info!(target: LOG_TARGET, "stopping");
     // A node that restarts in place must not report a shutdown, or it would be killed for not exiting.
-    if !matches!(exit_reason, Ok(ExitReason::OldCopy)) {
+    if !matches!(exit_reason, Ok(ExitReason::OldCopy | ExitReason::Restart)) {
         notify::report(ServiceState::Stopping);
     }
     if exit_reason.is_ok() {
@@ -660,6 +657,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         peer_budget_bytes: options.memory.limit.bytes(Budget::PeerEntries),
         memory: options.memory.limit,
         etcd_endpoint: etcd_endpoint.unwrap_or_default(),
+        old_copies: crate::data_dir::old_copies(&options.dir),
         bootstrap,
         join,
         heartbeat_ms: (election / 5).max(10),

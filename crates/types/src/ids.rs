@@ -75,6 +75,8 @@ decimal_id! {
 }
 
 impl RangeId {
+    /// Added to a range's ID, it gives the ID of the table and the log group of its eventual store.
+    pub const EVENTUAL_STORE_BIT: u64 = 1 << 62;
     /// The meta range, which holds the catalog.
     pub const META: RangeId = RangeId(1);
 }

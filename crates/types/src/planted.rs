@@ -113,6 +113,8 @@ bugs! {
     DiscardLastCopy = "discard-last-copy",
     /// An old copy of a data directory hands off its writes with dots that may have been issued before.
     OldCopyKeepsDots = "old-copy-keeps-dots",
+    /// A recovery does not end the watches, backups and links that were built on the lost writes.
+    RecoveryKeepsHistory,
     /// A cross-range transaction does not reserve the keys that it only compares.
     ReserveOnlyWrites,
     /// Historical reads and watches do not wait for the pending writes of a transaction.

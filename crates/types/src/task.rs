@@ -23,6 +23,8 @@ pub enum Task {
     Eviction,
     /// Commits or aborts abandoned transactions.
     TransactionRecovery,
+    /// Runs the link with this ID. Only failures that need an operator count.
+    Link(u64),
 }
 
 impl fmt::Display for Task {
@@ -36,6 +38,7 @@ impl fmt::Display for Task {
             Task::LogMaintenance => "expiry or garbage collection",
             Task::Eviction => "eviction",
             Task::TransactionRecovery => "transaction recovery",
+            Task::Link(_) => "a link",
         })
     }
 }

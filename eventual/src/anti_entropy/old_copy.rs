@@ -32,12 +32,16 @@ fn substitute(actor: Actor, range: RangeId, former_disks: u32) -> Actor {
 
 impl HintedHandoff {
     /// Stores every hint on a majority of its key's primaries, and deletes it. `former_disks` returns how many disks the
-    /// catalog records for a node before its current one.
+    /// catalog records for a node before its current one. The replicas for which `is_kept` holds stay in use, with their
+    /// hints.
     pub(crate) async fn hand_off_old_copy(
         &self,
         former_disks: &(dyn Fn(NodeId) -> u32 + Sync),
+        is_kept: &(dyn Fn(RangeId, NodeId) -> bool + Sync),
     ) -> Result<(), EventualError> {
-        for replica in self.replicas.including_ended() {
+        let mut replicas = self.replicas.including_ended();
+        replicas.retain(|replica| !is_kept(replica.range, self.host.node));
+        for replica in replicas {
             // Healthy nodes send nothing to an old copy, so only old copies have issued the dots of new hints.
             let new_dots = replica.with_hints(|hints| hints.dots()).without(&replica.hints_at_open);
             let mut doubtful = BTreeSet::from_iter(new_dots.actors().map(|(actor, _)| actor));

@@ -72,14 +72,16 @@ impl EventualNode {
     }
 
     /// Passes this node's hints to the other primaries, before its disk is set aside as an old copy. `former_disks`
-    /// returns how many disks the catalog records for a node before its current one.
+    /// returns how many disks the catalog records for a node before its current one, and `is_kept` whether a replica
+    /// stays in use, with its hints.
     ///
     /// # Errors
     /// [`EventualError`] if a hint has not reached a majority. The call is safe to repeat.
     pub async fn hand_off_old_copy(
         &self,
         former_disks: &(dyn Fn(NodeId) -> u32 + Sync),
+        is_kept: &(dyn Fn(RangeId, NodeId) -> bool + Sync),
     ) -> Result<(), EventualError> {
-        self.parts.handoff.hand_off_old_copy(former_disks).await
+        self.parts.handoff.hand_off_old_copy(former_disks, is_kept).await
     }
 }

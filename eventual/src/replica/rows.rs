@@ -28,7 +28,7 @@ const PREFIX_BYTES: usize = 10;
 /// Length of the timestamp in an expiry row.
 const EXPIRY_BYTES: usize = 8;
 /// The bit that marks a table ID or log group ID as belonging to the eventual store.
-const STORE_BIT: u64 = 1 << 62;
+const STORE_BIT: u64 = RangeId::EVENTUAL_STORE_BIT;
 /// The log group whose vote is the node's incarnation number.
 pub const INCARNATION_GROUP: u64 = 1 << 63;
 

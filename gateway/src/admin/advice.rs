@@ -12,7 +12,7 @@ use quorate_types::{Api, NodeId};
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
-use super::remedies::{RECOVER_COMMAND, Remedies, is_almost_full};
+use super::remedies::{Remedies, for_old_copies, is_almost_full};
 use super::status::is_scaled_down;
 use crate::access::Principal;
 use crate::admin::Admin;
@@ -117,7 +117,7 @@ impl Advice {
         // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
         let (urgency, headline) = match headline(availability) {
-            // Heartbeats do not show that a replica on a new disk has no vote.
+            // The heartbeats of earlier releases do not show which replicas have no vote.
             (Urgency::Soon | Urgency::Note, _) if has_lost_ranges => {
                 (Urgency::Now, "Some ranges have no majority.".to_owned())
             }
@@ -169,15 +169,14 @@ impl Admin {
         let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
         let catalog = self.node.catalog();
-        let mut barred = Vec::from_iter(status.nodes.iter().map(|node| NodeId(node.id)));
-        barred.retain(|node| !self.node.has_valid_disk(*node));
+        let quorum = |range| self.node.quorum(&catalog, range);
         // This asks for all replicas of all nodes, so a cluster that has had no accident skips it.
         let is_suspect = |node: &NodeStatus| {
             !node.trouble.is_empty()
                 || catalog.disk_of(NodeId(node.id)).is_some_and(|disk| disk.added > 0)
         };
         let mut cluster =
-            Remedies { catalog: &catalog, nodes: &status.nodes, barred: &barred, lost: &[] };
+            Remedies { catalog: &catalog, nodes: &status.nodes, quorum: &quorum, lost: &[] };
         let lost;
         if cluster.has_catalog_majority() && status.nodes.iter().any(is_suspect) {
             lost = self.node.find_lost_ranges(&catalog).await;
@@ -193,7 +192,8 @@ impl Admin {
         let mut nodes = status.nodes.clone();
         nodes.retain(|node| !is_scaled_down(node));
         let catalog = self.node.catalog();
-        let cluster = Remedies { catalog: &catalog, nodes: &nodes, barred: &[], lost: &[] };
+        let quorum = |range| self.node.quorum(&catalog, range);
+        let cluster = Remedies { catalog: &catalog, nodes: &nodes, quorum: &quorum, lost: &[] };
         Capacity::new(&nodes, &Layout::new(&catalog, &status.cluster), |id| {
             cluster.can_drain(NodeId(id))
         })
@@ -232,14 +232,16 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
     let key_levels = || availability.levels.iter().filter(|level| level.operation != "change");
     let refused = key_levels().find(|level| level.is_lost());
     let critical_nodes = availability.critical_nodes();
-    let first = critical_nodes.first();
-    let next = match first.and_then(|node| availability.first_level_lost_without(*node)) {
+    let losses = critical_nodes.iter().filter_map(|it| availability.first_level_lost_without(*it));
+    let losses = Vec::from_iter(losses);
+    let next = match losses.iter().max_by_key(|(_, ranges)| *ranges) {
         None => "Any one node may fail.".to_owned(),
         Some((level, ranges)) => format!(
-            "{} must not fail next: {} requests would be refused in {}.",
+            "{} must not fail next: {} requests would be refused in {}{}.",
             format_nodes(&critical_nodes),
             level.level,
-            pluralize(ranges, "more range")
+            if losses.iter().all(|(_, other)| other == ranges) { "" } else { "up to " },
+            pluralize(*ranges, "more range")
         ),
     };
     if let Some(level) = refused {
@@ -265,7 +267,7 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
 fn isolation_notice(responder: u64, cluster: Remedies<'_>) -> Option<Notice> {
     let unreachable = cluster.nodes.iter().filter(|node| !node.reachable && !is_scaled_down(node));
     let endpoints: Vec<&str> = unreachable.map(|node| node.endpoint.as_str()).collect();
-    if (Remedies { barred: &[], ..cluster }).has_catalog_majority() || endpoints.is_empty() {
+    if cluster.reaches_catalog_majority() || endpoints.is_empty() {
         return None;
     }
     let text = format!(
@@ -288,10 +290,7 @@ fn lost_ranges_notice(cluster: Remedies<'_>, is_visible: impl Fn(&str) -> bool) 
     let ranges = pluralize(names.len(), "range");
     names.dedup();
     let text = format!("Quorum is lost in {ranges} of {}.", format_list(&names));
-    let description =
-        "Start the missing nodes. If their data is lost, continue from the remaining replicas:";
-    (!names.is_empty())
-        .then(|| Notice::new(Urgency::Now, text, &[(description, RECOVER_COMMAND.to_owned())]))
+    (!names.is_empty()).then(|| Notice::new(Urgency::Now, text, &[cluster.for_lost_ranges()]))
 }
 
 /// Returns a notice while rebuilds are paused, because a pause does not expire.
@@ -380,6 +379,11 @@ fn node_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         ];
         notices.push(Notice::new(Urgency::Note, text, &remedies));
     }
+    if !node.old_copies.is_empty() {
+        let text =
+            format!("Node {id} keeps the data that it had when it was restored from a snapshot.");
+        notices.push(Notice::new(Urgency::Note, text, &for_old_copies(node)));
+    }
     if node.hints > 0 {
         let hints = pluralize(usize::try_from(node.hints).unwrap_or(usize::MAX), "eventual write");
         let text = format!(
@@ -416,6 +420,7 @@ fn alarm_notices(node: &NodeStatus, cluster: Remedies<'_>) -> Vec<Notice> {
         });
     }
     if node.alarms.is_empty() {
+        remedies.extend(for_old_copies(node));
         remedies.push(cluster.for_lost_data(NodeId(id)));
     }
     let text = format!("Node {id}: {}.", node.trouble.trim_end_matches('.'));
@@ -502,6 +507,7 @@ fn hot_key_notice(hot: &HotKey) -> Notice {
 #[cfg(test)]
 mod tests {
     use quorate_cluster::catalog::first_catalog;
+    use quorate_cluster::quorum::Quorum;
     use quorate_cluster::version::with_version_raised;
     use quorate_proto::internal::CatalogNode;
 
@@ -520,9 +526,10 @@ mod tests {
         let catalog = CatalogView::new(upgraded).unwrap();
         let mut nodes = Vec::from_iter((1..=count).map(healthy));
         nodes.iter_mut().take(affected).for_each(problem);
+        let quorum = |range| Quorum::new(catalog.replicas(range), |_| true);
         let notices = node_notices(
             &nodes[0],
-            Remedies { catalog: &catalog, nodes: &nodes, barred: &[], lost: &[] },
+            Remedies { catalog: &catalog, nodes: &nodes, quorum: &quorum, lost: &[] },
         );
         let remedies = notices.into_iter().flat_map(|notice| notice.remedies);
         remedies.map(|remedy| remedy.command).collect()
@@ -542,6 +549,11 @@ mod tests {
         assert_eq!(commands(4, 1, full)[1], "quorate node drain 1");
         assert_eq!(commands(3, 1, full), ["quorate ranges"]);
         assert_eq!(commands(4, 4, full), ["quorate ranges"]);
+        let full_of_old_data = |node: &mut NodeStatus| {
+            full(node);
+            node.old_copies = vec!["/data/old-copy-1".to_owned()];
+        };
+        assert_eq!(commands(3, 1, full_of_old_data)[0], "rm -r '/data/old-copy-1'");
 
         let failed = |node: &mut NodeStatus| node.trouble = "the log has failed".to_owned();
         assert_eq!(commands(3, 1, failed), [""]);

@@ -140,17 +140,13 @@ impl LevelAvailability {
 }
 
 impl ClusterAvailability {
-    /// Returns the nodes whose failure would cause the most additional refusals, ignoring levels that need
-    /// every replica. Empty if any single node may fail.
+    /// Returns all nodes whose failure would cause additional refusals, ignoring levels that need every replica. Empty
+    /// if any single node may fail.
     pub(crate) fn critical_nodes(&self) -> Vec<NodeId> {
-        let relevant = || self.levels.iter().filter(|level| !level.needs_all_replicas);
-        let nodes: BTreeSet<NodeId> =
-            relevant().flat_map(|level| level.refused_without.keys().copied()).collect();
-        let loss =
-            |node: NodeId| relevant().map(|level| level.newly_refused_without(node)).sum::<usize>();
-        let max_loss = nodes.iter().map(|node| loss(*node)).max().unwrap_or(0);
-        let nodes = nodes.into_iter().filter(|node| max_loss > 0 && loss(*node) == max_loss);
-        nodes.collect()
+        let nodes = self.levels.iter().flat_map(|level| level.refused_without.keys().copied());
+        let mut nodes = BTreeSet::from_iter(nodes);
+        nodes.retain(|node| self.first_level_lost_without(*node).is_some());
+        nodes.into_iter().collect()
     }
 
     /// Returns the strictest level that more ranges would refuse if `node` failed, and the number of those
@@ -316,6 +312,20 @@ mod tests {
         assert_eq!((&*level.level, ranges), ("linearizable", 4));
         let put_all = two.levels.iter().find(|level| level.needs_all_replicas).unwrap();
         assert_eq!(put_all.refused, 4);
+    }
+
+    #[test]
+    fn replica_that_cannot_vote_makes_the_others_critical() {
+        let mut state = state(&[1, 2, 3]);
+        state.health.non_voters.insert(NodeId(3));
+        assert_eq!(served(&state, 1).critical_nodes(), [NodeId(1), NodeId(2)]);
+    }
+
+    #[test]
+    fn node_is_critical_even_if_fewer_ranges_need_it() {
+        let mut availability = served(&state(&[1, 3]), 4);
+        availability.levels[0].refused_without.insert(NodeId(4), 1);
+        assert_eq!(availability.critical_nodes(), [1, 3, 4].map(NodeId));
     }
 
     #[test]

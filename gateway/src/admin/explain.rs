@@ -3,6 +3,7 @@
 //! requests (`read_point` and the eventual store's coordinator) to this node's view, and contacts no other
 //! node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
@@ -118,6 +119,8 @@ pub(super) struct Health {
     is_stalled: bool,
     /// The other primaries that report the same.
     stalled_peers: Vec<NodeId>,
+    /// The primaries whose replicas cannot vote, even if they are reachable.
+    pub(super) non_voters: BTreeSet<NodeId>,
 }
 
 /// Whether a level can be served, and if not, why.
@@ -211,6 +214,9 @@ impl RangeState {
         if self.health.is_primary {
             views.push((self.health.is_stalled, reachable.clone()));
         }
+        for (_, nodes) in &mut views {
+            nodes.retain(|node| !self.health.non_voters.contains(node));
+        }
         // The only primary with a majority cannot be elected if its log is outdated.
         let may_commit = views
             .iter()
@@ -219,6 +225,10 @@ impl RangeState {
             views.into_iter().map(|(_, nodes)| nodes).max_by_key(|it| self.durable_count(it));
         let mut availability =
             self.durable_availability(replicas.unwrap_or_default(), majority, "replicas");
+        let non_voter = reachable.iter().find(|node| self.health.non_voters.contains(node));
+        if let (Some(problem), Some(node)) = (&mut availability.problem, non_voter) {
+            problem.push_str(&format!(": the replica on node {node} cannot vote"));
+        }
         // The leader may be a primary that is reached through a relay. The local replica then lags, and
         // its state says nothing about requests.
         let has_relay = self.routable() != reachable;
@@ -410,6 +420,7 @@ impl Admin {
             is_primary: replicas.contains(&local_id),
             is_stalled: !is_bypassed && group.is_some_and(|it| it.is_stalled()),
             slow_disks,
+            non_voters: self.node.quorum(&self.node.catalog(), range).missing(),
         };
         RangeState { holders, leader, age, health }
     }

@@ -139,9 +139,7 @@ impl Admin {
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
         self.change_catalog(deadline, name, |base| {
-            let mut next = without_alarms(without_keyspace(base, name)?, id);
-            set_compaction(&mut next, id, false);
-            Ok(next)
+            Ok(without_alarms(without_keyspace(base, name)?, id))
         })
         .await?;
         Ok(v1::DropKeyspaceResponse {})

@@ -3,9 +3,11 @@
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
 use quorate_cluster::dead_nodes::with_rebuilds_paused;
 use quorate_cluster::recovery::with_range_recovered;
+use quorate_cluster::version::HISTORY_START_VERSION;
 use quorate_proto::{internal as wire, v1};
 use quorate_raft::LostRange;
-use quorate_types::{RangeId, boxed_future};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::{Api, RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
@@ -38,7 +40,9 @@ impl Admin {
         lost.retain(|it| request.ranges.is_empty() || request.ranges.contains(&it.range.0));
         if request.confirm && lost.iter().any(|it| it.survivor.is_some()) {
             let change = |base: &wire::Catalog| {
-                apply_batch(base, &lost, |next, it| recover(&view, next, it))
+                // The clocks of the lost replicas may have been ahead.
+                let start = Revision(self.node.now().saturating_add(CLOCK_OFFSET_MAX).0);
+                apply_batch(base, &lost, |next, it| recover(&view, next, it, start))
             };
             let recovered = self.change_topology(deadline, "ranges", change).await?;
             tracing::warn!(
@@ -71,23 +75,28 @@ fn recover(
     surveyed: &CatalogView,
     base: &wire::Catalog,
     lost: &LostRange,
+    history_start: Revision,
 ) -> Result<wire::Catalog, CatalogError> {
     // An earlier attempt may have recovered it, or the recovery of its sibling in a split.
     let is_recovered =
         CatalogView::new(base.clone())?.recovery(lost.range) != surveyed.recovery(lost.range);
     match lost.survivor.filter(|_| !is_recovered) {
-        Some(survivor) => with_range_recovered(base, lost.range, survivor.node, survivor.term),
+        Some(survivor) => {
+            let history_start = history_start.max(Revision(survivor.revision.0 + 1));
+            with_range_recovered(base, lost.range, survivor, history_start)
+        }
         None => Ok(base.clone()),
     }
 }
 
 fn to_wire(view: &CatalogView, lost: &LostRange) -> v1::LostRange {
+    let keyspace = view.range(lost.range).map(|(keyspace, _)| keyspace);
     v1::LostRange {
         range: lost.range.0,
-        keyspace: view
-            .range(lost.range)
-            .map(|(keyspace, _)| keyspace.name.clone())
-            .unwrap_or_default(),
+        keyspace: keyspace.map(|it| it.name.clone()).unwrap_or_default(),
+        is_old_copy: lost.survivor.is_some_and(|it| it.is_old_copy),
+        reuses_etcd_revisions: keyspace.is_some_and(|it| it.options.api == Api::Etcd)
+            && view.cluster_version() < HISTORY_START_VERSION,
         missing: lost.missing.iter().map(|node| node.0).collect(),
         survivor: lost.survivor.map_or(0, |it| it.node.0),
         revision: lost.survivor.map_or(0, |it| it.revision.0),

@@ -5,6 +5,7 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::dead_nodes::with_lost;
 use quorate_cluster::moves::{NO_NODE, with_draining};
 use quorate_cluster::placement::{check_drainable, ranges_on_node};
+use quorate_cluster::quorum::Quorum;
 use quorate_proto::v1::NodeStatus;
 use quorate_raft::LostRange;
 use quorate_types::{NodeId, RangeId};
@@ -12,7 +13,7 @@ use quorate_types::{NodeId, RangeId};
 use super::status::is_scaled_down;
 
 /// Shows the ranges without a majority, and asks before it changes them.
-pub(super) const RECOVER_COMMAND: &str = "quorate range recover";
+const RECOVER_COMMAND: &str = "quorate range recover";
 
 /// A description, and a command that may be empty.
 pub(super) type Suggestion = (&'static str, String);
@@ -22,21 +23,37 @@ pub(super) type Suggestion = (&'static str, String);
 pub(super) struct Remedies<'a> {
     pub(super) catalog: &'a CatalogView,
     pub(super) nodes: &'a [NodeStatus],
-    /// The nodes that respond, but neither vote nor serve.
-    pub(super) barred: &'a [NodeId],
+    /// Which replicas of a range can vote, if they are reachable.
+    pub(super) quorum: &'a (dyn Fn(RangeId) -> Quorum + Sync),
     /// The ranges without a majority.
     pub(super) lost: &'a [LostRange],
 }
 
 impl Remedies<'_> {
-    /// Whether a majority of a range's replicas is reachable, not counting the one on `without`.
+    fn is_reachable(self, node: NodeId) -> bool {
+        self.nodes.iter().any(|it| it.id == node.0 && it.reachable)
+    }
+
+    /// Whether a range has a majority without the replica on `without`.
     fn has_majority(self, range: RangeId, without: NodeId) -> bool {
-        let replicas = self.catalog.replicas(range);
-        let reachable = self.nodes.iter().filter(|node| node.reachable).map(|node| NodeId(node.id));
-        let live = reachable.filter(|node| {
-            *node != without && replicas.contains(node) && !self.barred.contains(node)
-        });
-        live.count() * 2 > replicas.len() && self.lost.iter().all(|it| it.range != range)
+        let quorum = (self.quorum)(range).among(|node| node != without && self.is_reachable(node));
+        quorum.has_majority() && self.lost.iter().all(|it| it.range != range)
+    }
+
+    /// Whether most nodes of the meta range respond, even if they cannot vote.
+    pub(super) fn reaches_catalog_majority(self) -> bool {
+        Quorum::new(self.catalog.replicas(RangeId::META), |it| self.is_reachable(it)).has_majority()
+    }
+
+    /// What to do about the ranges without a majority if their missing replicas are lost.
+    pub(super) fn for_lost_ranges(self) -> Suggestion {
+        if self.lost.iter().any(|it| it.survivor.is_some()) {
+            let description = "Start the missing nodes. If their data is lost, continue from the remaining replicas:";
+            return (description, RECOVER_COMMAND.to_owned());
+        }
+        let description = "Start the missing nodes. If their data is lost, no replica is left: drop the \
+                           keyspace, and restore it from a backup:";
+        (description, "quorate backup restore --help".to_owned())
     }
 
     /// Whether the catalog and all ranges of a node have a majority without it.
@@ -86,6 +103,9 @@ impl Remedies<'_> {
     /// What to do about a node without which some range has no majority.
     fn without_majority(self, node: NodeId) -> Suggestion {
         if self.has_majority(RangeId::META, node) {
+            if !self.lost.is_empty() && self.lost.iter().all(|it| it.survivor.is_none()) {
+                return self.for_lost_ranges();
+            }
             let description = "Keep its data directory: the other nodes lack the majority to rebuild it. If that is \
                                permanent, see which ranges are affected, and continue them without it:";
             return (description, RECOVER_COMMAND.to_owned());
@@ -103,7 +123,8 @@ impl Remedies<'_> {
     /// What to do if a node's disk is almost full.
     pub(super) fn for_full_disk(self, node: &NodeStatus) -> Vec<Suggestion> {
         let description = "Enlarge the disk, or delete keys or keyspaces. To see their sizes:";
-        let mut remedies = vec![(description, "quorate ranges".to_owned())];
+        let mut remedies = for_old_copies(node);
+        remedies.push((description, "quorate ranges".to_owned()));
         // Replicas tend to fill together, and any other node may receive all of the data.
         let mut others = self.nodes.iter().filter(|other| other.id != node.id && !other.draining);
         let has_space = |other: &NodeStatus| !is_almost_full(other, node.data_bytes);
@@ -115,6 +136,13 @@ impl Remedies<'_> {
         }
         remedies
     }
+}
+
+/// How to free the space of the data that a node has set aside.
+pub(super) fn for_old_copies(node: &NodeStatus) -> Vec<Suggestion> {
+    let description = "Unless you need its outdated data, delete it on that machine:";
+    let command = |dir: &String| format!("rm -r '{}'", dir.replace('\'', r"'\''"));
+    node.old_copies.iter().map(|dir| (description, command(dir))).collect()
 }
 
 /// Whether less than a tenth of a node's disk would be free after adding some bytes.

@@ -607,7 +607,9 @@ impl EventualHandler for PeerRequestHandler {
             let eventual = self.0.upgrade().ok_or("this node is stopping")?;
             let catalog = self.1.borrow().clone();
             let former_disks = |node| catalog.disk_of(node).map_or(0, |disk| disk.added);
-            eventual.hand_off_old_copy(&former_disks).await.map_err(|error| error.to_string())
+            let is_kept = |range, node| catalog.awaits_old_copy(range, node);
+            let handed_off = eventual.hand_off_old_copy(&former_disks, &is_kept).await;
+            handed_off.map_err(|error| error.to_string())
         })
     }
 

@@ -200,7 +200,10 @@ impl Step<'_> {
     }
 
     fn fingerprint(&self) -> u64 {
-        Fingerprint::new(self.keyspace.id).bytes(&self.request.key).bytes(b"eventual").finish()
+        Fingerprint::for_keyspace(self.keyspace)
+            .bytes(&self.request.key)
+            .bytes(b"eventual")
+            .finish()
     }
 
     async fn encode_token(&self, page: ListedPage) -> Result<Bytes, GatewayError> {

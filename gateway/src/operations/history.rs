@@ -45,7 +45,7 @@ impl Operations {
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
         let (page_token, cluster) = (&request.page_token, self.cluster);
-        let fingerprint = Fingerprint::new(keyspace.id).bytes(&request.key).finish();
+        let fingerprint = Fingerprint::for_keyspace(keyspace).bytes(&request.key).finish();
         let has_pages =
             !page_token.is_empty() || catalog.cluster_version() >= HISTORY_PAGES_VERSION;
         let page = HistoryPage {

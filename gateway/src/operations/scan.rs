@@ -92,7 +92,8 @@ impl Operations {
         earlier.correct_receipt(page.receipt(), plan, Revision(request.at_revision));
         page.keyspace_incarnation = keyspace.incarnation.max(1);
         let restore = keyspace.restore.as_ref();
-        page.is_restored = restore.is_some_and(|restore| restore.includes(&request.prefix));
+        page.is_restored = restore.is_some_and(|restore| restore.includes(&request.prefix))
+            || !keyspace.recovered_at().is_none();
         Ok(page)
     }
 
@@ -149,7 +150,7 @@ impl Operations {
 
 /// Hashes the parameters that must be the same on every page. The page size may change.
 fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
-    let fingerprint = Fingerprint::new(keyspace.id)
+    let fingerprint = Fingerprint::for_keyspace(keyspace)
         .bytes(&request.prefix)
         .bytes(&request.start)
         .bytes(&request.end)

@@ -385,7 +385,7 @@ impl Queries {
 pub(crate) fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
     let invariant_fields =
         v1::AggregateRequest { page_token: Bytes::new(), consistency: None, ..request.clone() };
-    Fingerprint::new(keyspace.id)
+    Fingerprint::for_keyspace(keyspace)
         .bytes(&invariant_fields.encode_to_vec())
         .levels(request.consistency.as_ref())
         .finish()

@@ -202,7 +202,7 @@ pub(crate) fn fingerprint_of(
         index_id: index.engine_index.id,
         ..request.clone()
     };
-    Fingerprint::new(keyspace.id)
+    Fingerprint::for_keyspace(keyspace)
         .bytes(&prost::Message::encode_to_vec(&fixed))
         .levels(request.consistency.as_ref())
         .finish()

@@ -112,7 +112,7 @@ impl KeyRef<'_> {
     }
 }
 
-/// Bytes that distinguish a keyspace from others, and from itself before a restore.
+/// Bytes that distinguish a keyspace from others, and from itself before a restore or recovery.
 pub(crate) fn identity_of(keyspace: &KeyspaceView) -> [u8; 12] {
     let mut identity = [0; 12];
     identity[..4].copy_from_slice(&keyspace.id.0.to_be_bytes());

@@ -4,6 +4,7 @@
 //! A token contains everything that the next page needs. Nodes keep no state for a scan.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1;
 use quorate_types::{KeyspaceId, Revision, stable_hash};
 
@@ -49,7 +50,9 @@ impl PageToken {
         let body = opaque::open(kind, cluster, sealed).map_err(invalid)?;
         let token = Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(invalid("token belongs to a request with different parameters"));
+            return Err(invalid(
+                "token belongs to a request with different parameters, or predates a restore or recovery",
+            ));
         }
         Ok(token)
     }
@@ -68,10 +71,17 @@ impl PageToken {
 pub struct Fingerprint(BytesMut);
 
 impl Fingerprint {
-    /// Starts with the keyspace's ID, so that dropping a keyspace invalidates its tokens.
-    pub fn new(keyspace: KeyspaceId) -> Fingerprint {
+    /// Starts with the keyspace's identity, so that dropping, restoring or recovering it invalidates its tokens.
+    pub fn for_keyspace(keyspace: &KeyspaceView) -> Fingerprint {
+        Fingerprint::new(keyspace.id, keyspace.history_start)
+    }
+
+    fn new(keyspace: KeyspaceId, history_start: Revision) -> Fingerprint {
         let mut bytes = BytesMut::with_capacity(128);
         bytes.put_u32(keyspace.0);
+        if !history_start.is_none() {
+            bytes.put_u64(history_start.0);
+        }
         Fingerprint(bytes)
     }
 
@@ -111,7 +121,7 @@ mod tests {
     }
 
     fn fingerprint(start: &[u8], end: &[u8]) -> u64 {
-        Fingerprint::new(KeyspaceId(3)).bytes(start).bytes(end).number(1).finish()
+        Fingerprint::new(KeyspaceId(3), Revision::ZERO).bytes(start).bytes(end).number(1).finish()
     }
 
     #[test]

@@ -166,7 +166,9 @@ impl SessionToken {
         let (keyspace, token) =
             Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if keyspace != binding.1 {
-            return Err(invalid("token belongs to another keyspace, or predates a restore"));
+            return Err(invalid(
+                "token belongs to another keyspace, or predates a restore or recovery",
+            ));
         }
         if token.is_full {
             let problem = "token is full: the session has seen more uncommitted writes than fit in \

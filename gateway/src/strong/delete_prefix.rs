@@ -203,5 +203,5 @@ fn delete_response(committed: CommittedWrite<'_>) -> Result<v1::DeleteResponse, 
 }
 
 fn fingerprint_of(keyspace: &KeyspaceView, prefix: &[u8]) -> u64 {
-    Fingerprint::new(keyspace.id).bytes(prefix).finish()
+    Fingerprint::for_keyspace(keyspace).bytes(prefix).finish()
 }

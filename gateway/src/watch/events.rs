@@ -202,17 +202,13 @@ impl Watches {
         if keyspace.options.mode == Mode::Eventual {
             return self.local_tentative_page((keyspace, range), request, until).await;
         }
-        // A client that resumes from before a restore may have seen data that is gone. etcd clients detect
-        // that through the etcd revision.
-        if let (Some(restore), Some(after)) = (&keyspace.restore, &request.after)
-            && after.complete_revision() < restore.ended
-            && keyspace.options.api == Api::Quorate
-        {
-            return Err(GatewayError::EventsCollected {
-                range: range.id,
-                from: Revision(after.complete_revision().0 + 1),
-                first: Revision(restore.ended.0 + 1),
-            });
+        // The caller's catalog may predate a recovery that the local replica has applied.
+        let catalog = self.node.catalog();
+        let start =
+            catalog.oldest_watch_position(catalog.keyspace(&keyspace.name).unwrap_or(keyspace));
+        if let Some(after) = request.after.as_ref().filter(|it| it.complete_revision() < start) {
+            let from = Revision(after.complete_revision().0 + 1);
+            return Err(GatewayError::HistoryRestarted { range: range.id, from, start });
         }
         let group = self.node.group(range.id).filter(|it| !it.is_filling());
         let group = group.ok_or(GatewayError::RangeMoved { range: range.id })?;
@@ -349,6 +345,8 @@ impl Watches {
         };
         let read = group.read_barrier(Instant::now() + POSITION_TIMEOUT).await;
         read.map_err(convert_error)?;
+        let started = group.close_at(keyspace.history_start, Instant::now() + POSITION_TIMEOUT);
+        started.await.map_err(convert_error)?;
         if self.is_position_stale(group, keyspace) {
             self.advance_closed_timestamp(group).await.map_err(convert_error)?;
         }

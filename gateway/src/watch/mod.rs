@@ -35,7 +35,8 @@ use quorate_eventual::EventualNode;
 use quorate_proto::v1;
 use quorate_raft::{EventPosition, RaftNode};
 use quorate_types::{
-    KeyInterval, KeyspaceOptions, Mode, Partitioning, RangeId, Revision, prefix_end, user_interval,
+    KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Revision, prefix_end,
+    user_interval,
 };
 
 use self::positions::RangeCursor;
@@ -63,6 +64,8 @@ const SHARE_BYTES_MIN: usize = 4 << 10;
 pub struct WatchSpec {
     keyspace: String,
     /// Distinguishes the keyspace from another one with the same name.
+    id: KeyspaceId,
+    /// Changes when a range of the keyspace is recovered.
     incarnation: u64,
     /// The interval of user keys; an empty end means unbounded.
     start: Bytes,
@@ -93,6 +96,7 @@ impl WatchSpec {
     pub fn for_etcd(keyspace: &KeyspaceView, request: &PageRequest) -> WatchSpec {
         WatchSpec {
             keyspace: keyspace.name.clone(),
+            id: keyspace.id,
             incarnation: keyspace.incarnation,
             start: request.start.clone(),
             end: request.end.clone(),
@@ -127,6 +131,7 @@ impl WatchSpec {
         let (start, end) = interval_of(request, &keyspace.options)?;
         Ok(WatchSpec {
             keyspace: keyspace.name.clone(),
+            id: keyspace.id,
             incarnation: keyspace.incarnation,
             start,
             end,

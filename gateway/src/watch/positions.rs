@@ -359,6 +359,8 @@ pub(super) mod tests {
     pub(in crate::watch) fn keyspace(ranges: Vec<RangeView>) -> KeyspaceView {
         KeyspaceView {
             restore: None,
+            history_start: Default::default(),
+            compacts_automatically: false,
             indexes: Vec::new(),
             evict_above_bytes: 0,
             geography: Default::default(),

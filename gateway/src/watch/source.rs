@@ -175,9 +175,13 @@ pub(super) fn find_watched_range<'a>(
     spec: &WatchSpec,
     range: RangeId,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), GatewayError> {
-    let same = keyspace.filter(|found| found.incarnation == spec.incarnation);
+    let same = keyspace.filter(|found| found.id == spec.id);
     let keyspace =
         same.ok_or_else(|| GatewayError::KeyspaceNotFound { name: spec.keyspace.clone() })?;
+    if keyspace.incarnation != spec.incarnation {
+        let start = keyspace.history_start;
+        return Err(GatewayError::HistoryRestarted { range, from: start, start });
+    }
     if let Some(view) = keyspace.ranges.iter().find(|view| view.id == range) {
         return Ok((keyspace, view));
     }

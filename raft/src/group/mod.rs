@@ -75,9 +75,7 @@ use crate::group::load::Load;
 use crate::group::proposals::{Batching, Proposals};
 use crate::group::read_index::{Barrier, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
-use crate::group::rebalance_state::{
-    IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
-};
+use crate::group::rebalance_state::{RequestOrigins, SizeEstimate, SplitState};
 use crate::group::reservations::{QueueTicket, ReservationQueue};
 use crate::group::space_gate::DiskFull;
 use crate::group::write_gate::WriteGate;
@@ -190,12 +188,8 @@ pub struct Group {
     pub(crate) new_voters: Mutex<Option<BTreeSet<u64>>>,
     /// Non-voting members that must keep receiving the log, such as those that still have data to hand off.
     pub(crate) kept_learners: Mutex<BTreeSet<u64>>,
-    /// Progress of a replica move, while this replica is the leader.
-    pub(crate) move_state: MoveState,
     /// Progress of a split, while this replica is the leader.
     pub(crate) split_state: SplitState,
-    pub(crate) merge_state: MergeState,
-    pub(crate) merge_idleness: IdleTracker,
     /// The range's last measured size.
     pub(crate) size_estimate: SizeEstimate,
     /// Request rate and key sample.
@@ -256,8 +250,8 @@ pub struct Group {
 }
 
 quorate_types::send_and_sync!(
-    Group: range, node, id, new_voters, kept_learners, move_state, split_state, merge_state,
-    merge_idleness, size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
+    Group: range, node, id, new_voters, kept_learners, split_state,
+    size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
     sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
     installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,

@@ -1,4 +1,4 @@
-//! A group's in-memory state for moves, splits, merges and leader placement. `node::rebalance` drives them.
+//! A group's in-memory state for splits, sizes and leader placement, which both it and `node::rebalance` use.
 //! None of this is persisted: a new leader recovers the progress from the catalog and the log.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,29 +12,6 @@ use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::types::log_id_term;
 use crate::group::Group;
-
-/// A leader's state for its range's move.
-#[derive(Default)]
-pub(crate) struct MoveState {
-    /// Whether a background step is in progress.
-    pub(crate) is_busy: AtomicBool,
-    /// The move's number, and when its target node was last reachable.
-    last_reachable: Mutex<Option<(u32, Instant)>>,
-}
-
-impl MoveState {
-    /// How long the target node has been unreachable.
-    pub(crate) fn silence(&self, number: u32, is_heard: bool) -> Duration {
-        let mut last_reachable = self.last_reachable.lock();
-        match *last_reachable {
-            Some((period, at)) if period == number && !is_heard => at.elapsed(),
-            _ => {
-                *last_reachable = Some((number, Instant::now()));
-                Duration::ZERO
-            }
-        }
-    }
-}
 
 /// Delay between all reachable nodes learning of a split and the range's end. By then earlier requests have
 /// finished, and later ones can find the successors.
@@ -92,99 +69,6 @@ impl SplitState {
         }
         notice.all_known_since.is_some_and(|since| since.elapsed() >= NOTICE_DELAY)
             || notice.since.elapsed() >= NOTICE_MAX
-    }
-}
-
-/// A leader's state for its range's merge.
-#[derive(Default)]
-pub(crate) struct MergeState(Mutex<Option<MergeProgress>>);
-
-#[derive(Clone, Copy)]
-pub(crate) struct MergeProgress {
-    pub(crate) number: u64,
-    /// When this leader learned of the merge.
-    pub(crate) since: Instant,
-    /// When both ranges were found on the same nodes.
-    pub(crate) colocated_at: Option<Instant>,
-    /// When the ranges became ready for the hold.
-    pub(crate) ready_at: Option<Instant>,
-    /// An upper bound on the index of the `Hold` entry.
-    pub(crate) held_at: Option<u64>,
-}
-
-impl MergeState {
-    /// Updates and returns the state of a merge.
-    pub(crate) fn update(
-        &self,
-        number: u64,
-        change: impl FnOnce(&mut MergeProgress),
-    ) -> MergeProgress {
-        let mut state = self.0.lock();
-        let period = state.filter(|period| period.number == number);
-        let mut period = period.unwrap_or(MergeProgress {
-            number,
-            since: Instant::now(),
-            colocated_at: None,
-            ready_at: None,
-            held_at: None,
-        });
-        change(&mut period);
-        *state = Some(period);
-        period
-    }
-}
-
-/// Maximum log entries per second for a range to count as calm.
-const ENTRIES_PER_SECOND_MAX: f64 = 50.0;
-
-/// How long a range has been calm, and its size as measured since then.
-#[derive(Debug, Default)]
-pub(crate) struct IdleTracker(Mutex<Option<IdlePeriod>>);
-
-#[derive(Clone, Copy, Debug)]
-struct IdlePeriod {
-    idle_since: Instant,
-    last_check: Instant,
-    applied: u64,
-    /// The range's size, measured once it has been calm for long enough.
-    bytes: Option<u64>,
-}
-
-/// The state of a merge candidate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CandidateState {
-    Busy,
-    Unmeasured,
-    Measured(u64),
-}
-
-impl IdleTracker {
-    pub(crate) fn check(&self, applied: u64, after: Duration) -> CandidateState {
-        let mut since = self.0.lock();
-        let now = Instant::now();
-        let fresh = IdlePeriod { idle_since: now, last_check: now, applied, bytes: None };
-        let period = since.get_or_insert(fresh);
-        let entries = applied.saturating_sub(period.applied) as f64;
-        if entries > (now - period.last_check).as_secs_f64().max(1.0) * ENTRIES_PER_SECOND_MAX {
-            *period = fresh;
-        }
-        (period.last_check, period.applied) = (now, applied);
-        match period.bytes {
-            _ if period.idle_since.elapsed() < after => CandidateState::Busy,
-            None => CandidateState::Unmeasured,
-            Some(bytes) => CandidateState::Measured(bytes),
-        }
-    }
-
-    /// Restarts the calm period.
-    pub(crate) fn reset(&self) {
-        *self.0.lock() = None;
-    }
-
-    pub(crate) fn record_size(&self, bytes: u64) {
-        if let Some(since) = &mut *self.0.lock() {
-            since.bytes = Some(bytes);
-        }
     }
 }
 
@@ -322,28 +206,6 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn range_is_idle_at_a_low_write_rate() {
-        let tracker = IdleTracker::default();
-        let after = Duration::from_secs(60);
-        let mut applied = 0;
-        let mut checks = async |times: u32, entries: u64| {
-            let mut found = CandidateState::Busy;
-            for _ in 0..times {
-                tokio::time::sleep(Duration::from_secs(5)).await;
-                applied += entries;
-                found = tracker.check(applied, after);
-            }
-            found
-        };
-        assert_eq!(checks(12, 100).await, CandidateState::Busy);
-        assert_eq!(checks(1, 100).await, CandidateState::Unmeasured);
-        tracker.record_size(7);
-        assert_eq!(checks(1, 100).await, CandidateState::Measured(7));
-        assert_eq!(checks(1, 1_000).await, CandidateState::Busy, "writes have resumed");
-        assert_eq!(checks(12, 0).await, CandidateState::Unmeasured);
-    }
 
     #[test]
     fn a_range_is_measured_when_it_may_have_grown_too_large() {

@@ -189,7 +189,8 @@ impl<'a> Footprint<'a> {
             | Operation::LeaseCheckpoint(_)
             | Operation::LeaseRenew(_)
             | Operation::Options(_)
-            | Operation::ReadLease(_) => plain(Role::Metadata),
+            | Operation::ReadLease(_)
+            | Operation::SkipEtcdRevisions(_) => plain(Role::Metadata),
         }
     }
 

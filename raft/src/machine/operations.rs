@@ -157,6 +157,9 @@ impl Machine {
             Operation::LeaseCheckpoint(checkpoint) => self.checkpoint(&checkpoint),
             Operation::LeaseCut(cut) => self.end_foreign_leases(revision, cut, store)?,
             Operation::Etcd(command) => self.etcd_command(revision, command, results, store)?,
+            Operation::SkipEtcdRevisions(start) => {
+                self.skip_etcd_revisions(revision, Revision(start), store)
+            }
             Operation::Finish(finish) => self.finish(revision, &finish, store)?,
             Operation::Forget(forget) => self.forget(&forget),
             // Handled earlier.

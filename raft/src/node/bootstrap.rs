@@ -7,7 +7,6 @@
 //! peers can only wait for such a cluster to contact it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogError, CatalogView};
@@ -21,7 +20,8 @@ use quorate_types::{NodeId, chain};
 use tokio::time::Instant;
 
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
-use crate::node::disks::{DiskFault, MemberStatus, check_disk};
+use crate::node::disks::{DiskFault, check_disk};
+use crate::node::membership::MemberEvent;
 use crate::node::{Inner, StartError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -135,7 +135,7 @@ impl Inner {
         let mut pause = LOG_AFTER;
         let mut before = self.catalog.current();
         // A member that is barred while it starts must not join again: the catalog still lists its disk.
-        while !self.disks.has_belonged.load(Ordering::Relaxed) {
+        while !self.membership.has_belonged() {
             let view = self.catalog.current();
             self.peers.update_addresses(&before, &view);
             before = view.clone();
@@ -144,7 +144,7 @@ impl Inner {
             }
             let is_listening =
                 self.bootstraps_alone() && self.started_at.elapsed() < FORMER_PEERS_WAIT * 2;
-            if !self.is_member() && !is_listening && last_logged.elapsed() >= pause {
+            if !self.membership.is_member() && !is_listening && last_logged.elapsed() >= pause {
                 (last_logged, pause) = (Instant::now(), LOG_INTERVAL);
                 let problem = self.problem().unwrap_or_default();
                 tracing::warn!("this node is not a cluster member yet: {problem}");
@@ -243,7 +243,7 @@ impl Inner {
         }
         self.save_peer_disks();
         self.save_disk(true).await?;
-        self.set_member_status(MemberStatus::Member);
+        self.membership.record(MemberEvent::Admitted);
         self.open_meta_if_member().await?;
         self.reconcile().await
     }
@@ -268,10 +268,7 @@ impl Inner {
     }
 
     fn wait_as_new(&self, reason: &str) {
-        let is_barred = matches!(*self.disks.member_status.borrow(), MemberStatus::Barred(_));
-        if !is_barred {
-            self.set_member_status(MemberStatus::New(reason.to_string()));
-        }
+        self.membership.record(MemberEvent::Waiting(reason.to_string()));
     }
 
     /// The disk of a peer that is new, or that has bootstrapped the cluster together with this node.
@@ -288,7 +285,7 @@ impl Inner {
     /// Makes this node a member, once the catalog lists its disk.
     async fn become_member(self: &Arc<Self>) -> Result<(), StartError> {
         self.save_disk(true).await?;
-        self.set_member_status(MemberStatus::Member);
+        self.membership.record(MemberEvent::Admitted);
         tracing::info!(disk = self.disks.own().added, "joined the cluster");
         self.reconcile().await
     }
@@ -300,6 +297,10 @@ impl Inner {
         if let Some(disk) = view.disk_of(self.node).filter(|disk| disk.id == own.id) {
             self.disks.set_added(disk.added);
             return self.become_member().await;
+        }
+        if self.lack_of_space_to_rejoin().is_some() {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            return Ok(());
         }
         let deadline = Instant::now() + self.peers.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let nothing = || CatalogError::Refused("the disk cannot be registered yet".to_string());
@@ -316,7 +317,7 @@ impl Inner {
     /// registered.
     pub(crate) async fn register(&self) -> bool {
         let view = self.catalog.current();
-        let (me, own, member) = (&self.options.node, self.disks.own(), self.is_member());
+        let (me, own, member) = (&self.options.node, self.disks.own(), self.membership.is_member());
         let etcd = self.options.etcd_endpoint.as_str();
         let change = |base: &wire::Catalog| {
             let has_new_etcd = member
@@ -346,7 +347,7 @@ impl Inner {
     pub(crate) fn check_own_disk(&self, view: &CatalogView) {
         let own = self.disks.own();
         let fault = view.disk_of(self.node).and_then(|known| check_disk(&own, &known));
-        if let Some(fault) = fault.filter(|_| self.is_member()) {
+        if let Some(fault) = fault.filter(|_| self.membership.is_member()) {
             self.bar(fault);
         }
     }

@@ -8,26 +8,26 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::replica_ids::{init_cluster_id, replica_id, set_disk};
-use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, DISKS_VERSION};
+use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
 use quorate_storage::log::Vote;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
-use crate::node::{Inner, RaftNode, StartError, checksummed_file};
+use crate::node::membership::MemberEvent;
+use crate::node::{Inner, StartError, checksummed_file};
 
 /// The log group that stores the disk ID, encoded as a vote: `term` is the ID, `node` is the number of
 /// earlier disks of this node ID, and `committed` is set once the node belongs to a cluster.
-const DISK_GROUP: u64 = 1 << 63 | 1;
+pub(super) const DISK_GROUP: u64 = 1 << 63 | 1;
 const PEER_DISKS_FILE: &str = "disks.met";
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum age of the persisted peer WAL positions while no disk changes.
@@ -83,59 +83,10 @@ pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> 
     is_behind.then_some(DiskFault::OldCopy { found, reached })
 }
 
-/// Whether a node participates in its cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberStatus {
-    /// It belongs to its cluster.
-    Member,
-    /// The node is new, and is waiting to join or bootstrap a cluster.
-    New(String),
-    /// The node's data directory is barred, for the given reason.
-    Barred(DiskFault),
-}
-
-impl MemberStatus {
-    /// Explains why a node does not participate, and how to fix it.
-    pub(crate) fn problem(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
-        let fault = match self {
-            MemberStatus::Member => return None,
-            MemberStatus::New(reason) => return Some(format!("node {node} is new: {reason}")),
-            MemberStatus::Barred(fault) => fault,
-        };
-        let remedy = match fault {
-            DiskFault::Unrecognized if cluster >= DISKS_VERSION => {
-                "it will rejoin and catch up once a majority of the other nodes is reachable".to_string()
-            }
-            DiskFault::Unrecognized => format!(
-                "start a node with a new --id and --join, then run `quorate node replace {node}`"
-            ),
-            DiskFault::Superseded | DiskFault::OldCopy { .. } => {
-                "it keeps that data until each of its ranges has a majority without it, and then restarts with an \
-                 empty directory; if that does not happen, run `quorate advise`".to_string()
-            }
-            DiskFault::Duplicate => {
-                "stop the other process first. A copy of a data directory must not reach its original cluster; to \
-                 read its data, see `quorate salvage --help`".to_string()
-            }
-            DiskFault::OtherCluster => {
-                "start it with the peers of its own cluster, or with an empty data directory".to_string()
-            }
-        };
-        Some(format!("node {node} neither votes nor serves: {fault}; {remedy}"))
-    }
-}
-
 /// This node's knowledge of its own disk and its peers' disks.
+#[derive(Default)]
 pub(crate) struct Disks {
     own: Mutex<Disk>,
-    is_member: AtomicBool,
-    /// Whether the directory has ever belonged to a cluster, and so holds data.
-    pub(super) has_belonged: AtomicBool,
-    /// Whether any peer is barred. This avoids locking in the common case that none is.
-    any_barred: AtomicBool,
-    /// Whether most nodes' addresses currently lead to another cluster.
-    pub(super) is_in_other_cluster: AtomicBool,
-    pub(crate) member_status: watch::Sender<MemberStatus>,
     peer_disk: Mutex<PeerDisks>,
 }
 
@@ -158,18 +109,6 @@ struct Barred {
 }
 
 impl Disks {
-    pub(crate) fn new() -> Disks {
-        Disks {
-            own: Mutex::default(),
-            is_member: AtomicBool::new(false),
-            has_belonged: AtomicBool::new(false),
-            any_barred: AtomicBool::new(false),
-            is_in_other_cluster: AtomicBool::new(false),
-            member_status: watch::Sender::new(MemberStatus::New("starting up".to_string())),
-            peer_disk: Mutex::default(),
-        }
-    }
-
     /// This node's disk, as found at startup.
     pub(crate) fn own(&self) -> Disk {
         *self.own.lock()
@@ -187,9 +126,6 @@ impl Disks {
 
     /// Why a peer's disk is barred, if it is.
     pub(crate) fn peer_fault(&self, peer: NodeId) -> Option<DiskFault> {
-        if !self.any_barred.load(Ordering::Relaxed) {
-            return None;
-        }
         self.peer_disk.lock().barred.get(&peer).map(|it| it.fault)
     }
 
@@ -201,7 +137,6 @@ impl Disks {
         if barred.fault != fault {
             *barred = fresh();
         }
-        self.any_barred.store(true, Ordering::Relaxed);
     }
 
     /// Logs once that a peer is barred, unless its heartbeats may only be late.
@@ -234,12 +169,7 @@ impl Disks {
             self.bar_peer(peer, fault);
             return false;
         }
-        {
-            let mut peer_disks = self.peer_disk.lock();
-            peer_disks.barred.remove(&peer);
-            let any = !peer_disks.barred.is_empty();
-            self.any_barred.store(any, Ordering::Relaxed);
-        }
+        self.peer_disk.lock().barred.remove(&peer);
         if should_record && reported.id != 0 {
             let before = known.filter(|known| known.started == reported.started);
             let reached = reached.max(before.map_or(0, |known| known.reached));
@@ -286,7 +216,7 @@ impl Inner {
             self.save_disk(vote.committed).await?;
         }
         if vote.committed {
-            self.set_member_status(MemberStatus::Member);
+            self.membership.record(MemberEvent::Admitted);
         }
         let path = self.options.dir.join(PEER_DISKS_FILE);
         let read = checksummed_file::read::<wire::MetDisks>(&*self.env.disk, &path);
@@ -301,7 +231,16 @@ impl Inner {
     /// Persists the disk ID and whether the node belongs to a cluster. Returns after the sync.
     pub(crate) async fn save_disk(&self, member: bool) -> Result<(), StartError> {
         let own = self.disks.own();
-        let vote = Vote { term: own.id, node: u64::from(own.added), committed: member };
+        self.save_disk_vote(Vote { term: own.id, node: own.added.into(), committed: member }).await
+    }
+
+    /// Makes the next process find a directory that is new to the cluster.
+    pub(crate) async fn save_new_disk_id(&self) -> Result<(), StartError> {
+        let (id, added) = (self.env.randomness.next().max(1), self.disks.own().added);
+        self.save_disk_vote(Vote { term: id, node: added.into(), committed: false }).await
+    }
+
+    async fn save_disk_vote(&self, vote: Vote) -> Result<(), StartError> {
         let (sender, synced) = oneshot::channel();
         let done = Box::new(move |result| {
             // The receiver waits below.
@@ -313,23 +252,6 @@ impl Inner {
             Ok(Err(error)) => Err(StartError::OwnDisk(error.to_string())),
             Err(_) => Err(StartError::OwnDisk("the log is closed".to_string())),
         }
-    }
-
-    /// Whether this node belongs to its cluster and may participate.
-    pub(crate) fn is_member(&self) -> bool {
-        self.disks.is_member.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_member_status(&self, member_status: MemberStatus) {
-        let is_member = member_status == MemberStatus::Member;
-        let has_belonged = &self.disks.has_belonged;
-        has_belonged.fetch_or(is_member, Ordering::Relaxed);
-        self.disks.is_member.store(is_member, Ordering::Relaxed);
-        self.disks.member_status.send_if_modified(|known| {
-            let changes = *known != member_status;
-            *known = member_status;
-            changes
-        });
     }
 
     /// The member ID of this node's replica of a range, according to `view`: the persisted catalog that the
@@ -348,7 +270,7 @@ impl Inner {
             disk: Some(self.disks.own()),
             reached: self.log.stats().synced_sequence,
             sync_micros: u64::try_from(self.log.last_sync_time().as_micros()).unwrap_or(u64::MAX),
-            member: self.is_member(),
+            member: self.membership.is_member(),
             met: self.disks.peer_disk(peer),
             cluster: catalog.cluster_id(),
             leads: self.rebalancer.leader_count(),
@@ -401,31 +323,6 @@ impl Inner {
         }
     }
 
-    /// Bars this node's data directory: its replicas stop voting and serving.
-    pub(crate) fn bar(&self, fault: DiskFault) {
-        let fault = match (fault, self.disks.has_belonged.load(Ordering::Relaxed)) {
-            // The directory holds data that this cluster does not know.
-            (DiskFault::Unrecognized, true) => DiskFault::OtherCluster,
-            // The directory is merely new, so it cannot have been replaced.
-            (DiskFault::Superseded, false) => DiskFault::Unrecognized,
-            (fault, _) => fault,
-        };
-        let member_status = MemberStatus::Barred(fault);
-        let before = self.disks.member_status.borrow().clone();
-        if before == member_status || before == MemberStatus::Barred(DiskFault::Duplicate) {
-            return;
-        }
-        tracing::error!("this node neither votes nor serves: {fault}");
-        self.set_member_status(member_status);
-        for (range, group) in self.groups.remove_all() {
-            tokio::spawn(async move {
-                if let Err(error) = group.raft.shutdown().await {
-                    tracing::warn!(%range, %error, "failed to shut down barred replica");
-                }
-            });
-        }
-    }
-
     /// Periodically persists the records of peer disks.
     pub(crate) async fn persist_peer_disks_loop(self: std::sync::Arc<Self>) {
         loop {
@@ -445,19 +342,6 @@ impl Inner {
         if let Err(error) = written {
             tracing::warn!(%error, "failed to persist peer disk IDs");
         }
-    }
-}
-
-impl RaftNode {
-    /// Whether this node participates in its cluster, and if not, why.
-    pub fn member_status(&self) -> MemberStatus {
-        self.inner.disks.member_status.borrow().clone()
-    }
-
-    /// How many disks this node had before its current one, or `None` if it does not participate.
-    pub fn former_disks(&self) -> Option<u32> {
-        let is_member = self.inner.is_member();
-        is_member.then(|| self.inner.disks.own().added)
     }
 }
 
@@ -495,7 +379,7 @@ mod tests {
 
     #[test]
     fn barred_peer_does_not_update_its_record() {
-        let disks = Disks::new();
+        let disks = Disks::default();
         let peer = NodeId(3);
         assert!(disks.check_peer(peer, RECORDED, 120, true));
         let old = Disk { reached: 110, started: 6, ..RECORDED };
@@ -509,7 +393,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_heartbeats_of_a_killed_process_are_rejected_silently() {
-        let (disks, peer) = (Disks::new(), NodeId(3));
+        let (disks, peer) = (Disks::default(), NodeId(3));
         let is_logged = || disks.peer_disk.lock().barred[&peer].unlogged_since.is_none();
         let killed = Disk { reached: 10, started: 4, ..RECORDED };
         for _ in 0..3 {

@@ -454,7 +454,7 @@ impl Inner {
         // A peer treats this node as unreachable until it learns that it is heard. A removed one gets no other
         // heartbeats, and needs them to hand off its writes.
         if self.peers.notify_if_removed(from, heartbeat.catalog_epoch, is_new_process)
-            && !self.is_removed()
+            && !self.membership.is_removed()
             || (!was_heard || is_new_process) && self.peers.ids().contains(&from)
         {
             self.send_heartbeat(from);

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_cluster::etcd_settings::compacts_automatically;
 use quorate_proto::etcd::etcdserverpb::CompactionRequest;
 use quorate_proto::internal::{EtcdCommand, command, etcd_command};
 use quorate_types::{ExpiryClock, Revision};
@@ -22,7 +21,7 @@ impl Inner {
     pub(super) fn compact_etcd_history(&self, group: &Arc<Group>, clock: ExpiryClock) {
         let view = self.catalog.current();
         let Some((keyspace, _)) = view.range(group.range) else { return };
-        if !compacts_automatically(view.wire(), keyspace.id.0) {
+        if !keyspace.compacts_automatically {
             return;
         }
         let history = keyspace.options.history;

@@ -15,8 +15,8 @@ use crate::node::{Inner, RaftNode};
 
 /// A range that has made no progress for this long raises an alarm.
 const RANGE_ALARM_AFTER: Duration = Duration::from_secs(10);
-/// Maximum number of stalled ranges in a heartbeat.
-const REPORTED_RANGES_MAX: usize = 256;
+/// Maximum number of ranges in each list of a heartbeat.
+pub(super) const REPORTED_RANGES_MAX: usize = 256;
 /// A task that has failed on every attempt for this long raises an alarm.
 const TASK_ALARM_AFTER: Duration = Duration::from_secs(15);
 /// A failure is forgotten after this long without another attempt, for example after the range moved.

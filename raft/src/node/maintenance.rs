@@ -18,6 +18,7 @@ use crate::node::Inner;
 use crate::node::clock::ClockMonitor;
 use crate::node::expiry::ExpiryTasks;
 use crate::node::log_compaction::LogSize;
+use crate::node::membership::MemberEvent;
 use crate::node::write_pauses::WritePauses;
 
 /// Heartbeats between updates of the peer gauges.
@@ -77,7 +78,8 @@ impl Inner {
             let peers = self.peers.ids();
             clock_monitor.check(&self);
             self.peers.update_routes(&peers);
-            self.check_surrounding_cluster();
+            let is_foreign = self.peers.are_most_in_other_cluster();
+            self.membership.record(MemberEvent::AmongOtherCluster(is_foreign));
             for peer in peers {
                 self.send_heartbeat(peer);
                 self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
@@ -87,6 +89,7 @@ impl Inner {
             self.peers.sync_times().record(self.node, self.log.last_sync_time());
             self.peers.update_paces(&awake);
             self.check_health(&awake);
+            self.report_non_voters(&awake);
             self.peers.update_distances();
             if heartbeats.is_multiple_of(HEARTBEATS_PER_GAUGE_UPDATE) {
                 self.peers.update_gauges(&mut gauged_peers);

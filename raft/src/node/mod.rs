@@ -2,7 +2,7 @@
 //! `dispatch`, and catalog reconciliation in `reconcile`.
 //!
 //! The node is built on components that own their state. Each holds only those before it: [`Groups`],
-//! [`CatalogStore`], [`Peers`], [`CatalogUpdater`], [`Rebalancer`].
+//! [`CatalogStore`], [`Membership`], [`Peers`], [`CatalogUpdater`], [`Rebalancer`].
 
 pub(crate) mod alarms;
 pub(crate) mod bootstrap;
@@ -85,9 +85,7 @@ use crate::group::overdue_values::OverdueWait;
 use crate::group::proposals::Proposals;
 use crate::group::read_index::{Member, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
-use crate::group::rebalance_state::{
-    IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
-};
+use crate::group::rebalance_state::{RequestOrigins, SizeEstimate, SplitState};
 use crate::group::reservations::ReservationQueue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
@@ -101,6 +99,7 @@ use crate::node::dispatch::Inbound;
 use crate::node::groups::Groups;
 use crate::node::handlers::{EventualHandler, ForwardHandler};
 use crate::node::health::TaskFailures;
+use crate::node::membership::{Membership, OldCopy};
 use crate::node::missed_splits::MissedSplits;
 use crate::node::peers::Peers;
 use crate::node::rebalance::Rebalancer;
@@ -176,6 +175,8 @@ pub struct RaftNodeOptions {
     pub memory: MemoryLimit,
     /// The advertised `HOST:PORT` of this node's etcd API, or empty if it has none.
     pub etcd_endpoint: String,
+    /// The outdated data that this node has set aside, oldest first.
+    pub old_copies: Vec<OldCopy>,
 }
 
 impl RaftNodeOptions {
@@ -207,6 +208,7 @@ impl RaftNodeOptions {
             peer_budget_bytes: PEER_BUDGET_BYTES_DEFAULT,
             memory: MemoryLimit::default(),
             etcd_endpoint: String::new(),
+            old_copies: Vec::new(),
         }
     }
 
@@ -272,6 +274,9 @@ pub enum StartError {
     /// This node's disk ID could not be persisted.
     #[error("failed to persist the disk ID: {0}")]
     OwnDisk(String),
+    /// Outdated replicas could not be deleted.
+    #[error("failed to delete the outdated replicas of an old copy; see the log")]
+    OutdatedData,
     /// The Raft settings are inconsistent.
     #[error("invalid Raft settings: {0}")]
     Settings(String),
@@ -308,6 +313,7 @@ pub(crate) struct Inner {
     pub(crate) missed_splits: MissedSplits,
     pub(crate) inbound: Inbound,
     pub(crate) disks: Disks,
+    pub(crate) membership: Membership,
     /// The memory budget for the recent events of all ranges.
     pub(crate) event_budget: crate::consensus::recent_events::EventBudget,
     overlay: Arc<crate::OverlayLink>,
@@ -387,8 +393,9 @@ impl RaftNode {
         raft_node.inner.update_space_gate();
         raft_node.inner.load_skipped_splits()?;
         raft_node.inner.load_disks().await?;
+        raft_node.inner.keep_only_recovered_ranges().await?;
         let known = raft_node.inner.peers.register_addresses();
-        if raft_node.inner.is_member() {
+        if raft_node.inner.membership.is_member() {
             raft_node.inner.open_meta_if_member().await?;
             raft_node.inner.reconcile().await?;
         }
@@ -549,13 +556,14 @@ impl Inner {
                 groups,
                 opening: tokio::sync::Mutex::default(),
                 hashing: Arc::default(),
+                membership: Membership::new(node, catalog.clone()),
                 catalog,
                 peers,
                 updater,
                 rebalancer,
                 missed_splits: MissedSplits::default(),
                 inbound: Inbound::default(),
-                disks: Disks::new(),
+                disks: Disks::default(),
                 overlay: Arc::default(),
                 event_budget: crate::consensus::recent_events::EventBudget::new(
                     options.recent_events_max,
@@ -635,7 +643,10 @@ impl Inner {
         let restore = |source| StartError::Restore { range, source };
         let (id, log) = (self.replica_id(view, range), self.log.group(range.0));
         if let Some(recovery) = view.recovery(range).filter(|it| it.replica == id) {
-            lost_ranges::force_membership(&log, table.durable(), recovery)
+            let keyspace = view.range(range).map(|(keyspace, _)| keyspace);
+            let command =
+                keyspace.and_then(|it| lost_ranges::history_start_command(view, it, None));
+            lost_ranges::force_membership(&log, table.durable(), recovery, command)
                 .await
                 .map_err(restore)?;
         }
@@ -693,10 +704,7 @@ impl Inner {
             id,
             new_voters: Mutex::default(),
             kept_learners: Mutex::default(),
-            move_state: MoveState::default(),
             split_state: SplitState::default(),
-            merge_state: MergeState::default(),
-            merge_idleness: IdleTracker::default(),
             size_estimate: SizeEstimate::default(),
             load: Load::default(),
             proposals: Proposals::new(raft.clone()),

@@ -23,6 +23,7 @@ use crate::group::Group;
 use crate::group::required_options::if_required;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
+use crate::node::lost_ranges::history_start_command;
 use crate::node::rebalance::LastChecks;
 use crate::node::{Inner, StartError};
 
@@ -37,7 +38,7 @@ impl Inner {
     /// # Errors
     /// [`StartError`]. The next call does the remaining work.
     pub(crate) async fn reconcile(self: &Arc<Self>) -> Result<(), StartError> {
-        if !self.is_member() {
+        if !self.membership.is_member() {
             return Ok(());
         }
         let _opening = self.opening.lock().await;
@@ -140,6 +141,11 @@ impl Inner {
         }
     }
 
+    /// The IDs of all log groups and tables, including those that are not of a Raft group.
+    pub(crate) fn stored_ids(&self) -> Result<BTreeSet<RangeId>, StartError> {
+        Ok(self.log.groups().into_iter().map(RangeId).chain(self.stored_ranges()?).collect())
+    }
+
     /// Deletes the data of ranges that are neither open nor assigned to this node. A crash leaves such data
     /// behind, and so does a lagging replica that creates successors which the catalog has already dropped.
     /// This must run before other replicas open, since they may cover the same keys.
@@ -152,9 +158,7 @@ impl Inner {
             return Ok(());
         }
         let is_range = |range: &RangeId| range.0 > 0 && range.0 < view.wire().next_range;
-        let logs = self.log.groups().into_iter().map(RangeId);
-        let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
-        for range in stored.difference(assigned).filter(|range| is_range(range)) {
+        for range in self.stored_ids()?.difference(assigned).filter(|range| is_range(range)) {
             tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }
@@ -196,6 +200,7 @@ impl Inner {
                 self.updater.repair_incarnations(&view).await;
                 self.rebalancer.run_round(&view, &mut last_checks).await;
                 self.apply_options(&view).await;
+                self.advance_to_history_start(&view).await;
                 match tokio::time::timeout(SUPERVISE_INTERVAL * self.stride(), watch.changed())
                     .await
                 {
@@ -255,6 +260,22 @@ impl Inner {
             options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
         }
         options
+    }
+
+    /// Advances the other ranges of a keyspace that has had a recovery. Until then, no watch could start from their
+    /// revisions.
+    async fn advance_to_history_start(&self, view: &CatalogView) {
+        for keyspace in view.keyspaces().iter().filter(|it| !it.recovered_at().is_none()) {
+            let groups = keyspace.ranges.iter().filter_map(|range| self.groups.get(range.id));
+            for group in groups.filter(|group| group.is_leader()) {
+                let command =
+                    history_start_command(view, keyspace, Some(&group.shared.machine.lock()));
+                let Some(command) = command else { continue };
+                if let Err(error) = group.propose(command, Instant::now() + OPTIONS_TIMEOUT).await {
+                    tracing::debug!(range = %group.range, %error, "failed to advance a range");
+                }
+            }
+        }
     }
 
     /// Updates the options of ranges that this node leads to match their keyspaces. The change goes through

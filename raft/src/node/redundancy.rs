@@ -1,12 +1,19 @@
-//! Whether ranges have the replicas that they need: for readiness, and for metrics.
+//! Which replicas can vote, and whether ranges have the replicas that they need: for advice, readiness and metrics.
+
+use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::placement::all_ranges;
+use quorate_cluster::quorum::Quorum;
+use quorate_cluster::replica_ids::generation_of;
+use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::node::RaftNode;
+use crate::group::Group;
+use crate::node::health::REPORTED_RANGES_MAX;
+use crate::node::{Inner, RaftNode};
 
 /// The fewest replicas that tolerate a failure.
 const TOLERANT_REPLICAS: usize = 3;
@@ -29,7 +36,51 @@ fn is_becoming_tolerant(view: &CatalogView, range: RangeId) -> bool {
         && (view.wanted_replicas(range) >= TOLERANT_REPLICAS || will_grow())
 }
 
+/// Whether a replica's own log makes it a voter. An initial member also votes before it has received the first entry.
+fn is_voter(group: &Group) -> bool {
+    let metrics = group.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    match &metrics.membership_config.get_joint_config()[..] {
+        [] => generation_of(group.id) == 0,
+        sets => sets.iter().all(|voters| voters.contains(&group.id)),
+    }
+}
+
+impl Inner {
+    /// Makes heartbeats report the local replicas that should vote, but cannot. A quiesced group has no such replica.
+    pub(crate) fn report_non_voters(&self, active: &[Arc<Group>]) {
+        let view = self.catalog.current();
+        let learners = active.iter().filter(|group| {
+            view.replicas(group.range).contains(&self.node)
+                && view.moves(group.range).current.is_none()
+                && !is_voter(group)
+        });
+        let mut ranges = self.alarms.stopped_ranges();
+        ranges.extend(learners.map(|group| group.range.0));
+        let is_truncated = ranges.len() > REPORTED_RANGES_MAX;
+        ranges.truncate(REPORTED_RANGES_MAX);
+        let non_voters = (!ranges.is_empty()).then_some(wire::NonVoters { ranges, is_truncated });
+        self.peers.set_non_voters(non_voters);
+    }
+}
+
 impl RaftNode {
+    /// The replicas of a range, and which of them can vote if they are reachable. One cannot if its disk is invalid, it
+    /// has stopped, or the range has not made it a voter yet.
+    pub fn quorum(&self, view: &CatalogView, range: RangeId) -> Quorum {
+        let inner = &self.inner;
+        // During a move, the log is ahead of the catalog. With a slow disk, it is behind.
+        let is_log_current = view.moves(range).current.is_none() && !self.is_disk_slow(inner.node);
+        let group = self.group(range).filter(|it| is_log_current && !it.is_filling());
+        Quorum::new(view.replicas(range), |node| {
+            inner.is_valid_member(node)
+                && !inner.peers.reports_non_voter(node, range)
+                && group
+                    .as_ref()
+                    .is_none_or(|it| it.is_committed_voter(view.replica_id(range, node)))
+        })
+    }
+
     /// Waits for all local replicas to apply what their leaders had committed at the time of the call.
     /// Returns a range in which this node cannot make up for another one yet: its replica is still behind at
     /// `deadline`, does not vote, or lacks eventual store data, or the range is still growing to three replicas.
@@ -74,9 +125,8 @@ impl RaftNode {
             return None;
         }
         ranges.into_iter().find(|range| {
-            let replicas = view.replicas(*range).len();
-            let remaining = self.live_voters(&view, *range, &live).len().saturating_sub(1);
-            replicas >= TOLERANT_REPLICAS && remaining * 2 <= replicas
+            view.replicas(*range).len() >= TOLERANT_REPLICAS
+                && !self.quorum(&view, *range).among(|it| live.contains(&it)).tolerates_failure()
         })
     }
 
@@ -88,29 +138,17 @@ impl RaftNode {
         reachable.iter().copied().filter(|node| !gate.bypasses(*node, &reachable)).collect()
     }
 
-    fn live_voters(&self, view: &CatalogView, range: RangeId, live: &[NodeId]) -> Vec<NodeId> {
-        // During a move, the log is ahead of the catalog.
-        let group =
-            self.group(range).filter(|it| view.moves(range).current.is_none() && !it.is_filling());
-        let mut voters = view.replicas(range).to_vec();
-        voters.retain(|node| {
-            let id = view.replica_id(range, *node);
-            live.contains(node) && group.as_ref().is_none_or(|it| it.is_committed_voter(id))
-        });
-        voters
-    }
-
-    /// Counts the ranges that lack replicas. Only a range's own nodes know that a replica on a new disk does
-    /// not vote or lacks eventual data, so the highest count of all nodes is the most accurate.
+    /// Counts the ranges that lack replicas. Only a node itself knows that its replica lacks eventual
+    /// data, so the highest count of all nodes is the most accurate.
     pub fn redundancy(&self) -> Redundancy {
         let view = self.catalog();
         let live = self.live_nodes(&view);
         let mut counts = Redundancy::default();
         for range in all_ranges(&view) {
-            let (replicas, moves) = (view.replicas(range), view.moves(range));
-            let mut voters = self.live_voters(&view, range, &live);
-            counts.unavailable += usize::from(voters.len() * 2 <= replicas.len());
-            voters.retain(|node| node.0 != moves.filling);
+            let quorum = self.quorum(&view, range).among(|node| live.contains(&node));
+            counts.unavailable += usize::from(!quorum.has_majority());
+            let mut voters = quorum.voting();
+            voters.retain(|node| node.0 != view.moves(range).filling);
             voters.retain(|node| *node != self.inner.node || self.is_store_filled(range));
             counts.under_replicated += usize::from(voters.len() < view.wanted_replicas(range));
         }

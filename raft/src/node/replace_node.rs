@@ -262,14 +262,6 @@ impl Inner {
         Err(ReplaceError::Range { range, problem })
     }
 
-    /// Whether a peer's data directory is valid and belongs to the cluster.
-    pub(super) fn is_valid_member(&self, peer: NodeId) -> bool {
-        let state = self.peers.state(peer);
-        // The first release does not report its disk.
-        let is_non_member = state.is_some_and(|state| state.disk.id != 0 && !state.member);
-        !is_non_member && self.disks.peer_fault(peer).is_none()
-    }
-
     /// Waits until a node has also received its eventual store data, or stops responding.
     async fn await_eventual_data(&self, node: NodeId) {
         let deadline = Instant::now() + STALL_TIMEOUT;

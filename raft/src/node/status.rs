@@ -195,6 +195,7 @@ impl Inner {
             data_bytes: load.data_bytes,
             growth_bytes_a_day: load.growth_bytes_a_day,
             overloaded: load.is_overloaded,
+            old_copies: self.old_copies().map(|it| it.dir.display().to_string()).collect(),
         };
         wire::StatusResponse {
             node: Some(node),
@@ -203,7 +204,8 @@ impl Inner {
             slice_hash: Bytes::new(),
             hot_keys: self.rebalancer.hot_keys(&view),
             indexes: self.index_reports(&view),
-            is_barred: !self.is_member(),
+            is_barred: !self.membership.is_member(),
+            old_replicas: self.old_replicas(),
             stopped_ranges: self.alarms.stopped_ranges(),
             secret_keys: None,
         }
@@ -249,9 +251,7 @@ impl Inner {
         if let Some(error) = self.engine.failed() {
             return Some(format!("the engine has failed: {error}"));
         }
-        let status = self.disks.member_status.borrow().clone();
-        self.refusal()
-            .or_else(|| status.problem(self.node, self.catalog.borrow().cluster_version()))
+        self.lack_of_space_to_rejoin().or_else(|| self.membership.problem())
     }
 }
 

@@ -189,6 +189,7 @@ mod tests {
     use crate::catalog::regions::tests::{catalog, geography_with};
     use crate::catalog::restores::with_restore_started;
     use crate::catalog::splits::with_split;
+    use crate::etcd_settings::set_compaction;
 
     const NAME: &str = "n";
 
@@ -295,6 +296,33 @@ mod tests {
         assert!(alter(&base, &with_quota(&eventual, 10)).is_err());
     }
 
+    /// All that a catalog stores about the keyspace, except its identity and its restore. Each field must be set.
+    fn stored_settings(catalog: &wire::Catalog) -> Vec<String> {
+        let stored = catalog.keyspaces.iter().find(|it| it.name == NAME).unwrap().clone();
+        let wire::CatalogKeyspace {
+            id,
+            name: _,
+            incarnation: _,
+            link: _,
+            options,
+            split,
+            together,
+            indexes,
+            evict_above_bytes,
+            geography,
+        } = stored;
+        assert!(!split.is_empty() && !together.is_empty() && evict_above_bytes > 0);
+        let index = indexes[0].index.as_ref().map(|it| (&it.name, &it.on, &it.prefix, it.unique));
+        let fields =
+            (options.unwrap(), split, together, index, evict_above_bytes, geography.unwrap());
+        let suffix = format!("/{id}");
+        let settings = catalog.settings.iter().filter_map(|(name, value)| {
+            let name = name.strip_suffix(&suffix).filter(|name| *name != "restore")?;
+            Some(format!("{name}={value}"))
+        });
+        settings.chain([format!("{fields:?}")]).collect()
+    }
+
     #[test]
     fn restore_keeps_every_stored_option() {
         let geography = v1::Geography { lease_reads_ms: Some(200), ..geography_with("zone", "us") };
@@ -312,8 +340,13 @@ mod tests {
             key_max_bytes: 2,
             ..with_quota(&in_mode(Mode::Strong), 9)
         };
-        let source = with_options(&source, NAME, &unchecked).unwrap();
+        let mut source = with_options(&source, NAME, &unchecked).unwrap();
         assert_eq!(violations_in(&source, NAME).unwrap().len(), 2);
+        let id = keyspace(&source).id.0;
+        set_compaction(&mut source, id, true);
+        set_automatic(&mut source, NAME, true).unwrap();
+        set_eviction(&mut source, NAME, 1 << 30).unwrap();
+        let stored = stored_settings(&source);
         let source = keyspace(&source);
         let saved = v1::SavedKeyspace { origin: "backup".to_owned(), ..source.saved() };
 
@@ -323,6 +356,7 @@ mod tests {
         }
         let mut target = with_restore_started(&target, &saved, &[], None).unwrap();
         set_splitting(&mut target, NAME, source.splitting).unwrap();
+        assert_eq!(stored_settings(&target), stored);
         let restored = keyspace(&target);
         let expected =
             v1::SavedKeyspace { is_closed: true, incarnation: restored.incarnation, ..saved };

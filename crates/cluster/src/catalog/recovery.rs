@@ -3,15 +3,17 @@
 //!
 //! The catalog makes the survivor the only replica, under a new replica ID, so the others cannot reach it. When the
 //! survivor opens that replica, it appends a membership with itself as the only voter, in a term that the catalog names.
-//! The range then grows back as after a change of its replication factor. No I/O.
+//! The range then grows back as after a change of its replication factor. Its keyspace starts a
+//! [new history](crate::history_start). No I/O.
 
 use std::collections::BTreeSet;
 
 use quorate_proto::internal as wire;
-use quorate_types::{Mode, NodeId, RangeId};
+use quorate_types::{Mode, NodeId, RangeId, Revision};
 
+use crate::catalog::history_start::restart_history;
 use crate::catalog::moves::{NO_NODE, keyspace_mode};
-use crate::catalog::replica_ids::replica_id_in;
+use crate::catalog::replica_ids::{disk_in, replica_id};
 use crate::catalog::version::{RECOVERY_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
@@ -29,13 +31,40 @@ pub struct Recovery {
     pub term: u64,
 }
 
+/// A replica from which a range can continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Survivor {
+    /// Its node.
+    pub node: NodeId,
+    /// Its Raft term.
+    pub term: u64,
+    /// The last revision that it has applied.
+    pub revision: Revision,
+    /// Whether its data directory is an old copy, which must register as the node's next disk to serve again.
+    pub is_old_copy: bool,
+}
+
 impl CatalogView {
+    /// Whether a range has been recovered from a node's old copy, which has not registered as a new disk yet.
+    pub fn awaits_old_copy(&self, range: RangeId, node: NodeId) -> bool {
+        self.recovery(range).is_some_and(|recovery| {
+            let move_number = self.move_number(range, node);
+            recovery.replica == survivor_id(self.wire(), node, true, move_number)
+        })
+    }
+
     /// The last recovery of a range, if it has had one.
     pub fn recovery(&self, range: RangeId) -> Option<Recovery> {
         let (replica, term) =
             self.wire().settings.get(&format!("{SETTING}{range}"))?.split_once(' ')?;
         Some(Recovery { replica: replica.parse().ok()?, term: term.parse().ok()? })
     }
+}
+
+/// The replica ID of a survivor, on the disk with which it will serve.
+fn survivor_id(catalog: &wire::Catalog, node: NodeId, is_old_copy: bool, move_number: u32) -> u64 {
+    let disks = disk_in(catalog, node).map_or(0, |disk| disk.added);
+    replica_id(node, disks + u32::from(is_old_copy), move_number)
 }
 
 /// A range, and the others that take part in its split or merge. They have the same replicas.
@@ -51,24 +80,29 @@ fn family_of(catalog: &wire::Catalog, range: RangeId) -> BTreeSet<u64> {
     family
 }
 
-/// The next catalog, in which `survivor`, whose Raft term is `term`, has the only replica of a range.
+/// The next catalog, in which `survivor` is the only replica of a range. `history_start` must exceed all revisions that
+/// the other replicas may have issued.
 ///
 /// # Errors
 /// [`CatalogError::Refused`] if the survivor has no replica, or the cluster has not finished its upgrade.
 pub fn with_range_recovered(
     base: &wire::Catalog,
     range: RangeId,
-    survivor: NodeId,
-    term: u64,
+    survivor: Survivor,
+    history_start: Revision,
 ) -> Result<wire::Catalog, CatalogError> {
     require_version(base, RECOVERY_VERSION, "recovering ranges")?;
-    if range == RangeId::META
-        || CatalogView::new(base.clone())?.replica_role(range, survivor).is_none()
-    {
-        let reason = format!("range {range} cannot continue from node {survivor}");
+    let (view, node) = (CatalogView::new(base.clone())?, survivor.node);
+    let Some((keyspace, _)) =
+        view.range(range).filter(|_| view.replica_role(range, node).is_some())
+    else {
+        let reason = format!("range {range} cannot continue from node {node}");
         return Err(CatalogError::Refused(reason));
-    }
+    };
+    // An old copy may predate an earlier recovery.
+    let term = survivor.term.max(view.recovery(range).map_or(0, |earlier| earlier.term));
     let mut next = next_epoch(base);
+    restart_history(&mut next, keyspace.id.0, history_start);
     let exists = |id: &str| base.ranges.iter().any(|it| id.parse() == Ok(it.id));
     next.settings.retain(|name, _| name.strip_prefix(SETTING).is_none_or(exists));
     let family = family_of(base, range);
@@ -79,7 +113,8 @@ pub fn with_range_recovered(
             .take_if(|merge| family.contains(&existing.id) || family.contains(&merge.with));
         if family.contains(&existing.id) {
             let is_strong = keyspace_mode(&base.keyspaces, existing.keyspace) == Some(Mode::Strong);
-            let replica = replica_id_in(base, survivor, keep_only(existing, survivor, !is_strong));
+            let move_number = keep_only(existing, node, !is_strong);
+            let replica = survivor_id(base, node, survivor.is_old_copy, move_number);
             let value = format!("{replica} {}", term + TERM_GAP);
             next.settings.insert(format!("{SETTING}{}", existing.id), value);
         }
@@ -112,22 +147,57 @@ fn keep_only(range: &mut wire::CatalogRange, survivor: NodeId, has_eventual_stor
 mod tests {
     use super::*;
     use crate::catalog::first_catalog;
+    use crate::catalog::replica_ids::set_disk;
     use crate::catalog::splits::with_split;
     use crate::catalog::tests::nodes;
     use crate::catalog::version::with_version_raised;
 
     const RANGE: RangeId = RangeId(2);
 
+    fn recover(
+        base: &wire::Catalog,
+        node: u64,
+        is_old_copy: bool,
+    ) -> Result<CatalogView, CatalogError> {
+        let survivor = Survivor { node: NodeId(node), term: 5, revision: Revision(7), is_old_copy };
+        CatalogView::new(with_range_recovered(base, RANGE, survivor, Revision(90))?)
+    }
+
+    fn upgraded() -> wire::Catalog {
+        let first = first_catalog("c", nodes(3), &[NodeId(1)]).unwrap();
+        assert!(recover(&first, 2, false).is_err(), "before the upgrade");
+        with_version_raised(&first, |_| Some(RECOVERY_VERSION)).unwrap()
+    }
+
+    #[test]
+    fn each_recovery_starts_a_new_history() {
+        let before = CatalogView::new(upgraded()).unwrap();
+        let once = recover(before.wire(), 2, false).unwrap();
+        let twice = recover(once.wire(), 2, false).unwrap();
+        let keyspaces = [&before, &once, &twice].map(|view| &view.keyspaces()[0]);
+        assert_eq!(keyspaces.map(|it| it.recovered_at().0), [0, 90, 91]);
+        assert_eq!(BTreeSet::from(keyspaces.map(|it| it.incarnation)).len(), 3);
+    }
+
+    #[test]
+    fn old_copy_survives_as_the_next_disk_of_its_node() {
+        let node = NodeId(2);
+        assert!(!recover(&upgraded(), 2, false).unwrap().awaits_old_copy(RANGE, node));
+        let view = recover(&upgraded(), 2, true).unwrap();
+        assert!(view.awaits_old_copy(RANGE, node) && !view.awaits_old_copy(RANGE, NodeId(1)));
+        let mut registered = view.wire().clone();
+        set_disk(&mut registered, node, &wire::Disk { id: 9, added: 1, ..Default::default() });
+        let view = CatalogView::new(registered).unwrap();
+        assert!(!view.awaits_old_copy(RANGE, node));
+        assert_eq!(view.recovery(RANGE).unwrap().replica, view.replica_id(RANGE, node));
+    }
+
     #[test]
     fn survivor_gets_a_new_id_in_a_range_and_its_successors() {
-        let first = first_catalog("c", nodes(3), &[NodeId(1)]).unwrap();
-        assert!(with_range_recovered(&first, RANGE, NodeId(2), 5).is_err(), "before the upgrade");
-        let base = with_version_raised(&first, |_| Some(RECOVERY_VERSION)).unwrap();
-        assert!(with_range_recovered(&base, RANGE, NodeId(4), 5).is_err());
+        let base = upgraded();
+        assert!(recover(&base, 4, false).is_err());
         let key = CatalogView::new(base.clone()).unwrap().keyspaces()[0].route(b"m").1;
-        let splitting = with_split(&base, RANGE, &key).unwrap();
-        let view = CatalogView::new(with_range_recovered(&splitting, RANGE, NodeId(2), 5).unwrap())
-            .unwrap();
+        let view = recover(&with_split(&base, RANGE, &key).unwrap(), 2, false).unwrap();
         for range in (2..=4).map(RangeId) {
             let replica = view.replica_id(range, NodeId(2));
             assert_ne!(replica, 2);

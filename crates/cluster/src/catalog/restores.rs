@@ -14,14 +14,18 @@ use quorate_types::{
 use crate::catalog::access::change::add_author;
 use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
+use crate::catalog::history_start::{history_start_in, set_history_start};
 use crate::catalog::indexes::{IndexView, add_stored_index};
 use crate::catalog::regions::restore_geography;
 use crate::catalog::replication::set_automatic;
 use crate::catalog::splits::set_splitting;
-use crate::catalog::version::{RESTORES_VERSION, require_version};
+use crate::catalog::version::{
+    HISTORY_START_VERSION, RESTORES_VERSION, require_version, version_of,
+};
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, next_epoch, remove_keyspace, with_ranges,
 };
+use crate::etcd_settings::set_compaction;
 
 /// Prefix of the setting that holds a restore's end revision and origin. The keyspace ID follows.
 const SETTING: &str = "restore/";
@@ -89,6 +93,8 @@ impl KeyspaceView {
             geography,
             link,
             restore,
+            history_start: _,
+            compacts_automatically,
             ranges,
             inactive_ranges: _,
         } = self;
@@ -107,6 +113,8 @@ impl KeyspaceView {
             geography: Some(geography.to_wire()),
             has_automatic_replication: Some(*has_automatic_replication),
             link: link.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
+            compacts_automatically: Some(*compacts_automatically),
+            recovered_at: self.recovered_at().0,
         }
     }
 }
@@ -145,7 +153,11 @@ pub fn with_restore(
         return Err(CatalogError::KeyspaceMissing(keyspace.name.clone()));
     }
     let mut next = next_epoch(base);
-    set_restore_record(&mut next, keyspace.id.0, restore);
+    let id = keyspace.id.0;
+    set_restore_record(&mut next, id, restore);
+    if let Some(restore) = restore.filter(|_| version_of(base) >= HISTORY_START_VERSION) {
+        set_history_start(&mut next, id, restore.ended.max(history_start_in(base, id)));
+    }
     Ok(next)
 }
 
@@ -164,11 +176,29 @@ pub fn with_restore_started(
     replaced: Option<u32>,
 ) -> Result<wire::Catalog, CatalogError> {
     require_version(base, RESTORES_VERSION, "restores")?;
-    let options =
-        from_wire(&saved.options.clone().unwrap_or_default(), KeyspaceOptions::default())?;
+    // No `..`: a new field must be restored, or be listed here as not needed.
+    let v1::SavedKeyspace {
+        name,
+        incarnation: _,
+        options,
+        // Set when the keyspace opens.
+        split: _,
+        together,
+        cuts,
+        origin,
+        is_closed: _,
+        indexes,
+        evict_above_bytes,
+        geography,
+        link: _,
+        has_automatic_replication,
+        compacts_automatically,
+        recovered_at: _,
+    } = saved;
+    let options = from_wire(&options.clone().unwrap_or_default(), KeyspaceOptions::default())?;
     let open = Bytes::new();
-    let starts = || [&open].into_iter().chain(&saved.cuts);
-    if saved.origin.is_empty() || !starts().is_sorted_by(|left, right| left < right) {
+    let starts = || [&open].into_iter().chain(cuts);
+    if origin.is_empty() || !starts().is_sorted_by(|left, right| left < right) {
         return Err(CatalogError::Refused(
             "a restore requires an origin and ascending split keys".to_owned(),
         ));
@@ -178,32 +208,33 @@ pub fn with_restore_started(
     if let Some(id) = replaced.filter(is_closed) {
         remove_keyspace(&mut without, id);
     }
-    let mut next = with_ranges(&without, &saved.name, &options, |id| match options.partitioning {
+    let mut next = with_ranges(&without, name, &options, |id| match options.partitioning {
         Partitioning::Hash(_) => options.partitioning.intervals(id),
         Partitioning::Ordered => {
-            let bounds = starts().zip(saved.cuts.iter().chain([&open]));
+            let bounds = starts().zip(cuts.iter().chain([&open]));
             bounds.map(|(start, end)| user_interval(id, None, start, end)).collect()
         }
     })?;
-    if let Some(geography) = &saved.geography
+    if let Some(geography) = geography
         && !is_planted(Bug::RestoreWithoutGeography)
     {
-        restore_geography(&mut next, &saved.name, geography)?;
+        restore_geography(&mut next, name, geography)?;
     }
-    if let Some(is_automatic) = saved.has_automatic_replication {
-        set_automatic(&mut next, &saved.name, is_automatic)?;
+    if let Some(is_automatic) = has_automatic_replication {
+        set_automatic(&mut next, name, *is_automatic)?;
     }
-    if !saved.together.is_empty() {
-        set_colocation(&mut next, &saved.name, &saved.together)?;
+    if !together.is_empty() {
+        set_colocation(&mut next, name, together)?;
     }
-    for index in &saved.indexes {
-        add_stored_index(&mut next, &saved.name, index)?;
+    for index in indexes {
+        add_stored_index(&mut next, name, index)?;
     }
-    if saved.evict_above_bytes > 0 {
-        set_eviction(&mut next, &saved.name, saved.evict_above_bytes)?;
+    if *evict_above_bytes > 0 {
+        set_eviction(&mut next, name, *evict_above_bytes)?;
     }
-    set_splitting(&mut next, &saved.name, Splitting::Never)?;
-    let restore = Restore { origin: saved.origin.clone(), ended: Revision::ZERO };
+    set_compaction(&mut next, base.next_keyspace, *compacts_automatically == Some(true));
+    set_splitting(&mut next, name, Splitting::Never)?;
+    let restore = Restore { origin: origin.clone(), ended: Revision::ZERO };
     set_restore_record(&mut next, base.next_keyspace, Some(&restore));
     for name in authors {
         add_author(next.access.get_or_insert_default(), name)?;

@@ -143,6 +143,10 @@ pub const HALF_LEVELS_VERSION: ClusterVersion = ClusterVersion(12);
 /// From this version on all nodes can continue a range from one replica, and obey a pause of rebuilds.
 pub const RECOVERY_VERSION: ClusterVersion = ClusterVersion(11);
 
+/// From this version on all nodes bind page tokens to the start of a keyspace's history, and can skip the etcd
+/// revisions that a recovered range has lost.
+pub const HISTORY_START_VERSION: ClusterVersion = ClusterVersion(12);
+
 /// From this version on all commands evaluate a key as a get does: by its conflict policy and its range's expiry
 /// deadline. Quotas count all its values, and a touch or a rewrite keeps their identity.
 pub const KEY_EVALUATION_VERSION: ClusterVersion = ClusterVersion(12);

@@ -125,8 +125,8 @@ async fn check_counters(
         return Ok(());
     }
     let problem = format!(
-        "`{}` has keys in both clusters, and some came from a backup or a third cluster, so counters could \
-         count the same amounts twice; drop the keyspace in the cluster with the older data and create the \
+        "`{}` has keys in both clusters, and some came from a backup, a recovery or a third cluster, so counters \
+         could count the same amounts twice; drop the keyspace in the cluster with the older data and create the \
          link from there, or use --force to add the counters together",
         link.keyspace
     );
@@ -257,10 +257,13 @@ async fn end_copy(
 ) -> Result<LinkState, GatewayError> {
     loop {
         let mut state = LinkState::open(gateway, link, deadline).await?;
+        let has_lost_writes = state.has_missed_recovery();
         let progress = &mut state.progress;
         if !force
             && !progress.is_ended
-            && (progress.complete == 0 || progress.complete < progress.whole_from)
+            && (progress.complete == 0
+                || progress.complete < progress.whole_from
+                || has_lost_writes)
         {
             let problem = format!(
                 "`{}` is still being copied or repaired and is not a consistent snapshot; wait, or use \

@@ -191,6 +191,7 @@ impl Replicator<'_> {
         let (local_data, remote_data) =
             try_join(read(local, positions, self.amends), read(remote, positions, self.amends))
                 .await?;
+        self.state.check_not_recovered()?;
         let (mut batch, mut size) = (Vec::new(), 0);
         let sides = local_data.iter().zip(&remote_data);
         for ((position, row), (here, there)) in positions.iter().zip(stored).zip(sides) {

@@ -85,6 +85,8 @@ pub(super) async fn replicate(
     let Err(error) = follow(sides, state).await;
     if matches!(&error, LinkError::Remote(error) if error.reason() == Some(Reason::RevisionCollected))
     {
+        // If the source has lost writes, this fails, and the copy stays as consistent as it is.
+        describe(sides).await?;
         state.progress.complete = 0;
     }
     Err(error)

@@ -7,6 +7,7 @@
 //! identifies the amounts of counters. `leases` carries leases to a copy. `side` sends steps to either
 //! cluster, `steps` serves them, `state` holds the durable state, and `admin` has the operator commands.
 //! `leased_copies` removes the values whose lease is in the other cluster when a bidirectional link ends.
+//! `recoveries` reacts to the loss of writes.
 
 mod actors;
 mod admin;
@@ -18,6 +19,7 @@ mod leased_copies;
 mod leases;
 mod origins;
 mod pairs;
+mod recoveries;
 mod side;
 mod state;
 mod steps;
@@ -42,6 +44,7 @@ use tokio::time::Instant;
 pub(crate) use self::admin::{create_link, drop_link, list_links};
 use self::leased_copies::{clean_up, cleanups};
 pub(crate) use self::leases::leases_on_replica;
+use self::recoveries::{StopAlarm, handle_recovery};
 use self::side::Side;
 use self::state::LinkState;
 pub(crate) use self::steps::link_step;
@@ -123,11 +126,13 @@ pub(crate) async fn run(gateway: WeakGateway) {
 /// Runs one link until the task is aborted. After a failure, it records the error and retries.
 async fn run_link(gateway: Gateway, link: v1::Link) {
     let _lag = state::LagMetricGuard(link.name.clone());
+    let alarm = StopAlarm { gateway: &gateway, link: &link };
     loop {
         match LinkState::take_over(&gateway, &link).await {
             Ok(mut state) => {
                 let Err(error) = replicate(&gateway, &link, &mut state).await;
                 let problem = chain(&error);
+                alarm.record(&problem);
                 if state.progress.problem.is_empty() {
                     tracing::warn!(
                         target: LOG_TARGET, link = link.name,
@@ -153,6 +158,7 @@ async fn replicate(
     state: &mut LinkState,
 ) -> Result<Infallible, LinkError> {
     let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
+    handle_recovery(link, state).await?;
     match link.kind() {
         Kind::Copy => copy::replicate(&sides, state).await,
         Kind::BothWays | Kind::Joined | Kind::Unspecified => {

@@ -65,6 +65,10 @@ pub(super) async fn may_share_amounts(
     let Some(remote) = sample(&sides[1]).await? else {
         return Ok(false);
     };
+    // A recovery changes the label of a keyspace, so the copies of its amounts are no longer recognized.
+    if described.iter().any(|it| it.is_recovered) {
+        return Ok(true);
+    }
     let labels = Labels::new(described);
     let mut is_ambiguous = described.iter().any(|it| it.is_restored);
     for (side, states) in [local, remote].iter().enumerate() {

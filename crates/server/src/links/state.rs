@@ -14,9 +14,10 @@ use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::v1::link_step_response::Row;
 use quorate_proto::v1::{self, expect::State, operation, pipeline_request::Request};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, KEY_MAX_BYTES};
-use quorate_types::{Timestamp, prefix_end, stable_hash};
+use quorate_types::{Revision, Timestamp, prefix_end, stable_hash};
 use tokio::time::Instant;
 
+use super::recoveries::{INCARNATION_CHANGED, last_recovery};
 use super::{LinkError, STEP_TIMEOUT};
 use crate::links::execute_for_link;
 
@@ -36,6 +37,8 @@ pub(super) struct LinkState {
     gateway: Gateway,
     name: String,
     keyspace: String,
+    /// The keyspace that the link replicates.
+    linked_keyspace: String,
     pub(super) progress: v1::LinkProgress,
     /// The revision of the progress row, or 0 if it does not exist.
     revision: u64,
@@ -87,11 +90,19 @@ impl LinkState {
             ..v1::GetRequest::default()
         };
         let got: v1::GetResponse = execute_for_link(gateway, Request::Get(get), deadline).await?;
-        let (progress, revision) = decode_row(got.entry)?;
+        let (mut progress, revision): (v1::LinkProgress, _) = decode_row(got.entry)?;
+        let catalog = gateway.node().catalog();
+        if revision == 0
+            && catalog.keyspace(&keyspace).is_some_and(|it| it.recovered_at().is_none())
+        {
+            // The link has not run yet, so earlier recoveries do not concern it.
+            progress.recovered_at = last_recovery(&catalog, [&keyspace, &link.keyspace]).0;
+        }
         Ok(LinkState {
             gateway: gateway.clone(),
             name: link.name.clone(),
             keyspace,
+            linked_keyspace: link.keyspace.clone(),
             progress,
             revision,
             saved: Instant::now(),
@@ -111,6 +122,26 @@ impl LinkState {
         state.save().await?;
         state.await_last_transaction().await;
         Ok(state)
+    }
+
+    /// The revision of the last local recovery of the link's keyspace or state, or zero.
+    pub(super) fn last_recovery(&self) -> Revision {
+        last_recovery(&self.gateway.node().catalog(), [&self.keyspace, &self.linked_keyspace])
+    }
+
+    /// Whether the progress may count writes that a recovery has discarded.
+    pub(super) fn has_missed_recovery(&self) -> bool {
+        self.last_recovery().0 > self.progress.recovered_at
+    }
+
+    /// Fails if [`LinkState::has_missed_recovery`].
+    pub(super) fn check_not_recovered(&self) -> Result<(), LinkError> {
+        if self.has_missed_recovery() {
+            return Err(LinkError::Other(format!(
+                "the keyspace or its state {INCARNATION_CHANGED}"
+            )));
+        }
+        Ok(())
     }
 
     /// Waits until any transaction that the previous worker may have started has finished or timed out.
@@ -155,7 +186,9 @@ impl LinkState {
     }
 
     /// Saves the progress, unless it was saved within the last [`SAVE_INTERVAL`].
+    /// Fails after a local recovery, so that the link restarts.
     pub(super) async fn save_if_due(&mut self) -> Result<(), LinkError> {
+        self.check_not_recovered()?;
         if self.saved.elapsed() < SAVE_INTERVAL {
             return Ok(());
         }

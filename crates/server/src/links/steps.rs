@@ -36,6 +36,7 @@ use super::amendments::{amend, has_expired, without_amendments};
 use super::leased_copies::{check_still_linked, supports_leases, with_link_dropped};
 use super::leases::{lease_ids, leases_of};
 use super::pairs::{ADDS_MAX, dot_from_wire, dot_to_wire, hash_of, hash_of_values};
+use super::recoveries::INCARNATION_CHANGED;
 use crate::links::execute_for_link;
 
 /// Maximum keys per page, and the size in bytes at which a page or a read response ends.
@@ -65,7 +66,7 @@ pub(crate) async fn link_step(
     let catalog = gateway.node().catalog();
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
-        let problem = "was dropped or restored after the link was created; drop the link and create a new one";
+        let problem = INCARNATION_CHANGED;
         return Err(GatewayError::field("keyspace", problem));
     }
     let link =
@@ -77,7 +78,8 @@ pub(crate) async fn link_step(
             response.incarnation = keyspace.incarnation;
             response.cluster_version = catalog.cluster_version().0;
             response.cluster_id = catalog.cluster_id();
-            response.is_restored = keyspace.restore.is_some();
+            response.is_recovered = !keyspace.recovered_at().is_none();
+            response.is_restored = keyspace.restore.is_some() || response.is_recovered;
         }
         Step::Join(link) => {
             let joined = v1::Link {

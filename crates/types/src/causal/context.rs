@@ -82,8 +82,8 @@ pub enum ContextError {
     /// The context belongs to another cluster.
     #[error("the context belongs to another cluster")]
     OtherCluster,
-    /// The context belongs to another keyspace, or predates a restore.
-    #[error("the context belongs to another keyspace, or predates a restore")]
+    /// The context belongs to another keyspace, or predates a restore or recovery.
+    #[error("the context belongs to another keyspace, or predates a restore or recovery")]
     OtherKeyspace,
     /// The context belongs to another key.
     #[error("the context belongs to another key")]

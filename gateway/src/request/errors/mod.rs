@@ -141,6 +141,11 @@ pub enum GatewayError {
         /// The first revision that is still available.
         first: Revision,
     },
+    /// A watch began before a restore or a recovery, so its client may have seen writes that are gone. No effect.
+    #[error(
+        "the keyspace was restored or recovered at revision {start}, and writes that this watch has reported may be lost: read the current state, then watch from the revision of that read"
+    )]
+    HistoryRestarted { range: RangeId, from: Revision, start: Revision },
     /// The keyspace keeps no history, and the scan needs one. No effect.
     #[error(
         "keyspace `{keyspace}` keeps no history, so a query, or a scan of more than one page or range, cannot read from one snapshot; request fewer rows, use level stale, or enable history for the keyspace"
@@ -476,6 +481,7 @@ impl GatewayError {
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
+            | Self::HistoryRestarted { .. }
             | Self::ResponseTooLarge { .. }
             | Self::RevisionFuture { .. } => Code::OutOfRange,
             Self::CatalogUnknown
@@ -524,6 +530,7 @@ impl GatewayError {
             Self::RangesSpanned { .. } => Reason::RangesSpanned,
             Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
+            | Self::HistoryRestarted { .. }
             | Self::NoHistory { .. } => Reason::RevisionCollected,
             Self::RevisionFuture { .. } => Reason::RevisionFuture,
             Self::PageToken { .. } => Reason::PageTokenMismatch,
@@ -594,6 +601,7 @@ impl GatewayError {
             | Self::RangesSpanned { .. }
             | Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
+            | Self::HistoryRestarted { .. }
             | Self::NoHistory { .. }
             | Self::RevisionFuture { .. }
             | Self::PageToken { .. }
@@ -669,6 +677,11 @@ impl GatewayError {
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());
                 put("floor", floor.to_string());
+            }
+            Self::HistoryRestarted { range, from, start } => {
+                put("range", range.to_string());
+                put("revision", from.to_string());
+                put("first_revision", (start.0 + 1).to_string());
             }
             Self::EventsCollected { range, from, first } => {
                 put("range", range.to_string());

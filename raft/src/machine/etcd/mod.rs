@@ -13,6 +13,7 @@ mod txn;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_cluster::history_start::etcd_revision_after_loss;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_proto::internal::EtcdCommand;
@@ -132,6 +133,25 @@ impl Machine {
         if let Some(revisions) = &mut self.etcd {
             revisions.advance(revision);
         }
+    }
+
+    /// Skips the etcd revisions that lost replicas may have issued before `start`, and compacts all earlier ones. A
+    /// repetition has no effect.
+    pub(super) fn skip_etcd_revisions(
+        &mut self,
+        entry: Revision,
+        start: Revision,
+        store: &mut dyn Store,
+    ) -> ApplyOutcome {
+        let revisions = self.etcd.get_or_insert_default();
+        if revisions.oldest_log_revision() < start {
+            let as_of = self.last_change.max(revisions.log_revision());
+            revisions
+                .restart_at(etcd_revision_after_loss(revisions.current(), as_of, entry), entry);
+            (self.floor, self.last_change) = (entry, entry);
+            store.compact(entry);
+        }
+        ApplyOutcome::Nothing
     }
 
     pub(super) fn etcd_command(

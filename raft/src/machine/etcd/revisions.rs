@@ -54,6 +54,19 @@ impl Revisions {
         }
     }
 
+    /// Continues at `first`, and forgets all earlier revisions.
+    pub(super) fn restart_at(&mut self, first: i64, log_revision: Revision) {
+        let mut dirty_pages = std::mem::take(&mut self.dirty_pages);
+        dirty_pages.extend(page_of(self.first)..=page_of(self.current()));
+        *self = Revisions::from(first, log_revision);
+        self.dirty_pages.append(&mut dirty_pages);
+    }
+
+    /// The log revision of the oldest retained etcd revision.
+    pub(super) fn oldest_log_revision(&self) -> Revision {
+        Revision(self.log_revisions.front().copied().unwrap_or_default())
+    }
+
     /// The current etcd revision.
     pub fn current(&self) -> i64 {
         self.first + self.log_revisions.len() as i64 - 1

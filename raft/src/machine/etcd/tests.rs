@@ -196,6 +196,27 @@ fn revisions_are_gapless_and_readable_until_compacted() {
 }
 
 #[test]
+fn recovery_skips_the_lost_revisions_once_and_survives_a_restart() {
+    let (mut keyspace, mut stored) = (Keyspace::default(), BTreeMap::new());
+    let mut restart = |keyspace: &mut Keyspace| {
+        stored.extend(keyspace.machine.take_meta());
+        let records = stored.clone().into_iter().filter_map(|(name, value)| Some((name, value?)));
+        keyspace.machine = Machine::restore(records).unwrap();
+    };
+    let last = (0..300).map(|_| keyspace.put("a", "1")).last().unwrap();
+    restart(&mut keyspace);
+    // The lost replicas had 500,000 revisions of the log to issue etcd revisions.
+    keyspace.entries += 499;
+    for _ in 0..2 {
+        keyspace.apply(Operation::SkipEtcdRevisions(800_000));
+        restart(&mut keyspace);
+    }
+    assert_eq!(keyspace.machine.etcd().unwrap().compacted(), last + 500_000);
+    assert_eq!(keyspace.put("b", "2"), last + 500_001);
+    assert_eq!(summarize(&keyspace.range(all()))[0], ("a".to_owned(), 2, last, 300));
+}
+
+#[test]
 fn transaction_reads_own_writes_but_compares_prior_state() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");

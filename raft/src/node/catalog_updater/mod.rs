@@ -161,15 +161,17 @@ impl CatalogUpdater {
         None
     }
 
-    /// The meta leader if it is known, otherwise another node to try.
+    /// The meta leader if it is known and connected, otherwise another node to try. Any member learns a moved node's
+    /// address from its request, and then sends it the current catalog.
     fn meta_candidate(&self, attempt: usize) -> Option<NodeId> {
-        if let Some(leader) = self.groups.get(RangeId::META).and_then(|g| g.leader()) {
+        let leader = self.groups.get(RangeId::META).and_then(|g| g.leader());
+        if let Some(leader) = leader.filter(|leader| self.peers.is_connected_to(*leader)) {
             return Some(leader);
         }
         let mut known: Vec<NodeId> = self.options.meta_voters();
         known.extend(self.options.join.iter().map(|(id, _)| *id));
         known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
-        known.retain(|id| *id != self.node || self.groups.get(RangeId::META).is_some());
+        known.retain(|id| *id != self.node);
         // A silent node uses up an update's timeout. So connected nodes come first, and the others take turns across
         // updates: a joining node is connected to none.
         let index = attempt.checked_rem(known.len())?;
@@ -202,6 +204,7 @@ impl CatalogUpdater {
                 Err(_) => return UpdateOutcome::Redirect(None),
             }
         };
+        self.peers.try_addresses(&response.moved);
         match response {
             wire::CatalogUpdated { done: true, .. } => UpdateOutcome::Done,
             wire::CatalogUpdated { current: Some(current), .. } => {
@@ -238,6 +241,7 @@ impl CatalogUpdater {
     pub(crate) async fn serve_update(&self, update: wire::CatalogUpdate) -> wire::CatalogUpdated {
         let redirect = |hint: Option<NodeId>| wire::CatalogUpdated {
             leader_hint: hint.map_or(0, |n| n.0),
+            moved: self.peers.unregistered_addresses(),
             ..Default::default()
         };
         let Some(meta) = self.groups.get(RangeId::META) else {

@@ -1,5 +1,7 @@
-//! Tells the transport where peers are: from the command line, the catalog, and their own requests.
+//! Tells the transport where peers are: from the command line, the catalog, their own requests, and the
+//! nodes that have received those.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_cluster::catalog;
@@ -49,6 +51,9 @@ impl Peers {
                 return false;
             }
             self.transport.set_peer(from, &node.endpoint);
+            if let Some(state) = self.state(from).filter(|_| has_moved) {
+                self.announced.lock().insert(from, (state.incarnation, node.endpoint.clone()));
+            }
         }
         // A node that joins through a single address needs the catalog to find the meta leader. If this
         // message is lost, its next attempt triggers another.
@@ -57,6 +62,27 @@ impl Peers {
             self.send_catalog(from, &wire::CatalogRequest { epoch });
         }
         true
+    }
+
+    /// The addresses at which this node reaches the peers that have moved, where the catalog lacks them. If most nodes
+    /// have moved, they need these to elect the leader that can change the catalog.
+    pub(crate) fn unregistered_addresses(&self) -> BTreeMap<u64, String> {
+        let (catalog, announced) = (self.catalog.current(), self.announced.lock().clone());
+        let current = announced.into_iter().filter(|(node, (incarnation, address))| {
+            self.is_connected_to(*node)
+                && self.state(*node).is_some_and(|it| it.incarnation == *incarnation)
+                && catalog.node(*node).is_some_and(|it| it.endpoint != *address)
+        });
+        current.map(|(node, (_, address))| (node.0, address)).collect()
+    }
+
+    /// Dials the peers that are out of reach at another node's [`Peers::unregistered_addresses`].
+    pub(crate) fn try_addresses(&self, addresses: &BTreeMap<u64, String>) {
+        for (node, address) in
+            addresses.iter().filter(|(it, _)| !self.is_connected_to(NodeId(**it)))
+        {
+            self.transport.set_peer(NodeId(*node), address);
+        }
     }
 
     /// Sends the catalog to a node that was removed, if its `epoch` is older. Returns whether it was removed.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_cluster::failure_detector::PeerLiveness;
 use quorate_cluster::version::CONNECTIVITY_VERSION;
 use quorate_proto::internal as wire;
-use quorate_types::NodeId;
+use quorate_types::{NodeId, RangeId};
 use tracing_mutex::parkinglot::RwLock;
 
 use crate::group::Group;
@@ -25,6 +25,7 @@ struct PeerReport {
     unheard_by: Vec<u64>,
     routes: Vec<wire::Route>,
     stalled_ranges: Vec<u64>,
+    non_voters: Option<wire::NonVoters>,
     is_disk_slow: bool,
     space: Option<wire::SpaceReport>,
 }
@@ -42,6 +43,7 @@ impl PeerReports {
             unheard_by: heartbeat.unheard_by.clone(),
             routes: heartbeat.routes.clone(),
             stalled_ranges: heartbeat.stalled_ranges.clone(),
+            non_voters: heartbeat.non_voters.clone(),
             is_disk_slow: heartbeat.is_disk_slow,
             space: heartbeat.space,
         };
@@ -174,6 +176,19 @@ impl Peers {
             // The report of a peer that has fallen silent may be outdated.
             self.reports.is_disk_slow(node) && self.is_alive(node)
         }
+    }
+
+    /// Whether `node`, which may be this node, reports that its replica of a range cannot vote.
+    pub(crate) fn reports_non_voter(&self, node: NodeId, range: RangeId) -> bool {
+        let lists = |report: &Option<wire::NonVoters>| {
+            report.as_ref().is_some_and(|it| it.is_truncated || it.ranges.contains(&range.0))
+        };
+        if node == self.node {
+            return lists(&self.non_voters.lock());
+        }
+        let is_listed = self.reports.0.read().get(&node).is_some_and(|it| lists(&it.non_voters));
+        // The report of a peer that has fallen silent may be outdated.
+        is_listed && self.is_alive(node)
     }
 
     /// The space that `peer` reports.

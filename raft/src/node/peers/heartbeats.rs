@@ -46,6 +46,7 @@ impl Peers {
             unheard_by: self.reports.peers_not_hearing(self.node),
             routes: self.routes_for(peer),
             stalled_ranges: self.stalled_ranges.lock().clone(),
+            non_voters: self.non_voters.lock().clone(),
             is_disk_slow: self.is_disk_slow(self.node),
             ..self.heartbeat_timing(peer)
         }
@@ -54,6 +55,11 @@ impl Peers {
     /// Sets the ranges that heartbeats report as stalled on this node.
     pub(crate) fn set_stalled_ranges(&self, ranges: Vec<u64>) {
         *self.stalled_ranges.lock() = ranges;
+    }
+
+    /// Sets the replicas that heartbeats report as unable to vote on this node.
+    pub(crate) fn set_non_voters(&self, non_voters: Option<wire::NonVoters>) {
+        *self.non_voters.lock() = non_voters;
     }
 
     /// The timing fields of a heartbeat to a peer.

@@ -21,6 +21,7 @@ use quorate_cluster::failure_detector::FailureDetector;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::transport::{Calls, SharedTransport};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
+use quorate_proto::internal as wire;
 use quorate_types::NodeId;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -63,6 +64,10 @@ pub(crate) struct Peers {
     sync_times: Arc<SyncTimes>,
     /// The ranges that heartbeats report as stalled on this node.
     stalled_ranges: Mutex<Vec<u64>>,
+    /// The replicas that heartbeats report as unable to vote on this node.
+    non_voters: Mutex<Option<wire::NonVoters>>,
+    /// The new address that each moved peer has announced, and the incarnation that did.
+    announced: Mutex<BTreeMap<NodeId, (u64, String)>>,
 }
 
 impl Peers {
@@ -93,6 +98,8 @@ impl Peers {
             distances: Arc::new(Distances::new(options.region_bytes_per_second)),
             sync_times: Arc::default(),
             stalled_ranges: Mutex::default(),
+            non_voters: Mutex::default(),
+            announced: Mutex::default(),
             options,
         }
     }

@@ -5,7 +5,6 @@
 //! Measuring a range requires a full scan, so it is done only after the range has been calm for long enough.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
@@ -15,9 +14,9 @@ use quorate_types::{Mode, Splitting};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::rebalance_state::CandidateState;
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::rebalance::Rebalancer;
+use crate::node::rebalance::progress::CandidateState;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Two ranges merge if their total size is at most the split threshold divided by this. Otherwise they would
@@ -61,7 +60,7 @@ impl Rebalancer {
                     // Writes to other ranges make an idle range advance its closed timestamp.
                     let at = group.applied();
                     let entries = at.index.saturating_sub(at.closing_entries);
-                    group.merge_idleness.check(entries, after)
+                    self.progress.of(group).idleness.check(entries, after)
                 });
                 match state {
                     [CandidateState::Measured(one), CandidateState::Measured(other)]
@@ -94,14 +93,14 @@ impl Rebalancer {
             return None;
         }
         let groups = [self.groups.get(left.id)?, self.groups.get(right.id)?];
-        let is_free = |group: &Arc<Group>| !group.move_state.is_busy.load(Ordering::Relaxed);
+        let is_free = |group: &Arc<Group>| !self.is_busy(group);
         groups.iter().all(is_free).then_some(groups)
     }
 
     fn measure_candidate(self: &Arc<Self>, group: &Arc<Group>) {
-        self.spawn_step(group, |_, group| async move {
+        self.spawn_step(group, |rebalancer, group| async move {
             match group.table().split_point().await {
-                Ok(halves) => group.merge_idleness.record_size(halves.bytes),
+                Ok(halves) => rebalancer.progress.of(&group).idleness.record_size(halves.bytes),
                 Err(error) => {
                     tracing::debug!(range = %group.range, %error, "failed to measure range size");
                 }
@@ -121,7 +120,7 @@ impl Rebalancer {
             let range = group.range;
             if !rebalancer.is_load_mergeable(&name, [&group, &neighbour]).await {
                 // The merged range would soon split again. Retry after another calm period.
-                group.merge_idleness.reset();
+                rebalancer.progress.of(&group).idleness.reset();
                 return;
             }
             tracing::info!(%range, "merging small range with its neighbour");

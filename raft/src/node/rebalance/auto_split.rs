@@ -7,7 +7,6 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView};
@@ -90,7 +89,7 @@ impl Rebalancer {
             .flat_map(|keyspace| &keyspace.ranges)
             .filter(|range| !range.lineage.is_changing());
         let groups = stable.filter_map(|range| self.groups.get(range.id));
-        let is_free = |group: &Arc<Group>| !group.move_state.is_busy.load(Ordering::Relaxed);
+        let is_free = |group: &Arc<Group>| !self.is_busy(group);
         groups.filter(|group| group.is_leader() && is_free(group)).collect()
     }
 

@@ -44,7 +44,7 @@ impl Rebalancer {
         let Some((keyspace, neighbour)) = view.range(RangeId(merge.with)) else {
             return self.abort_merge(group, merge.number, "the adjacent range is gone");
         };
-        let progress = group.merge_state.update(merge.number, |_| ());
+        let progress = self.progress.of(group).merging.update(merge.number, |_| ());
         if let Some((from, to)) = next_aligning_move(view, range, neighbour) {
             let accepts_replicas =
                 view.node(to).is_some_and(|node| !node.draining && !node.removed);
@@ -73,7 +73,7 @@ impl Rebalancer {
         if is_mixed
             && ![range.id, neighbour.id].iter().all(|id| self.has_absorbed_old_dots(*id, merge))
         {
-            let progress = group.merge_state.update(merge.number, |progress| {
+            let progress = self.progress.of(group).merging.update(merge.number, |progress| {
                 progress.colocated_at.get_or_insert_with(Instant::now);
             });
             if progress.colocated_at.is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT + disk_time) {
@@ -84,7 +84,7 @@ impl Rebalancer {
         }
         let hold = group.shared.machine.lock().hold();
         let applied = group.applied().index;
-        let progress = group.merge_state.update(merge.number, |progress| {
+        let progress = self.progress.of(group).merging.update(merge.number, |progress| {
             progress.ready_at.get_or_insert_with(Instant::now);
             if hold.is_for(merge.number) {
                 progress.held_at.get_or_insert(applied);

@@ -1,5 +1,6 @@
 //! Changes to the shape and placement of ranges: splits, merges, replica moves and leader placement, and the
-//! size and cost measurements that drive them. Each group's state for these is in `group::rebalance_state`.
+//! size and cost measurements that drive them. Each replica's state for these is in `progress`, or in
+//! `group::rebalance_state` if the group uses it too.
 
 mod auto_merge;
 mod auto_split;
@@ -9,6 +10,7 @@ mod leader_transfer;
 mod load_split;
 mod merges;
 mod moves;
+mod progress;
 mod quota_merge;
 mod range_costs;
 mod range_sizes;
@@ -33,6 +35,7 @@ use crate::node::handlers::EventualHandler;
 use crate::node::peers::Peers;
 use crate::node::rebalance::auto_split::NextMeasurement;
 use crate::node::rebalance::dead_nodes::Downtimes;
+use crate::node::rebalance::progress::ProgressTable;
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::rebalance::range_sizes::SizeRequests;
 
@@ -80,6 +83,7 @@ pub(crate) struct Rebalancer {
     next_measurement: NextMeasurement,
     size_requests: SizeRequests,
     leader_count: AtomicU32,
+    progress: ProgressTable,
 }
 
 impl Rebalancer {
@@ -104,6 +108,7 @@ impl Rebalancer {
             next_measurement: NextMeasurement::default(),
             size_requests: SizeRequests::default(),
             leader_count: AtomicU32::new(0),
+            progress: ProgressTable::default(),
         }
     }
 
@@ -118,6 +123,7 @@ impl Rebalancer {
         view: &CatalogView,
         last_checks: &mut LastChecks,
     ) {
+        self.progress.prune();
         self.reconcile_voters(view, &mut last_checks.voters);
         self.advance_splits(view);
         self.split_large_ranges(view);
@@ -131,17 +137,23 @@ impl Rebalancer {
         self.start_moves(view, &mut last_checks.moves, &mut last_checks.surveys).await;
     }
 
+    /// Whether a background step of a group is in progress.
+    fn is_busy(&self, group: &Arc<Group>) -> bool {
+        self.progress.of(group).is_busy.load(Ordering::Relaxed)
+    }
+
     /// Runs a background step for a group, and marks the group as busy until it finishes.
     fn spawn_step<F: Future<Output = ()> + Send>(
         self: &Arc<Self>,
         group: &Arc<Group>,
         work: impl FnOnce(Arc<Rebalancer>, Arc<Group>) -> F + Send + 'static,
     ) {
-        group.move_state.is_busy.store(true, Ordering::Relaxed);
+        let progress = self.progress.of(group);
+        progress.is_busy.store(true, Ordering::Relaxed);
         let (rebalancer, group) = (self.clone(), group.clone());
         tokio::spawn(async move {
-            work(rebalancer, group.clone()).await;
-            group.move_state.is_busy.store(false, Ordering::Relaxed);
+            work(rebalancer, group).await;
+            progress.is_busy.store(false, Ordering::Relaxed);
         });
     }
 

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
@@ -50,7 +49,7 @@ impl Rebalancer {
         let Some(term) = group.leader_term() else {
             return;
         };
-        if group.move_state.is_busy.load(Ordering::Relaxed) {
+        if self.is_busy(group) {
             return;
         }
         let (from, to) = (NodeId(current.from), NodeId(current.to));
@@ -92,7 +91,7 @@ impl Rebalancer {
             let is_removed = view.node(to).is_none_or(|node| node.removed) || view.is_dead(to);
             (self.peers.is_connected_to(to) && !self.throttle.space.is_disk_full(to), is_removed)
         };
-        let unreachable_for = group.move_state.silence(current.number, is_reachable);
+        let unreachable_for = self.progress.of(group).moving.silence(current.number, is_reachable);
         // A joint configuration can only be completed, even if its new voter has failed.
         if is_reachable && !is_removed || voters.contains(&new_member) {
             // Quorums grow with the move, and may need the new primary at once.

@@ -3,7 +3,6 @@
 //! It is needed only in cluster version 9.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::merges::with_merge;
@@ -22,7 +21,7 @@ impl Rebalancer {
                 let Some(group) = self.groups.get(left.id).filter(|group| group.is_leader()) else {
                     continue;
                 };
-                let is_busy = group.move_state.is_busy.load(Ordering::Relaxed);
+                let is_busy = self.is_busy(&group);
                 if !is_busy && is_ready(left) && is_ready(right) {
                     let (id, at) = (keyspace.id.0, right.interval.start.clone());
                     let merge = move |base: &wire::Catalog| with_merge(base, id, &at);

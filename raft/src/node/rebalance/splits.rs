@@ -4,7 +4,6 @@
 //! The current leader takes each step. A new leader recovers the progress from the catalog and the log.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogView, RangeView};
@@ -34,7 +33,7 @@ impl Rebalancer {
             if !known.lineage.successors.is_empty() {
                 group.flush_ahead();
             }
-            if group.leader_term().is_none() || group.move_state.is_busy.load(Ordering::Relaxed) {
+            if group.leader_term().is_none() || self.is_busy(&group) {
                 continue;
             }
             if let Some(merge) = &known.lineage.merge {

@@ -300,7 +300,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             options.conflict,
             options.partitioning,
             options.replication.to_string(),
-            history(options.history_ms),
+            effective_history(keyspace),
             keyspace.ranges.len().to_string(),
         ]
     });

@@ -16,7 +16,13 @@ const RANGES_PER_REQUEST: usize = 64;
 
 const WARNING: &str = "Writes that only the missing nodes have will be lost, even if they were acknowledged. Make sure \
                        that those nodes are stopped or have lost their data: if they are only cut off, they keep \
-                       accepting writes.";
+                       accepting writes. The watches, sessions and links of the affected keyspaces end.";
+
+const OLD_COPY_WARNING: &str = "A node that was restored from a snapshot has the last replica of a range. All writes to \
+                                that range since the snapshot will be lost. The node deletes its other outdated \
+                                replicas, and copies them from other nodes.";
+const ETCD_WARNING: &str = "The upgrade is not finished, so an etcd keyspace will issue the lost revisions again. Restart \
+                            its clients afterwards.";
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -45,6 +51,12 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
     let mut recovered = Vec::new();
     if !ids.is_empty() {
         output.notice(WARNING);
+        if lost.iter().any(|it| it.is_old_copy) {
+            output.notice(OLD_COPY_WARNING);
+        }
+        if lost.iter().any(|it| it.reuses_etcd_revisions) {
+            output.notice(ETCD_WARNING);
+        }
         if args.confirm.require(&output, &format!("Recover {} range(s)?", ids.len()))? {
             for batch in ids.chunks(RANGES_PER_REQUEST) {
                 admin.recover_ranges(batch, true).await.map_err(map_rejection)?;
@@ -60,6 +72,7 @@ pub(super) async fn run(args: RecoverArgs, session: Session) -> Result<(), CliEr
                 "missing": it.missing,
                 "survivor": (it.survivor != 0).then_some(it.survivor),
                 "revision": it.revision,
+                "is_old_copy": it.is_old_copy,
                 "recovered": recovered.contains(&it.range),
             })
         };
@@ -91,6 +104,7 @@ fn describe(lost: &LostRange) -> String {
     let missing = Vec::from_iter(lost.missing.iter().map(u64::to_string)).join(", ");
     let outlook = match (lost.survivor, lost.revision) {
         (0, _) => "no replica is left".to_owned(),
+        (node, _) if lost.is_old_copy => format!("only the outdated copy on node {node} is left"),
         (node, 0) => format!("node {node} has a replica, and any write may be lost"),
         (node, revision) => {
             let time = Timestamp(revision).to_rfc3339();

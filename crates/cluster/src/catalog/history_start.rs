@@ -1,0 +1,73 @@
+//! The start of a keyspace's history, after a restore, a salvage or a recovery has discarded writes. No I/O.
+//!
+//! Clients may have seen those writes, so everything that was built on the earlier history must end. The keyspace has a
+//! new incarnation, which ends session tokens, contexts, running watches, incremental backups and links. The start ends
+//! watch positions and page tokens. It is above all revisions that may have been issued, and all ranges advance to it.
+
+use quorate_proto::internal as wire;
+use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Api, Revision, stable_hash};
+
+use crate::catalog::version::HISTORY_START_VERSION;
+use crate::catalog::{CatalogView, KeyspaceView};
+
+fn setting(keyspace: u32) -> String {
+    format!("history-start/{keyspace}")
+}
+
+pub(crate) fn history_start_in(catalog: &wire::Catalog, keyspace: u32) -> Revision {
+    catalog.settings.get(&setting(keyspace)).and_then(|it| it.parse().ok()).unwrap_or_default()
+}
+
+/// Records the start of a keyspace's history. Zero removes the record.
+pub(crate) fn set_history_start(next: &mut wire::Catalog, keyspace: u32, start: Revision) {
+    if start.is_none() {
+        next.settings.remove(&setting(keyspace));
+    } else {
+        next.settings.insert(setting(keyspace), start.to_string());
+    }
+}
+
+/// Ends the history of a keyspace that stays in place, and starts a new one no earlier than `start`.
+pub(crate) fn restart_history(next: &mut wire::Catalog, keyspace: u32, start: Revision) {
+    if is_planted(Bug::RecoveryKeepsHistory) {
+        return;
+    }
+    let start = start.max(Revision(history_start_in(next, keyspace).0 + 1));
+    set_history_start(next, keyspace, start);
+    for it in next.keyspaces.iter_mut().filter(|it| it.id == keyspace) {
+        it.incarnation =
+            stable_hash([it.incarnation, start.0].map(u64::to_be_bytes).as_flattened());
+    }
+}
+
+/// An etcd revision above all that may have followed `last`, which was current at `as_of`, until `until`. Each etcd
+/// revision takes a revision of the log.
+pub fn etcd_revision_after_loss(last: i64, as_of: Revision, until: Revision) -> i64 {
+    last.saturating_add_unsigned(until.0.saturating_sub(as_of.0))
+}
+
+impl KeyspaceView {
+    fn restored_at(&self) -> Revision {
+        self.restore.as_ref().map_or(Revision::ZERO, |restore| restore.ended)
+    }
+
+    /// The revision of the last recovery of one of its ranges, or zero.
+    pub fn recovered_at(&self) -> Revision {
+        if self.history_start > self.restored_at() { self.history_start } else { Revision::ZERO }
+    }
+}
+
+impl CatalogView {
+    /// The oldest revision after which a watch of a keyspace may continue.
+    pub fn oldest_watch_position(&self, keyspace: &KeyspaceView) -> Revision {
+        match keyspace.options.api {
+            Api::Quorate => keyspace.history_start.max(keyspace.restored_at()),
+            // A watch of the first etcd revision begins just before the entry that created it.
+            Api::Etcd if self.cluster_version() >= HISTORY_START_VERSION => {
+                Revision(keyspace.history_start.0.saturating_sub(1))
+            }
+            Api::Etcd => Revision::ZERO,
+        }
+    }
+}
