@@ -181,7 +181,12 @@ impl Run {
         self.restore_from(&self.restore_points[at].clone(), name, target).await
     }
 
-    async fn restore_from(&mut self, point: &RestorePoint, name: &str, target: Target) -> Verdict {
+    pub async fn restore_from(
+        &mut self,
+        point: &RestorePoint,
+        name: &str,
+        target: Target,
+    ) -> Verdict {
         let options = RestoreOptions {
             id: Some(point.id.clone()),
             at: Some(point.at),

@@ -9,6 +9,8 @@
 //! checks the clusters against `model`. `cluster` is the simulated environment. `mix` weights the
 //! steps, and `scenarios` has fixed sequences.
 //!
+//! `losses` recovers ranges while `readers`, backups and a link run concurrently. `rollbacks` restores nodes from snapshots.
+//!
 //! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one. `QUORATE_PRINT_STEPS=1` also
 //! prints the steps of seeds that pass.
 
@@ -20,9 +22,12 @@ mod compare;
 mod feeds;
 mod keyspaces;
 mod links;
+mod losses;
 mod mix;
 mod model;
 mod planted;
+mod readers;
+mod rollbacks;
 mod run;
 mod scenarios;
 mod writes;
@@ -34,10 +39,13 @@ use parking_lot::Mutex;
 use quorate_seeds::{number_from, run_seeds_in_parallel, seeds};
 use quorate_types::planted::Bugs;
 
-use crate::run::run_seed;
+use crate::run::{Outcome, run_seed};
 
 /// Runs seeds, and returns how often each kind of step took effect.
-fn check_seeds(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
+fn check_seeds(
+    seeds: Range<u64>,
+    run_seed: fn(u64, Bugs) -> Outcome,
+) -> BTreeMap<&'static str, u64> {
     let (effects, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     run_seeds_in_parallel(seeds, |seed| {
         let outcome = run_seed(seed, Bugs::default());
@@ -60,13 +68,17 @@ fn check_seeds(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
 }
 
 fn clusters_match_the_model() {
-    check_seeds(seeds(4));
+    check_seeds(seeds(4), run_seed);
+}
+
+fn readers_learn_of_lost_writes() {
+    check_seeds(seeds(3), losses::run_seed);
 }
 
 #[test]
 #[ignore = "slow: 100 seeds"]
 fn clusters_match_the_model_after_every_kind_of_step() {
-    let effects = check_seeds(4..104);
+    let effects = check_seeds(4..104, run_seed);
     for kind in run::EFFECTS {
         assert!(effects.contains_key(kind), "no `{kind}` took effect");
     }
@@ -79,4 +91,4 @@ fn seed_determines_the_run() {
     assert_eq!(run_seed(seed, Bugs::default()).log, run_seed(seed, Bugs::default()).log);
 }
 
-quorate_seeds::seeded_tests!(clusters_match_the_model);
+quorate_seeds::seeded_tests!(clusters_match_the_model, readers_learn_of_lost_writes);
