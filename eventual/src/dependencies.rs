@@ -136,8 +136,9 @@ pub struct RangePlacement {
     pub supports_one_copy: bool,
     /// Whether all nodes support tags in values, overlay marks and shared reads (cluster version 11).
     pub supports_log_first: bool,
-    /// Whether all nodes make a level of half of the primaries overlap the log's majorities (cluster version 12).
-    pub supports_half_levels: bool,
+    /// Whether all nodes make a level of half of the primaries overlap the log's majorities, and heed a report of
+    /// dropped attempts.
+    pub supports_version_12: bool,
     /// Its ancestors: ranges that have ended and had its keys.
     pub ancestors: Vec<RangeId>,
     /// The ranges that will take over its keys; empty unless it is about to end.
@@ -208,7 +209,7 @@ impl RangePlacement {
     pub(crate) fn is_log_majority(&self, copies: Copies) -> bool {
         let primaries = self.holders.primaries.len();
         primaries > 2
-            && (primaries % 2 == 1 || self.supports_half_levels)
+            && (primaries % 2 == 1 || self.supports_version_12)
             && self.overlaps_log(copies)
     }
 

@@ -138,12 +138,18 @@ impl Attempts {
         }
     }
 
-    /// Saves new attempts if `may_save`, and forgets old ones if `may_expire`. Call it periodically.
-    pub(crate) fn maintain(&self, may_save: bool, may_expire: bool) {
+    /// Saves new attempts if `may_save`, and forgets old ones if all nodes are reachable. `may_shrink`: all nodes heed a
+    /// report of dropped attempts. Call it periodically.
+    pub(crate) fn maintain(&self, may_save: bool, are_all_reachable: bool, may_shrink: bool) {
         self.read_logs();
         let mut table = self.table.lock();
-        if may_expire {
+        if are_all_reachable {
             table.expire();
+        } else {
+            table.outage_at = Some(tokio::time::Instant::now());
+        }
+        if may_shrink && table.outage_at.is_none_or(|at| at.elapsed() > RETENTION) {
+            table.shrink();
         }
         let (unsaved, obsolete) = (std::mem::take(&mut table.unsaved), table.obsolete_index());
         drop(table);

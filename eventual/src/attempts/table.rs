@@ -4,7 +4,8 @@
 //! whole. The few retried writes are kept apart, so that a busy node does not forget them.
 //!
 //! A full table drops attempts early, and records up to when. A retry from before then has an unknown outcome. An
-//! unreachable node cannot report that, so the memory budget applies only while all nodes are reachable.
+//! unreachable node cannot report that, and may hold a retry that has yet to meet its first attempt. So the memory budget
+//! applies only once all nodes have been reachable for [`RETENTION`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -60,6 +61,9 @@ struct Generation {
     /// The journal's last index before it began.
     first_index: u64,
     attempts: HashMap<WriteTag, KnownAttempt>,
+    /// The number of attempts that only the journal still has. A restart reads them again, because it forgets that they
+    /// were dropped.
+    dropped: usize,
 }
 
 #[derive(Default)]
@@ -74,6 +78,8 @@ pub(super) struct AttemptTable {
     max_bytes: usize,
     /// Attempts from before this time were dropped for lack of memory.
     dropped_until: Option<Instant>,
+    /// When a node was last unreachable.
+    pub(super) outage_at: Option<Instant>,
     generations: VecDeque<Generation>,
     retried: BTreeMap<WriteTag, RetriedWrite>,
     /// The tags of `retried`, oldest first.
@@ -97,6 +103,7 @@ impl AttemptTable {
         AttemptTable {
             max_bytes: memory.bytes(Budget::RetryAttempts),
             dropped_until: None,
+            outage_at: None,
             generations: VecDeque::new(),
             retried: BTreeMap::new(),
             retried_order: VecDeque::new(),
@@ -229,11 +236,18 @@ impl AttemptTable {
     }
 
     fn begin_generation(&mut self) {
-        while self.generations.iter().map(|it| it.attempts.len()).sum::<usize>() > WRITES_MAX {
+        while self.generations.iter().map(|it| it.attempts.len() + it.dropped).sum::<usize>()
+            > WRITES_MAX
+        {
             self.drop_generation_early();
         }
         let (started, first_index) = (Instant::now(), self.saved_index);
-        self.generations.push_back(Generation { started, first_index, attempts: HashMap::new() });
+        self.generations.push_back(Generation {
+            started,
+            first_index,
+            attempts: HashMap::new(),
+            dropped: 0,
+        });
     }
 
     fn drop_generation_early(&mut self) {
@@ -250,7 +264,7 @@ impl AttemptTable {
         }
     }
 
-    /// Forgets what is older than [`RETENTION`], or exceeds the budget.
+    /// Forgets what is older than [`RETENTION`].
     pub(super) fn expire(&mut self) {
         while self.retried_order.front().is_some_and(|(since, _)| since.elapsed() > RETENTION) {
             self.forget_oldest_retry();
@@ -264,8 +278,17 @@ impl AttemptTable {
         if self.generations.get(1).is_some_and(|next| next.started.elapsed() > RETENTION) {
             self.drop_generation();
         }
-        while self.generations.len() > 1 && self.generation_bytes() > self.max_bytes {
-            self.drop_generation_early();
+    }
+
+    /// Drops the oldest attempts from memory until the table is within its budget.
+    pub(super) fn shrink(&mut self) {
+        for next in 1..self.generations.len() {
+            if self.generation_bytes() <= self.max_bytes {
+                return;
+            }
+            let oldest = &mut self.generations[next - 1];
+            oldest.dropped += std::mem::take(&mut oldest.attempts).len();
+            self.dropped_until = self.dropped_until.max(Some(self.generations[next].started));
         }
     }
 
@@ -328,11 +351,18 @@ mod tests {
         const WRITES: u64 = 2_000;
         let mut table = AttemptTable::new(MemoryLimit::new(1 << 20));
         for tag in 1..=WRITES {
+            table.saved_index = tag;
             table.record(None, WriteTag::new(tag), KnownAttempt::of_value(dot(3), false));
             tokio::time::advance(Duration::from_millis(1)).await;
         }
         assert!(!table.has_dropped_within(RETENTION), "a node may be unreachable");
-        table.expire();
+        let journal_start = table.obsolete_index();
+        table.shrink();
+        assert_eq!(
+            table.obsolete_index(),
+            journal_start,
+            "a restart must find the dropped attempts"
+        );
         assert!(table.bytes() <= table.max_bytes);
         for tag in 1..=WRITES {
             let age = Duration::from_millis(WRITES + 1 - tag);

@@ -93,7 +93,8 @@ impl EventualNode {
         let has_space = host.peers.has_disk_space(false);
         let may_save = has_space && holders.as_ref().is_some_and(|it| it.supports_log_first);
         let are_all_reachable = nodes.all(|node| host.can_reach(*node));
-        attempts.maintain(may_save, are_all_reachable);
+        let may_shrink = holders.as_ref().is_some_and(|it| it.supports_version_12);
+        attempts.maintain(may_save, are_all_reachable, may_shrink);
         if are_all_reachable {
             retries.expire_results();
         }

@@ -107,7 +107,7 @@ impl Placements for Catalog {
             policy,
             expiry_rule: quorate_types::causal::ExpiryRule::of(policy),
             supports_log_first: true,
-            supports_half_levels: true,
+            supports_version_12: true,
             supports_one_copy: true,
             has_log: false,
             absorbs_above_gaps: false,

@@ -151,7 +151,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 expiry_rule: catalog.expiry_rule(keyspace.options.conflict),
                 supports_one_copy: catalog.cluster_version() >= ONE_COPY_VERSION,
                 supports_log_first: catalog.cluster_version() >= LOG_FIRST_VERSION,
-                supports_half_levels: catalog.cluster_version() >= HALF_LEVELS_VERSION,
+                supports_version_12: catalog.cluster_version() >= HALF_LEVELS_VERSION,
                 has_log: keyspace.options.mode == Mode::Mixed,
                 absorbs_above_gaps: catalog.cluster_version() >= ONE_COPY_VERSION,
                 ancestors: range.lineage.ancestors.clone(),
