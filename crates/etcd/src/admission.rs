@@ -68,9 +68,9 @@ pub(super) async fn admit_etcd_call(
         }
         // A stream's later pages name the revision of its first.
         Call::Page(page) if page.revision != 0 => Ok(None),
-        // The permission check of a revocation looks up the lease.
-        Call::Lease(_) => admit_etcd(gateway, 0, from_client).map(Some),
-        Call::Command(_) | Call::Range(_) | Call::Page(_) => {
+        // The permission checks of renewals and revocations look up the lease.
+        Call::Lease(query) if query.id != 0 => Ok(None),
+        Call::Command(_) | Call::Range(_) | Call::Page(_) | Call::Lease(_) => {
             check_serving(gateway, from_client)?;
             let permit = gateway.admission().enter(call.encoded_len(), deadline).await;
             permit.map(Some).map_err(to_etcd_status)

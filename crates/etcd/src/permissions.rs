@@ -160,7 +160,7 @@ impl EtcdStore {
     }
 
     /// The keys of a lease, if this node's replica follows a leader and knows the lease. Like etcd, renewals
-    /// rely on this: a lookup at the leader can be refused under load, and the lease would then expire.
+    /// rely on this, which saves them a round trip.
     fn local_lease_keys(&self, id: i64) -> Option<Vec<Bytes>> {
         let (node, catalog) = (self.gateway.node(), self.gateway.node().catalog());
         let (keyspace, range) = find_keyspace(&catalog, &self.keyspace).ok()?;
