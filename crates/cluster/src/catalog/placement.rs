@@ -390,8 +390,7 @@ fn moves_for_drain(
         let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
         let removal = || {
             let are_others_alive = holders.iter().all(|node| *node == from || is_alive(*node));
-            (range == RangeId::META && are_others_alive && view.can_remove_meta_voter(from))
-                .then_some(NO_NODE)
+            (are_others_alive && view.can_remove_replica(range, from)).then_some(NO_NODE)
         };
         if let Some(to) = loads.target(range, from, is_eligible).or_else(removal) {
             let next_move = PlannedMove { range, from, to };
