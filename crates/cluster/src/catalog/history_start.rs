@@ -8,7 +8,7 @@ use quorate_proto::internal as wire;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, Revision, stable_hash};
 
-use crate::catalog::version::HISTORY_START_VERSION;
+use crate::catalog::version::{HISTORY_START_VERSION, version_of};
 use crate::catalog::{CatalogView, KeyspaceView};
 
 fn setting(keyspace: u32) -> String {
@@ -34,7 +34,10 @@ pub(crate) fn restart_history(next: &mut wire::Catalog, keyspace: u32, start: Re
         return;
     }
     let start = start.max(Revision(history_start_in(next, keyspace).0 + 1));
-    set_history_start(next, keyspace, start);
+    // Older nodes know only the incarnation, and would disagree about page tokens and links.
+    if version_of(next) >= HISTORY_START_VERSION {
+        set_history_start(next, keyspace, start);
+    }
     for it in next.keyspaces.iter_mut().filter(|it| it.id == keyspace) {
         it.incarnation =
             stable_hash([it.incarnation, start.0].map(u64::to_be_bytes).as_flattened());
@@ -63,9 +66,10 @@ impl CatalogView {
     pub fn oldest_watch_position(&self, keyspace: &KeyspaceView) -> Revision {
         match keyspace.options.api {
             Api::Quorate => keyspace.history_start.max(keyspace.restored_at()),
-            // A watch of the first etcd revision begins just before the entry that created it.
+            // A watch of the first etcd revision begins just before the entry that created it. A restore has
+            // compacted all earlier revisions.
             Api::Etcd if self.cluster_version() >= HISTORY_START_VERSION => {
-                Revision(keyspace.history_start.0.saturating_sub(1))
+                Revision(keyspace.recovered_at().0.saturating_sub(1))
             }
             Api::Etcd => Revision::ZERO,
         }
