@@ -245,6 +245,7 @@ impl World {
         request: &Request,
     ) -> Result<Response, Failure> {
         let started = Instant::now();
+        self.record_arrival(request);
         let result = self.serve_unchecked(node, timeout, request.clone()).await;
         self.causes.attempts.fetch_add(1, Ordering::Relaxed);
         let errors = match &result {

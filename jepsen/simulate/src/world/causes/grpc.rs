@@ -94,6 +94,9 @@ impl World {
                 let ((head, body), started) = (call.into_parts(), Instant::now());
                 let frame = body.collect().await.map(|it| it.to_bytes()).unwrap_or_default();
                 let request = decode(head.uri.path(), &frame);
+                if let Some((world, request)) = world.upgrade().zip(request.as_ref()) {
+                    world.record_arrival(request);
+                }
                 let response = services.run(http::Request::from_parts(head, frame.into())).await;
                 let check = move |headers: &http::HeaderMap| {
                     let failure =

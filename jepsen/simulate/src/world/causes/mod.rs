@@ -53,6 +53,8 @@ pub(crate) struct Causes {
     /// The newest catalog so far.
     catalog: Mutex<Arc<CatalogView>>,
     results: Mutex<resends::FirstResults>,
+    /// The client IDs and sequence numbers of the writes that clients have retried.
+    retried: Mutex<BTreeSet<(u64, u64)>>,
     /// The kinds of violations so far. Each is reported once.
     reported: Mutex<BTreeSet<String>>,
 }
@@ -124,6 +126,13 @@ impl World {
         }
     }
 
+    /// Records that a request has arrived, if it is a retry.
+    pub(crate) fn record_arrival(&self, request: &Request) {
+        let id = request.clone().request_id_mut().and_then(|it| *it);
+        let id = id.filter(|it| it.retry_age_us.unwrap_or(0) > 0);
+        self.causes.retried.lock().extend(id.map(|it| (it.client, it.sequence)));
+    }
+
     /// Reports a violation unless the true state justifies an error that `node` has just returned. `request` is `None`
     /// for an operator's request, and for one of etcd's API.
     pub(crate) fn check_error(
@@ -133,7 +142,14 @@ impl World {
         request: Option<&Request>,
         error: &v1::Error,
     ) {
-        let catalog = self.newest_catalog();
+        // A first attempt that its retry has overtaken can fail like a retry.
+        let mut request = request.cloned();
+        if let Some(Some(id)) = request.as_mut().and_then(Request::request_id_mut)
+            && self.causes.retried.lock().contains(&(id.client, id.sequence))
+        {
+            id.retry_age_us = id.retry_age_us.max(Some(1));
+        }
+        let (request, catalog) = (request.as_ref(), self.newest_catalog());
         let keyspace = request.and_then(|it| catalog.keyspace(it.keyspace()?));
         let mut ranges = match keyspace {
             Some(keyspace) => keyspace.all_ranges().map(|it| it.id).collect(),

@@ -205,7 +205,10 @@ impl Evidence {
                 self.may_lack_leader() || self.is_slow()
             }
             Reason::NoLeader => is_late,
-            Reason::TimedOut => is_late || lacks_hint,
+            // A node with a wrong clock denies no attempt, so a retry waits until its first attempt is late.
+            Reason::TimedOut => {
+                is_late || lacks_hint || is_resent && has!(self, Condition::WrongClock(_))
+            }
             Reason::HoldersMissing => is_eventual && is_late,
             Reason::NotCaughtUp => (has_token || is_write || awaits) && is_late || lacks_hint,
             Reason::NotConverged => awaits && (is_late || lacks_hint),
