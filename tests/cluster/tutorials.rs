@@ -11,7 +11,6 @@ use crate::page::{ShownCommand, Step, inline_commands, masked, steps};
 /// Timeout for one command, and for a read to return what the page shows.
 const STEP_TIMEOUT: Duration = REQUEST_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const REVISION_DIGITS: usize = 16;
 /// The commands that may appear outside a terminal session: they start the cluster, or this test.
 const SETUP: [&str; 3] = ["cargo run -- dev", "quorate dev", "cargo test --workspace"];
 
@@ -20,8 +19,6 @@ struct Terminal {
     dev: Dev,
     /// The earlier commands that change the shell's state.
     prelude: String,
-    /// Each revision on the page, with the one that this run printed in its place.
-    revisions: Vec<(String, String)>,
 }
 
 impl Terminal {
@@ -30,18 +27,11 @@ impl Terminal {
         let build = dev.dir.path().join("target/debug");
         std::fs::create_dir_all(&build).unwrap();
         std::os::unix::fs::symlink(BINARY, build.join("quorate")).unwrap();
-        Self {
-            dev,
-            prelude: "PATH=$PWD/target/debug:$PATH; exec 2>&1\n".to_owned(),
-            revisions: Vec::new(),
-        }
+        Self { dev, prelude: "PATH=$PWD/target/debug:$PATH; exec 2>&1\n".to_owned() }
     }
 
     async fn run(&self, command: &ShownCommand) -> CommandOutput {
-        let mut script = format!("{}{}", self.prelude, command.text);
-        for (shown, actual) in &self.revisions {
-            script = script.replace(shown, actual);
-        }
+        let script = format!("{}{}", self.prelude, command.text);
         let mut shell = self.dev.at(1).program("timeout");
         shell.arg(STEP_TIMEOUT.as_secs().to_string()).args(["sh", "-c", &script]);
         if command.expects_error() {
@@ -58,31 +48,27 @@ impl Terminal {
             std::fs::write(self.dev.dir.path().join(file), &shown).unwrap();
         }
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let actual = loop {
+        loop {
             let output = self.run(command).await;
             let actual = output.text();
             let matches = shown.trim().is_empty() || comparable(&shown) == comparable(&actual);
             if matches && (output.code != 0) == command.expects_error() {
-                break actual;
+                break;
             }
-            // A reader types more slowly than replicas converge, so reads may be repeated.
+            // The page must also work when it is pasted, so only reads that it shows as lagging are repeated.
+            let may_lag =
+                ["--level stale", "moments later"].iter().any(|it| command.text.contains(it));
             assert!(
-                command.text.starts_with("quorate get ") && Instant::now() < deadline,
+                may_lag && Instant::now() < deadline,
                 "{command:#?}\nexits with {} and prints:\n{actual}",
                 output.code
             );
             tokio::time::sleep(POLL_INTERVAL).await;
-        };
-        self.revisions.extend(revisions(&shown).zip(revisions(&actual)));
+        }
         if matches!(command.text.split(' ').next(), Some("alias" | "export" | "unset")) {
             self.prelude += &format!("{}\n", command.text);
         }
     }
-}
-
-fn revisions(text: &str) -> impl Iterator<Item = String> {
-    let numbers = text.split(|c: char| !c.is_ascii_digit());
-    numbers.filter(|it| it.len() == REVISION_DIGITS).map(str::to_owned)
 }
 
 /// Masks an output, and removes its hints, which depend on timing.
