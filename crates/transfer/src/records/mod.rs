@@ -94,7 +94,12 @@ impl Format {
 /// Opens a file. A table or dump is validated completely before its first record is returned.
 pub(super) fn open(input: &Input, options: &RecordOptions) -> Result<Records, TransferError> {
     match Format::of(input, options)? {
-        Format::Table => table::open(input, options),
+        Format::Table => table::open(input, options).map_err(|error| match error {
+            TransferError::InvalidRecords { path, problem } if input.extension().is_empty() => {
+                invalid(&path, format!("it does not start like JSON, and as a table: {problem}"))
+            }
+            other => other,
+        }),
         Format::JsonLines if options.has_table_options() => Err(invalid(
             input.name(),
             "--text-field, --quoting and --decimal-separator apply only to CSV and TSV",
