@@ -262,9 +262,9 @@ const fn reason_hint(reason: Reason) -> Option<&'static str> {
             "not a context of this key: `quorate get KEY --context-file FILE` writes a new one",
         ),
         Reason::PolicyMismatch => Some(
-            "each type needs its own keyspace: `quorate keyspace create NAME --mode eventual --conflict counter` for \
-                 `incr` (`set` for `set-add`, `map` for `map-put`), then pass `--keyspace NAME`; \
-                 `quorate keyspace show NAME` shows the conflict policy",
+            "use `quorate incr` for counters, `set-add` and `set-remove` for sets, `map-put` for maps, each with the \
+                 `--keyspace` of its type; `quorate keyspace create NAME --mode eventual --conflict counter` (or `set`, \
+                 `map`) creates one, and `quorate keyspace show NAME` shows the conflict policy",
         ),
         Reason::TooManySiblings => {
             Some("`quorate resolve KEY` shows the values and replaces them with one")
