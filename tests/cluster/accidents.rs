@@ -166,8 +166,10 @@ async fn etcd_history_is_compacted_once_it_is_set() {
     let request = json!({"key": key, "revision": first}).to_string();
     let read = async || post(&addresses[0], "/v3/kv/range", &request).await;
     assert!(read().await.contains("kvs"));
-    for command in ["keyspace show etcd", "keyspace list"] {
-        assert!(cluster.expect(0, command).await.text().contains("until compacted"), "{command}");
+    for (command, history) in
+        [("keyspace show etcd", "until compacted"), ("keyspace list", "manual")]
+    {
+        assert!(cluster.expect(0, command).await.text().contains(history), "{command}");
     }
 
     cluster.expect(0, "keyspace alter etcd --history 1s").await;

@@ -214,6 +214,10 @@ fn client_hint(error: &ClientError) -> Option<String> {
                 .to_owned(),
         );
     }
+    // After a restore or a recovery, a longer history would not have helped.
+    if error.metadata("history_start").is_some() {
+        return None;
+    }
     let after = error.retry_after().map(|delay| {
         let after = format!("try again in {} ms", delay.as_millis());
         match error.metadata("levels") {

@@ -143,7 +143,7 @@ pub enum GatewayError {
     },
     /// A watch began before a restore or a recovery, so its client may have seen writes that are gone. No effect.
     #[error(
-        "the keyspace was restored or recovered at revision {start}, and writes that this watch has reported may be lost: read the current state, then watch from the revision of that read"
+        "the keyspace was restored or recovered at revision {start}, so earlier events count as collected, and their writes may be lost: read the current state, then watch from the revision of that read"
     )]
     HistoryRestarted { range: RangeId, from: Revision, start: Revision },
     /// The keyspace keeps no history, and the scan needs one. No effect.
@@ -682,6 +682,7 @@ impl GatewayError {
                 put("range", range.to_string());
                 put("revision", from.to_string());
                 put("first_revision", (start.0 + 1).to_string());
+                put("history_start", start.to_string());
             }
             Self::EventsCollected { range, from, first } => {
                 put("range", range.to_string());

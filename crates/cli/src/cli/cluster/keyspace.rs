@@ -300,7 +300,8 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             options.conflict,
             options.partitioning,
             options.replication.to_string(),
-            effective_history(keyspace),
+            // One word, because scripts split these rows at spaces.
+            effective_history(keyspace).unwrap_or_else(|| "manual".to_owned()),
             keyspace.ranges.len().to_string(),
         ]
     });
@@ -309,12 +310,9 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
 }
 
 /// How long old versions are kept. An etcd keyspace ignores its option until that is set explicitly.
-fn effective_history(keyspace: &v1::Keyspace) -> String {
+fn effective_history(keyspace: &v1::Keyspace) -> Option<String> {
     let options = keyspace.options.clone().unwrap_or_default();
-    if options.api == "etcd" && !keyspace.compacts_automatically {
-        return "until compacted".to_owned();
-    }
-    history(options.history_ms)
+    (options.api != "etcd" || keyspace.compacts_automatically).then(|| history(options.history_ms))
 }
 
 fn history(millis: Option<u64>) -> String {
@@ -395,7 +393,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, action: &str) -> Resu
         ("survives", or(geography.survive(), "no promise")),
         ("leaders", or(geography.leaders(), "auto")),
         ("lease reads", or_none(geography.lease_reads_ms.map(u64::from))),
-        ("history", effective_history(keyspace)),
+        ("history", effective_history(keyspace).unwrap_or_else(|| "until compacted".to_owned())),
         ("ttl", or_none(options.ttl_ms)),
         ("longest key", value["key_max_bytes"].to_string()),
         ("longest value", value["value_max_bytes"].to_string()),
