@@ -234,6 +234,8 @@ async fn read_state(
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
     await_readable(group, query.linearizable, deadline).await?;
+    // While the store is empty, garbage collection can move the start of its history above zero.
+    let floor = group.table().floor();
     let state = group.etcd(|revisions| {
         let timestamp = match query.revision {
             ..=0 => Ok(revisions.log_revision()),
@@ -245,7 +247,7 @@ async fn read_state(
         let state = EtcdLooked {
             compacted: revisions.compacted(),
             revision: revisions.to_retained_revision(Revision(query.moment)).unwrap_or(0),
-            moment: timestamp.map_or(0, |timestamp| timestamp.0),
+            moment: timestamp.map_or(0, |it| if it == Revision::ZERO { floor } else { it.0 }),
             leader: group.leader().map_or(0, |node| node.0),
             index: group.applied().index,
         };

@@ -543,7 +543,8 @@ impl Watcher {
 
 /// The position before a watch's first event, from the store's state at its start revision.
 fn start_position(start_revision: i64, reply: &ReplicaReply, state: &EtcdLooked) -> EventPosition {
-    let is_past = (1..=reply.revision).contains(&start_revision);
+    // Revision 1 has no events.
+    let is_past = (2..=reply.revision).contains(&start_revision);
     EventPosition::after(Revision(state.moment.saturating_sub(is_past.into())))
 }
 

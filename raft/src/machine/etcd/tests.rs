@@ -167,6 +167,15 @@ fn summarize(response: &RangeResponse) -> Vec<(String, i64, i64, i64)> {
 }
 
 #[test]
+fn the_first_revision_is_readable_after_the_empty_store_was_collected() {
+    let mut keyspace = Keyspace::default();
+    keyspace.apply(Operation::CollectBelow(500));
+    keyspace.put("a", "1");
+    assert_eq!(keyspace.store.floor, 500);
+    assert_eq!(keyspace.range(RangeRequest { revision: 1, ..all() }).count, 0);
+}
+
+#[test]
 fn revisions_are_gapless_and_readable_until_compacted() {
     let mut keyspace = Keyspace::default();
     assert_eq!(keyspace.put("a", "1"), 2);

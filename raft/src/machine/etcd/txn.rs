@@ -362,6 +362,10 @@ impl<'a> Evaluation<'a> {
             if purpose.spend(meter, Meter::charge_scan).is_break() {
                 return Ok(());
             }
+            // The store is empty before its first change. Until then, garbage collection can raise the floor.
+            if at == Some(Revision::ZERO) {
+                continue;
+            }
             let mut merge = |meter: &mut Meter, row: KeyValue| {
                 while let Some(before) = own.next_if(|own| own.key < row.key) {
                     visit(meter, before.clone())?;
