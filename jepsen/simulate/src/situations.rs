@@ -43,6 +43,10 @@ situations! {
     ResponseLost => "response of a write lost",
     WrongClientClock => "client with a wrong clock",
     LeaderFlapped => "leader interrupted briefly",
+    EtcdLeaseEnded => "keys of an etcd lease deleted",
+    EtcdReadCompacted => "etcd read refused after a compaction",
+    EtcdWatchCompacted => "etcd watch ended by a compaction",
+    EtcdOutcomeFound => "etcd transaction without a response found in the log",
 }
 
 /// The name of every `probe!` in the product, sorted. `build.rs` collects them.

@@ -1,7 +1,8 @@
 //! The clients of a run. They run the `model` workload, or one of `quorate-workloads` through the client library.
-//! The two in this directory send their requests to the gateways directly.
+//! Those in this directory send their requests to the gateways directly.
 
 mod etcd;
+mod etcd_model;
 mod harness;
 mod kinds;
 mod large_values;
@@ -20,6 +21,7 @@ use quorate_proto::v1::{
 use quorate_storage::disk::sim::SeededRng;
 use quorate_workloads::{Caller, Keys, Random, register};
 
+use self::etcd_model::EtcdModel;
 use self::harness::SimulatedHarness;
 pub use self::kinds::Workload;
 pub(crate) use self::observer::first_page_request;
@@ -50,6 +52,7 @@ struct Shared {
     /// `None` for a workload that exists only in the simulator.
     workload: Option<Arc<dyn quorate_workloads::Workload>>,
     model: Option<Arc<Model>>,
+    etcd_model: Option<Arc<EtcdModel>>,
     /// The highest revision that a put of the `etcd` workload has returned.
     etcd_revision: AtomicI64,
     /// The number of large values that the `large-values` workload has sent.
@@ -114,6 +117,7 @@ impl Workers {
             workload: kind.shared(&world.plan, keys.clone()),
             keys,
             model: Model::prepare(world, kind).await,
+            etcd_model: (kind == Workload::Etcd).then(|| EtcdModel::new(world.clone())),
             etcd_revision: AtomicI64::new(0),
             large_values: AtomicU64::new(0),
             stop: AtomicBool::new(false),
@@ -183,6 +187,8 @@ impl Workers {
         let (shared, world) = (&self.shared, &*self.shared.world);
         if let Some(model) = &shared.model {
             model.finish().await;
+        } else if let Some(model) = &shared.etcd_model {
+            model.finish().await;
         } else if let Some(workload) = &shared.workload {
             let mut callers =
                 Vec::from_iter(world.healthy_nodes().map(|at| shared.final_caller(at)));
@@ -197,13 +203,15 @@ impl Workers {
 
     /// Returns the violations in the workload's history.
     pub(crate) fn check_history(&self) -> Vec<Violation> {
-        let Shared { world, recorder, workload, model, .. } = &*self.shared;
+        let Shared { world, recorder, workload, model, etcd_model, .. } = &*self.shared;
         if let Some(model) = model {
             return model.check();
         }
         // `Etcd` records a history of registers, and `LargeValues` none.
         let model = workload.as_ref().map_or_else(register::model, |it| it.model());
-        recorder.check_history(world, model)
+        let mut violations = recorder.check_history(world, model);
+        violations.extend(etcd_model.as_ref().and_then(|it| it.check()));
+        violations
     }
 }
 
@@ -218,6 +226,10 @@ impl Client {
                 .await;
             if let Some(generator) = &mut self.generator {
                 generator.step().await;
+                continue;
+            }
+            if let Some(model) = self.shared.etcd_model.as_ref().filter(|_| self.rng.percent(70)) {
+                model.step(&mut self.rng).await;
                 continue;
             }
             match self.shared.recorder.workload() {

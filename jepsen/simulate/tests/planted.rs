@@ -98,6 +98,8 @@ searches! {
     watch_misses_snapshot: FeedOverSnapshot in "network watches nodes=3 clients=8 purge-entries=4 kept-entries=1 flush-millis=100" if has!(Fault::Isolate(_)) => "watches: lost",
     tentative_after_commit: WatchCommittedAsTentative in "calm await clients=8 seconds=3 pause-millis=20 small-watch-buffers=1" => "tentative after it was committed",
     etcd_revision_not_stored: ForgetRevisions in "crashes etcd" => "was acknowledged after",
+    etcd_txn_reads_early: ReadBeforeApplied in "network etcd" => "etcd: wrong response",
+    etcd_watch_skips_history: WatchSkipsHistory in "etcd" => "differs from the log",
     model_context_ignored: LogIgnoresContexts in "network model" => "no write can have replaced it",
     model_sibling_dropped: LatestSibling in "network eventual-model" => "eventual-model: partial",
     model_batch_half_applied: HalfBatches in "network strong-model" => "strong-model: vanished",

@@ -69,7 +69,7 @@ pub enum Workload {
     Cache,
     /// Siblings of about the maximum value size.
     LargeValues,
-    /// Like `Registers`, through etcd's API.
+    /// Registers, transactions, watches, leases and compaction, through etcd's API.
     Etcd,
     /// Sequential puts to several ranges, which concurrent scans must see in order.
     Sequential,
