@@ -12,31 +12,56 @@ use super::{FAULT_TIME, Injector, Route, remember};
 use crate::application::call::{Call, WriteId};
 use crate::application::coverage::{Aim, RunPlan};
 use crate::application::fault::Trial;
+use crate::application::history::Key;
 use crate::application::testbed::Testbed;
 
-const DELAY_MIN: Duration = Duration::from_millis(200);
+const DELAY_MIN: Duration = Duration::from_millis(300);
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Delays writes, and watches that follow a read, which widens the races with other clients.
 pub(super) struct SlowWrites {
     testbed: Arc<Testbed>,
-    random: Mutex<Random>,
+    state: Mutex<Delays>,
+}
+
+struct Delays {
+    random: Random,
+    /// The keys and prefixes of the delayed requests, and when those proceed.
+    held: Vec<(Key, Instant)>,
 }
 
 impl SlowWrites {
     pub(super) fn new(plan: &RunPlan, testbed: Arc<Testbed>) -> Self {
-        Self { testbed, random: Mutex::new(plan.random.clone()) }
+        Self {
+            testbed,
+            state: Mutex::new(Delays { random: plan.random.clone(), held: Vec::new() }),
+        }
+    }
+
+    /// When a call may proceed. `None` if it should overtake another, because two delays would cancel each other.
+    fn delay_of(&self, call: &Call) -> Option<Instant> {
+        let Delays { random, held } = &mut *self.state.lock().expect("lock is not poisoned");
+        let (key, now) = (Key::new(call.keyspace(), call.key()), Instant::now());
+        held.retain(|(_, until)| *until > now);
+        if call.writes_keys() && held.iter().any(|(other, _)| other.is_prefix_of(&key)) {
+            return None;
+        }
+        let until = now + random.between(DELAY_MIN, DELAY_MAX);
+        held.push((key, until));
+        Some(until)
     }
 }
 
 #[async_trait]
 impl Injector for SlowWrites {
-    async fn route(&self, _call: &Call, aim: &Aim) -> Route {
+    async fn route(&self, call: &Call, aim: &Aim) -> Route {
         if !aim.is_target {
             return Route::to(self.testbed.leader);
         }
-        let delay = self.random.lock().expect("lock is not poisoned").between(DELAY_MIN, DELAY_MAX);
-        self.testbed.hold_until(Instant::now() + delay).await;
+        let Some(until) = self.delay_of(call) else {
+            return Route::affected(self.testbed.leader, "overtakes a delayed request");
+        };
+        self.testbed.hold_until(until).await;
         Route::affected(self.testbed.leader, "delayed")
     }
 }

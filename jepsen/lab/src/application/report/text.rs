@@ -138,7 +138,7 @@ impl Report {
         if self.has_failed() || left == 0 {
             run
         } else {
-            format!("{run}  ({left} pairs of pattern and fault left)")
+            format!("{run}  (pairs of pattern and fault left: {left})")
         }
     }
 
