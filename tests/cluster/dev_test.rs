@@ -1,20 +1,32 @@
 //! `quorate dev test`, with shell scripts as applications. `clients/conformance` runs it with the client libraries.
 
+use std::path::Path;
+
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cli::{BINARY, Cli};
 
-/// Tests a script in which `$Q` is the CLI, and asserts the exit code. Returns the results and the HTML page.
+fn cli_in(dir: &Path) -> Cli {
+    let keys = dir.join("secret-keys");
+    std::fs::write(&keys, "a2tra2tra2tra2tra2tra2tra2tra2tra2tra2tra2s=\n").unwrap();
+    Cli::default().in_dir(dir).env("Q", BINARY).env("QUORATE_SECRET_KEYS", keys)
+}
+
+/// Tests a script in which `$Q` is the CLI, and asserts the exit code. Returns the results, and the HTML page followed by
+/// the JUnit file.
 async fn test(code: i32, flags: &str, script: &str) -> (Value, String) {
     let dir = TempDir::new().unwrap();
-    let keys = dir.path().join("secret-keys");
-    std::fs::write(&keys, "a2tra2tra2tra2tra2tra2tra2tra2tra2tra2tra2s=\n").unwrap();
-    let cli = Cli::default().in_dir(dir.path()).env("Q", BINARY).env("QUORATE_SECRET_KEYS", keys);
     let mut arguments = vec!["dev", "test", "--output=json"];
     arguments.extend(flags.split_whitespace().chain(["--", "sh", "-ec", script]));
-    let results = cli.expect(code, &arguments[..]).await.json();
-    (results, std::fs::read_to_string(dir.path().join("quorate-test/report.html")).unwrap())
+    let results = cli_in(dir.path()).expect(code, &arguments[..]).await.json();
+    let read = |name| std::fs::read_to_string(dir.path().join("quorate-test").join(name)).unwrap();
+    (results, read("report.html") + &read("junit.xml"))
+}
+
+/// The requests of a timeline.
+fn requests(timeline: &Value) -> Vec<&str> {
+    timeline.as_array().unwrap().iter().map(|step| step["request"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
@@ -53,12 +65,61 @@ async fn command_that_meets_no_fault_does_not_pass() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
+async fn missing_coverage_is_named_and_fails_only_if_required() {
+    let (flags, script) = ("--fault slow-writes,kill --runs 1", "$Q put a/1 v");
+    let (results, _) = test(0, flags, script).await;
+    let uncovered = serde_json::json!([{"pattern": "put a/*", "faults": ["kill"]}]);
+    assert_eq!(results["coverage"]["uncovered"], uncovered, "{results}");
+    let (_, files) = test(1, &format!("{flags} --require-coverage"), script).await;
+    assert!(files.contains(">put a/*: kill</failure>"), "{files}");
+}
+
+#[tokio::test]
+async fn exempt_prefix_is_not_denied() {
+    let script = "for value in a b; do $Q put cache/k $value --level eventual:one; done";
+    let flags = "--fault split-brain --deny unmerged-siblings --exempt unmerged-siblings=cache/";
+    let (results, _) = test(0, flags, script).await;
+    assert_eq!(results["findings"][0]["kind"], "unmerged-siblings", "{results}");
+}
+
+#[tokio::test]
+async fn failure_without_a_finding_shows_its_requests_and_output() {
+    let script = r#"[ -z "$($Q scan '')" ]; $Q put a/1 v; $Q scan a/; echo "<the end>"; false"#;
+    let (results, files) = test(1, "", script).await;
+    assert_eq!(requests(&results["requests_around_failure"]), ["scan", "put a/1 = v", "scan a/"]);
+    assert_eq!(files.matches("\n&lt;the end&gt;").count(), 2, "{files}");
+}
+
+#[tokio::test]
+async fn signal_reaches_the_command_while_its_cluster_runs() {
+    let dir = TempDir::new().unwrap();
+    let script = "trap '$Q put k v && touch cleaned; exit' INT; kill -INT $PPID; while :; do sleep 0.1; done";
+    cli_in(dir.path()).expect(2, &["dev", "test", "--", "sh", "-c", script][..]).await;
+    assert!(dir.path().join("cleaned").exists());
+}
+
+#[tokio::test]
+#[ignore = "needs curl"]
+async fn etcd_client_gets_a_stale_read_and_a_remedy_in_its_api() {
+    // The key is `k`, and the values are `1` and `2`.
+    let script = r#"call() { curl -sf "$ETCDCTL_ENDPOINTS/v3/kv/$1" -d "{\"key\": \"aw==\", $2}"; }
+        call put '"value": "MQ=="'; call put '"value": "Mg=="'
+        call range '"serializable": true' | grep Mg=="#;
+    let (results, _) = test(1, "--fault lag", script).await;
+    let finding = &results["findings"][0];
+    assert_eq!(requests(&finding["timeline"]), ["put k = 1", "put k = 2", "range k"], "{results}");
+    assert!(finding["remedy"].as_str().unwrap().contains("`serializable`"), "{finding}");
+    let probe = &results["probes"][0];
+    assert_eq!((&probe["level"], &probe["served"]), (&"linearizable".into(), &probe["sent"]));
+}
+
+#[tokio::test]
+#[ignore = "extended: real time"]
 async fn secrets_are_masked() {
     let script = "$Q config secret mark db/; for n in 1 2; do $Q put db/password hunter$n; done
-        $Q get db/password --level stale";
+        $Q get db/password --level stale; echo hunter$n";
     let (results, page) = test(1, "--fault lag --deny stale-read", script).await;
     let timeline = results["findings"][0]["timeline"].to_string();
     assert!(timeline.contains("(secret)") && !timeline.contains("hunter"), "{results}");
-    assert!(!page.contains("hunter1"), "{page}");
+    assert!(!page.contains("hunter"), "{page}");
 }
