@@ -148,7 +148,7 @@ impl Attempts {
         } else {
             table.outage_at = Some(tokio::time::Instant::now());
         }
-        if may_shrink && table.outage_at.is_none_or(|at| at.elapsed() > RETENTION) {
+        if may_shrink && are_all_reachable {
             table.shrink();
         }
         let (unsaved, obsolete) = (std::mem::take(&mut table.unsaved), table.obsolete_index());

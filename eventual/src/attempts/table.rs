@@ -5,7 +5,7 @@
 //!
 //! A full table drops attempts early, and records up to when. A retry from before then has an unknown outcome. An
 //! unreachable node cannot report that, and may hold a retry that has yet to meet its first attempt. So the memory budget
-//! applies only once all nodes have been reachable for [`RETENTION`].
+//! applies only while all nodes are reachable, and spares the attempts from before the end of a recent outage.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -280,13 +280,17 @@ impl AttemptTable {
         }
     }
 
-    /// Drops the oldest attempts from memory until the table is within its budget.
+    /// Drops the oldest attempts from memory until the table is within its budget, except those of a recent outage.
     pub(super) fn shrink(&mut self) {
+        let outage_at = self.outage_at.filter(|at| at.elapsed() <= RETENTION);
         for next in 1..self.generations.len() {
             if self.generation_bytes() <= self.max_bytes {
                 return;
             }
             let oldest = &mut self.generations[next - 1];
+            if outage_at.is_some_and(|at| oldest.started <= at) {
+                continue;
+            }
             oldest.dropped += std::mem::take(&mut oldest.attempts).len();
             self.dropped_until = self.dropped_until.max(Some(self.generations[next].started));
         }
@@ -369,6 +373,20 @@ mod tests {
             assert!(table.has_dropped_within(age) || table.find(WriteTag::new(tag)).len() == 1);
         }
         assert!(!table.has_dropped_within(Duration::from_millis(WRITES / 4)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_attempts_of_an_outage_outlast_it_whatever_the_budget() {
+        let mut table = AttemptTable::new(MemoryLimit::new(1 << 20));
+        for tag in 1..=2_000 {
+            table.record(None, WriteTag::new(tag), KnownAttempt::of_value(dot(3), false));
+        }
+        table.outage_at = Some(Instant::now());
+        table.shrink();
+        assert_eq!(table.find(WriteTag::new(1)).len(), 1);
+        tokio::time::advance(RETENTION + Duration::from_secs(1)).await;
+        table.shrink();
+        assert!(table.bytes() <= table.max_bytes);
     }
 
     #[tokio::test(start_paused = true)]
