@@ -173,8 +173,9 @@ mod tests {
     fn each_recovery_starts_a_new_history() {
         let older = recover(&upgraded(), 2, false).unwrap();
         assert!(older.keyspaces()[0].recovered_at().is_none(), "older nodes would ignore it");
-        let current =
-            with_version_raised(&upgraded(), |_| Some(crate::version::HISTORY_START_VERSION));
+        let current = with_version_raised(&upgraded(), |_| {
+            Some(crate::catalog::version::HISTORY_START_VERSION)
+        });
         let before = CatalogView::new(current.unwrap()).unwrap();
         let once = recover(before.wire(), 2, false).unwrap();
         let twice = recover(once.wire(), 2, false).unwrap();

@@ -23,8 +23,8 @@ use crate::cli::verify::jepsen::{Interrupts, exit_for, lab_error};
   quorate dev test --require-coverage --deny lost-update,unfenced-write -- node --test
 
 The command runs once without faults, and then until each of its access patterns has met each fault
-that can affect it, or a run fails. Each run gets a new, empty cluster. QUORATE_ENDPOINTS has its gRPC
-address, QUORATE_HTTP its HTTP URL, and ETCDCTL_ENDPOINTS its address for etcd's clients.
+that can affect it, or a run fails. Each run gets a new, empty cluster. QUORATE_ENDPOINTS has its
+gRPC address, QUORATE_HTTP its HTTP URL, and ETCDCTL_ENDPOINTS its address for etcd's clients.
 
 Exit codes: 0 passed, 1 the command failed, a denied finding occurred or required coverage is missing,
 2 no request met a fault.")]
