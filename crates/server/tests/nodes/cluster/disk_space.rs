@@ -160,7 +160,12 @@ fn delete_during_snapshot(is_lost: fn(&Body) -> bool) {
             let _ = write(number).await;
             sleep(Duration::from_millis(50)).await;
         }
-        assert!(world.nodes[leader].is_disk_full(node_id(leader)));
+        // The other follower's disk may have become full first.
+        world.disks[leader].leave_free(8 * MIB);
+        eventually("the leader's disk is full", || {
+            world.nodes[leader].is_disk_full(node_id(leader))
+        })
+        .await;
 
         world.network.heal();
         world.network.lose_matching(node_id(lagging), is_lost, Duration::from_secs(600));
