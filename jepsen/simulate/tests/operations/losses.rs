@@ -5,7 +5,7 @@
 //! with an alarm. Revisions must keep increasing, and older tokens must be rejected.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use quorate_proto::v1;
 use quorate_simulate::{node_index, wait_until};
 use quorate_storage::disk::SimDisk;
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
-use quorate_types::{KeyspaceOptions, Reason};
+use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -67,7 +67,7 @@ pub fn run_seed(seed: u64, bugs: Bugs) -> Outcome {
         for _ in 0..=losses.run.below(ROUNDS_MAX) {
             Box::pin(losses.round()).await?;
         }
-        Ok(())
+        Box::pin(losses.relink()).await
     })
 }
 
@@ -76,6 +76,19 @@ fn expect_rejection<T>(what: &str, result: Result<T, ClientError>, reason: Reaso
         Some(error) if error.reason() == Some(reason) => Ok(()),
         other => Err(format!("an old {what} is not rejected: {other:?}")),
     }
+}
+
+async fn create_link(run: &Run, role: Role) -> Verdict {
+    let runner = role.runner();
+    let request = v1::CreateLinkRequest {
+        name: NAME.to_owned(),
+        keyspace: NAME.to_owned(),
+        endpoints: run.clusters[runner.peer().cluster].wan_endpoints(),
+        overwrite: role == Role::Source,
+        force: false,
+    };
+    run.admin(runner).create_link(request).await.or_violation("link")?;
+    run.clusters[runner.cluster].await_catalog().await
 }
 
 impl<'a> Losses<'a> {
@@ -88,16 +101,15 @@ impl<'a> Losses<'a> {
             [Role::Source, Role::Copy, Role::Peer(run.pick(&[EAST, WEST]))][seed as usize % 3];
         let written = if role == Role::Copy { WEST } else { EAST };
         let options = KeyspaceOptions {
-            mode: if matches!(role, Role::Peer(_)) { "mixed" } else { "strong" }.parse().unwrap(),
+            mode: if matches!(role, Role::Peer(_)) { Mode::Mixed } else { Mode::Strong },
             partitioning: run.pick(&["ordered", "hash(2)"]).parse().unwrap(),
             replication: 1,
             history: Duration::from_secs(86_400),
             ..KeyspaceOptions::default()
         };
         run.log(format!("{role:?} {}", options.partitioning));
-        for target in [EAST, WEST]
-            .into_iter()
-            .filter(|it| *it == written || options.mode.to_string() == "mixed")
+        for target in
+            [EAST, WEST].into_iter().filter(|it| *it == written || options.mode == Mode::Mixed)
         {
             let options = KeyspaceOptions {
                 replication: if target == EAST { 3 } else { 1 },
@@ -106,15 +118,7 @@ impl<'a> Losses<'a> {
             run.admin(target).create_keyspace(NAME, &options).await.or_violation("create")?;
             run.clusters[target.cluster].await_catalog().await?;
         }
-        let runner = role.runner();
-        let request = v1::CreateLinkRequest {
-            name: NAME.to_owned(),
-            keyspace: NAME.to_owned(),
-            endpoints: run.clusters[runner.peer().cluster].wan_endpoints(),
-            ..v1::CreateLinkRequest::default()
-        };
-        run.admin(runner).create_link(request).await.or_violation("link")?;
-        run.clusters[runner.cluster].await_catalog().await?;
+        create_link(run, role).await?;
         if run.one_in(2) {
             run.toggle_follower(EAST.cluster).await?;
         }
@@ -247,6 +251,33 @@ impl<'a> Losses<'a> {
                 return Err(format!("the copy differs from its source: {progress:?}"));
             }
             sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Replaces a link that has stopped. A bidirectional one brings back the keys that only the west still has.
+    async fn relink(&mut self) -> Verdict {
+        if self.role == Role::Copy {
+            return Ok(());
+        }
+        let _paused = self.puts.lock().await;
+        let mut expected = BTreeSet::from_iter(self.read(EAST).await?.into_keys());
+        let promote = self.role == Role::Source;
+        if !promote {
+            expected.extend(self.read(WEST).await?.into_keys());
+        }
+        let request = v1::DropLinkRequest { name: NAME.to_owned(), promote, force: false };
+        self.run.admin(self.role.runner()).drop_link(request).await.or_violation("end the link")?;
+        self.run.clusters[self.role.runner().cluster].await_catalog().await?;
+        create_link(self.run, self.role).await?;
+        let deadline = Instant::now() + TIMEOUT;
+        for target in [EAST, WEST] {
+            while !self.read(target).await?.keys().eq(&expected) {
+                if Instant::now() > deadline {
+                    return Err(format!("{target} does not converge through a new link"));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
         }
         Ok(())
     }

@@ -86,8 +86,8 @@ async fn follow(
         } else {
             client.watch(options).await?
         };
-        let patience = if is_feed { FEED_PERIOD } else { Duration::from_secs(86_400) };
-        let until = Instant::now() + patience;
+        let duration = if is_feed { FEED_PERIOD } else { Duration::from_secs(86_400) };
+        let until = Instant::now() + duration;
         while let Ok(batch) = timeout_at(until, watch.next_batch()).await {
             for event in batch?.events {
                 let (key, mut cache) = (event.entry.key, cache.borrow_mut());

@@ -6,10 +6,11 @@ use futures::TryStreamExt;
 use futures::future::try_join_all;
 use quorate_client::{Entry, ScanOptions, WriteOptions};
 use quorate_proto::v1;
+use quorate_types::Reason;
 use tokio::time::sleep;
 
 use crate::run::{POLL_INTERVAL, Run, Target, Verdict, run_steps};
-use crate::writes::all_replicas;
+use crate::writes::{KEYS, all_replicas};
 
 const EAST: Target = Target { cluster: 0, name: "carts" };
 const WEST: Target = Target { cluster: 1, ..EAST };
@@ -98,6 +99,24 @@ fn continuous_backup_gets_digests_of_later_passes() {
             }
         }
         Err("no digest covers the key".to_owned())
+    });
+}
+
+/// Each replacement of the cluster gives the keyspace the same ID.
+#[test]
+fn restore_rejects_older_page_tokens() {
+    scenario(1, async |run| {
+        run.replace_cluster(EAST.cluster).await?;
+        run.mix.keys = KEYS.to_vec();
+        while run.model[&EAST].contents.len() < 3 {
+            run.write(EAST).await?;
+        }
+        let mut options = ScanOptions { limit: 1, ..ScanOptions::default() };
+        options.page_token = run.client(EAST).scan(options.clone()).await.unwrap().next_page_token;
+        run.replace_cluster(EAST.cluster).await?;
+        let error = run.client(EAST).scan(options).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::PageTokenMismatch));
+        Ok(())
     });
 }
 
