@@ -19,6 +19,7 @@ use crate::server::http::serve_port;
 use crate::server::port::{HttpVersions, PortService};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const TIMEOUT: Duration = Duration::from_secs(30);
 const ADDRESS_LIST: &str = "10.0.0.1:2379,10.0.0.2:2379";
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -87,7 +88,9 @@ fn connection(calls: &[Call], authority: &str) -> Vec<u8> {
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, future).await }).unwrap()
 }
 
 /// Passes `input` through a filter, in reads of at most `read_bytes`.
@@ -107,13 +110,16 @@ async fn filter(input: &[u8], read_bytes: usize) -> (io::Result<Vec<u8>>, bool) 
 async fn served(bytes: &[u8], count: usize) -> Vec<(HeaderMap, Vec<u8>)> {
     let (mut client, server) = duplex(1 << 20);
     client.write_all(bytes).await.unwrap();
-    client.shutdown().await.unwrap();
     let mut server = h2::server::handshake(server).await.unwrap();
-    let mut calls = Vec::new();
+    let (mut requests, mut calls) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        let (request, _sender) = server.accept().await.unwrap().unwrap();
+        requests.push(server.accept().await.unwrap().unwrap());
+    }
+    tokio::spawn(async move { server.accept().await.is_some() });
+    for (request, _sender) in requests {
         let (head, mut body) = request.into_parts();
-        calls.push((head.headers, body.data().await.unwrap().unwrap().to_vec()));
+        let body = body.data().await.transpose().unwrap().unwrap_or_default();
+        calls.push((head.headers, body.to_vec()));
     }
     calls
 }
@@ -204,6 +210,6 @@ async fn a_port_serves_a_call_with_an_address_list() {
     tokio::spawn(serve_port(service, listener.into(), Box::pin(std::future::pending())));
     let call = Call { frames: 1, ..Call::default() };
     client.write_all(&connection(&[call], "#initially=[http://a:2379]")).await.unwrap();
-    let path = tokio::time::timeout(Duration::from_secs(30), calls.recv()).await;
+    let path = tokio::time::timeout(TIMEOUT, calls.recv()).await;
     assert_eq!(path.unwrap().unwrap(), "/a");
 }
