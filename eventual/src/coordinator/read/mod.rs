@@ -6,6 +6,7 @@
 //! in Terry et al. ("Session guarantees for weakly consistent replicated data", 1994). Not here: writes
 //! (`coordinator`) and scans (`scan`).
 
+mod estimates;
 pub(crate) mod fetches;
 mod latency;
 pub(super) mod log_reads;
@@ -29,10 +30,10 @@ use quorate_types::{Copies, NodeId, RangeId, invariant, probe};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::coordinator::read::estimates::Estimates;
 use crate::coordinator::read::fetches::{FETCH_TIMEOUT, FetchQueues};
 use crate::coordinator::read::latency::Latencies;
 use crate::coordinator::read::log_reads::LogRead;
-use crate::coordinator::staleness::estimates::Estimates;
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
 use crate::dependencies::{PeerFailure, RangePlacement};
 use crate::error::EventualError;

@@ -5,16 +5,12 @@
 //! counts how often no responding replica has the write. The model has no lost messages, so there is no
 //! estimate while replication fails or is overdue. Not here: how a level uses the estimate.
 
-pub(super) mod estimates;
 pub(crate) mod replication_stats;
 
 use std::time::Duration;
 
 use quorate_types::NodeId;
 use quorate_types::planted::{Bug, is_planted};
-
-use crate::coordinator::read::Reader;
-use crate::quorum::Holders;
 
 pub use crate::coordinator::staleness::replication_stats::Unacknowledged;
 
@@ -40,23 +36,6 @@ pub struct ReplicaMeasurements {
     pub copies: Vec<Duration>,
     /// The copies that it has not acknowledged.
     pub unacknowledged: Unacknowledged,
-}
-
-impl Reader {
-    /// Measurements of a range's primaries, then of its stand-ins in order.
-    pub(crate) fn measurements(&self, holders: &Holders) -> Vec<ReplicaMeasurements> {
-        let all = holders.primaries.iter().map(|node| (*node, true));
-        let all = all.chain(holders.stand_ins.iter().map(|node| (*node, false)));
-        let holders = all.map(|(node, is_primary)| ReplicaMeasurements {
-            node,
-            is_primary,
-            reachable: self.host.can_reach(node),
-            reads: self.latencies.recent(node),
-            copies: self.replication_stats.latencies(node),
-            unacknowledged: self.replication_stats.unacknowledged(node),
-        });
-        holders.collect()
-    }
 }
 
 /// Estimates the time after which 99.9 % of reads of `reads` replicas through `me` see a write that any

@@ -107,6 +107,9 @@ fn a_quorum_sees_and_replaces_a_write_of_half_of_the_replicas() {
         holders.retain(|it| ![first, second].map(|at| node_id(at).0).contains(it));
         assert!(holders.is_empty());
         assert_eq!(values(&world, leader, QUORUM).await, ["half"]);
+        // The responses to an append bring the leader the followers' marks.
+        world.call(leader, requests::put("data", "other", "").at(LINEARIZABLE)).await;
+        sleep(Duration::from_millis(20)).await;
         world.call(leader, requests::put("data", "k", "quorum").at(QUORUM)).await;
         sleep(2 * SETTLE).await;
         assert_eq!(values(&world, second, "eventual:all").await, ["quorum"]);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::read::Reader;
-use crate::coordinator::staleness::{from_latencies, with_unacknowledged};
+use crate::coordinator::staleness::{ReplicaMeasurements, from_latencies, with_unacknowledged};
 use crate::quorum::Holders;
 
 /// How long an estimate is cached. Computing one costs about as much as twenty reads.
@@ -53,6 +53,21 @@ impl Estimates {
 }
 
 impl Reader {
+    /// Measurements of a range's primaries, then of its stand-ins in order.
+    pub(crate) fn measurements(&self, holders: &Holders) -> Vec<ReplicaMeasurements> {
+        let all = holders.primaries.iter().map(|node| (*node, true));
+        let all = all.chain(holders.stand_ins.iter().map(|node| (*node, false)));
+        let holders = all.map(|(node, is_primary)| ReplicaMeasurements {
+            node,
+            is_primary,
+            reachable: self.host.can_reach(node),
+            reads: self.latencies.recent(node),
+            copies: self.replication_stats.latencies(node),
+            unacknowledged: self.replication_stats.unacknowledged(node),
+        });
+        holders.collect()
+    }
+
     /// Estimates the time after which 99.9 % of reads of `reads` replicas through this node see a write that
     /// was acknowledged with one copy. `None` as in [`crate::coordinator::staleness::visible_after`]. Unreachable
     /// primaries and unacknowledged copies are checked on every call; only the part that depends on latencies
