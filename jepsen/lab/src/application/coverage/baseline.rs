@@ -112,10 +112,17 @@ impl Baseline {
     }
 
     /// The scenarios that a key of a later run has played. Faults add requests, so the scenario of its counterpart counts
-    /// if none of its operations is missing.
+    /// if none of its requests is missing, and no other kind of write has succeeded.
     pub(super) fn scenarios_of(&self, key: &KeyTrace, counterpart: Option<usize>) -> Vec<usize> {
         let is_played = |index: &usize| {
-            self.trace.keys[*index].outline().iter().all(|(it, _)| key.usage(it).is_some())
+            let expected = &self.trace.keys[*index];
+            let is_present =
+                |(operation, writes)| key.usage(operation).is_some_and(|it| it.requests >= writes);
+            expected.outline().into_iter().all(is_present)
+                && key
+                    .usages
+                    .iter()
+                    .all(|it| it.writes == 0 || expected.usage(&it.operation).is_some())
         };
         let expected = counterpart.filter(is_played).map(|index| self.key_scenarios[index]);
         expected.into_iter().chain(self.scenarios.get(&self.describe(key)).copied()).collect()
