@@ -12,7 +12,7 @@ use crate::application::history::{Exchange, Key};
 use crate::application::locks::Locks;
 
 /// Once faults have added this much time to a run, they hit only the keys that coverage requires.
-const EXTRA_TIME_MAX: Duration = Duration::from_secs(75);
+const EXTRA_TIME_MAX: Duration = Duration::from_secs(60);
 /// Once they have added this much, the remaining keys are left to further runs.
 const ADDED_TIME_MAX: Duration = Duration::from_secs(180);
 /// Long faults are paced by a token bucket of this size, so that no single test spends all its time in them.
@@ -63,6 +63,8 @@ pub(in crate::application) struct Aim {
     pub(in crate::application) is_target: bool,
     /// Whether the fault should hit a request for one of its keys, perhaps a later one.
     pub(in crate::application) is_key_target: bool,
+    /// Whether coverage requires that.
+    pub(in crate::application) is_key_required: bool,
     /// The keys that it counts for.
     pub(in crate::application) keys: Vec<Key>,
     visits: Vec<Visit>,
@@ -130,6 +132,7 @@ impl Tracker {
             for visit in visits.iter().filter(|_| is_in_time) {
                 let priority = self.key_priority(&targets, visit);
                 aim.is_key_target |= priority.is_some_and(|it| self.has_time(it));
+                aim.is_key_required |= priority == Some(Priority::Required);
                 let priority = self.priority(&mut targets, visit);
                 let is_allowed = priority.is_some_and(|it| self.has_time(it))
                     && (!targets.trial.is_long() || self.has_tokens(now));

@@ -66,7 +66,9 @@ impl Lag {
             let lacks_value = earlier
                 .iter()
                 .any(|it| it.partition == state.partitions && it.count <= CATCH_UPS_MAX);
-            if lacks_value || !testbed.prolong(FAULT_TIME, PARTITION_AGE_MAX).await {
+            // Catching up is slow, and the other variant does it for all keys.
+            let needs_value = aim.is_key_required || !self.shows_absence;
+            if lacks_value && needs_value || !testbed.prolong(FAULT_TIME, PARTITION_AGE_MAX).await {
                 testbed.heal().await;
                 // Eventual writes have no position in the log to wait for.
                 sleep(CATCH_UP_TIME).await;
