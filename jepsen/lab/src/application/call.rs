@@ -99,6 +99,11 @@ impl Reply {
         if let Self::Served(_, level) = self { *level } else { None }
     }
 
+    /// Whether a lower rung of the ladder served the call.
+    pub(super) fn has_fallen_back(&self) -> bool {
+        matches!(self, Self::Served(response, _) if response.receipt().is_some_and(|it| it.rung > 0))
+    }
+
     /// Whether the call was served and its condition, if any, held.
     pub(super) fn has_succeeded(&self) -> bool {
         let Self::Served(response, _) = self else { return false };

@@ -88,6 +88,7 @@ pub(in crate::application) struct Trace {
     /// When a request last needed all replicas, which ends any lag.
     pub(super) converged_at: Option<Duration>,
     default_levels: HashMap<String, Level>,
+    has_fallen_back: bool,
 }
 
 fn push_recent<T>(recent: &mut VecDeque<T>, item: T) {
@@ -98,7 +99,8 @@ fn push_recent<T>(recent: &mut VecDeque<T>, item: T) {
 impl Trace {
     /// Notes a call that arrives at `now`. Returns no visit for a call that libraries send on timers.
     pub(super) fn begin(&mut self, call: &Call, locks: &Locks, now: Duration) -> Vec<Visit> {
-        if call.is_housekeeping() || locks.is_checked_by(call) {
+        let is_probe = self.has_fallen_back && call.may_be_probe();
+        if is_probe || call.is_housekeeping() || locks.is_checked_by(call) {
             return Vec::new();
         }
         if call.needs_all_replicas() {
@@ -204,6 +206,7 @@ impl Trace {
 
     /// Notes the result of a call.
     pub(super) fn end(&mut self, call: &Call, visits: &[Visit], reply: &Reply, is_delivered: bool) {
+        self.has_fallen_back |= reply.has_fallen_back();
         if let (None, Some(level)) = (&call.ladder, reply.level()) {
             self.default_levels.insert(call.keyspace().to_owned(), level);
         }

@@ -231,7 +231,7 @@ impl History {
         let (calls, client_id) = self.sources.entry(call.source).or_default();
         (*calls, *client_id) = (*calls + 1, client_id.or(call.write_id.map(|(client, _)| client)));
         let receipt = response.and_then(|it| it.receipt());
-        self.has_fallen_back |= receipt.is_some_and(|it| it.rung > 0);
+        self.has_fallen_back |= reply.has_fallen_back();
         if let (None, Some(level)) = (&call.ladder, reply.level()) {
             self.default_levels.insert(call.keyspace().to_owned(), level);
         }
@@ -251,7 +251,7 @@ impl History {
                 end: exchange.end,
                 level: level.clone(),
                 served_level: reply.level(),
-                fell_back: receipt.is_some_and(|it| it.rung > 0),
+                fell_back: reply.has_fallen_back(),
                 revision: receipt.map_or(0, |it| it.revision),
                 outcome: if is_applied && response.is_some() {
                     Outcome::Done
