@@ -18,6 +18,7 @@ use quorate_server::allowlist::{AllowedHost, AllowedOrigin, Allowlist};
 use quorate_server::jwt_keys::{self, JwtSource};
 use quorate_server::memory::{MEMORY_MIN_BYTES, MemoryBudgets};
 use quorate_server::server::{PeerOptions, ServerOptions};
+use quorate_types::memory::MemoryLimit;
 use quorate_types::{chain, format_duration, parse_duration};
 use tracing_subscriber::EnvFilter;
 
@@ -408,6 +409,9 @@ fn memory_budgets(
         return Err(CliError::usage(format!("--memory-max-bytes {bytes} is too low"), hint));
     }
     let derived = MemoryBudgets::new(limit_bytes);
+    if derived.limit != MemoryLimit::default() {
+        quorate_allocator::return_memory_promptly();
+    }
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     Ok(MemoryBudgets {
         engine_bytes: engine_bytes.map_or(derived.engine_bytes, size),
