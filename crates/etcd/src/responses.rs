@@ -13,8 +13,8 @@ use tonic::Status;
 use super::admission::to_etcd_status;
 use super::{EtcdStore, errors};
 
-/// Maximum bytes of rows that one read holds. A `RangeStream` in key order has no such limit.
-const RANGE_MAX_BYTES: usize = 512 << 20;
+/// One read may hold this many times the node's budget for responses. A `RangeStream` in key order has no such limit.
+const RANGE_MAX_BUDGETS: usize = 2;
 /// The response to an applied change is never dropped for load up to this size: one previous value.
 const APPLIED_MAX_BYTES: usize = 2 << 20;
 
@@ -22,14 +22,15 @@ const APPLIED_MAX_BYTES: usize = 2 << 20;
 ///
 /// # Errors
 ///
-/// `OUT_OF_RANGE` above [`RANGE_MAX_BYTES`]; "too many requests" if other responses use the memory.
+/// `OUT_OF_RANGE` above [`RANGE_MAX_BUDGETS`]; "too many requests" if other responses use the memory.
 pub(super) fn reserve_range_memory(
     assembling: &mut AssemblyReservation,
     held_bytes: usize,
 ) -> Result<(), Status> {
-    if held_bytes > RANGE_MAX_BYTES {
+    let max_bytes = assembling.budget_bytes().saturating_mul(RANGE_MAX_BUDGETS);
+    if held_bytes > max_bytes {
         return Err(Status::out_of_range(format!(
-            "etcdserver: the response exceeds the limit of {RANGE_MAX_BYTES} bytes; read the range in pages with a limit, or use RangeStream"
+            "etcdserver: the response exceeds the limit of {max_bytes} bytes; read the range in pages with a limit, or use RangeStream"
         )));
     }
     assembling.resize(held_bytes).map_err(to_etcd_status)

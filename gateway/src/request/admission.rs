@@ -102,6 +102,11 @@ pub struct AssemblyReservation {
 }
 
 impl AssemblyReservation {
+    /// The node's limit for all responses that are being assembled.
+    pub fn budget_bytes(&self) -> usize {
+        self.max_bytes
+    }
+
     /// Records that the response now holds `bytes`. One that holds more than all others together
     /// always passes, so that concurrent large responses cannot all fail.
     ///
