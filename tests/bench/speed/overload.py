@@ -31,7 +31,7 @@ CAPACITY_SECONDS = 6
 IN_FLIGHT_SECONDS = 5.5
 GOAL_LOAD, GOAL_SERVED = 1.5, 0.6
 
-# Offers puts at a rate, or as fast as they are served if that is 0, for some seconds. Returns the served rate.
+# Offers puts for some seconds, at a rate or, if that is 0, as fast as possible. Returns the served rate.
 Load = Callable[[float, int], float]
 
 
@@ -39,7 +39,12 @@ def pipeline_load(cluster: Cluster) -> Load:
     def run(rate: float, seconds: int) -> float:
         options = ["--workload", "put", "--keys", "1000", "--depth", str(DEPTH), "--warmup", "0s"]
         if rate:
-            options += ["--rate", f"{rate:.0f}", "--clients", str(math.ceil(rate * IN_FLIGHT_SECONDS / DEPTH))]
+            options += [
+                "--rate",
+                f"{rate:.0f}",
+                "--clients",
+                str(math.ceil(rate * IN_FLIGHT_SECONDS / DEPTH)),
+            ]
         command = cluster.command("bench", *options, "--duration", f"{seconds}s")
         report = subprocess.run(command, capture_output=True, check=False).stdout
         # There is no report if nothing succeeds.
@@ -85,7 +90,8 @@ def measure_quorate(
             before = leader_changes(cluster)
             shares = measure(api, load, cluster.pids, loads, seconds)
             is_held = lock.poll() is None
-        print(f"{api}: lock {'held' if is_held else 'LOST'}, {leader_changes(cluster) - before:g} leader changes")
+        changes = leader_changes(cluster) - before
+        print(f"{api}: lock {'held' if is_held else 'LOST'}, {changes:g} leader changes")
         return shares, is_held
 
 
