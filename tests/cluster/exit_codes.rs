@@ -36,4 +36,12 @@ async fn only_a_failure_after_a_write_exits_with_6() {
     let output = command.spawn().unwrap().wait_with_output().await.unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("999 more failed"), "{output:?}");
+
+    // Nor does it end a command before its change.
+    std::fs::write(cluster.dir().join("app.json"), r#"{"port": 1}"#).unwrap();
+    let (_, closed) = std::io::pipe().unwrap();
+    let mut command = cluster.command("config apply app app.json --yes");
+    let status = command.current_dir(cluster.dir()).stdout(closed).status().await.unwrap();
+    assert!(status.success());
+    cluster.expect(0, "get app/port").await;
 }

@@ -11,7 +11,7 @@ pub(super) mod terminal;
 pub(super) mod typed;
 
 use std::fmt::Display;
-use std::io::{BufWriter, IsTerminal, Stdout, Write};
+use std::io::{BufWriter, ErrorKind, IsTerminal, Stdout, Write};
 use std::path::Path;
 
 use clap::ValueEnum;
@@ -63,6 +63,8 @@ pub struct Output {
     pub raw_csv: bool,
     writer: BufWriter<Box<dyn Write + Send>>,
     terminal: bool,
+    /// See [`Output::outlive_reader`].
+    outlives_reader: bool,
     /// Attached to the next JSON object.
     admin_receipt: Option<Value>,
 }
@@ -87,6 +89,7 @@ impl Output {
             raw_csv: false,
             writer: BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, writer),
             terminal,
+            outlives_reader: false,
             admin_receipt: None,
         }
     }
@@ -110,7 +113,8 @@ impl Output {
         if self.terminal {
             return self.bytes(format!("{text}\n").as_bytes());
         }
-        writeln!(self.writer, "{text}").map_err(CliError::Output)
+        let result = writeln!(self.writer, "{text}");
+        self.checked(result)
     }
 
     /// Writes one line of coloured text.
@@ -225,7 +229,8 @@ impl Output {
     ///
     /// As [`Output::line`].
     pub fn raw_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        self.writer.write_all(bytes).map_err(CliError::Output)
+        let result = self.writer.write_all(bytes);
+        self.checked(result)
     }
 
     /// Flushes buffered output.
@@ -234,7 +239,21 @@ impl Output {
     ///
     /// As [`Output::line`].
     pub fn flush(&mut self) -> Result<(), CliError> {
-        self.writer.flush().map_err(CliError::Output)
+        let result = self.writer.flush();
+        self.checked(result)
+    }
+
+    /// Discards the output once its reader has gone, instead of ending the command with success. For a command that
+    /// prints before it makes its change or knows its verdict.
+    pub fn outlive_reader(&mut self) {
+        self.outlives_reader = true;
+    }
+
+    fn checked(&self, result: std::io::Result<()>) -> Result<(), CliError> {
+        match result {
+            Err(error) if self.outlives_reader && error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            other => other.map_err(CliError::Output),
+        }
     }
 
     /// Flushes buffered output, and returns a command's result. A closed output counts as success, so it must not

@@ -26,8 +26,8 @@ The command runs once without faults, and then until each of its access patterns
 that can affect it, or a run fails. Each run gets a new, empty cluster. QUORATE_ENDPOINTS has its
 gRPC address, QUORATE_HTTP its HTTP URL, and ETCDCTL_ENDPOINTS its address for etcd's clients.
 
-Exit codes: 0 passed, 1 the command failed, a denied finding occurred or required coverage is missing,
-2 no request met a fault.")]
+Exit codes: 0 passed, 1 the command failed, a denied finding occurred or required coverage is
+missing, 2 no request met a fault.")]
 pub(super) struct TestArgs {
     /// Inject only these faults: lag, split-brain, slow-writes, stalled-holder, lost-responses, minority,
     /// partition, kill, pause
@@ -68,6 +68,7 @@ pub(super) struct TestArgs {
 }
 
 pub(super) async fn run(args: TestArgs, dir: &Path, mut output: Output) -> Result<(), CliError> {
+    output.outlive_reader();
     let program = std::env::current_exe();
     let options = TestOptions {
         command: args.command,

@@ -23,6 +23,7 @@ pub(in crate::cli) struct RepairArgs {
 
 pub(in crate::cli) async fn run(args: RepairArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
+    output.outlive_reader();
     let bar = if output.is_terminal() && !output.is_json() {
         ProgressBar::new(0)
     } else {

@@ -114,6 +114,7 @@ pub(super) async fn diff(args: DiffArgs, session: Session) -> Result<(), CliErro
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?;
     let plan = args.bundle.plan(&client, &config).await?;
+    output.outlive_reader();
     preview::print(&mut output, &plan)?;
     output.finish(if args.exit_code && !plan.is_empty() {
         Err(CliError::Reported(Exit::Condition))
@@ -166,6 +167,7 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
 
 /// Shows the plan and returns whether to apply it.
 fn confirm_plan(output: &mut Output, plan: &Plan, signed: &StepArgs) -> Result<bool, CliError> {
+    output.outlive_reader();
     // JSON output is a single object with the result. `config diff` provides the differences.
     if !output.is_json() || signed.dry_run {
         preview::print(output, plan)?;

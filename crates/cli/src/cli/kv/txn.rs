@@ -166,6 +166,7 @@ fn lease(text: &str) -> Result<LeaseId, String> {
 
 pub(in crate::cli) async fn run(args: TxnArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
+    output.outlive_reader();
     let text = input::read_file_or_stdin(&args.file, TXN_FILE_MAX_BYTES)?;
     let txn = parse(&text).map_err(|problem| {
         CliError::usage(

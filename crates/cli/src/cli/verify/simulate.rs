@@ -179,7 +179,8 @@ impl Totals {
     }
 }
 
-pub(in crate::cli) async fn run(args: &SimulateArgs, output: Output) -> Result<(), CliError> {
+pub(in crate::cli) async fn run(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
+    output.outlive_reader();
     if args.trace.is_some() && args.seeds().end - args.seeds().start > 1 {
         return Err(CliError::usage(
             "--trace requires a single seed".to_owned(),

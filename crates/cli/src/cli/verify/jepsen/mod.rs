@@ -28,7 +28,11 @@ pub(in crate::cli) enum JepsenCommand {
     CheckAdapter(adapter::CheckAdapterArgs),
 }
 
-pub(in crate::cli) async fn run(command: JepsenCommand, output: Output) -> Result<(), CliError> {
+pub(in crate::cli) async fn run(
+    command: JepsenCommand,
+    mut output: Output,
+) -> Result<(), CliError> {
+    output.outlive_reader();
     match command {
         JepsenCommand::Check(args) => check::run(&args, output),
         JepsenCommand::Run(args) => run::run(*args, output).await,
