@@ -81,7 +81,8 @@ fn decode(field: &str, text: &str) -> io::Result<Bytes> {
 /// Decodes a value of a list without `flags`. It could be any list of pairs, and a plain value such as `8080` is
 /// valid base64 too, but hardly ever that of text.
 fn decode_text(value: &str) -> io::Result<Bytes> {
-    let bytes = decode("value", value).ok().filter(|it| std::str::from_utf8(it).is_ok());
+    let is_text = |text: &str| text.chars().all(|it| !it.is_control() || "\t\n\r".contains(it));
+    let bytes = decode("value", value).ok().filter(|it| std::str::from_utf8(it).is_ok_and(is_text));
     bytes.ok_or_else(|| {
         malformed(
             "it has no `flags`, and `value` is not text in base64; for plain values, use \
@@ -100,12 +101,21 @@ struct DumpReader {
     number: u64,
     /// Whether etcd reported that the range has more keys than the dump.
     has_more: bool,
+    /// Whether a value was taken for base64 although its entry has no `flags`.
+    has_guessed: bool,
 }
 
 impl DumpReader {
     fn start(text: Text, format: Format) -> io::Result<Self> {
         let stream = JsonStream::new(text);
-        let mut reader = Self { stream, format, is_in_list: false, number: 0, has_more: false };
+        let mut reader = Self {
+            stream,
+            format,
+            is_in_list: false,
+            number: 0,
+            has_more: false,
+            has_guessed: false,
+        };
         reader.stream.expect(if format == Format::Consul { b'[' } else { b'{' })?;
         reader.is_in_list = format == Format::Consul || reader.find_etcd_list()?;
         Ok(reader)
@@ -145,6 +155,7 @@ impl DumpReader {
             Format::Consul => {
                 let ConsulEntry { key, flags, value } = self.stream.value()?;
                 let value = value.unwrap_or_default();
+                self.has_guessed |= flags.is_none() && !value.is_empty();
                 let value = match flags {
                     Some(_) => decode("value", &value)?,
                     None => decode_text(&value)?,
@@ -179,6 +190,9 @@ fn validate(text: Text, format: Format) -> io::Result<Vec<String>> {
             Format::Consul => format!("the flags of {with_metadata} key(s) are not imported"),
             Format::Etcd => format!("{with_metadata} key(s) with a lease become permanent keys"),
         });
+    }
+    if reader.has_guessed {
+        notices.push("the values are decoded from base64, as in a dump of Consul".to_owned());
     }
     if reader.has_more {
         notices.push("the file has only some keys of its range: etcdctl had a --limit".to_owned());
@@ -288,6 +302,7 @@ mod tests {
     #[test]
     fn what_is_not_imported_is_reported() {
         assert_eq!(read(CONSUL).unwrap().1, "the flags of 1 key(s) are not imported");
+        assert!(read(r#"[{"key":"a","value":"ZERO"}]"#).unwrap().1.contains("from base64"));
         let notices = read(ETCD).unwrap().1;
         assert!(notices.contains("1 key(s) with a lease") && notices.contains("--limit"));
     }
@@ -305,6 +320,7 @@ mod tests {
     fn errors_name_the_entry_and_the_cause() {
         for (content, expected) in [
             (r#"[{"key":"a","value":"text"}]"#, "entry 1: it has no `flags`"),
+            (r#"[{"key":"a","value":"TRUE"}]"#, "entry 1: it has no `flags`"),
             (r#"[{"key":"a","value":"plain text"}]"#, "`jq -c"),
             (r#"[{"key":"a","name":"dg=="}]"#, "entry 1: missing field `value`"),
             (&CONSUL.replace("/wA=", "plain text"), "entry 2: `value` is not base64"),
