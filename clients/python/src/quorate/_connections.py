@@ -181,7 +181,10 @@ class Connections:
         name = self.names[connection.index]
         target = name.target(connection.turn)
         # TLS verifies the authority, which therefore stays the name.
-        options = (*CHANNEL_OPTIONS, ("grpc.default_authority", name.authority))
+        options: tuple[Any, ...] = (*CHANNEL_OPTIONS, ("grpc.default_authority", name.authority))
+        if target == name.authority:  # gRPC resolves the name, and would always prefer the same address.
+            shuffle = '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}'
+            options += (("grpc.service_config", shuffle),)
         if connection.credentials is None:
             return self._api.insecure_channel(target, options=options)
         return self._api.secure_channel(target, connection.credentials, options=options)

@@ -50,6 +50,19 @@ class Transport:
         """Like `call`, but returns a future for `wait_any`."""
         return calls.track(lambda: self._start(connection, request, timeout))
 
+    def start_detached(self, connection: Connection, request: Any, timeout: float) -> Any:
+        """Like `start`, but the caller does not wait for the lookup of a name."""
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(self.call(connection, request, timeout))
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="quorate-replace", daemon=True).start()
+        return future
+
     def stream(self, connection: Connection, request: Any) -> Stream:
         """Opens a server stream."""
         return Stream(calls.track(lambda: self._start(connection, request, None), is_stream=True))

@@ -65,6 +65,8 @@ class Transport:
         future.add_done_callback(lambda _: future.cancelled() or future.exception())
         return future
 
+    start_detached = start
+
     async def stream(self, connection: Connection, request: Any) -> Stream:
         """Opens a server stream."""
         if self._blocking is not None:

@@ -31,9 +31,10 @@ def replace(transport: _io.Transport, failed: Connection) -> None:
             connections.adopt(candidate, instead_of=failed)
         connections.release(candidate)
 
-    # The client may have been closed meanwhile, which gRPC reports as a ValueError.
-    with contextlib.suppress(ClientError, ValueError):
-        failed.replacement = transport.start(candidate, HEALTH_REQUEST, REPLACEMENT_TIMEOUT_SECONDS)
+    # The client may have been closed meanwhile, which gRPC reports as a ValueError. No thread
+    # starts while the interpreter exits.
+    with contextlib.suppress(ClientError, ValueError, RuntimeError):
+        failed.replacement = transport.start_detached(candidate, HEALTH_REQUEST, REPLACEMENT_TIMEOUT_SECONDS)
         failed.replacement.add_done_callback(finish)
 
 
