@@ -13,7 +13,7 @@ use super::history::Key;
 /// What etcd calls the level `stale`.
 pub(super) const ETCD_STALE_LEVEL: &str = "serializable";
 /// Maximum number of keys of a batch or transaction that faults aim at.
-const KEYS_MAX: usize = 8;
+const KEYS_MAX: usize = 100;
 
 /// The interface that a program uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

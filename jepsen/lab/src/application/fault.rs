@@ -84,7 +84,7 @@ impl FaultKind {
     /// Why a command is immune to it.
     pub(super) const fn obstacle(self) -> &'static str {
         match self {
-            Self::Lag => "no read that accepts stale data follows a write",
+            Self::Lag => "no read that accepts stale data follows a write within 1.5 s",
             Self::SplitBrain => "no write accepts a minority",
             Self::StalledHolder => "no write is under a lock that another request tries",
             Self::SlowWrites | Self::LostResponses => "the command writes nothing",

@@ -16,7 +16,9 @@ enum Verdict {
 /// Escapes text, and drops the characters that XML forbids.
 fn text(raw: &str) -> String {
     escape(&raw.replace(
-        |it: char| it.is_control() && it != '\n' || matches!(it, '\u{fffe}' | '\u{ffff}'),
+        |it: char| {
+            it.is_control() && !matches!(it, '\n' | '\t') || matches!(it, '\u{fffe}' | '\u{ffff}')
+        },
         "",
     ))
 }

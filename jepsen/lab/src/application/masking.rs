@@ -1,9 +1,10 @@
-//! Masks secrets in the text that a report quotes from a command. Pure code.
+//! Masks secrets in the text that a report quotes from a command.
 //!
 //! Test frameworks shorten, escape and split the values that they print. So every fragment of a stored secret is masked,
 //! not only the whole.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::LazyLock;
 
 use quorate_client::secrets::MASK;
 
@@ -13,7 +14,7 @@ const FRAGMENT_BYTES: usize = 6;
 const SECRET_NAMES: [&str; 6] = ["SECRET", "TOKEN", "PASSWORD", "PASSWD", "CREDENTIAL", "_KEY"];
 
 /// The values of the environment variables that look secret, except for short ones and paths.
-pub(super) fn secret_variables(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
+fn secret_variables(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
     let is_secret = |(name, value): &(String, String)| {
         let name = name.to_ascii_uppercase();
         SECRET_NAMES.iter().any(|part| name.contains(part))
@@ -21,6 +22,16 @@ pub(super) fn secret_variables(variables: impl Iterator<Item = (String, String)>
             && !value.starts_with('/')
     };
     variables.filter(is_secret).map(|(_, value)| value).collect()
+}
+
+/// The secrets in this process's environment, which the command inherits.
+pub(super) fn environment_secrets() -> Vec<&'static [u8]> {
+    static VALUES: LazyLock<Vec<String>> = LazyLock::new(|| {
+        let variables = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        secret_variables(variables)
+    });
+    VALUES.iter().map(String::as_bytes).collect()
 }
 
 /// Replaces each run of text that consists of fragments of secrets.

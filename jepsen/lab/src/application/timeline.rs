@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::analysis::Anomaly;
 use super::call::Api;
 use super::history::{Action, Event, Guard, History, Key, Outcome, Value};
+use super::masking::{environment_secrets, mask};
 
 const KEY_MAX_CHARS: usize = 80;
 /// Maximum number of values of one read that are shown.
@@ -117,8 +118,8 @@ fn steps(
             end_ms: ms(event.end),
             client: client.map_or("lab".to_owned(), String::from),
             node: event.node,
-            request: describe_request(event, key, &values),
-            result: describe_result(event, key, &values),
+            request: mask(&describe_request(event, key, &values), &environment_secrets()),
+            result: mask(&describe_result(event, key, &values), &environment_secrets()),
             fault: event.fault,
             is_marked: is_marked(event),
         }

@@ -57,9 +57,12 @@ impl Lag {
 
     /// Ensures that the replica misses a write, if its keys are targets.
     async fn before_write(&self, call: &Call, aim: &Aim) {
+        let arrived = Instant::now();
         let (testbed, state) = (&self.testbed, &mut *self.state.lock().await);
         let earlier = Vec::from_iter(aim.keys.iter().filter_map(|key| state.written.get(key)));
+        // Concurrent writes wait for each other's catch-up, which must not add up to a timeout.
         if aim.is_key_target
+            && arrived.elapsed() < FAULT_TIME
             && !call.needs_all_replicas()
             && (self.shows_absence || !earlier.is_empty())
         {

@@ -19,7 +19,7 @@ use super::coverage::{Coverage, Divergence, RunPlan};
 use super::fault::{FaultKind, Trial};
 use super::finding::FindingKind;
 use super::history::{Event, History, Key};
-use super::masking::{mask, secret_variables};
+use super::masking::{environment_secrets, mask};
 use super::probes::{Probe, Tallies};
 use super::run::RunResult;
 use super::timeline::{self, Step, printable};
@@ -115,18 +115,11 @@ pub struct Report {
     unrecorded_requests: usize,
     is_interrupted: bool,
     pub(super) failure: Failure,
-    /// The command line, with the secrets of the latest run masked.
+    /// The command line, with secrets masked.
     pub(super) masked_command: String,
-}
-
-/// Masks the secrets of a run and of the environment.
-fn masked(history: &History, text: &str) -> String {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let variables = secret_variables(variables);
-    let Some(mut secrets) = history.secret_values() else { return WITHHELD.to_owned() };
-    secrets.extend(variables.iter().map(String::as_bytes));
-    mask(text, &secrets)
+    /// The secrets that the first run stored, which a failed run may print without storing them. `None` if some are
+    /// unknown.
+    first_secrets: Option<Vec<Vec<u8>>>,
 }
 
 impl Report {
@@ -142,7 +135,19 @@ impl Report {
             is_interrupted: false,
             failure: Failure::default(),
             masked_command: String::new(),
+            first_secrets: None,
         }
+    }
+
+    /// Masks the secrets of a run, of the first run, and of the environment.
+    fn masked(&self, history: &History, text: &str) -> String {
+        let (Some(mut secrets), Some(first)) = (history.secret_values(), &self.first_secrets)
+        else {
+            return WITHHELD.to_owned();
+        };
+        secrets.extend(first.iter().map(Vec::as_slice));
+        secrets.extend(environment_secrets());
+        mask(text, &secrets)
     }
 
     pub(super) fn interrupt(&mut self) {
@@ -194,7 +199,11 @@ impl Report {
             self.probes.entry(fault).or_default().entry(probe).or_default().add(tally);
         }
         self.unrecorded_requests += history.unrecorded_calls;
-        self.masked_command = masked(&history, &self.command());
+        if self.runs.is_empty() {
+            let secrets = history.secret_values();
+            self.first_secrets = secrets.map(|all| all.into_iter().map(<[u8]>::to_vec).collect());
+        }
+        self.masked_command = self.masked(&history, &self.command());
         if failure.is_some() || !denied.is_empty() {
             let requests = timeline::around(&history, |key, event| {
                 let (is_denied, kind) = suspects.get(key).copied().unwrap_or_default();
@@ -202,7 +211,7 @@ impl Report {
             });
             let closeness =
                 history.keys.keys().map(|key| evidence.closeness(key)).max().unwrap_or_default();
-            let output = masked(&history, &output);
+            let output = self.masked(&history, &output);
             let lines = Vec::from_iter(output.lines());
             let output = lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n");
             self.failure = Failure { requests, closeness, output };
