@@ -211,6 +211,9 @@ impl PendingRequest<'_> {
                     let Some(failure) = batch_retry::retryable_failure(&response) else {
                         let now_ms = endpoints.now_millis();
                         self.gate.succeeded(&endpoints.budget, response.receipt(), now_ms);
+                        if let Some(lanes) = &self.client.streams {
+                            lanes.window.grow();
+                        }
                         return Ok(response);
                     };
                     self.partial = Some(response);
@@ -218,8 +221,12 @@ impl PendingRequest<'_> {
                 }
                 Err(failure) => failure,
             };
-            if matches!(failure, Failure::Refused(_)) {
+            if let Failure::Refused(error) = &failure {
                 endpoints.record_response(index);
+                let lacks_cpu = error.metadata.get("resource").is_some_and(|it| it == "cpu");
+                if let Some(lanes) = self.client.streams.as_ref().filter(|_| lacks_cpu) {
+                    lanes.window.reduce();
+                }
             }
             let untried = self.visited.has_unvisited(endpoints.len());
             let kept =

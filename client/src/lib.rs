@@ -314,6 +314,7 @@ mod updates;
 #[doc(hidden)]
 pub mod value_json;
 mod watch;
+mod window;
 mod writes;
 
 pub use admin::{Admin, KeyspaceChange, Upkeep};

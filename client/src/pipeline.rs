@@ -1,7 +1,7 @@
 //! Pipelining: many requests in flight on one stream per endpoint.
 //!
 //! A pipelined request is routed and retried like any other: it goes to its leader or replica if
-//! known, and is retried elsewhere if its stream ends. [`PIPELINE_IN_FLIGHT_MAX`] limits the
+//! known, and is retried elsewhere if its stream ends. A [`Window`] limits the
 //! requests of the whole pipeline and [`PIPELINE_IN_FLIGHT_MAX_KIB`] their size. Further requests
 //! wait (backpressure).
 
@@ -17,9 +17,10 @@ use crate::client::Client;
 use crate::connections::Generation;
 use crate::endpoints::Endpoint;
 use crate::error::ClientError;
-use crate::limits::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_IN_FLIGHT_MAX_KIB};
+use crate::limits::PIPELINE_IN_FLIGHT_MAX_KIB;
 use crate::request::{Request, Response, payload_bytes};
 use crate::stream::PipelineStream;
+use crate::window::{Slot, Window};
 
 /// A client whose requests share streams. It offers all operations of [`Client`].
 #[derive(Clone, Debug)]
@@ -56,7 +57,7 @@ impl Deref for Pipeline {
 #[derive(Debug)]
 pub(crate) struct PipelineStreams {
     streams: Vec<Mutex<Option<Lane>>>,
-    requests: Semaphore,
+    pub(crate) window: Window,
     kib: Semaphore,
 }
 
@@ -69,7 +70,7 @@ struct Lane {
 
 /// A request's share of the in-flight limits, released on drop.
 pub(crate) struct Admission<'a> {
-    _request: SemaphorePermit<'a>,
+    _request: Slot<'a>,
     _kib: SemaphorePermit<'a>,
 }
 
@@ -77,7 +78,7 @@ impl PipelineStreams {
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
             streams: (0..endpoints).map(|_| Mutex::new(None)).collect(),
-            requests: Semaphore::new(PIPELINE_IN_FLIGHT_MAX),
+            window: Window::default(),
             kib: Semaphore::new(PIPELINE_IN_FLIGHT_MAX_KIB as usize),
         }
     }
@@ -91,13 +92,12 @@ impl PipelineStreams {
         let kib = u32::try_from(payload_bytes(request) >> 10)
             .unwrap_or(u32::MAX)
             .clamp(1, PIPELINE_IN_FLIGHT_MAX_KIB);
-        if let (Ok(request), Ok(kib)) =
-            (self.requests.try_acquire(), self.kib.try_acquire_many(kib))
+        if let (Some(request), Ok(kib)) = (self.window.try_enter(), self.kib.try_acquire_many(kib))
         {
             return Some(Admission { _request: request, _kib: kib });
         }
         let permits = async {
-            let request = self.requests.acquire().await.ok()?;
+            let request = self.window.enter(timeout).await;
             let kib = self.kib.acquire_many(kib).await.ok()?;
             Some(Admission { _request: request, _kib: kib })
         };
