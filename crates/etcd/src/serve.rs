@@ -10,10 +10,11 @@ use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_gateway::Gateway;
 use quorate_gateway::access::middleware::AuthMiddleware;
+use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::handler::{Handler, Services};
 use quorate_gateway::server::grpc::{ServeError, watch_health};
 use quorate_gateway::server::http::serve_port;
-use quorate_gateway::server::port::{HEALTH_CHECK_PATH, HttpVersions, PortService};
+use quorate_gateway::server::port::{EarlyRefusal, HEALTH_CHECK_PATH, HttpVersions, PortService};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_proto::etcd::etcdserverpb::auth_server::AuthServer;
@@ -105,7 +106,11 @@ async fn serve(
         if is_grpc { &grpc } else { &pages }.run(request)
     });
     let handler = handler.map_response(count_unsent(&admission));
-    let service = PortService::grpc("etcd", HttpVersions::Http1And2, handler, is_probe);
+    let mut service = PortService::grpc("etcd", HttpVersions::Http1And2, handler, is_probe);
+    service.early_refusal = EarlyRefusal::new(
+        |request| request.uri().path().starts_with("/etcdserverpb.KV/"),
+        crate::admission::to_etcd_status(GatewayError::NoCpuTime).into_http(),
+    );
     serve_port(service, listener, stopped).await;
     Ok(())
 }

@@ -122,6 +122,7 @@ pub(crate) fn serve_routes(
         handler: allowlist.clone().with_cors(Handler::from_service(pages.with_state(()))),
         refusal: allowlist.with_cors(port_full()),
         is_exempt: is_probe,
+        early_refusal: api::early_refusal(),
     };
     serve_port(service, listener, stopped)
 }
@@ -139,6 +140,7 @@ pub(crate) fn serve_probes(
         handler: Handler::from_service(probe_routes(gateway, metrics)),
         refusal: port_full(),
         is_exempt: is_probe,
+        early_refusal: None,
     };
     serve_port(service, listener, stopped)
 }

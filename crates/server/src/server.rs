@@ -341,6 +341,8 @@ async fn serve(
 
     let load = node_load::start(options.dir.clone());
     let gate = node.gateway.admission().gate().clone();
+    let (grpc, http) = (listeners.grpc.behind(&gate), listeners.http.behind(&gate));
+    let etcd = listeners.etcd.map(|listener| listener.behind(&gate));
     node.raft.set_load(move || NodeLoad { is_overloaded: gate.is_overloaded(), ..*load.borrow() });
     node.gateway.admin().spawn_nodes_wanted_metric();
     tokio::spawn(crate::leader_changes::count(node.gateway.downgrade()));
@@ -358,7 +360,7 @@ async fn serve(
     let handler = peers.with_fallback(held_until(opened, handler));
     let handler = audit_peer_refusals(node.gateway.authorizer(), handler);
     let mut serving =
-        tokio::spawn(quorate_gateway::serve_grpc(handler, listeners.grpc, until(stopped.clone())));
+        tokio::spawn(quorate_gateway::serve_grpc(handler, grpc, until(stopped.clone())));
     // Meanwhile, the other ports queue their connections.
     node.raft.await_first_contact().await;
     open.send_replace(true);
@@ -366,7 +368,7 @@ async fn serve(
         routes,
         &node.gateway,
         options.http_allowlist.clone(),
-        listeners.http,
+        http,
         until(stopped.clone()),
     );
     let pages = tokio::spawn(pages);
@@ -374,9 +376,8 @@ async fn serve(
         let (gateway, stopped) = (node.gateway.clone(), until(stopped.clone()));
         tokio::spawn(crate::http::serve_probes(gateway, metrics.clone(), listener, stopped))
     });
-    let etcd = listeners
-        .etcd
-        .map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
+    let etcd =
+        etcd.map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
     tracing::info!(target: LOG_TARGET, id = options.id, listen = %options.listen, http = %options.http_listen, "serving");
     notify::report(ServiceState::Ready);
     if options.advertise.is_none() && options.listen.is_wildcard() {

@@ -289,7 +289,7 @@ impl ConnectionState {
         }
     }
 
-    fn is_client(&self) -> bool {
+    pub(super) fn is_client(&self) -> bool {
         self.is_client.load(Ordering::Relaxed)
     }
 

@@ -22,7 +22,7 @@ use crate::request::handler::{Handler, Services};
 use crate::server::http::serve_port;
 use crate::server::kv::KvService;
 use crate::server::lease::LeaseService;
-use crate::server::port::{HEALTH_CHECK_PATH, HttpVersions, PortService};
+use crate::server::port::{EarlyRefusal, HEALTH_CHECK_PATH, HttpVersions, PortService};
 use crate::server::secure::Listener;
 use crate::watch::WatchService;
 
@@ -66,7 +66,14 @@ pub fn serve_grpc(
 ) -> BoxFuture<'static, ()> {
     let handler = handler.map_response(add_size_error_details);
     let is_exempt = |path: &str| path == HEALTH_CHECK_PATH || path.starts_with(PEER_SERVICE);
-    let service = PortService::grpc("grpc", HttpVersions::Http2, handler, is_exempt);
+    let mut service = PortService::grpc("grpc", HttpVersions::Http2, handler, is_exempt);
+    service.early_refusal = EarlyRefusal::new(
+        |request| {
+            let method = request.uri().path().strip_prefix("/quorate.v1.Kv/");
+            method.is_some_and(|method| !matches!(method, "Pipeline" | "AwaitConverged"))
+        },
+        Status::from(GatewayError::NoCpuTime).into_http(),
+    );
     serve_port(service, listener, stopped)
 }
 

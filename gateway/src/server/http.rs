@@ -10,6 +10,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use crate::request::gate::Gate;
 use crate::server::connections::{Connections, Registration};
 use crate::server::port::{HttpVersions, PortService, Session};
 use crate::server::secure::{Connection, Listener, enforce_certificate_changes};
@@ -66,8 +67,13 @@ async fn accept_connections(
         let registration = connections.register().await;
         let (service, tls, stopping) =
             (service.clone(), listener.tls.clone(), stopping.subscribe());
+        let (gate, state) = (listener.gate.clone(), registration.state.clone());
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(tcp, registration, tls, service, stopping).await {
+            let served = serve_connection(tcp, registration, tls, service, gate.clone(), stopping);
+            // The connections of peers and probes take no client slot.
+            if let Err(error) =
+                gate.client_tasks().run(Box::pin(served), || state.is_client()).await
+            {
                 tracing::debug!(port, %address, %error, "failed to serve a connection");
             }
         });
@@ -80,6 +86,7 @@ async fn serve_connection(
     registration: Registration,
     tls: Option<Acceptor>,
     service: Arc<PortService>,
+    gate: Arc<Gate>,
     mut stopping: watch::Receiver<()>,
 ) -> Result<(), BoxError> {
     tcp.set_nodelay(true)?;
@@ -104,7 +111,7 @@ async fn serve_connection(
     };
     let is_http2 = service.versions == HttpVersions::Http2 || prefix == HTTP2_PREFIX;
     let stream = Replay::new(prefix, connection);
-    let session = Session { service, registration, quota, caller };
+    let session = Session { service, registration, quota, caller, gate };
     if is_http2 {
         Ok(Box::pin(http2::serve(stream, &session, stopping)).await?)
     } else {

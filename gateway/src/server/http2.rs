@@ -108,7 +108,10 @@ async fn accept_calls(
                 connection.graceful_shutdown();
             }
             // The result is not needed: h2 resets a stream that is dropped before its end.
-            tokio::spawn(respond(call, sender));
+            let (gate, is_client) = (session.gate.clone(), session.registration.state.is_client());
+            tokio::spawn(async move {
+                gate.client_tasks().run(respond(call, sender), || is_client).await
+            });
         }
     })
     .await

@@ -90,7 +90,9 @@ where
 {
     // One more for the error that ends a stream.
     let (sender, queue) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX + 1);
-    tokio::spawn(drive(gateway, principal, requests, sender));
+    let gate = gateway.admission().gate().clone();
+    let driver = Box::pin(drive(gateway, principal, requests, sender));
+    tokio::spawn(async move { gate.client_tasks().run(driver, || true).await });
     ResponseStream { queue }
 }
 

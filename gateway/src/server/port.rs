@@ -3,6 +3,7 @@
 use std::future::ready;
 use std::sync::Arc;
 
+use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -12,6 +13,7 @@ use quorate_tls::Caller;
 use tonic::{Status, TimeoutExpired};
 
 use crate::request::deadline::{TIMEOUT_HEADER, parse_header};
+use crate::request::gate::Gate;
 use crate::request::handler::{Handler, ResponseFuture};
 use crate::server::connections::{Registration, RequestGuard};
 use crate::server::socket::ReadQuota;
@@ -46,6 +48,25 @@ pub struct PortService {
     pub refusal: Handler,
     /// Whether a path is for probes or peers, which are served beyond the limit.
     pub is_exempt: fn(&str) -> bool,
+    /// Responds while the gate's queue is full.
+    pub early_refusal: Option<EarlyRefusal>,
+}
+
+/// A prepared response to the requests that the gate would refuse. Routing and decoding one first would take half of
+/// the CPU time that serving it does.
+#[derive(Debug)]
+pub struct EarlyRefusal {
+    applies: fn(&Request) -> bool,
+    response: Response<Bytes>,
+}
+
+impl EarlyRefusal {
+    /// `applies` must hold only for requests that pass the gate. Returns `None` if the response is a stream.
+    pub fn new(applies: fn(&Request) -> bool, response: Response) -> Option<EarlyRefusal> {
+        let (head, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).now_or_never()?.ok()?;
+        Some(EarlyRefusal { applies, response: Response::from_parts(head, body) })
+    }
 }
 
 impl PortService {
@@ -62,6 +83,7 @@ impl PortService {
             handler: Handler::new(move |request| run_with_timeout(&handler, request)),
             refusal: Handler::new(|request| ready(refuse(&request)).boxed()),
             is_exempt,
+            early_refusal: None,
         }
     }
 }
@@ -82,6 +104,7 @@ pub(super) struct Session {
     pub(super) registration: Registration,
     pub(super) quota: Arc<ReadQuota>,
     pub(super) caller: Caller,
+    pub(super) gate: Arc<Gate>,
 }
 
 /// A request that has been started.
@@ -100,13 +123,26 @@ impl Session {
         let is_served = (service.is_exempt)(request.uri().path()) || self.registration.admit();
         let handler = if is_served { &service.handler } else { &service.refusal };
         request.extensions_mut().insert(self.caller.clone());
-        let response = if is_served && is_watch(request.uri().path()) {
+        let may_refuse = is_served
+            && self.gate.client_tasks().is_limited()
+            && service.early_refusal.as_ref().is_some_and(|it| (it.applies)(&request));
+        let response = if may_refuse {
+            refuse_or_serve(service.clone(), self.gate.clone(), request).boxed()
+        } else if is_served && is_watch(request.uri().path()) {
             let track = self.registration.track_watch();
             handler.run(request).map(|it| it.map(track)).boxed()
         } else {
             handler.run(request)
         };
         Call { response, guard, is_last: self.registration.uses_reserve() }
+    }
+}
+
+/// Decides when the call's task first runs, because HTTP/2 starts many calls before any of them reaches the gate.
+async fn refuse_or_serve(service: Arc<PortService>, gate: Arc<Gate>, request: Request) -> Response {
+    match &service.early_refusal {
+        Some(refusal) if gate.refuses_arrival() => refusal.response.clone().map(Body::from),
+        Some(_) | None => service.handler.run(request).await,
     }
 }
 

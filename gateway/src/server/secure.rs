@@ -13,6 +13,7 @@ use quorate_types::memory::MemoryLimit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 
+use crate::request::gate::Gate;
 use crate::server::connections::{ConnectionLimits, Connections};
 use crate::server::socket::Socket;
 
@@ -23,6 +24,7 @@ pub struct Listener {
     pub(super) tls: Option<Acceptor>,
     pub(super) limits: ConnectionLimits,
     pub(super) memory: MemoryLimit,
+    pub(super) gate: Arc<Gate>,
 }
 
 impl From<TcpListener> for Listener {
@@ -40,7 +42,12 @@ impl Listener {
         limits: ConnectionLimits,
         memory: MemoryLimit,
     ) -> Listener {
-        Listener { tcp, tls, limits, memory }
+        Listener { tcp, tls, limits, memory, gate: Arc::default() }
+    }
+
+    /// Makes the port's clients yield to the node's other work while `gate` finds the CPU saturated.
+    pub fn behind(self, gate: &Arc<Gate>) -> Listener {
+        Listener { gate: gate.clone(), ..self }
     }
 
     /// Whether the port uses TLS.

@@ -9,6 +9,7 @@ Exits with 1 if Quorate serves less than 0.6 of its capacity at 1.5 times that l
 
 import json
 import math
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from report.plot import render_overload
 APIS = ["pipeline", "grpc", "http", "etcd"]
 CORES = 0.2
 DEPTH = 512
-CAPACITY_SECONDS = 6
+CAPACITY_SECONDS = 4
 # Enough for the timeout of a request, so that none waits for an earlier one.
 IN_FLIGHT_SECONDS = 5.5
 GOAL_LOAD, GOAL_SERVED = 1.5, 0.6
@@ -62,7 +63,7 @@ def measure(name: str, load: Load, pids: Sequence[int], loads: Sequence[float], 
     """Returns the served share of the capacity at each load."""
     shares = []
     with cpu_limit(pids, CORES):
-        capacity = load(0, CAPACITY_SECONDS)
+        capacity = statistics.median(load(0, CAPACITY_SECONDS) for _ in range(3))
     for factor in loads:
         with cpu_limit(pids, CORES):
             shares.append(load(capacity * factor, seconds) / capacity)

@@ -13,13 +13,15 @@ mod watch;
 
 use axum::Router;
 use axum::http::HeaderMap;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, ORIGIN};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use quorate_gateway::Gateway;
+use futures::FutureExt;
 use quorate_gateway::access::rules::Rule;
+use quorate_gateway::server::port::EarlyRefusal;
 use quorate_gateway::server::unsent::count_unsent;
+use quorate_gateway::{Gateway, GatewayError};
 
 use self::error::ApiError;
 pub(crate) use self::error::refusal;
@@ -63,6 +65,17 @@ pub(crate) fn router(gateway: Gateway) -> Router {
 /// The response to a client beyond the port's connection limit.
 pub(crate) fn port_full(request: &HeaderMap) -> Response {
     watch::failure_response(request, ApiError::port_full())
+}
+
+/// The response to a request for a key while the gate's queue is full. Browsers need headers that depend on their origin.
+pub(crate) fn early_refusal() -> Option<EarlyRefusal> {
+    let refusal = ApiError::from(GatewayError::NoCpuTime).into_response();
+    EarlyRefusal::new(
+        |request| {
+            request.uri().path().starts_with("/v1/kv/") && !request.headers().contains_key(ORIGIN)
+        },
+        response::add_security_headers(refusal).now_or_never()?,
+    )
 }
 
 async fn describe() -> impl IntoResponse {

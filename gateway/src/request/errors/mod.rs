@@ -673,6 +673,7 @@ impl GatewayError {
                 put("expected_revision", expected.to_string());
                 put("revision", current.to_string());
             }
+            Self::NoCpuTime => put("resource", "cpu".to_owned()),
             Self::RangesSpanned { ranges } => put("ranges", format_ids(ranges)),
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());
@@ -752,7 +753,6 @@ impl GatewayError {
             | Self::TopologyUnknown
             | Self::CatalogUnknown
             | Self::AlreadyInUse(_)
-            | Self::NoCpuTime
             | Self::TimedOut
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }

@@ -8,6 +8,7 @@
 //! A request that has been executing for long waits for something else, such as a partition. It no longer counts, so it
 //! keeps no other request out. That time is counted in ticks, which are rare while the CPU is saturated.
 
+mod client_tasks;
 mod limit;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing_mutex::parkinglot::Mutex;
 
+use self::client_tasks::ClientTasks;
 use self::limit::{LIMIT_MIN, Limit, Sample, TARGET_LATENCY};
 use crate::request::errors::GatewayError;
 
@@ -34,7 +36,7 @@ const GENERATION_TICKS: u64 = 20;
 /// The interval between searches for the waiting requests that must be refused.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 /// The queue is kept short for this long after a request has waited in vain.
-const SHEDDING_TIME: Duration = Duration::from_secs(5);
+const SHEDDING_TIME: Duration = Duration::from_secs(30);
 /// A node reports overload for this long after it has refused a request, or a client has stopped waiting.
 const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
 
@@ -52,6 +54,7 @@ pub struct Gate {
     state: Mutex<State>,
     cpu: OnceLock<Arc<dyn SimulatedCpu>>,
     refused: OnceLock<Counter>,
+    client_tasks: ClientTasks,
 }
 
 #[derive(Debug, Default)]
@@ -171,12 +174,21 @@ impl Gate {
             let (gate, generation) = (self.clone(), state.generation);
             return Ok(Some(Turn { gate, generation, has_waited: false, is_finished: false }));
         }
+        self.check_queue(state).map(|()| None)
+    }
+
+    fn check_queue(&self, state: &mut State) -> Result<(), GatewayError> {
         let now = Instant::now();
         if state.waiting.len() >= state.limit.get() && state.is_shedding(now) {
             state.dropped_at = Some(now);
             return Err(self.refusal());
         }
-        Ok(None)
+        Ok(())
+    }
+
+    /// Whether a request that arrives now is refused. If so, it has been counted.
+    pub(crate) fn refuses_arrival(&self) -> bool {
+        self.check_queue(&mut self.state.lock()).is_err()
     }
 
     /// Waits for a request's turn, for at most half of the time until `deadline`.
@@ -226,6 +238,11 @@ impl Gate {
         self.state.lock().dropped_at.is_some_and(|at| at.elapsed() < OVERLOAD_REPORT_TIME)
     }
 
+    /// The tasks that yield to all others while the CPU is saturated.
+    pub(crate) fn client_tasks(&self) -> &ClientTasks {
+        &self.client_tasks
+    }
+
     /// Makes requests take time on `cpu`. Only the first call has an effect.
     pub fn simulate(&self, cpu: Arc<dyn SimulatedCpu>) {
         let _ = self.cpu.set(cpu);
@@ -236,7 +253,9 @@ impl Gate {
         let (mut busy_at, mut swept_at) = (started, started);
         for tick in 1_u64.. {
             let due = Instant::now() + TICK;
+            // The delay that counts is that of the clients' tasks.
             sleep_until(due).await;
+            self.client_tasks.run(async {}, || true).await;
             let busy = match self.cpu.get() {
                 Some(cpu) => {
                     sleep_until(cpu.idle_at()).await;
@@ -250,10 +269,12 @@ impl Gate {
                 busy_at = now;
             } else if now - busy_at > 4 * TARGET_LATENCY {
                 (state.limit, state.is_ticking) = (Limit::default(), false);
+                self.client_tasks.set_limited(false);
                 return;
             }
             let sample = Sample { at: now, completed: state.completed, busy };
             state.limit.adjust(sample, now - due, has_waiters);
+            self.client_tasks.set_limited(state.limit.is_saturated(now));
             if tick.is_multiple_of(GENERATION_TICKS) {
                 (state.executing, state.generation) =
                     ([0, state.executing[0]], state.generation + 1);

@@ -1,10 +1,17 @@
 //! Tests of the gate, with a paused clock and a simulated CPU.
 
-use futures::future::join_all;
+use axum::response::IntoResponse;
+use futures::future::{join_all, pending};
 use quorate_types::{Effect, Reason};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::*;
+use crate::request::handler::Handler;
+use crate::server::http::serve_port;
+use crate::server::port::{EarlyRefusal, HttpVersions, PortService};
+use crate::server::secure::Listener;
 
 /// The CPU serves 1,000 requests per second.
 const COST: Duration = Duration::from_millis(1);
@@ -86,4 +93,39 @@ async fn requests_that_never_end_keep_no_other_out() {
     sleep(2 * SECOND).await;
     assert!(gate.try_enter().unwrap().is_some());
     assert!(!gate.state.lock().is_ticking, "an idle node runs no timer");
+}
+
+/// A gate whose queue is full, and stays so.
+fn full_gate() -> Arc<Gate> {
+    let (gate, later) = (Arc::new(Gate::default()), Instant::now() + 3_600 * SECOND);
+    let mut state = gate.state.lock();
+    state.limit.adjust(Sample { at: later, completed: 0, busy: SECOND }, SECOND, true);
+    let waiter = |_| Waiter { refuse_at: later, admit: oneshot::channel().0 };
+    (state.waiting, state.missed_at) = ((0..state.limit.get()).map(waiter).collect(), Some(later));
+    gate.client_tasks.set_limited(true);
+    drop(state);
+    gate
+}
+
+#[tokio::test]
+async fn a_port_refuses_only_gated_requests_early() {
+    let handler = Handler::new(|_| Box::pin(async { "served".into_response() }));
+    let mut service = PortService::grpc("test", HttpVersions::Http1, handler, |_| false);
+    service.early_refusal =
+        EarlyRefusal::new(|request| request.uri().path() == "/key", "refused".into_response());
+    let (tcp, gate) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), full_gate());
+    let address = tcp.local_addr().unwrap();
+    tokio::spawn(serve_port(service, Listener::from(tcp).behind(&gate), Box::pin(pending())));
+    let get = async |path: &str| {
+        let (mut socket, mut response) =
+            (TcpStream::connect(address).await.unwrap(), String::new());
+        let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+        socket.write_all(request.as_bytes()).await.unwrap();
+        timeout(30 * SECOND, socket.read_to_string(&mut response)).await.unwrap().unwrap();
+        response
+    };
+    assert!(get("/key").await.ends_with("refused") && gate.is_overloaded());
+    assert!(get("/lease").await.ends_with("served"));
+    gate.state.lock().waiting.clear();
+    assert!(get("/key").await.ends_with("served"));
 }
