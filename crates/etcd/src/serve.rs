@@ -109,7 +109,7 @@ async fn serve(
     let mut service = PortService::grpc("etcd", HttpVersions::Http1And2, handler, is_probe);
     service.early_refusal = EarlyRefusal::new(
         |request| request.uri().path().starts_with("/etcdserverpb.KV/"),
-        crate::admission::to_etcd_status(GatewayError::NoCpuTime).into_http(),
+        to_etcd_status(GatewayError::NoCpuTime).into_http(),
     );
     serve_port(service, listener, stopped).await;
     Ok(())
