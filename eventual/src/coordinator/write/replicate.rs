@@ -157,6 +157,11 @@ impl Replication {
         });
     }
 
+    /// Whether its client is still waiting for the level.
+    pub(crate) fn has_waiter(&self) -> bool {
+        !self.state.lock().is_waiter_dropped
+    }
+
     /// The payload that is sent to each node.
     pub(crate) fn store(&self) -> Store {
         self.store.clone()

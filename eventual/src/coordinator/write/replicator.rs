@@ -5,6 +5,7 @@
 //! Not here: which nodes a write goes to, and when it has enough copies (`replicate`).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use quorate_proto::internal::{
 use quorate_types::batches::Batch;
 use quorate_types::memory::Budget;
 use quorate_types::{NodeId, RangeId};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::coordinator::staleness::replication_stats::ReplicationStats;
@@ -26,6 +27,8 @@ use crate::transport::Transport;
 
 /// A node that has not stored a write within this time is treated as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same while the node is reachable and a client waits for the write, because its disk may only be slow.
+const AWAITED_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most messages in flight per lane.
 const MESSAGES_IN_FLIGHT_MAX: usize = 16;
 /// Another message is sent without waiting if it is full, or if the previous one has been in flight for this
@@ -251,7 +254,7 @@ impl Replicator {
             let is_busy = batch.len() >= BUSY_STORES_MIN
                 && batch.iter().all(|queued| !queued.write.is_awaited);
             let now = Instant::now();
-            let late = |waiting: &QueuedWrite| now.duration_since(waiting.since) >= STORE_TIMEOUT;
+            let late = |it: &QueuedWrite| now - it.since >= STORE_TIMEOUT && !it.write.has_waiter();
             let timed_out: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
             let failure = Err(PeerFailure::NotSent(lane_key.to));
             self.report_results(lane_key, timed_out, &failure).await;
@@ -274,10 +277,17 @@ impl Replicator {
     ) -> Result<StoresTaken, PeerFailure> {
         let stores = batch.iter().map(|waiting| waiting.write.store());
         let request = Request::Stores(Stores { stores: stores.collect(), memory });
-        match self.transport.request(to, range, request, STORE_TIMEOUT).await? {
-            Response::StoresTaken(result) => Ok(result),
-            _ => Err(PeerFailure::NoResponse(to)),
+        let mut sent = pin!(self.transport.request(to, range, request, AWAITED_STORE_TIMEOUT));
+        loop {
+            if let Ok(response) = timeout(STORE_TIMEOUT, &mut sent).await {
+                let Response::StoresTaken(result) = response? else { break };
+                return Ok(result);
+            }
+            if !self.host.can_reach(to) || !batch.iter().any(|it| it.write.has_waiter()) {
+                break;
+            }
         }
+        Err(PeerFailure::NoResponse(to))
     }
 
     /// Reports the outcome of a message to each of its writes.
