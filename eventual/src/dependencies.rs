@@ -323,6 +323,11 @@ pub trait CommittedState: Send + Sync {
     /// `None` if this node has no replica of the range's log.
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)>;
 
+    /// The revision at or below which this node's replica of the range's log will apply no further write.
+    fn closed(&self, _range: RangeId) -> Revision {
+        Revision::ZERO
+    }
+
     /// Whether this node's replica of the range's log may have applied a write with this request ID.
     fn may_know_request(&self, _range: RangeId, _id: RequestId, _first_tried: Timestamp) -> bool {
         false

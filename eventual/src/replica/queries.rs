@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_storage::engine::{RangeTable, ScanPage, ScanRequest, Version};
 use quorate_types::batches::Batch;
-use quorate_types::causal::{Clock, Delta, Dot, Dots, KeyState, Record};
+use quorate_types::causal::{Actor, Clock, Delta, Dot, Dots, Intervals, KeyState, Record};
 
 use super::{RecordsPage, Replica, State, record_hash};
 use crate::error::EventualError;
@@ -50,10 +50,8 @@ impl Replica {
         key: &[u8],
         wanted: &Dots,
     ) -> Result<KeyRead, EventualError> {
-        // The log may know dots above a gap that the overlay never saw. Read first, so that the state is as new.
-        let log = self.committed_state.as_ref().filter(|_| !wanted.is_empty());
-        let logged = log.and_then(|log| log.taken_in(self.range));
-        let wanted = logged.map_or_else(|| wanted.clone(), |(logged, _)| wanted.without(&logged));
+        // Read the log first, so that the state is as new.
+        let wanted = self.without_logged(wanted.clone());
         let state = self.state.lock();
         if !state.filled {
             return Err(EventualError::Filling(self.range));
@@ -109,13 +107,18 @@ impl Replica {
         }
         let missing = state.in_transit.missing(wanted.without(state.clock.dots()));
         drop(state);
-        // In a `mixed` range, the dots of trimmed rows may be known only to the log.
-        let committed = self.committed_state.as_ref();
-        let committed = committed.and_then(|committed_state| committed_state.taken_in(self.range));
-        Ok(match committed {
-            Some((committed, _)) => missing.without(&committed),
-            None => missing,
-        })
+        Ok(self.without_logged(missing))
+    }
+
+    /// Removes the dots that the log has, which include those of trimmed rows and those above a gap of the overlay.
+    /// A session may also have seen a closed timestamp, which is later than every write.
+    fn without_logged(&self, wanted: Dots) -> Dots {
+        let Some(log) = self.committed_state.as_ref().filter(|_| !wanted.is_empty()) else {
+            return wanted;
+        };
+        let (mut logged, _) = log.taken_in(self.range).unwrap_or_default();
+        logged.insert_all(Actor::LOG, &Intervals::up_to(log.closed(self.range).0));
+        wanted.without(&logged)
     }
 
     /// A key's state for repair, whether or not the replica is filled.

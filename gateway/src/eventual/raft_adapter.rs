@@ -270,6 +270,10 @@ impl CommittedState for RaftCommittedState {
         Some(self.0.group(range)?.absorbed_dots())
     }
 
+    fn closed(&self, range: RangeId) -> Revision {
+        self.0.group(range).map_or(Revision::ZERO, |group| group.closed())
+    }
+
     fn may_know_request(&self, range: RangeId, id: RequestId, first_tried: Timestamp) -> bool {
         self.0.group(range).is_some_and(|group| !group.is_new_request(id, first_tried))
     }
