@@ -82,6 +82,9 @@ impl Row {
     }
 }
 
+/// A key that has waited this long for its absorption is part of a backlog.
+const BACKLOG_AGE: Duration = Duration::from_secs(1);
+
 /// One absorption round: all keys that had changed at some moment, followed by the clock's base at that
 /// moment. If the base were proposed only when the queue is empty, a range under constant writes would never
 /// propose it, and the log's clock would keep an interval for each write.
@@ -173,6 +176,8 @@ pub(super) struct Overlay {
     trim_scheduler: TrimScheduler,
     /// An earlier snapshot, used to detect stalled absorption.
     snapshot: Option<ProgressSnapshot>,
+    /// Whether this node has proposed a key from a backlog since that snapshot.
+    has_proposed_backlog: bool,
     /// The number of trim steps so far.
     trims: u32,
     /// `None` unless the range is known to be about to end.
@@ -183,6 +188,8 @@ pub(super) struct Overlay {
 struct ProgressSnapshot {
     since: Instant,
     index: u64,
+    /// The applied index of the log.
+    applied: u64,
     /// The clock's gaps, and its dots that the log lacks.
     gaps: Dots,
 }
@@ -355,6 +362,7 @@ impl Replica {
         }
         // A dot without a row, such as one of the other half of a split, reaches the leader only through repair.
         let log = self.committed_state.as_ref().and_then(|log| log.taken_in(self.range));
+        let applied = log.as_ref().map_or(0, |(_, index)| *index);
         if let Some((committed, _)) = log {
             for (actor, counters) in state.clock.dots().without(&committed).actors() {
                 if actor != Actor::LOG && !actor.is_link() {
@@ -362,12 +370,19 @@ impl Replica {
                 }
             }
         }
-        let now =
-            ProgressSnapshot { since: Instant::now(), index: state.index, gaps: gaps.clone() };
+        let now = ProgressSnapshot {
+            since: Instant::now(),
+            index: state.index,
+            applied,
+            gaps: gaps.clone(),
+        };
         let Some(before) = snapshot.replace(now) else {
             return false;
         };
-        let has_rows = state.overlay.rows > 0;
+        // A repair would queue the rows again, so a leader that is working off a backlog would never finish.
+        let is_progressing =
+            std::mem::take(&mut state.overlay.has_proposed_backlog) && applied > before.applied;
+        let has_rows = state.overlay.rows > 0 && !is_progressing;
         // Release the lock, so that writers do not wait for the scan.
         drop(guard);
         !gaps.intersection(&before.gaps).is_empty()
@@ -524,6 +539,7 @@ impl Replica {
             let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
                 break;
             };
+            state.overlay.has_proposed_backlog |= queued_at.elapsed() >= BACKLOG_AGE;
             let row = match self.row(&key) {
                 Ok(row) => row,
                 Err(error) => {
