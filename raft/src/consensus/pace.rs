@@ -26,6 +26,8 @@ use crate::consensus::election_backoff::ElectionBackoff;
 const FAR_ROUND_TRIP_MIN: Duration = Duration::from_millis(15);
 /// Maximum stretch factor. Anything higher indicates a bad measurement.
 const STRETCH_MAX: f64 = 50.0;
+/// A longer RTT to a majority was measured across a pause.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(3);
 /// RTTs added to openraft's RPC timeouts: one for the response, one for a TCP retransmission.
 const RPC_MARGIN_ROUND_TRIPS: u32 = 2;
 /// The added timeout before any RTT is measured: the first election may be among distant nodes.
@@ -94,7 +96,8 @@ impl Pace {
             let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
             to.store(micros, Ordering::Relaxed);
         };
-        store(&self.majority_round_trip, majority);
+        // Reads sleep for a share of it, which a pause of minutes must not stretch.
+        store(&self.majority_round_trip, majority.min(ROUND_TRIP_MAX));
         store(&self.rpc_margin, farthest * RPC_MARGIN_ROUND_TRIPS);
     }
 
@@ -323,6 +326,7 @@ mod tests {
         }
         pace.update(Duration::from_secs(3_600), ms(0), ms(60));
         assert_eq!(pace.stretched(ms(60)), ms(3_000));
+        assert_eq!(pace.majority_round_trip(), ROUND_TRIP_MAX);
     }
 
     #[test]
