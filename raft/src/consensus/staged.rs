@@ -13,6 +13,8 @@ use crate::consensus::key_counts::KeyCounts;
 use crate::consensus::recent_events::{self, Event};
 use crate::machine::{AppliedAttempt, Store};
 
+/// The memtable copies values up to this size.
+const SMALL_VALUE_BYTES: usize = 1024;
 /// Rows per page of the scan that counts a range's bytes.
 const COUNT_PAGE_ROWS: usize = 1_000;
 /// Row and byte limits per page of a state machine scan.
@@ -33,6 +35,8 @@ pub(super) struct StagedStore<'a> {
     pub(super) io_bytes: usize,
     author: Author,
     pub(super) term: u64,
+    /// The size of the entry that is being applied.
+    pub(super) entry_bytes: usize,
     position: Option<Position>,
     pub(super) changed: bool,
     /// Events for subscribers, or `None` if there are none.
@@ -52,6 +56,7 @@ impl<'a> StagedStore<'a> {
             io_bytes: 0,
             author: Author::NONE,
             term: 0,
+            entry_bytes: 0,
             position: None,
             changed: false,
             events: has_subscribers.then(Vec::new),
@@ -286,7 +291,11 @@ impl Store for StagedStore<'_> {
         self.attempts.push(attempt);
     }
 
-    fn put(&mut self, key: Bytes, version: Version) {
+    fn put(&mut self, key: Bytes, mut version: Version) {
+        // In the memtable, a slice would keep the whole entry, and count for a part of it.
+        if version.value.len() > SMALL_VALUE_BYTES && version.value.len() * 2 < self.entry_bytes {
+            version.value = Bytes::copy_from_slice(&version.value);
+        }
         self.io_bytes += key.len() + version.bytes();
         self.entry_changes_by_key.insert(key.clone(), self.entry_changes.len());
         self.entry_changes.push(Change::Put { key, version, author: self.author });

@@ -33,8 +33,9 @@ use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
 use crate::machine::{Machine, Results, successor_meta};
 
-/// Maximum entries per apply batch.
+/// Maximum entries per apply batch, and the size at which it is full.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
+const APPLY_BATCH_BYTES_MAX: usize = 4 << 20;
 /// At this memory usage, a node stops applying entries that no client waits for. The rest is reserved for the
 /// ranges that it leads, whose writes would otherwise be rejected while other leaders fill its memory. Leaders
 /// that need such a follower admit about a quarter of the flush rate.
@@ -374,6 +375,7 @@ impl RangeMachine {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 }
                 EntryPayload::Normal(bytes) => {
+                    store.entry_bytes = bytes.len();
                     let mut command = bytes.decode().map_err(io::Error::other)?;
                     self.apply_planted_bugs(&machine, &mut command);
                     if matches!(command.operation, Some(command::Operation::Ceiling(_))) {
@@ -472,10 +474,16 @@ impl RaftStateMachine<Consensus> for RangeMachine {
     where
         S: Stream<Item = Result<EntryResponder<Consensus>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut batch = Vec::new();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(item) = entries.try_next().await? {
+            if let EntryPayload::Normal(command) = &item.0.payload {
+                bytes += command.len();
+            }
             batch.push(item);
-            if batch.len() >= Batch::Apply.size(APPLY_BATCH_ENTRIES_MAX) {
+            if batch.len() >= Batch::Apply.size(APPLY_BATCH_ENTRIES_MAX)
+                || bytes >= APPLY_BATCH_BYTES_MAX
+            {
+                bytes = 0;
                 self.apply_after_lease_wait(&mut batch).await?;
             }
         }

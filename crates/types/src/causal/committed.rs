@@ -365,6 +365,8 @@ impl CommittedState {
         if *before == beyond {
             return;
         }
+        // A slice would keep its whole log entry in memory, for as long as the base lags.
+        let key = &Bytes::copy_from_slice(key);
         self.unsettled.update_beyond(key, before, &beyond);
         self.changed.insert(key.clone());
         if beyond.is_empty() {
