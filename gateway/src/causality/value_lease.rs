@@ -1,5 +1,6 @@
 //! The lease of the values that a get returns. Only a value that the log wrote can have one, and only the log knows it.
 
+use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::Revision;
@@ -52,6 +53,10 @@ impl Causality {
     ) -> Result<u64, GatewayError> {
         let Some(dot) = log_value(response) else { return Ok(0) };
         let (range, dots) = (key_ref.range.id, Dots::from_iter([dot]));
+        // This node coordinates the read because it has heard from no primary. No range has moved.
+        if !key_ref.range.replicas.contains(&self.node.node_id()) {
+            return Err(EventualError::TooFewResponses { range, required: 1, responded: 0 }.into());
+        }
         let is_replica = || {
             let catalog = self.node.catalog();
             catalog.serves(range)

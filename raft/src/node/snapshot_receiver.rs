@@ -218,7 +218,8 @@ async fn install(
     // openraft immediately acknowledges a snapshot that the log already covers, even if the log is not
     // synced. The sender then relies on those entries, and could never repair a replica that lost them.
     if let Err(error) = wait_synced(log).await {
-        tracing::error!(range = %group.range, %error, "failed to sync the log; not acknowledging snapshot");
+        // The log reports a failed disk itself. It also fails while the node stops.
+        tracing::warn!(range = %group.range, %error, "failed to sync the log; not acknowledging snapshot");
         return wire::SnapshotResponse::default();
     }
     match installed {
