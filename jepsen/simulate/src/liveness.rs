@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_cluster::transport::FaultRates;
 use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
 use quorate_proto::v1::{self, Copies, pipeline_request::Request};
+use quorate_types::batches::Batch;
 use quorate_types::{Mode, Reason};
 use tokio::time::{Instant, sleep};
 
@@ -136,6 +138,13 @@ impl World {
 
     /// Ends the faults for which the rules state no obligations.
     fn end_unmodelled_faults(&self) {
+        // Each lost append costs a timeout, so a follower that gets one entry per message may never catch up.
+        let has_tiny_appends =
+            (1..=2).contains(&self.plan.settings.batches[Batch::Append as usize]);
+        let has_bad_links = self.truth.lock().has_bad_links;
+        if self.exempt(Exemption::FaultEndedEarly, has_tiny_appends && has_bad_links) {
+            self.set_fault_rates(FaultRates::default());
+        }
         for at in self.all() {
             let node = self.truth.lock().nodes[at].clone();
             let has_fault = node.clock_offset_ms != 0

@@ -27,7 +27,9 @@ const DELAY_MAX_MICROSECONDS: u64 = 2_000;
 /// Messages that a process receives within this time of its start are kept for
 /// [`SimulatedNetwork::replay_startup`].
 const STARTUP_WINDOW: Duration = Duration::from_millis(1_500);
-/// How many of those messages, per thousand, are replayed.
+/// A paused node's connections deliver only the messages of this much time. Real ones are closed after 3 s.
+const PAUSED_BUFFER_TIME: Duration = Duration::from_secs(30);
+/// How many of the startup messages, per thousand, are replayed.
 const REPLAYED_PER_MILLE: u64 = 300;
 
 /// Fault rates of all links, apart from partitions.
@@ -490,6 +492,9 @@ impl SimulatedNetwork {
         }
         let paused = [from, to].map(|node| state.paused_until.get(&node).copied());
         let begin = paused.into_iter().flatten().fold(Instant::now(), Instant::max);
+        if begin - Instant::now() > PAUSED_BUFFER_TIME {
+            return None;
+        }
         let begin = state.transmit(lane, begin, &message.envelope);
         state.queues.entry(lane).or_default().push_back(Sent { number, message });
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);

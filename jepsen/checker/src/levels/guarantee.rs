@@ -117,8 +117,10 @@ fn overlap(write: &Call, later: &Call) -> bool {
     let has_quorum = |call: &Call| call.strict || call.fallback != "primaries";
     // A receipt has one fallback, and `retry` takes the place of `leader` if the write has kept newer values.
     let is_complete = write.fallback.is_empty() && ["", "retry"].contains(&later.fallback.as_str());
-    // Such a put may leave earlier values as siblings. A delete has no such excuse.
-    if later.fallback == "retry" && later.writes.iter().any(|it| it.value.is_some()) {
+    // Such a put may leave earlier values as siblings. A delete has no such excuse. `primaries` takes the place of `retry`.
+    let is_unconfirmed =
+        later.fallback == "retry" || later.retried && later.fallback == "primaries";
+    if is_unconfirmed && later.writes.iter().any(|it| it.value.is_some()) {
         return false;
     }
     match write.level.zip(later.level) {

@@ -224,3 +224,36 @@ fn forwarded_read_that_times_out_reports_no_effect() {
         assert_eq!((failure.reason, &failure.wire.effect[..]), (Some(Reason::TimedOut), "none"));
     });
 }
+
+/// The coordinator gave up on each primary after 1 s (`eventual/src/coordinator/write/replicator.rs`).
+#[test]
+fn strict_write_waits_for_slow_disks_until_its_deadline() {
+    script(plan(3, Workload::Mixed), async |world| {
+        world.put(0, 0, 1).await;
+        world.disk(2).set_sync_latency(Duration::from_millis(1_200));
+        let all = Level::Eventual { copies: v1::Copies::All, strict: true };
+        assert_eq!(world.try_put(0, 0, 2, all).await.unwrap().replicas.len(), 3);
+    });
+}
+
+/// The read waited for the range's next write (`eventual/src/replica/queries.rs`).
+#[test]
+fn eventual_read_follows_a_session_that_has_seen_a_closed_timestamp() {
+    script(plan(3, Workload::Mixed), async |world| {
+        world.put(0, 0, 1).await;
+        sleep(DETECTION_TIME).await;
+        let range = world.locate(0).0;
+        let (leader, recent) = (world.leader(range).unwrap(), Level::Bounded { staleness_ms: 100 });
+        world.get(leader, world.keyspace(), recent, TIMEOUT).await.unwrap();
+        let group = world.group(leader, range).unwrap();
+        assert!(group.closed() > group.last_committed());
+
+        let mut token = vec![0].into();
+        for level in [recent, Level::Eventual { copies: v1::Copies::All, strict: true }] {
+            let mut get = get_request(world.keyspace(), 0, level);
+            get.consistency.as_mut().unwrap().session_token = token;
+            let got = world.serve(leader, TIMEOUT, Request::Get(get)).await.unwrap();
+            token = got.receipt().unwrap().session_token.clone();
+        }
+    });
+}

@@ -34,7 +34,7 @@ pub(super) enum Condition {
     DiskCorrupt(usize),
     /// The disk is full, or messages that say so are still in flight.
     DiskFull(usize),
-    /// Unflushed writes take enough of the node's memory to start a flush.
+    /// Unflushed writes take enough of the node's memory to start a flush, or several WAL segments wait for the disk.
     Backlog(usize),
     WrongClock(usize),
     /// The node has heard nothing from some peer since that peer's clock was wrong.
@@ -177,8 +177,10 @@ impl World {
             let has_backlog = |it: &Process| {
                 let (engine, flushed) = (it.raft.engine(), it.raft.engine().flushed_bytes());
                 let before = self.causes.flushed_bytes.lock().insert(at, flushed).unwrap_or(0);
+                let [_, queue] = it.raft.log().memory_usage();
                 (engine.backlog_bytes() + flushed.saturating_sub(before) as usize) * 2
                     >= engine.memory_bytes_max()
+                    || queue.used_bytes as u64 >= 4 * self.plan.settings.segment_bytes
             };
             let states = [
                 (!process.as_ref().is_some_and(is_member), Condition::Down(at)),

@@ -171,6 +171,9 @@ impl Evidence {
             it.retry_age_us.unwrap_or(0) > 0
                 || it.first_tried > 0 && age + self.clock_spread > CLOCK_OFFSET_MAX
         });
+        // As far as the nodes can tell from their clocks, a write may have begun before their first start.
+        let is_early = self.now
+            <= EPOCH.saturating_add(self.elapsed + self.clock_spread + 2 * CLOCK_OFFSET_MAX);
         let is_write = request.is_some_and(Request::is_write);
         let awaits = matches!(request, Some(Request::AwaitConverged(_)));
         let key = request.and_then(Request::single_key);
@@ -205,9 +208,12 @@ impl Evidence {
                 self.may_lack_leader() || self.is_slow()
             }
             Reason::NoLeader => is_late,
-            // A node with a wrong clock denies no attempt, so a retry waits until its first attempt is late.
+            // A node that has a wrong clock or has just started denies no attempt, so a retry waits until its first
+            // attempt is late.
             Reason::TimedOut => {
-                is_late || lacks_hint || is_resent && has!(self, Condition::WrongClock(_))
+                is_late
+                    || lacks_hint
+                    || is_resent && (is_early || has!(self, Condition::WrongClock(_)))
             }
             Reason::HoldersMissing => is_eventual && is_late,
             Reason::NotCaughtUp => (has_token || is_write || awaits) && is_late || lacks_hint,
@@ -227,11 +233,7 @@ impl Evidence {
                 id.clock() == v1::ClientClock::Estimated
                     && error + self.clock_spread > CLOCK_OFFSET_MAX
             }),
-            // By a clock that is ahead, a write may have begun before the nodes' first start.
-            Reason::BelowWindow => {
-                let is_early = self.now.saturating_duration_since(EPOCH) <= self.clock_spread;
-                is_resent || is_write && (self.is_disrupted() || is_early)
-            }
+            Reason::BelowWindow => is_resent || is_write && (self.is_disrupted() || is_early),
             Reason::RevisionCollected => has(&|it| {
                 let age_us = self.now.0.saturating_sub(number("revision").unwrap_or(u64::MAX));
                 Duration::from_micros(age_us) + self.clock_spread >= it.options.history
