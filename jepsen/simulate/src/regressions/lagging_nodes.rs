@@ -241,19 +241,20 @@ fn strict_write_waits_for_slow_disks_until_its_deadline() {
 fn eventual_read_follows_a_session_that_has_seen_a_closed_timestamp() {
     script(plan(3, Workload::Mixed), async |world| {
         world.put(0, 0, 1).await;
-        sleep(DETECTION_TIME).await;
         let range = world.locate(0).0;
-        let (leader, recent) = (world.leader(range).unwrap(), Level::Bounded { staleness_ms: 100 });
-        world.get(leader, world.keyspace(), recent, TIMEOUT).await.unwrap();
+        let leader = world.leader(range).unwrap();
         let group = world.group(leader, range).unwrap();
-        assert!(group.closed() > group.last_committed());
+        let closed = quorate_types::Revision(group.closed().0 + 100_000);
+        group.close_at(closed, Instant::now() + TIMEOUT).await.unwrap();
 
         let mut token = vec![0].into();
-        for level in [recent, Level::Eventual { copies: v1::Copies::All, strict: true }] {
+        for level in [Level::Stale, Level::Eventual { copies: v1::Copies::All, strict: true }] {
             let mut get = get_request(world.keyspace(), 0, level);
             get.consistency.as_mut().unwrap().session_token = token;
             let got = world.serve(leader, TIMEOUT, Request::Get(get)).await.unwrap();
-            token = got.receipt().unwrap().session_token.clone();
+            let receipt = got.receipt().unwrap();
+            assert!(level != Level::Stale || receipt.revision > group.last_committed().0);
+            token = receipt.session_token.clone();
         }
     });
 }
