@@ -204,7 +204,8 @@ impl EventualPath {
             ack: rung.ack,
             deadline: until(rung.budget),
         });
-        let attempt = self.attempt_kind(&write_id(), now, context.forwarded.is_some());
+        let is_strict = write.plan.rungs.iter().all(|rung| rung.strict);
+        let attempt = self.attempt_kind(&write_id(), now, context, is_strict);
         let forwarded = context.forwarded.filter(|_| write.session.has_token());
         let sent_at = forwarded.and_then(|forwarded| self.sent_at_if_late(forwarded));
         let mut request = WriteRequest {

@@ -390,7 +390,7 @@ impl Settings {
             }
             drawn.batches[Batch::SnapshotBytes as usize] *= bytes.div_ceil(16 << 10) as usize;
             // This scenario's indexes grow large, and its queries must end within their timeout.
-            drawn.batches[Batch::Read as usize] *= if family == Family::Levels { 16 } else { 1 };
+            drawn.batches[Batch::Read as usize] *= if family == Levels { 16 } else { 1 };
             return drawn;
         }
         Settings { keys: 3, pause_max: Duration::from_millis(200), checks_liveness: true, ..drawn }

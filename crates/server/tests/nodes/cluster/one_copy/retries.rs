@@ -409,6 +409,30 @@ fn a_first_attempt_that_would_look_prompt_erases_nothing_after_its_retry() {
 }
 
 #[test]
+fn a_retry_with_a_short_timeout_does_not_wait_for_its_first_attempt_unless_it_is_strict() {
+    with_cluster(45, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        world.isolate(keyspace.followers[0]);
+        sleep(SETTLE).await;
+        for (at, succeeds) in [("eventual:one", true), ("eventual:quorum,strict", false)] {
+            let id =
+                v1::RequestId { clock: v1::ClientClock::Estimated.into(), ..keyspace.new_id() };
+            sleep(Duration::from_millis(100)).await;
+            let retry = v1::RequestId { retry_age_us: Some(100_000), ..id };
+            let request = requests::put(&keyspace.name, at, "v").at(at).with_id(retry).untyped();
+            let timeout = Duration::from_millis(300);
+            match world.request_with_timeout(keyspace.leader, timeout, request).await {
+                Ok(Response::Put(put)) if succeeds => {
+                    assert_eq!(put.receipt.unwrap().fallback, "retry");
+                }
+                Err(error) if !succeeds => assert_eq!(error.to_string(), "the request timed out"),
+                other => panic!("{at}: {other:?}"),
+            }
+        }
+    });
+}
+
+#[test]
 fn a_retry_from_a_clock_that_is_ahead_succeeds_only_if_all_nodes_hear_of_it() {
     with_cluster(48, async |world| {
         let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
