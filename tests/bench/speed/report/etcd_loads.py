@@ -57,6 +57,7 @@ OTHERS = [
     ),
     Load("`txn-put` of 16", "txn-put --txn-ops=16 --key-space-size=10000 --val-size=256 --total={}"),
     Load("`stm`, serializable", "stm --isolation=s --keys=10000 --total={}"),
+    Load("`stm` of 4 keys", "stm --isolation=s --keys=10000 --keys-per-txn=4 --total={}", at_least=None),
 ]
 
 

@@ -53,6 +53,12 @@ WEAKER_GOALS = LOG_FIRST_GOALS | {
     ("eventual", "put", "eventual:quorum"): 0.45,
     ("eventual", "get", "eventual:quorum"): 0.55,
 }
+PIPELINED = Load()
+FIXED_RATE = Load(options=("--rate", "500"))
+RANGES = {
+    title: {f"{title}, `{it}`": replace(load, keyspace=it) for it in ("ordered", "hash-16", "hash-256")}
+    for title, load in [("pipelined puts", PIPELINED), ("unary puts", UNARY), ("500 puts/s", FIXED_RATE)]
+}
 ONE_CLIENT = {level: Load(depth=1, level=level) for level in ("linearizable", "eventual:one")}
 SMALL_PUTS = {"puts, 64 clients": UNARY, "puts, 256 in flight": STREAMED}
 REQUESTS = SMALL_PUTS | {"gets, 64 clients": replace(UNARY, workload="get")}
@@ -122,17 +128,13 @@ def _weaker(
     goals: Mapping[tuple[str, str, str], float],
     mixed: str = "default",
     is_large: bool = False,
-    options: tuple[str, ...] = (),
+    base: Load = PIPELINED,
 ) -> Group:
     """Compares levels with `linearizable` on one cluster. The keyspace `mixed` stands in for `default`."""
-    loads = {
-        workload: Load(workload=workload, keyspace=mixed, options=options) for workload in ("get", "put")
-    }
+    loads = {workload: replace(base, workload=workload, keyspace=mixed) for workload in ("get", "put")}
     rows = [Row(f"linearizable {workload}s/s in `{mixed}`", workload) for workload in loads]
     for (keyspace, workload, level), goal in goals.items():
-        load = Load(
-            workload=workload, keyspace=keyspace.replace("default", mixed), level=level, options=options
-        )
+        load = replace(base, workload=workload, keyspace=keyspace.replace("default", mixed), level=level)
         name = f"{workload}s in `{load.keyspace}`, `{level}`"
         loads[name] = load
         rows.append(Row(f"{name}, relative to linearizable", name, per=workload, at_least=goal))
@@ -193,7 +195,18 @@ WORKLOADS = {
     "weaker-16-ranges": _weaker(LOG_FIRST_GOALS, "hash-16"),
     "weaker-contexts": _weaker(
         {load: goal for load, goal in LOG_FIRST_GOALS.items() if load[1] == "put"},
-        options=("--with-context",),
+        base=Load(options=("--with-context",)),
+    ),
+    "weaker-unary": _weaker(LOG_FIRST_GOALS, base=UNARY),
+    "weaker-rate": _weaker(LOG_FIRST_GOALS, base=FIXED_RATE),
+    "ranges": Group(
+        partial(on_new_clusters, {name: load for loads in RANGES.values() for name, load in loads.items()}),
+        [
+            row
+            for loads in RANGES.values()
+            for name in loads
+            for row in (Row(f"{name}, per s", name), Row("… CPU time, µs each", f"{name}, CPU"))
+        ],
     ),
     "million-keys": _weaker(LOG_FIRST_GOALS, is_large=True),
     "weaker-latency": Group(
