@@ -189,6 +189,8 @@ impl PendingRequest<'_> {
     async fn run(&mut self) -> Result<Box<Response>, ClientError> {
         let shared = &self.client.shared;
         let endpoints = &shared.endpoints;
+        // A pipeline may have kept the request waiting.
+        let mut has_waited = self.client.streams.is_some();
         loop {
             let Some(attempt_timeout) = self.attempt_timeout() else {
                 return self.finish();
@@ -198,7 +200,7 @@ impl PendingRequest<'_> {
             let visited_before = self.visited;
             self.visited.add(index);
             self.attempts += 1;
-            self.mark_retry();
+            self.mark_attempt(has_waited);
             self.gate.begin(index, attempt_timeout, endpoints.now_millis());
             let result = self.monitored_attempt(index, attempt_timeout).await;
             let failure = match self.client.intercept(&self.request, result).await {
@@ -231,7 +233,9 @@ impl PendingRequest<'_> {
             let untried = self.visited.has_unvisited(endpoints.len());
             let kept =
                 self.gate.failed(&endpoints.budget, &failure, untried, endpoints.now_millis());
-            if self.correct_time(&failure) {
+            let is_corrected = self.correct_time(&failure);
+            has_waited = !is_corrected;
+            if is_corrected {
                 self.visited = visited_before; // the endpoint is not at fault
                 continue;
             }
@@ -282,13 +286,17 @@ impl PendingRequest<'_> {
         self.retry_state.maybe_applied || self.partial.is_some()
     }
 
-    /// Sends the age of a write that may have been applied, so that the server keeps what was written since.
-    fn mark_retry(&mut self) {
-        if self.is_retry()
-            && let Some(Some(id)) = self.request.request_id_mut()
-        {
+    /// Sends the age of a write that may have been applied, so that the server keeps what was written since. For any
+    /// other write, this is the first attempt that counts. An earlier time would look like a slow clock.
+    fn mark_attempt(&mut self, has_waited: bool) {
+        let is_retry = self.is_retry();
+        let Some(Some(id)) = self.request.request_id_mut() else { return };
+        if is_retry {
             let elapsed_us = self.first_tried_at.elapsed().as_micros() as u64;
             id.retry_age_us = Some(self.initial_age_us.saturating_add(elapsed_us).max(1));
+        } else if has_waited && self.generated_id.is_some() {
+            id.first_tried = self.client.identity.cluster_timestamp();
+            self.first_tried_at = Instant::now();
         }
     }
 

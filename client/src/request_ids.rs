@@ -152,7 +152,7 @@ impl Identity {
     }
 
     /// The timestamp for a first attempt made now, by the estimate of the cluster's time.
-    fn cluster_timestamp(&self) -> u64 {
+    pub(crate) fn cluster_timestamp(&self) -> u64 {
         let offset_us = self.clock_offset_us.load(Ordering::Relaxed);
         let seen = self.newest_seen.load(Ordering::Relaxed);
         environment::wall_clock().0.saturating_add_signed(offset_us).max(seen)

@@ -77,3 +77,14 @@ async fn a_request_id_of_the_caller_has_no_clock() {
     let [given] = request_ids::<1>(&cluster);
     assert_eq!(given.clock(), ClientClock::Unspecified);
 }
+
+#[tokio::test]
+async fn a_write_that_has_had_no_effect_is_resent_with_the_current_time() {
+    let cluster = Cluster::start(1);
+    cluster.faults([Fault::Refuse("OVERLOADED", "none"), Fault::LoseResponse]);
+    cluster.client().put_with("k", "v", eventual()).await.unwrap();
+
+    let [refused, lost, retried] = request_ids::<3>(&cluster);
+    assert!(lost.first_tried > refused.first_tried && lost.retry_age_us == Some(0));
+    assert_eq!((retried.first_tried, retried.sequence), (lost.first_tried, refused.sequence));
+}

@@ -34,7 +34,8 @@ async fn write_with_a_lost_response_is_applied_once() {
     assert_eq!(cluster.applied("k"), 1);
     let seen = cluster.received();
     assert_eq!(seen.len(), 3);
-    assert!(seen.iter().all(|seen| seen.request_id() == seen.request_id()));
+    let ids = seen.iter().map(|it| (it.request_id().client, it.request_id().sequence));
+    assert_eq!(std::collections::HashSet::<_>::from_iter(ids).len(), 1);
     let servers: std::collections::HashSet<_> = seen.iter().map(|seen| seen.server).collect();
     assert_eq!(servers.len(), 3, "each attempt went elsewhere");
 }
