@@ -298,6 +298,8 @@ bugs! {
     IgnoreStalledDisk = "ignore-stalled-disk",
     /// A node executes all requests at once, however little CPU time it has.
     AdmitEverything = "admit-everything",
+    /// An overloaded node serves resent eventual writes, which keep it overloaded.
+    ServeLateWrites = "serve-late-writes",
     /// Siblings are not limited by bytes, and a key is always absorbed in one log entry.
     AbsorbWholeKeys = "absorb-whole-keys",
 

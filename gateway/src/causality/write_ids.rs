@@ -11,6 +11,9 @@ use crate::request::errors::GatewayError;
 use crate::request::request_ids::{Stamp, WriteId, request_id_to_wire};
 use crate::request::validate;
 
+/// An overloaded node responds with `CLOCK_SKEW` to one in this many writes whose time is long past.
+const WRITES_PER_CORRECTION: u64 = 8;
+
 impl Causality {
     /// The client's request ID, or a new one if it sent none.
     pub fn resolve_write_id(&self, id: Option<&v1::RequestId>) -> Result<WriteId, GatewayError> {
@@ -38,6 +41,16 @@ impl Causality {
         let mut clock = self.node.expiry_clock();
         clock.now = clock.now.saturating_sub(waited);
         Ok(WriteId::from_wire(id, clock))
+    }
+
+    /// Whether an attempt is a retry, or claims a time that is long past. Some writes of a client whose clock may be slow
+    /// do not count, so that an overloaded node still tells it the time.
+    pub(crate) fn is_late(&self, id: &v1::RequestId) -> bool {
+        let clock = self.node.expiry_clock();
+        let write = WriteId::from_wire(id, clock);
+        let gets_time = matches!(write.stamp, Stamp::Skewed(_))
+            && id.sequence.is_multiple_of(WRITES_PER_CORRECTION);
+        write.retry_age.is_some() || write.is_stale(clock.now) && !gets_time
     }
 
     /// Refuses an eventual write whose time contradicts this node's clock, if its client can correct that time. The

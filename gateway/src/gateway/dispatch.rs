@@ -4,12 +4,13 @@ use prost::Message;
 use quorate_cluster::transport::ENVELOPE_MAX_BYTES;
 use quorate_cluster::version::REQUEST_DIGESTS_VERSION;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::NodeId;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
+use quorate_types::{Mode, NodeId};
 
 use crate::expiry::check_clock_for_ttl;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
+use crate::request::admission::waits_at_gate;
 use crate::request::context::Context;
 use crate::request::digest::digest_of;
 use crate::request::errors::GatewayError;
@@ -67,19 +68,48 @@ impl Gateway {
 
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
         self.check_serving(request, &context)?;
-        // An expired lease or an unreleased lock causes more work than the request does.
         let permit = match request {
-            Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_) => None,
-            // The permission check of a revocation looks up the lease.
+            _ if waits_at_gate(request) => {
+                Some(self.admission().enter(request_bytes(request), context.deadline).await?)
+            }
             Request::LeaseShow(_) => Some(self.admission().admit(0)?),
-            _ => Some(self.admission().enter(request_bytes(request), context.deadline).await?),
+            _ => None,
         };
         let result = self.execute_admitted(request, context).await;
         permit.into_iter().for_each(|it| it.finish(context.deadline));
         result
     }
 
+    /// Whether a request is refused for lack of CPU time. If so, it has been counted. Starting it first would take as
+    /// much CPU time as serving it does.
+    pub(crate) fn refuses_on_arrival(&self, request: &mut Request) -> bool {
+        let gate = self.admission().gate();
+        gate.client_tasks().is_limited()
+            && waits_at_gate(request)
+            && (gate.refuses_arrival() || self.refuses_late_write(request))
+    }
+
+    /// An eventual write that is resent or delayed must ask other nodes for its first attempt, and often bypasses the
+    /// log. If an overloaded node served those, it would refuse more new writes, which would then return late too.
+    fn refuses_late_write(&self, request: &mut Request) -> bool {
+        self.admission().gate().refuses_costly(|| {
+            let id = request.request_id_mut().and_then(|id| *id);
+            id.is_some_and(|id| self.causality().is_late(&id)) && self.may_be_eventual(request)
+        })
+    }
+
+    fn may_be_eventual(&self, request: &Request) -> bool {
+        let is_eventual = |rung: &v1::Rung| rung.level() == v1::Level::Eventual;
+        let catalog = self.node().catalog();
+        let keyspace = request.keyspace().and_then(|name| catalog.keyspace(name));
+        request.consistency().is_some_and(|it| it.rungs.iter().any(is_eventual))
+            || keyspace.is_some_and(|it| it.options.mode == Mode::Eventual)
+    }
+
     async fn execute_admitted(&self, request: &mut Request, context: Context) -> BoxedResult {
+        if self.refuses_late_write(request) {
+            return Err(GatewayError::NoCpuTime);
+        }
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
             self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_proto::v1::pipeline_request::Request;
 use quorate_types::Effect;
 use tokio::time::Instant;
 
@@ -248,6 +249,12 @@ impl Admission {
     pub(crate) fn response_bytes(&self) -> usize {
         self.counts.response_bytes.load(Ordering::Relaxed)
     }
+}
+
+/// Whether a request needs a turn at the gate. An expired lease or an unreleased lock would cause more work than the
+/// request does. The permission check of a revocation looks up the lease.
+pub(crate) fn waits_at_gate(request: &Request) -> bool {
+    !matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_) | Request::LeaseShow(_))
 }
 
 fn overloaded(resource: &'static str, max: usize, unit: &str) -> GatewayError {

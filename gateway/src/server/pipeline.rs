@@ -8,8 +8,8 @@
 //! holds bounded memory of its own stream, and none of any other.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context as TaskContext, Poll};
 
 use futures::StreamExt;
@@ -92,7 +92,7 @@ where
     let (sender, queue) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX + 1);
     let gate = gateway.admission().gate().clone();
     let driver = Box::pin(drive(gateway, principal, requests, sender));
-    tokio::spawn(async move { gate.client_tasks().run(driver, || true).await });
+    tokio::spawn(async move { gate.client_tasks().run_pipeline(driver).await });
     ResponseStream { queue }
 }
 
@@ -106,18 +106,33 @@ async fn drive<Requests>(
 {
     let permits = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
     let unread_bytes = Arc::new(AtomicUsize::new(0));
+    // The queue has a slot for every permit, so this fails only if it is closed.
+    let respond =
+        |completed| queue.try_send(Ok(prepare_for_queue(completed, &unread_bytes))).is_ok();
     let mut running = FuturesUnordered::new();
     let mut permit: Option<OwnedSemaphorePermit> = None;
     let mut is_open = true;
     let mut stopping = gateway.watch_stop();
     while is_open || !running.is_empty() {
         tokio::select! {
+            // Reading comes last. Otherwise a backlog would use up the task's budget, and no request would finish.
             biased;
+            Some(completed) = running.next() => {
+                if !respond(completed) {
+                    return;
+                }
+            }
             acquired = Arc::clone(&permits).acquire_owned(), if is_open && permit.is_none() => {
                 permit = Some(acquired.expect("the semaphore is never closed"));
             }
             request = requests.next(), if is_open && permit.is_some() => match (request, permit.take()) {
-                (Some(Ok(request)), Some(permit)) => running.push(handle_request(&gateway, &principal, request, permit)),
+                (Some(Ok(mut request)), Some(permit)) => {
+                    if !request.request.as_mut().is_some_and(|it| gateway.refuses_on_arrival(it)) {
+                        running.push(handle_request(&gateway, &principal, request, permit));
+                    } else if !respond(refusal(request.id, permit)) {
+                        return;
+                    }
+                }
                 (Some(Err(status)), _) => {
                     // A read error ends the stream, after the responses that are already queued.
                     is_open = false;
@@ -125,18 +140,18 @@ async fn drive<Requests>(
                 }
                 (None, _) | (_, None) => is_open = false,
             },
-            Some(completed) = running.next() => {
-                let queued_response = prepare_for_queue(completed, &unread_bytes);
-                // The queue has a slot for every permit, so this fails only if it is closed.
-                if queue.try_send(Ok(queued_response)).is_err() {
-                    return;
-                }
-            }
             () = queue.closed() => return,
             // Pending responses are still sent. The client reconnects to another node.
             _ = stopping.wait_for(|stop| *stop), if is_open => is_open = false,
         }
     }
+}
+
+/// The response to a request that the gate has refused on arrival.
+fn refusal(id: u64, permit: OwnedSemaphorePermit) -> CompletedRequest {
+    static RESPONSE: LazyLock<Response> =
+        LazyLock::new(|| Response::Error(GatewayError::NoCpuTime.into()));
+    CompletedRequest { id, response: Box::new(RESPONSE.clone()), effect: Effect::None, permit }
 }
 
 async fn handle_request(

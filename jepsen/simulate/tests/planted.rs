@@ -139,6 +139,7 @@ searches! {
     no_check_quorum: NoCheckQuorum in "network registers liveness=1" if deafens_a_node => "",
     ignore_stalled_disk: IgnoreStalledDisk in "disks mixed liveness=1" if |it| lasting(it).any(|it| matches!(it.fault, Fault::StallDisk(_))) => "",
     admit_everything: AdmitEverything in "calm registers seconds=1 overload=1" => "after a stall",
+    serve_late_writes: ServeLateWrites in "calm registers seconds=1 overload=1" => "after a stall",
     quiesced_after_restart: QuiescedAfterRestart in "calm registers seconds=1 rolling-restart=1" => "",
 }
 

@@ -37,7 +37,7 @@ pub const ERROR_DOMAIN: &str = "quorate";
 /// The retry delay for a client that was rejected because of overload.
 pub(crate) const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The retry delay after a lack of CPU time. Each refusal takes some too, and older clients have no retry budget.
-const NO_CPU_TIME_RETRY_AFTER: Duration = Duration::from_secs(1);
+const NO_CPU_TIME_RETRY_AFTER: Duration = Duration::from_secs(2);
 /// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
 pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ranges or replicas that one error lists.

@@ -12,6 +12,8 @@ use tokio::sync::Semaphore;
 
 /// The tasks of clients that may be in the run queue.
 const RUNNABLE_MAX: usize = 64;
+/// A pipeline counts as this many tasks.
+const PIPELINE_TASKS: u32 = 32;
 
 /// The tasks that serve a node's client connections and calls.
 #[derive(Debug)]
@@ -38,10 +40,24 @@ impl ClientTasks {
 
     /// Runs the future of a task. Under the limit, it waits for a turn after each wakeup at which `is_client` holds.
     pub(crate) async fn run<F: Future>(&self, task: F, is_client: impl Fn() -> bool) -> F::Output {
+        self.run_as(1, task, is_client).await
+    }
+
+    /// Like [`ClientTasks::run`], for a task that serves many requests after one wakeup.
+    pub(crate) async fn run_pipeline<F: Future>(&self, task: F) -> F::Output {
+        self.run_as(PIPELINE_TASKS, task, || true).await
+    }
+
+    async fn run_as<F: Future>(
+        &self,
+        tasks: u32,
+        task: F,
+        is_client: impl Fn() -> bool,
+    ) -> F::Output {
         let (mut task, mut turn) = (pin!(task), pin!(None));
         poll_fn(|context| {
             if turn.is_none() && self.is_limited() && is_client() {
-                turn.set(Some(self.wait_for_turn()));
+                turn.set(Some(self.wait_for_turn(tasks)));
             }
             if let Some(waiting) = turn.as_mut().as_pin_mut() {
                 ready!(waiting.poll(context));
@@ -53,10 +69,10 @@ impl ClientTasks {
     }
 
     /// A task holds its permit only while it is in the run queue, so one that blocks keeps no other waiting.
-    async fn wait_for_turn(&self) {
-        match self.runnable.try_acquire() {
+    async fn wait_for_turn(&self, tasks: u32) {
+        match self.runnable.try_acquire_many(tasks) {
             Ok(_permit) => tokio::task::yield_now().await,
-            Err(_) => drop(self.runnable.acquire().await),
+            Err(_) => drop(self.runnable.acquire_many(tasks).await),
         }
     }
 }

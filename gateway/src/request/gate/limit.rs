@@ -13,7 +13,9 @@ pub(super) const LIMIT_MIN: usize = 32;
 /// The limit at the start of a burst.
 pub(super) const LIMIT_INITIAL: usize = 256;
 /// Well below the timeouts after which Raft, eventual writes and clients suspect a failure.
-pub(super) const TARGET_LATENCY: Duration = Duration::from_millis(250);
+const TARGET_LATENCY: Duration = Duration::from_millis(150);
+/// Completions are counted over this time, which spans several periods of a container's CPU limit.
+pub(super) const WINDOW: Duration = Duration::from_millis(250);
 /// The CPU is saturated if a task that is due waits longer than this.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(15);
 /// A runtime that works for less than this share of one thread's time is delayed by other programs, not by requests.
@@ -32,7 +34,7 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Limit {
     requests: usize,
-    /// The samples of the last [`TARGET_LATENCY`], and one earlier sample.
+    /// The samples of the last [`WINDOW`], and one earlier sample.
     samples: VecDeque<Sample>,
     saturated_at: Option<Instant>,
 }
@@ -51,18 +53,18 @@ impl Limit {
 
     /// Whether the CPU has been saturated lately. Otherwise the limit is growing, and a queue will soon be gone.
     pub(super) fn is_saturated(&self, now: Instant) -> bool {
-        self.saturated_at.is_some_and(|at| now - at < 4 * TARGET_LATENCY)
+        self.saturated_at.is_some_and(|at| now - at < 4 * WINDOW)
     }
 
     /// Adjusts the limit. `scheduling_delay` is how late the sample was taken.
     pub(super) fn adjust(&mut self, sample: Sample, scheduling_delay: Duration, has_waiters: bool) {
         self.samples.push_back(sample);
-        while self.samples.get(1).is_some_and(|it| sample.at - it.at >= TARGET_LATENCY) {
+        while self.samples.get(1).is_some_and(|it| sample.at - it.at >= WINDOW) {
             self.samples.pop_front();
         }
         let first = self.samples[0];
         let span = sample.at - first.at;
-        let share = TARGET_LATENCY.div_duration_f64(span.max(TARGET_LATENCY));
+        let share = TARGET_LATENCY.div_duration_f64(span.max(WINDOW));
         let completed = (sample.completed - first.completed) as f64 * share;
         let is_saturated = scheduling_delay > SCHEDULING_DELAY_MAX
             && sample.busy.saturating_sub(first.busy) >= span.mul_f64(BUSY_SHARE_MIN);
@@ -97,8 +99,8 @@ mod tests {
     #[test]
     fn a_saturated_node_admits_what_it_completes_within_the_target_latency() {
         assert_eq!(settled(0, INTERVAL, 1.0), LIMIT_MIN);
-        assert_eq!(settled(400, INTERVAL, 1.0), LIMIT_MIN + 100);
-        assert_eq!(settled(40_000, INTERVAL, 1.0), LIMIT_MIN + 10_000);
+        assert_eq!(settled(400, INTERVAL, 1.0), LIMIT_MIN + 60);
+        assert_eq!(settled(40_000, INTERVAL, 1.0), LIMIT_MIN + 6_000);
     }
 
     #[test]

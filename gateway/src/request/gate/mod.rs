@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing_mutex::parkinglot::Mutex;
 
 use self::client_tasks::ClientTasks;
-use self::limit::{LIMIT_MIN, Limit, Sample, TARGET_LATENCY};
+use self::limit::{LIMIT_MIN, Limit, Sample, WINDOW};
 use crate::request::errors::GatewayError;
 
 /// The interval between adjustments of the limit, while the node is busy.
@@ -37,6 +37,9 @@ const GENERATION_TICKS: u64 = 20;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 /// The queue is kept short for this long after a request has waited in vain.
 const SHEDDING_TIME: Duration = Duration::from_secs(30);
+/// Costly requests are refused for this long after any other. It is the default timeout of the client libraries, so the
+/// retries of a backlog have ended by then.
+const COSTLY_REFUSAL_TIME: Duration = Duration::from_secs(5);
 /// A node reports overload for this long after it has refused a request, or a client has stopped waiting.
 const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
 
@@ -121,6 +124,11 @@ impl State {
         self.missed_at.is_some_and(|at| now - at < SHEDDING_TIME) && self.limit.is_saturated(now)
     }
 
+    /// The length of the queue while it is kept short.
+    fn short_queue_max(&self) -> usize {
+        self.limit.get() / 2
+    }
+
     /// Whether a waiting request may still be admitted.
     fn may_admit(&mut self, waiter: &Waiter, now: Instant) -> bool {
         let is_missed = waiter.admit.is_closed() || now >= waiter.refuse_at;
@@ -145,7 +153,7 @@ impl State {
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.retain(|waiter| self.may_admit(waiter, now));
         if self.is_shedding(now) {
-            waiting.drain(..waiting.len().saturating_sub(self.limit.get()));
+            waiting.drain(..waiting.len().saturating_sub(self.short_queue_max()));
         }
         self.waiting = waiting;
     }
@@ -179,7 +187,7 @@ impl Gate {
 
     fn check_queue(&self, state: &mut State) -> Result<(), GatewayError> {
         let now = Instant::now();
-        if state.waiting.len() >= state.limit.get() && state.is_shedding(now) {
+        if state.waiting.len() >= state.short_queue_max() && state.is_shedding(now) {
             state.dropped_at = Some(now);
             return Err(self.refusal());
         }
@@ -189,6 +197,22 @@ impl Gate {
     /// Whether a request that arrives now is refused. If so, it has been counted.
     pub(crate) fn refuses_arrival(&self) -> bool {
         self.check_queue(&mut self.state.lock()).is_err()
+    }
+
+    /// Whether a request is refused because it is costly, and other requests have been refused lately. If so, it has been
+    /// counted. `is_costly` is called only on an overloaded node.
+    pub(crate) fn refuses_costly(&self, is_costly: impl FnOnce() -> bool) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < COSTLY_REFUSAL_TIME;
+        let is_overloaded = || self.state.lock().dropped_at.is_some_and(is_recent);
+        let is_refused = self.client_tasks.is_limited()
+            && is_overloaded()
+            && !is_planted(Bug::ServeLateWrites)
+            && is_costly();
+        if is_refused {
+            probe!("admission: late eventual write refused for lack of CPU time");
+            self.count_refusal();
+        }
+        is_refused
     }
 
     /// Waits for a request's turn, for at most half of the time until `deadline`.
@@ -224,8 +248,12 @@ impl Gate {
 
     fn refusal(&self) -> GatewayError {
         probe!("admission: request refused for lack of CPU time");
-        self.refused.get_or_init(|| counter!("quorate_gateway_queue_refused_total")).increment(1);
+        self.count_refusal();
         GatewayError::NoCpuTime
+    }
+
+    fn count_refusal(&self) {
+        self.refused.get_or_init(|| counter!("quorate_gateway_queue_refused_total")).increment(1);
     }
 
     /// The number of waiting requests.
@@ -267,7 +295,7 @@ impl Gate {
             let has_waiters = !state.waiting.is_empty();
             if has_waiters || state.executing() >= LIMIT_MIN {
                 busy_at = now;
-            } else if now - busy_at > 4 * TARGET_LATENCY {
+            } else if now - busy_at > 4 * WINDOW {
                 (state.limit, state.is_ticking) = (Limit::default(), false);
                 self.client_tasks.set_limited(false);
                 return;
