@@ -68,6 +68,9 @@ impl Gateway {
 
     async fn admit_and_execute(&self, request: &mut Request, context: Context) -> BoxedResult {
         self.check_serving(request, &context)?;
+        if self.refuses_late_write(request) {
+            return Err(GatewayError::NoCpuTime);
+        }
         let permit = match request {
             _ if waits_at_gate(request) => {
                 Some(self.admission().enter(request_bytes(request), context.deadline).await?)
@@ -92,10 +95,12 @@ impl Gateway {
     /// An eventual write that is resent or delayed must ask other nodes for its first attempt, and often bypasses the
     /// log. If an overloaded node served those, it would refuse more new writes, which would then return late too.
     fn refuses_late_write(&self, request: &mut Request) -> bool {
-        self.admission().gate().refuses_costly(|| {
-            let id = request.request_id_mut().and_then(|id| *id);
-            id.is_some_and(|id| self.causality().is_late(&id)) && self.may_be_eventual(request)
-        })
+        self.admission().gate().refuses_costly(|| self.is_late_write(request))
+    }
+
+    fn is_late_write(&self, request: &mut Request) -> bool {
+        let id = request.request_id_mut().and_then(|id| *id);
+        id.is_some_and(|id| self.causality().is_late(&id)) && self.may_be_eventual(request)
     }
 
     fn may_be_eventual(&self, request: &Request) -> bool {
@@ -107,9 +112,11 @@ impl Gateway {
     }
 
     async fn execute_admitted(&self, request: &mut Request, context: Context) -> BoxedResult {
+        // It may have become late in the queue.
         if self.refuses_late_write(request) {
             return Err(GatewayError::NoCpuTime);
         }
+        self.admission().gate().simulate_costly(|| self.is_late_write(request));
         if let Some(name) = self.shared.router.unknown_keyspace(request) {
             self.shared.router.learn_keyspace_until(name, context.deadline).await;
         }

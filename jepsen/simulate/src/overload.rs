@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use quorate_cluster::environment::Clock;
 use quorate_gateway::request::gate::SimulatedCpu;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::Reason;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::draws::{between, log_uniform, stream};
@@ -19,8 +18,8 @@ use crate::world::{DEFAULT_KEYSPACE, SharedWorld};
 
 /// The CPU time of a request on each node that admits it.
 const COST: Duration = Duration::from_millis(8);
-/// An eventual write that is resent costs this many requests more, because it searches for its first attempt.
-const SEARCH_COSTS: u32 = 4;
+/// The additional CPU time of a resent eventual write, which searches for its first attempt.
+const SEARCH_COST: Duration = COST.saturating_mul(4);
 const LEVELS: [Level; 2] =
     [Level::Linearizable, Level::Eventual { copies: v1::Copies::Quorum, strict: false }];
 /// Half of what one node can serve.
@@ -40,14 +39,24 @@ struct Cpu {
     until: Instant,
 }
 
-impl SimulatedCpu for Cpu {
-    fn schedule_request(&self) -> Instant {
+impl Cpu {
+    fn schedule(&self, cost: Duration) -> Instant {
         let (mut idle_at, now) = (self.idle_at.lock(), Instant::now());
         if now >= self.until {
             return now;
         }
-        *idle_at = now.max(*idle_at) + COST;
+        *idle_at = now.max(*idle_at) + cost;
         *idle_at
+    }
+}
+
+impl SimulatedCpu for Cpu {
+    fn schedule_request(&self) -> Instant {
+        self.schedule(COST)
+    }
+
+    fn schedule_costly_work(&self) {
+        self.schedule(SEARCH_COST);
     }
 
     fn idle_at(&self) -> Instant {
@@ -67,12 +76,9 @@ pub(crate) async fn stall_under_load(world: &SharedWorld) {
     let (started, stall) = (Instant::now(), Duration::from_millis(log_uniform(rng, 1_500, 4_000)));
     let checked_from = started + stall + RECOVERY_TIME;
     let until = checked_from + CHECKED_TIME + ATTEMPT_TIMEOUT * ATTEMPTS;
-    let stalled = |_| Arc::new(Cpu { idle_at: Mutex::new(started + stall), until });
-    let cpus = &Vec::from_iter(world.all().map(stalled));
-    for (process, cpu) in
-        cpus.iter().enumerate().filter_map(|(at, it)| world.process(at).zip(Some(it)))
-    {
-        process.gateway.admission().gate().simulate(cpu.clone());
+    for process in world.processes() {
+        let cpu = Cpu { idle_at: Mutex::new(started + stall), until };
+        process.gateway.admission().gate().simulate(Arc::new(cpu));
     }
     let (node, level) = (world.healthy_node(), LEVELS[between(rng, 0, 1) as usize]);
     world.trace.line(|| format!("overload: all CPUs stall for {stall:?} under {level:?} puts"));
@@ -81,7 +87,7 @@ pub(crate) async fn stall_under_load(world: &SharedWorld) {
     let arrivals = arrivals.take_while(|at| *at < checked_from + 3 * ATTEMPT_TIMEOUT);
     let puts = arrivals.zip(2 * FIRST_CLIENT..).map(|(at, client)| async move {
         sleep_until(at).await;
-        let is_served = put_with_retries(world, node, &cpus[node], level, client).await;
+        let is_served = put_with_retries(world, node, level, client).await;
         is_served || !(checked_from..checked_from + CHECKED_TIME).contains(&at)
     });
     let failed = join_all(puts).await.into_iter().filter(|is_fine| !is_fine).count();
@@ -94,15 +100,9 @@ pub(crate) async fn stall_under_load(world: &SharedWorld) {
 }
 
 /// Each put has a client of its own, whose ID is `client`.
-async fn put_with_retries(
-    world: &SharedWorld,
-    node: usize,
-    cpu: &Cpu,
-    level: Level,
-    client: u64,
-) -> bool {
+async fn put_with_retries(world: &SharedWorld, node: usize, level: Level, client: u64) -> bool {
     let (started, first_tried) = (Instant::now(), world.clock(node).now().0);
-    for attempt in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS {
         let Some(mut process) = world.process(node) else { return true };
         let retry_age_us = Some(started.elapsed().as_micros() as u64);
         let id = v1::RequestId { client, sequence: 1, first_tried, retry_age_us, clock: 0 };
@@ -110,11 +110,6 @@ async fn put_with_retries(
         let put = Request::Put(v1::PutRequest { request_id: Some(id), ..put });
         let retry_at = Instant::now() + ATTEMPT_TIMEOUT / 10;
         let served = timeout(ATTEMPT_TIMEOUT, process.serve(put, ATTEMPT_TIMEOUT)).await;
-        let is_refused =
-            matches!(&served, Ok(Some(Err(it))) if it.reason() == Some(Reason::Overloaded));
-        if attempt > 0 && level != Level::Linearizable && !is_refused {
-            (0..SEARCH_COSTS).for_each(|_| _ = cpu.schedule_request());
-        }
         if matches!(served, Ok(Some(Ok(_)))) {
             return true;
         }

@@ -47,6 +47,8 @@ const OVERLOAD_REPORT_TIME: Duration = Duration::from_secs(5 * 60);
 pub trait SimulatedCpu: Debug + Send + Sync {
     /// Queues the work of one request, and returns when it will be done.
     fn schedule_request(&self) -> Instant;
+    /// Queues the additional work of a costly request.
+    fn schedule_costly_work(&self) {}
     /// When all queued work will be done.
     fn idle_at(&self) -> Instant;
 }
@@ -213,6 +215,13 @@ impl Gate {
             self.count_refusal();
         }
         is_refused
+    }
+
+    /// Charges a simulated CPU for a request that is costly.
+    pub(crate) fn simulate_costly(&self, is_costly: impl FnOnce() -> bool) {
+        if let Some(cpu) = self.cpu.get().filter(|_| is_costly()) {
+            cpu.schedule_costly_work();
+        }
     }
 
     /// Waits for a request's turn, for at most half of the time until `deadline`.
