@@ -55,7 +55,7 @@ pub(crate) mod rows;
 mod salvage;
 mod transfer;
 pub mod tree;
-mod trim_pause;
+pub(crate) mod trim_pause;
 mod visible;
 
 use self::append_buffer::AppendBuffer;

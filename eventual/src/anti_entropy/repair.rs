@@ -37,6 +37,7 @@ use crate::registry::Replicas;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::replica::tree::{FANOUT, SUM_BYTES, Sum, decode_sums, differing, hash_of};
+use crate::replica::trim_pause::Comparison;
 use crate::transport::Transport;
 
 /// Most branches requested in one message.
@@ -281,6 +282,8 @@ pub(crate) struct PeerClock {
     pub(crate) clock: Option<Bytes>,
     /// The last entry of the range's log that was on the peer's disk.
     pub(crate) committed: u64,
+    /// The comparison that has ended.
+    pub(crate) comparison: Comparison,
     /// This replica's epoch when the comparison began.
     pub(crate) epoch: u64,
     /// The peer's status, if this node initiated the comparison.
@@ -317,7 +320,7 @@ impl Repairer {
                 return Ok(());
             }
             let merged = if replica.has_log() {
-                replica.merge_overlay_clock(clock, peer.epoch)?
+                replica.merge_overlay_clock(clock, peer.comparison, peer.epoch)?
             } else {
                 Some(replica.submit_step(&Step::Merge { clock })?)
             };
@@ -395,7 +398,8 @@ impl RepairSession<'_> {
     async fn run(&mut self) -> Result<(), EventualError> {
         let generation = self.repairer.host.placement(self.replica.range)?.change.generation;
         let filled = self.replica.is_filled();
-        let epoch = self.replica.begin_comparison();
+        let comparison = Comparison::With(self.peer);
+        let epoch = self.replica.begin_comparison(comparison);
         // Read before the first sum: the clock must not run ahead of the compared records.
         let clock = self.replica.base();
         let request = TreeRoot {
@@ -414,8 +418,8 @@ impl RepairSession<'_> {
         });
         if sums.equal {
             self.result.equal = true;
-            self.replica.record_equal();
-            let peer = PeerClock { clock: None, committed: 0, epoch, peer_state };
+            self.replica.record_equal(comparison);
+            let peer = PeerClock { clock: None, committed: 0, comparison, epoch, peer_state };
             return self.repairer.merge_clock(self.replica, peer).await;
         }
         let peer_clock = sums.clock.clone();
@@ -424,6 +428,7 @@ impl RepairSession<'_> {
             let peer = PeerClock {
                 clock: Some(peer_clock.clone()),
                 committed: 0,
+                comparison,
                 epoch,
                 peer_state: None,
             };
@@ -452,8 +457,13 @@ impl RepairSession<'_> {
         let Response::Joined(merged) = self.call(Request::ClockMerge(merge)).await? else {
             return Err(unexpected());
         };
-        let peer =
-            PeerClock { clock: Some(peer_clock), committed: merged.committed, epoch, peer_state };
+        let peer = PeerClock {
+            clock: Some(peer_clock),
+            committed: merged.committed,
+            comparison,
+            epoch,
+            peer_state,
+        };
         self.repairer.merge_clock(self.replica, peer).await
     }
 

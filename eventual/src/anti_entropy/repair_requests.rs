@@ -15,6 +15,7 @@ use crate::error::EventualError;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
 use crate::replica::tree::{LEAVES, encode_sums, hash_of};
+use crate::replica::trim_pause::Comparison;
 
 impl Repairer {
     /// Serves the first request of a comparison. `has_left`: the range has moved away from this node.
@@ -26,7 +27,7 @@ impl Repairer {
         has_left: bool,
     ) -> Result<Response, EventualError> {
         let index = replica.index();
-        let response = serve_root(replica, root, has_left)?;
+        let response = serve_root(replica, root, Comparison::By(from), has_left)?;
         let equal = matches!(&response, Response::TreeSums(sums) if sums.equal);
         self.history.record_comparison((replica.range, from), equal.then_some(index));
         respond_after_sync(replica, response).await
@@ -46,6 +47,7 @@ impl Repairer {
         let peer = PeerClock {
             clock: Some(merge.clock),
             committed: merge.committed,
+            comparison: Comparison::By(from),
             epoch: merge.epoch,
             peer_state: None,
         };
@@ -69,17 +71,22 @@ fn check_tree_built(replica: &Replica) -> Result<(), EventualError> {
 ///
 /// # Errors
 /// [`EventualError`] until the tree is fully built.
-fn serve_root(replica: &Replica, root: &TreeRoot, left: bool) -> Result<Response, EventualError> {
+fn serve_root(
+    replica: &Replica,
+    root: &TreeRoot,
+    comparison: Comparison,
+    left: bool,
+) -> Result<Response, EventualError> {
     check_tree_built(replica)?;
     let filled = replica.is_filled();
     // Must come before reading the clock and the sums.
-    let epoch = replica.begin_comparison();
+    let epoch = replica.begin_comparison(comparison);
     let clock = replica.base();
     let (ours, branches) = replica.with_tree(|tree| (tree.root(), tree.branches()));
     let clock_hash = sum_bytes(hash_of(&clock));
     let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
     let sums = if equal {
-        replica.record_equal();
+        replica.record_equal(comparison);
         TreeSums { equal, filled, left, ..TreeSums::default() }
     } else {
         TreeSums {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::absorb_queue::{AbsorbQueue, QueuePosition};
 use super::drain::Drain;
-use super::trim_pause::TrimPause;
+use super::trim_pause::{Comparison, TrimPause};
 use super::{Replica, State, SyncHandle, record_hash};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
@@ -477,15 +477,15 @@ impl Replica {
 impl Replica {
     /// Records that a repair comparison begins. Returns an epoch that changes with every restart and every
     /// trim.
-    pub(crate) fn begin_comparison(&self) -> u64 {
+    pub(crate) fn begin_comparison(&self, comparison: Comparison) -> u64 {
         let mut state = self.state.lock();
-        state.overlay.trim_pause.on_comparison_start();
+        state.overlay.trim_pause.on_comparison_start(comparison);
         self.epoch_of(&state)
     }
 
     /// Records that a comparison found no differences.
-    pub(crate) fn record_equal(&self) {
-        self.state.lock().overlay.trim_pause.on_comparison_end(false);
+    pub(crate) fn record_equal(&self, comparison: Comparison) {
+        self.state.lock().overlay.trim_pause.on_comparison_end(comparison, false);
     }
 
     fn epoch_of(&self, state: &State) -> u64 {
@@ -502,12 +502,13 @@ impl Replica {
     pub(crate) fn merge_overlay_clock(
         &self,
         clock: Bytes,
+        comparison: Comparison,
         epoch: u64,
     ) -> Result<Option<SyncHandle>, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         let were_rows_trimmed = self.epoch_of(state) != epoch;
-        state.overlay.trim_pause.on_comparison_end(were_rows_trimmed);
+        state.overlay.trim_pause.on_comparison_end(comparison, were_rows_trimmed);
         if were_rows_trimmed || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
