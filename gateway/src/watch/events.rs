@@ -18,7 +18,7 @@ use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Actor, Dot};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{Api, KeyInterval, Mode, RangeId, Revision, Timestamp, probe};
+use quorate_types::{Api, ExpiryClock, KeyInterval, Mode, RangeId, Revision, Timestamp, probe};
 use tokio::time::Instant;
 
 use super::tentative::{
@@ -463,8 +463,11 @@ impl Watches {
                     user_key: &user_key,
                     key: key.clone(),
                 };
-                // Evaluate it at its commit time, even if values have expired since.
-                let now = self.node.expiry_clock().rewound_to(revision.into());
+                // Evaluate it at its commit time, even if values have expired since. That time is unknown if
+                // revisions have leapt, and the removal of an expired value then follows as an event of its own.
+                let clock = Some(self.node.expiry_clock()).filter(|it| !it.has_lead());
+                let now =
+                    clock.map_or(ExpiryClock::BEFORE_ALL, |it| it.rewound_to(revision.into()));
                 let live = live_values(&key, Some(version)).map_err(from_engine_error)?;
                 let view = self
                     .causality

@@ -11,6 +11,7 @@ use quorate_types::causal::Update;
 use tokio::time::sleep;
 
 use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::watches::{start_watch, watch};
 use crate::cluster::world::{TestCluster, deadline, with_cluster};
 use crate::requests::{Leveled, get, op_put, put, scan, strong, txn, update, with_policy};
 
@@ -122,6 +123,30 @@ fn values_from_before_and_after_a_leap_of_revisions_get_their_ttl() {
         assert!(stored_bytes(&world) < bytes_of_both * 3 / 4);
         sleep(LONG_TTL / 4).await;
         check_all(&world, "old", 0).await;
+    });
+}
+
+#[test]
+fn a_later_watch_reports_a_value_that_was_absorbed_after_a_leap_of_revisions() {
+    with_cluster(423, |world| async move {
+        world.await_filled("default").await;
+        let (leader, [isolated, _]) = world.followers("default", "k").await;
+        let from_revision = world.call(leader, put("default", "other", "")).await.revision;
+        world.isolate(isolated);
+        world.call(isolated, put_with_ttl("default", "k", LONG_TTL).at("eventual:one")).await;
+        move_range_ahead(&world, "default").await;
+        world.network.heal();
+        sleep(5 * SECOND).await;
+        // The lead of the revisions shrinks by more than the TTL.
+        world.clocks.iter().for_each(|it| it.set_offset(2 * LONG_TTL.as_micros() as i64));
+        sleep(3 * SECOND).await;
+
+        let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
+        let mut watcher = start_watch(&world, leader, request).await;
+        while watcher.events.is_empty() {
+            watcher.receive().await;
+        }
+        assert_eq!(watcher.events[0].kind(), v1::watch_event::Kind::Put);
     });
 }
 
