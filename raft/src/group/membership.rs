@@ -137,6 +137,8 @@ impl Group {
 
     async fn change_voters(&self, desired: &BTreeSet<u64>) -> Result<(), String> {
         let as_leader = self.await_own_entry().await?;
+        // Each entry wakes the followers, which would elect another leader if this one sent no heartbeats.
+        self.wake();
         let voters: BTreeSet<u64> = self.raft.voter_ids().collect();
         let new: Vec<u64> = desired.difference(&voters).copied().collect();
         for id in &new {
@@ -154,6 +156,7 @@ impl Group {
         if unneeded.is_empty() {
             return Ok(());
         }
+        self.wake();
         let leave = ChangeMembers::RemoveNodes(unneeded);
         let changed = self.raft.change_membership(leave, false).await;
         changed.map(drop).map_err(|error| error.to_string())
