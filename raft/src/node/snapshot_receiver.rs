@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::errors::Fatal;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
@@ -228,6 +229,8 @@ async fn install(
             installed: true,
             ..Default::default()
         },
+        // The replica has been removed meanwhile, or the node is stopping.
+        Err(Fatal::Stopped) => wire::SnapshotResponse::default(),
         Err(error) => {
             tracing::error!(range = %group.range, %error, "failed to install snapshot");
             wire::SnapshotResponse::default()
