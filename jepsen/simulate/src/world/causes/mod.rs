@@ -17,7 +17,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::environment::Clock;
-use quorate_cluster::placement::all_ranges;
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::{RangeId, Reason, Timestamp};
@@ -153,7 +152,11 @@ impl World {
         let keyspace = request.and_then(|it| catalog.keyspace(it.keyspace()?));
         let mut ranges = match keyspace {
             Some(keyspace) => keyspace.all_ranges().map(|it| it.id).collect(),
-            None => all_ranges(&catalog),
+            // An operator may name a range that has ended, but whose split is not complete.
+            None => {
+                let ranges = catalog.keyspaces().iter().flat_map(|it| it.all_ranges());
+                ranges.map(|it| it.id).chain([RangeId::META]).collect::<Vec<_>>()
+            }
         };
         if let Some(named) = error.metadata.get("range").and_then(|it| it.parse().ok())
             && request.is_some_and(|it| it.single_key().is_some())
