@@ -23,6 +23,8 @@ use crate::routing::leader::AttemptError;
 
 /// Maximum time for one replica to confirm a read before another is tried, among near nodes.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// The interval at which a bounded read checks whether an election has ended.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The point at which a replica may serve a read.
 #[derive(Clone, Debug)]
@@ -222,7 +224,7 @@ impl ReadPoints {
         let closed = if self.is_region_isolated(group) {
             Err(ReadError::NoMajority)
         } else {
-            group.close_at(target, limit).await
+            self.close_across_election(group, target, limit).await
         };
         let snapshot = self.newest_snapshot(group, timing.confirmed());
         if is_fresh(&snapshot) {
@@ -246,6 +248,27 @@ impl ReadPoints {
             wanted: age,
             best: snapshot.staleness.filter(|_| group.closed() != Revision::ZERO),
         }))
+    }
+
+    /// Closes `target`. If the range is electing a leader, as after a leadership transfer, waits for one until `limit`.
+    async fn close_across_election(
+        &self,
+        group: &Arc<Group>,
+        target: Revision,
+        limit: Instant,
+    ) -> Result<(), ReadError> {
+        loop {
+            match group.close_at(target, limit).await {
+                Err(ReadError::NotLeader { hint: None })
+                    if group.leader().is_none()
+                        && Instant::now() + ELECTION_POLL_INTERVAL < limit
+                        && self.reaches_majority(group) =>
+                {
+                    tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+                }
+                closed => return closed,
+            }
+        }
     }
 
     /// Whether a filling replica serves weak reads, because it cannot expect a leader to fill it.
