@@ -7,7 +7,7 @@ use quorate_proto::changes;
 use quorate_proto::internal::{Update, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::Dots;
-use quorate_types::{Effect, ExpiryClock, Revision, boxed_future};
+use quorate_types::{ExpiryClock, Revision, boxed_future};
 
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -93,17 +93,14 @@ impl StrongPath {
     ) -> Result<v1::UpdateResponse, GatewayError> {
         let CommittedWrite { group, proposed, mut receipt } = committed;
         group.count_request(Some(&key_ref.key));
-        let dot = write_id_of(proposed.applied.revision);
+        let revision = proposed.applied.revision;
+        let dot = write_id_of(revision);
         // The log has left out the parts that had expired.
         let state = match group.state_after(&key_ref.key, proposed.applied) {
             Some(state) => state,
             // A later sum could be another increment's result too.
             None if changes::increments(request.change.as_ref()) => {
-                let what = "an earlier attempt applied the increment, but its result is no longer in the history";
-                return Err(GatewayError::Internal {
-                    what: what.to_owned(),
-                    effect: Effect::Applied,
-                });
+                return Err(GatewayError::ResultCollected { at: revision });
             }
             None => group.committed(&key_ref.key).map_err(from_engine_error)?.state,
         };

@@ -129,6 +129,14 @@ pub enum GatewayError {
         /// The lowest revision that can be read.
         floor: Revision,
     },
+    /// An increment was resent after the version that it produced was garbage-collected. It has been applied.
+    #[error(
+        "an earlier attempt applied the increment at revision {at}, but its result is no longer in the history; read the key"
+    )]
+    ResultCollected {
+        /// The increment's revision.
+        at: Revision,
+    },
     /// The first events that a watch needs were garbage-collected. No effect.
     #[error(
         "events of range {range} from revision {from} have been garbage-collected; the oldest revision that can be watched is {first}: read the current state, then watch from the revision of that read"
@@ -480,6 +488,7 @@ impl GatewayError {
             | Self::RequestClosed { .. } => Code::FailedPrecondition,
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::RevisionCollected { .. }
+            | Self::ResultCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
             | Self::ResponseTooLarge { .. }
@@ -529,6 +538,7 @@ impl GatewayError {
             Self::CompareFailed { .. } => Reason::CompareFailed,
             Self::RangesSpanned { .. } => Reason::RangesSpanned,
             Self::RevisionCollected { .. }
+            | Self::ResultCollected { .. }
             | Self::EventsCollected { .. }
             | Self::HistoryRestarted { .. }
             | Self::NoHistory { .. } => Reason::RevisionCollected,
@@ -583,6 +593,7 @@ impl GatewayError {
             | Self::ResponseTooLarge { effect, .. } => *effect,
             Self::Eventual(error) => error.effect(),
             Self::NoCpuTime => Effect::None,
+            Self::ResultCollected { .. } => Effect::Applied,
             // If the peer's effect cannot be parsed, the request may have had any effect.
             Self::Remote(error) => error.effect.parse().unwrap_or(Effect::Unknown),
             Self::DiskFull(_)
@@ -675,6 +686,7 @@ impl GatewayError {
             }
             Self::NoCpuTime => put("resource", "cpu".to_owned()),
             Self::RangesSpanned { ranges } => put("ranges", format_ids(ranges)),
+            Self::ResultCollected { at } => put("revision", at.to_string()),
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());
                 put("floor", floor.to_string());
