@@ -146,6 +146,7 @@ impl CacheScanner {
             seen: Some(state.context().clone()),
             session: SessionDots::default(),
             sent_at: None,
+            prompt_until: None,
             attempt: quorate_eventual::AttemptKind::First,
             expiry: None,
             timestamp: self.node.clock(),

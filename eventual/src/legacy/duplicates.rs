@@ -214,6 +214,7 @@ impl UnconfirmedRetry {
             seen: Some(dots),
             session: SessionDots::default(),
             sent_at: None,
+            prompt_until: None,
             attempt: AttemptKind::First,
             expiry: None,
             timestamp: host.peers.expiry_clock().now,

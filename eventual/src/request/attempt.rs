@@ -39,6 +39,11 @@ pub struct RetryTimes {
 }
 
 impl AttemptKind {
+    /// Whether it is not known to be a retry.
+    pub(crate) const fn is_first(self) -> bool {
+        !matches!(self, Self::Retry(_))
+    }
+
     /// See [`RetryTimes::age`].
     pub(crate) const fn age(self) -> Duration {
         match self {

@@ -56,6 +56,9 @@ pub struct WriteRequest {
     /// Set if the write was delayed on its way here. Without a context, values written after this time are not
     /// replaced; see `retries::late_writes`.
     pub sent_at: Option<Timestamp>,
+    /// From this time on, a retry that this node has not heard of may have been acknowledged. Values written later are
+    /// not replaced. `None` if the client's time is not trusted.
+    pub prompt_until: Option<Timestamp>,
     /// Whether another attempt may have taken effect.
     pub attempt: super::AttemptKind,
     /// The time from which the value is hidden.

@@ -36,6 +36,7 @@ pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung
         seen: None,
         session: SessionDots::default(),
         sent_at: None,
+        prompt_until: None,
         attempt: quorate_eventual::AttemptKind::First,
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),

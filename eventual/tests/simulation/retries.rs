@@ -87,6 +87,24 @@ async fn settled_values(world: &SharedWorld) -> usize {
     found.unwrap().state.live().len()
 }
 
+/// It arrives just in time, and waits while its retry succeeds elsewhere and another client writes.
+#[test]
+fn a_first_attempt_that_becomes_late_at_its_coordinator_keeps_later_values() {
+    with_world(async |world| {
+        let (node, step) = (world.node(0).unwrap(), Duration::from_millis(50));
+        let arrived = world.network.now();
+        let prompt_until = Some(arrived.saturating_add(step));
+        let first = WriteRequest { prompt_until, ..put_request(world, arrived, false) };
+        sleep(2 * step).await;
+        let (request_id, update) = (None, Update::Put("later".into()));
+        let later = WriteRequest { request_id, update, ..put_request(world, arrived, false) };
+        node.write(&later).await.unwrap();
+
+        let written = node.write(&first).await.unwrap();
+        assert_eq!((written.state.live().len(), written.fallback), (2, Some(Fallback::Retry)));
+    });
+}
+
 #[test]
 fn a_first_attempt_that_was_never_replicated_stays_deleted() {
     for (is_deleted, restarts, expected) in

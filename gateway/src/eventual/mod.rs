@@ -22,6 +22,7 @@ use quorate_eventual::{
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::RaftNode;
 use quorate_types::causal::{Dot, KeyState, Update};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Copies, Mode, NodeId, ReadLevel, Revision};
 use tokio::time::Instant;
 
@@ -215,6 +216,10 @@ impl EventualPath {
             seen,
             session: write.session.before_eventual_write(key_ref, context.deadline),
             sent_at,
+            prompt_until: write
+                .request_id
+                .trusted_time
+                .map(|it| it.saturating_add(CLOCK_OFFSET_MAX)),
             attempt,
             expiry,
             timestamp: now,

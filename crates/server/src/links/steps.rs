@@ -414,6 +414,7 @@ async fn apply_change(
             seen: Some(seen),
             session: SessionDots::default(),
             sent_at: None,
+            prompt_until: None,
             attempt: quorate_eventual::AttemptKind::First,
             expiry: value.filter(|item| item.expiry > 0).map(|item| Timestamp(item.expiry)),
             timestamp: value

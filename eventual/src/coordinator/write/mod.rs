@@ -350,8 +350,10 @@ impl<'a> LocalWriter<'a> {
         found: &'a Findings,
     ) -> Self {
         let search = &found.search;
-        // A write that has waited here for long keeps what was certainly written after it arrived.
+        // A write that has waited here for long keeps what was certainly written after it arrived, or after its retry.
         let certainly_later = request.timestamp.saturating_add(CLOCK_OFFSET_MAX);
+        let prompt_until = request.prompt_until.filter(|_| request.attempt.is_first());
+        let certainly_later = prompt_until.map_or(certainly_later, |it| it.min(certainly_later));
         let has_waited = || writer.host.peers.expiry_clock().now > certainly_later;
         let cutoff = match (search, request.attempt) {
             (SearchResult::Unconfirmed, AttemptKind::Retry(times)) => Some(times.earliest),

@@ -118,6 +118,7 @@ fn the_hint_of_a_coordinator_does_not_replace_a_reachable_primary() {
                 seen: Some(Default::default()),
                 session: Default::default(),
                 sent_at: None,
+                prompt_until: None,
                 attempt: quorate_eventual::AttemptKind::First,
                 expiry: None,
                 timestamp: node.now(),
