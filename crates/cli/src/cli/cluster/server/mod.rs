@@ -233,11 +233,6 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
 
 /// Controls transparent huge pages. The allocator reads it at process start.
 const HUGE_PAGES_VARIABLE: &str = "MIMALLOC_ALLOW_THP";
-/// Milliseconds for which the allocator retains freed memory. Also read at process start.
-const PURGE_DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
-/// Longer than a memtable takes to refill under load. With the allocator's default of 10 ms, each memtable's
-/// pages are returned to the OS, then zeroed and mapped again (8 % of a put's time).
-const PURGE_DELAY_MS: &str = "1000";
 
 /// Re-executes this process, keeping its PID, with huge pages disabled in the allocator. With huge pages an
 /// idle node uses 80 MB instead of 47, and 2 MB per range. The allocator can only be configured through the
@@ -251,9 +246,6 @@ fn reexec_without_huge_pages() {
     };
     let mut command = std::process::Command::new(program);
     command.args(std::env::args_os().skip(1)).env(HUGE_PAGES_VARIABLE, "0");
-    if std::env::var_os(PURGE_DELAY_VARIABLE).is_none() {
-        command.env(PURGE_DELAY_VARIABLE, PURGE_DELAY_MS);
-    }
     // `exec` returns only on failure, in which case the node runs with the current settings.
     let error = std::os::unix::process::CommandExt::exec(&mut command);
     drop(error);
