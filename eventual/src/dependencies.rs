@@ -102,6 +102,11 @@ pub trait Peers: Send + Sync {
     /// Whether the wall clock is known to be within `CLOCK_OFFSET_MAX` of most other nodes' clocks.
     fn clock_is_sound(&self) -> bool;
 
+    /// Whether a majority has checked this node's disk since its start. Otherwise it may be an old copy.
+    fn is_disk_confirmed(&self) -> bool {
+        true
+    }
+
     /// How many disks this node had before its current one. `None` if the node must not participate, or not
     /// yet.
     fn former_disks(&self) -> Option<u32> {

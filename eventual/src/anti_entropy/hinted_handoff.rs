@@ -253,6 +253,10 @@ impl HintedHandoff {
 
     /// Deletes best-effort hints that exceed their space limit, or that the log makes unnecessary.
     pub(crate) fn sweep_hints(&self, replica: &Replica, placement: &RangePlacement) {
+        // An old copy takes no part in repair, so only its hints can pass on its writes.
+        if !self.host.peers.is_disk_confirmed() {
+            return;
+        }
         let primaries = &placement.holders.primaries;
         let bytes_max = self.host.options.best_effort_hints_max_bytes;
         let surplus = replica.with_hints(|hints| hints.surplus(primaries, bytes_max));

@@ -136,6 +136,10 @@ impl Peers for RaftPeers {
         self.0.is_disk_stalled()
     }
 
+    fn is_disk_confirmed(&self) -> bool {
+        self.0.is_disk_confirmed()
+    }
+
     fn record_task(&self, task: Task, range: RangeId, error: Option<String>) {
         self.0.record_task(task, range, error);
     }

@@ -38,3 +38,15 @@ fn node_that_hangs_in_its_start_does_not_report_a_full_disk() {
         assert_eq!(problems, [""; 0], "{stop:?}");
     }
 }
+
+/// The node took its peer for an old copy until it heard it again, so `explain` ruled out levels that it served.
+#[test]
+fn late_heartbeat_of_a_killed_process_does_not_affect_advice() {
+    let problems = problems_with(&[
+        (900, 200, Fault::Kill(0)),
+        (1_900, 2_000, Fault::Kill(0)),
+        (1_950, 50, Fault::ReplayAfterRestart(1)),
+        (2_600, 20_000, Fault::PartialPartition(0, 1)),
+    ]);
+    assert_eq!(problems, [""; 0]);
+}

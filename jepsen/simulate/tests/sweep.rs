@@ -107,6 +107,17 @@ fn watchers_outlast_the_history() {
     assert_eq!(run_seed(0, &options).problems, [""; 0]);
 }
 
+/// A restored node that is cut off dropped its surplus hints, and with them the writes that only it had.
+#[test]
+fn an_old_copy_hands_off_more_writes_than_spare_hints_hold() {
+    let settings = vec![Setting::parse("spare-hint-bytes=0").unwrap()];
+    let options = Options { family: Family::Accidents, settings, ..Options::default() };
+    let is_cut_off = |(name, count)| name == "restored snapshot served while cut off" && count > 0;
+    let mut outcomes = (4..40).map(|seed| run_seed(seed, &options));
+    let outcome = outcomes.find(|it| it.stats.situations.counts().any(is_cut_off)).unwrap();
+    assert_eq!(outcome.problems, [""; 0]);
+}
+
 quorate_seeds::seeded_tests!(
     seeds_find_no_violations,
     levels_combine_as_documented,

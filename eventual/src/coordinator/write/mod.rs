@@ -217,7 +217,7 @@ impl Writer {
             }
             rungs => rungs?,
         };
-        if !placement.holders.is_primary(self.host.node) {
+        if !placement.holders.is_primary(self.host.node) || !self.host.peers.is_disk_confirmed() {
             self.replicas.check_hint_capacity(&replica)?;
         }
         Ok(PlacedWrite { placement, replica, targets, rungs })

@@ -116,9 +116,10 @@ impl Inner {
         if node == self.node {
             return self.membership.is_member();
         }
-        let state = self.peers.state(node);
+        // A late heartbeat of a killed process says nothing about the disk of its successor.
+        let Some(state) = self.peers.state(node).filter(|it| it.is_verified) else { return true };
         // The first release does not report its disk.
-        let is_non_member = state.is_some_and(|state| state.disk.id != 0 && !state.member);
+        let is_non_member = state.disk.id != 0 && !state.member;
         !is_non_member && self.disks.peer_fault(node).is_none()
     }
 }
@@ -143,6 +144,11 @@ impl RaftNode {
     /// Whether a node, which may be this one, votes and serves as far as its disk is concerned.
     pub fn has_valid_disk(&self, node: NodeId) -> bool {
         self.inner.is_valid_member(node)
+    }
+
+    /// Whether enough peers for a majority have accepted this node's disk since its start. Until then, it may be an old copy.
+    pub fn is_disk_confirmed(&self) -> bool {
+        self.inner.membership.is_member() && self.inner.peers.has_been_confirmed()
     }
 
     /// Waits briefly until this process knows whether it is still a member. Serve no client before.

@@ -92,6 +92,14 @@ impl Peers {
         states.values().filter(|peer| peer.is_verified && peer.catalog_epoch <= epoch).count()
     }
 
+    /// Whether this node and its confirming peers have formed a majority at any call.
+    pub(crate) fn has_been_confirmed(&self) -> bool {
+        if self.confirmed.get().is_none() && self.confirming_peers() * 2 >= self.ids().len() {
+            self.confirmed.get_or_init(|| ());
+        }
+        self.confirmed.get().is_some()
+    }
+
     /// The members of an existing cluster that have contacted this node.
     pub(crate) fn calling_members(&self) -> Vec<NodeId> {
         let states = self.states.lock();

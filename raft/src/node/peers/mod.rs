@@ -12,8 +12,8 @@ mod routes;
 mod status;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_cluster::distances::Distances;
@@ -55,6 +55,8 @@ pub(crate) struct Peers {
     detector: Mutex<FailureDetector>,
     states: Mutex<BTreeMap<NodeId, PeerState>>,
     processes: Mutex<BTreeMap<NodeId, Processes>>,
+    /// Set once a majority has checked this node's disk.
+    confirmed: OnceLock<()>,
     reports: PeerReports,
     routes: Routes,
     round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
@@ -91,6 +93,7 @@ impl Peers {
             detector: Mutex::new(FailureDetector::new(options.phi_max)),
             states: Mutex::default(),
             processes: Mutex::default(),
+            confirmed: OnceLock::new(),
             reports: PeerReports::default(),
             routes: Routes::default(),
             round_trips: Mutex::default(),
