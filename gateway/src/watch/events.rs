@@ -463,17 +463,13 @@ impl Watches {
                     user_key: &user_key,
                     key: key.clone(),
                 };
-                // Evaluate it at its commit time, even if values have expired since. That time is unknown if
-                // revisions have leapt, and the removal of an expired value then follows as an event of its own.
-                let clock = Some(self.node.expiry_clock()).filter(|it| !it.has_lead());
-                let now =
-                    clock.map_or(ExpiryClock::BEFORE_ALL, |it| it.rewound_to(revision.into()));
                 let live = live_values(&key, Some(version)).map_err(from_engine_error)?;
+                // No clock decides: the log removes each expired value with an event of its own.
                 let view = self
                     .causality
-                    .values_view(&key_ref, revision.0, live, now)?
+                    .values_view(&key_ref, revision.0, live, ExpiryClock::BEFORE_ALL)?
                     .truncate_for_event();
-                // The log can absorb a value after its expiry. The key is then absent, not empty.
+                // A version without a visible value means that the key is absent, not empty.
                 if view.entry.is_none() {
                     wire_event.set_kind(Kind::Delete);
                 }

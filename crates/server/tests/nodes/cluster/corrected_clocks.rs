@@ -31,12 +31,16 @@ const TARGETS: [(&str, &str, &str, &str); 6] = [
 
 /// Commits an entry a year ahead, as a leader of an earlier release did with a wrong clock.
 async fn move_range_ahead(world: &TestCluster, keyspace: &str) {
+    move_range_ahead_by(world, keyspace, YEAR).await;
+    sleep(SECOND).await;
+}
+
+async fn move_range_ahead_by(world: &TestCluster, keyspace: &str, lead: Duration) {
     let node = &world.nodes[world.leader(keyspace, "k").await];
     let range = world.range_of(keyspace, "k");
-    let command = Command { proposed: node.now().saturating_add(YEAR).0, ..Command::default() };
+    let command = Command { proposed: node.now().saturating_add(lead).0, ..Command::default() };
     let group = node.group(range).unwrap();
     group.propose(command, deadline()).await.unwrap();
-    sleep(SECOND).await;
 }
 
 async fn set_clocks(world: &TestCluster, years: i64) {
@@ -140,6 +144,29 @@ fn a_later_watch_reports_a_value_that_was_absorbed_after_a_leap_of_revisions() {
         // The lead of the revisions shrinks by more than the TTL.
         world.clocks.iter().for_each(|it| it.set_offset(2 * LONG_TTL.as_micros() as i64));
         sleep(3 * SECOND).await;
+
+        let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
+        let mut watcher = start_watch(&world, leader, request).await;
+        while watcher.events.is_empty() {
+            watcher.receive().await;
+        }
+        assert_eq!(watcher.events[0].kind(), v1::watch_event::Kind::Put);
+    });
+}
+
+#[test]
+fn a_later_watch_reports_a_value_that_a_get_returned_during_a_small_lead() {
+    with_cluster(424, |world| async move {
+        world.await_filled("default").await;
+        let (leader, [isolated, _]) = world.followers("default", "k").await;
+        let from_revision = world.call(leader, put("default", "other", "")).await.revision;
+        world.isolate(isolated);
+        world.call(isolated, put_with_ttl("default", "k", 3 * SECOND).at("eventual:one")).await;
+        move_range_ahead_by(&world, "default", Duration::from_millis(3_800)).await;
+        world.network.heal();
+        sleep(SECOND).await;
+        assert!(world.call(leader, get("default", "k")).await.found);
+        sleep(10 * SECOND).await;
 
         let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
         let mut watcher = start_watch(&world, leader, request).await;
