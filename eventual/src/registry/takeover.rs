@@ -45,8 +45,8 @@ impl Replicas {
         }
     }
 
-    /// Pauses a request for which too few primaries have responded, if a move can explain that and no node has
-    /// failed. Returns whether it should try again. It waits for at most half of its time.
+    /// Pauses a request for which too few primaries have responded, if a move, split or merge can explain that
+    /// and no node has failed. Returns whether it should try again. It waits for at most half of its time.
     pub(crate) async fn await_takeover(
         &self,
         range: RangeId,
@@ -57,8 +57,10 @@ impl Replicas {
             return false;
         };
         self.request_takeover(&replica, &placement);
-        // This node's catalog may be older than that of the former primary.
-        let should_wait = placement.change.is_pending
+        // This node's catalog may be older than that of the former primary. A node without a replica also learns of the
+        // end of a range only from the catalog.
+        let awaits_end = placement.is_ending() && !placement.holders.is_primary(self.host.node);
+        let should_wait = (placement.change.is_pending || awaits_end)
             && self.are_reachable(&placement.holders.primaries)
             && self.are_reachable(&placement.leaving)
             && started.elapsed() + TAKEOVER_INTERVAL

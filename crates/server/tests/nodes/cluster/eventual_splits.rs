@@ -97,6 +97,27 @@ fn quorum_requests_continue_during_splits() {
     });
 }
 
+#[test]
+fn quorum_scans_at_a_node_without_a_replica_continue_during_a_split() {
+    for mode in ["eventual", "mixed"] {
+        with_cluster(502, async |world| {
+            create(&world, mode, Splitting::ByHand).await;
+            world.await_filled(KEYSPACE).await;
+            let stand_in = world.stand_in(KEYSPACE, "m");
+            let scans = async {
+                loop {
+                    world.call(stand_in, scan(KEYSPACE, "").at("eventual:quorum")).await;
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            tokio::select! {
+                () = scans => {}
+                _ = split(&world, KEYSPACE, "m") => {}
+            }
+        });
+    }
+}
+
 /// One primary accepts writes alone, while the others split the range at `cuts`.
 fn isolate_during_splits(seed: u64, cuts: &[String]) {
     with_cluster(seed, async |world| {
