@@ -143,12 +143,13 @@ pub(super) fn spawn_thread(
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a worker as a task on `runtime`. After each step, the task sleeps for the simulated disk
-/// latency that `latency` returns. A step that incurs latency also lasts while `is_stalled`.
+/// latency that `latency` returns, and reports it to `on_step`. A step that incurs latency also lasts while `is_stalled`.
 pub(super) fn spawn_task(
     runtime: &tokio::runtime::Handle,
     notifier: Notifier,
     mut worker: Box<dyn Worker>,
     latency: fn() -> Duration,
+    on_step: impl Fn(Duration) + Send + 'static,
     is_stalled: impl Fn() -> bool + Send + 'static,
 ) -> WorkerHandle {
     let (sender, ended) = watch::channel(false);
@@ -160,6 +161,7 @@ pub(super) fn spawn_task(
             let next = worker.step();
             let spent = latency();
             if !spent.is_zero() {
+                on_step(spent);
                 tokio::time::sleep(spent).await;
                 while is_stalled() {
                     tokio::time::sleep(STALL_POLL_INTERVAL).await;

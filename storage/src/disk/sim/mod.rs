@@ -128,6 +128,8 @@ struct State {
     /// A part of a path, and the additional sync latency of the files that match it.
     slow_files: Option<(String, Duration)>,
     is_stalled: bool,
+    /// When the last of the workers' current steps ends.
+    busy_until: Option<tokio::time::Instant>,
     /// See [`SimDisk::pause_at_syncs`].
     paused_syncs: Option<mpsc::Sender<mpsc::Sender<()>>>,
     /// `None` if the disk is unlimited.
@@ -295,6 +297,11 @@ impl SimDisk {
     /// Sets the latency of a file sync. Workers sleep for it on tokio's clock.
     pub fn set_sync_latency(&self, latency: Duration) {
         self.shared.lock().sync_latency = latency;
+    }
+
+    /// How long the slowest of the workers' current steps will still wait for its syncs.
+    pub fn busy_for(&self) -> Duration {
+        self.shared.lock().busy_until.map_or(Duration::ZERO, |at| at - tokio::time::Instant::now())
     }
 
     /// See [`SimDisk::set_sync_latency`].
@@ -570,8 +577,12 @@ impl Disk for SimDisk {
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => {
                 let (latency, disk) = (|| PENDING_LATENCY.take(), self.clone());
-                let is_stalled = move || disk.is_stalled();
-                Ok(spawn_task(&runtime, bell, worker, latency, is_stalled))
+                let shared = self.shared.clone();
+                let on_step = move |time| {
+                    let until = &mut shared.lock().busy_until;
+                    *until = (*until).max(Some(tokio::time::Instant::now() + time));
+                };
+                Ok(spawn_task(&runtime, bell, worker, latency, on_step, move || disk.is_stalled()))
             }
             Err(_) => spawn_thread(name, bell, worker),
         }

@@ -36,6 +36,8 @@ pub(super) enum Condition {
     DiskFull(usize),
     /// Unflushed writes take enough of the node's memory to start a flush, or several WAL segments wait for the disk.
     Backlog(usize),
+    /// The syncs of one flush or compaction step take seconds in total.
+    SlowFlush(usize),
     WrongClock(usize),
     /// The node has heard nothing from some peer since that peer's clock was wrong.
     OldClockReading(usize),
@@ -189,6 +191,7 @@ impl World {
                 (self.is_corrupt(at), Condition::DiskCorrupt(at)),
                 (self.is_disk_full(at), Condition::DiskFull(at)),
                 (process.as_ref().is_some_and(has_backlog), Condition::Backlog(at)),
+                (disk.busy_for() >= Duration::from_secs(2), Condition::SlowFlush(at)),
                 (self.truth.lock().nodes[at].clock_offset_ms != 0, Condition::WrongClock(at)),
                 (disk.is_stalled(), delay(at, at, Duration::MAX)),
                 (true, delay(at, at, disk.sync_latency())),

@@ -74,16 +74,13 @@ impl Subscriber for Collector {
 fn justifies(evidence: &Evidence, line: &str) -> bool {
     let has_corrupt_disk = has!(evidence, Condition::DiskCorrupt(_));
     let has_wrong_disk = has_corrupt_disk || has!(evidence, Condition::Impostor);
+    let is_slow_sync = |it: &_| matches!(it, Condition::Delay(from, to, 1_000..) if from == to);
+    let has_slow_sync = evidence.conditions.iter().any(is_slow_sync);
     let table = [
         ("alarm=\"clock\"", evidence.has_read_wrong_clock()),
         ("alarm=\"disk-full\"", has!(evidence, Condition::DiskFull(_))),
-        (
-            "alarm=\"disk-stalled\"",
-            evidence
-                .conditions
-                .iter()
-                .any(|it| matches!(it, Condition::Delay(from, to, 1_000..) if from == to)),
-        ),
+        ("no flush has finished", has!(evidence, Condition::SlowFlush(_)) || has_slow_sync),
+        ("alarm=\"disk-stalled\"", has_slow_sync),
         ("alarm=\"range-stalled\"", evidence.is_disrupted()),
         ("alarm=\"task-failing\"", evidence.is_disrupted()),
         ("alarm=\"replicas-differ\"", has_corrupt_disk),

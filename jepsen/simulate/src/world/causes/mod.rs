@@ -102,6 +102,7 @@ impl World {
             | Condition::DiskCorrupt(at)
             | Condition::DiskFull(at)
             | Condition::Backlog(at)
+            | Condition::SlowFlush(at)
             | Condition::OldClockReading(at) => concerns(at),
             // Hints matter only while they cannot be delivered.
             Condition::Hints(at, range) => ranges.contains(&range) && is_cut_off(at),
