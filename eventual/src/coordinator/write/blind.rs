@@ -1,13 +1,9 @@
-//! Completes a blind write whose log entry has not certainly replaced all earlier writes: its coordinator reads a
+//! Completes a blind put whose log entry has not certainly replaced all earlier writes: its coordinator reads a
 //! majority, and adds what precedes the write to the delta's context.
 //!
 //! The entry may be committed at any time, so not every value that the read finds is earlier. A value may follow the
-//! write, or have an entry of its own that will replace it. The write therefore replaces only:
-//!
-//! - what a replica had committed without it, or has already removed;
-//! - for a delete that no replica has seen, everything. It has no value that another write could erase.
-//!
-//! A put keeps the other values as siblings. If they would hide its effect, the outcome is unknown.
+//! write, or have an entry of its own that will replace it. The put therefore replaces only what a replica had committed
+//! without it, or has already removed. It keeps the other values as siblings. If they would hide it, its outcome is unknown.
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -19,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::write::local::LocalWriter;
 use crate::coordinator::write::planning::context_without;
 use crate::coordinator::write::rungs::LogResult;
-use crate::request::{AppliedWrite, Fallback, Removal};
+use crate::request::{AppliedWrite, Fallback};
 use crate::retries::KeyAccess;
 use crate::wire::dots_from_wire;
 
@@ -72,20 +68,15 @@ impl LocalWriter<'_> {
         read: &LateRead,
         BlindAttempt { log, is_ordered }: BlindAttempt,
     ) -> LogResult {
-        let is_delete = self.request.update == Update::Delete;
-        let is_unseen = log != LogResult::Committed && !read.state.context().contains(delta.dot);
         let others = read.state.live().map(|(dot, _)| *dot);
         let others = others.filter(|dot| *dot != delta.dot && !delta.context.contains(*dot));
         let (earlier, kept): (Vec<Dot>, Vec<Dot>) =
-            others.partition(|dot| is_delete && is_unseen || read.committed_before.contains(*dot));
+            others.partition(|dot| read.committed_before.contains(*dot));
         let excluded = kept.iter().copied().chain([delta.dot]).collect();
         delta.context.union(&context_without(&read.state, &excluded));
         applied.record.deltas = vec![delta.encode()];
         if !earlier.is_empty() {
             probe!("route: blind write replaced values after reading");
-            if is_delete {
-                applied.record.removal = Some(self.removal_of(&read.state, &delta));
-            }
         }
         // The values of linearizable puts are in the log, so those that an ordered write has left are later.
         if kept.iter().all(|dot| is_ordered && dot.actor == Actor::LOG) {
@@ -94,13 +85,6 @@ impl LocalWriter<'_> {
             applied.record.fallback = self.fallback.max(Some(Fallback::Retry));
         }
         if log == LogResult::Committed && !earlier.is_empty() { LogResult::Unknown } else { log }
-    }
-
-    /// What a delete removes from the values in `state`.
-    fn removal_of(&self, state: &KeyState, delta: &Delta) -> Removal {
-        let is_removed = |dot| delta.context.contains(dot);
-        let now = self.writer.host.peers.expiry_clock();
-        Removal::classify(self.placement.policy, state, is_removed, now)
     }
 
     /// Whether a value in `state` hides the effect of a put or delete without a context. A sibling is an effect.

@@ -130,7 +130,7 @@ impl Writer {
             Some(first) => first.saturating_duration_since(now) / 2,
             None => self.host.step_timeout(placement, request.first_deadline()),
         };
-        let read = ReadRequest {
+        let mut read = ReadRequest {
             range: request.range,
             key: request.key.clone(),
             copies,
@@ -148,7 +148,12 @@ impl Writer {
                 let primaries = Some(read.tally.primaries.len());
                 return Ok(CollectedState { state: read.state, primaries, is_behind_log: false });
             }
-            LogRead::Failed => log_timeout = Some(Duration::ZERO),
+            LogRead::Failed => {
+                log_timeout = Some(Duration::ZERO);
+                // The log may have used up the first step, and the primaries get one of their own.
+                let step = largest.map(|rung| self.host.step_timeout(placement, rung.deadline));
+                read.deadline = read.deadline.max(Instant::now() + step.unwrap_or_default());
+            }
             LogRead::Insufficient => {}
         }
         let mut reading = ReadOperation::begin(&self.reader, &read)?;

@@ -100,10 +100,11 @@ impl Writer {
             placement.is_log_majority(rung.copies) && rung.required == placement.majority()
         };
         // A strict rung insists on its primaries even if it falls back, and the log does not know what only a
-        // minority has.
+        // minority has. A blind delete would have to fail if a write outside the log raced with it.
         let allows_blind = |rung: &FeasibleRung| {
             rung.copies == Copies::One
                 || is_majority(rung)
+                    && request.update != Update::Delete
                     && (!rung.strict || is_planted(Bug::BlindStrictWrite))
                     && (replica.mark() != MARK_UNABSORBED || is_planted(Bug::OverlayMarksIgnored))
         };

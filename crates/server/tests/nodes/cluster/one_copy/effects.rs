@@ -1,7 +1,7 @@
 //! An acknowledged write has its effect whichever route it takes, and its receipt says what the log found.
 
 use bytes::Bytes;
-use quorate_types::{Effect, Reason};
+use quorate_types::Reason;
 
 use super::log_first::{QUORUM, STRICT, is_append, write_around_the_leader};
 use super::*;
@@ -12,7 +12,7 @@ fn with_keyspace(conflict: &str, test: impl AsyncFn(&Keyspace<'_>)) {
 }
 
 #[test]
-fn a_blind_write_that_cannot_reach_the_leader_replaces_what_another_primary_has() {
+fn a_quorum_write_that_cannot_reach_the_leader_replaces_what_another_primary_has() {
     for at in [QUORUM, "linearizable@300 > eventual:quorum"] {
         for (update, expected) in [(Update::Delete, &[][..]), (put("new"), &["new"])] {
             with_keyspace("siblings", async |keyspace| {
@@ -54,16 +54,11 @@ fn a_put_keeps_a_value_whose_entry_follows_its_own() {
 }
 
 #[test]
-fn a_delete_that_must_keep_a_value_has_an_unknown_outcome_in_every_attempt() {
+fn a_delete_removes_a_value_that_the_leader_lacks() {
     with_keyspace("siblings", async |keyspace| {
         write_around_the_leader(keyspace).await;
-        let id = keyspace.new_id();
-        for retry_age_us in [Some(0), Some(1_000)] {
-            let id = v1::RequestId { retry_age_us, ..id };
-            let sent = keyspace.send(keyspace.leader, "k", Update::Delete, QUORUM, id).await;
-            assert_eq!(sent.unwrap_err().effect(), Effect::Unknown);
-        }
-        assert_eq!(keyspace.settled("k").await, ["fallback"]);
+        keyspace.write(keyspace.leader, "k", Update::Delete, QUORUM).await;
+        assert_eq!(keyspace.settled("k").await, [""; 0]);
     });
 }
 
