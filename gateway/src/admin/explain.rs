@@ -399,9 +399,9 @@ impl Admin {
         let mut nodes: Vec<NodeId> = holders.iter().map(|holder| holder.node).collect();
         nodes.retain(|node| self.node.has_valid_disk(*node));
         let mut slow_disks = nodes.clone();
-        slow_disks.retain(|node| self.node.is_disk_slow(*node));
+        slow_disks.retain(|node| self.node.is_disk_unresponsive(*node));
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
-        let is_bypassed = slow_disks.contains(&local_id);
+        let is_bypassed = self.node.is_disk_slow(local_id);
         let leader = leader.filter(|leader| !is_bypassed || self.node.peer_reachable(*leader));
         let is_peer = |node: &&NodeId| {
             **node != local_id && self.node.is_routable(**node) && self.node.has_valid_disk(**node)

@@ -72,9 +72,11 @@ impl Router {
         let local_shortfall = shortfall(local_id);
         let mut others = range.replicas.clone();
         others.retain(|other| {
-            // A slow disk may not accept a write at all, so a stand-in that can store it does so itself.
+            // A slow disk may not accept a write at all, so a stand-in that can store it does so itself. A stalled
+            // disk is worse still.
             let wins_tie = if node.is_disk_slow(*other) {
                 !is_replica && (!quorum.is_write || node.is_disk_slow(local_id))
+                    || quorum.is_write && node.is_disk_stalled()
             } else {
                 !is_suitable
             };

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Debug, Default)]
 pub(crate) struct DiskHealth {
     is_slow: AtomicBool,
+    is_responding: AtomicBool,
     is_stalled: AtomicBool,
     is_bypassed: AtomicBool,
 }
@@ -13,6 +14,11 @@ pub(crate) struct DiskHealth {
 impl DiskHealth {
     pub(crate) fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
+    }
+
+    /// Whether the disk is slow, but still takes writes.
+    pub(crate) fn is_slow_but_responding(&self) -> bool {
+        self.is_slow() && self.is_responding.load(Ordering::Relaxed) && !self.is_bypassed()
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
@@ -24,7 +30,8 @@ impl DiskHealth {
         self.is_bypassed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_progress(&self, is_slow: bool, is_stalled: bool) {
+    pub(crate) fn set_progress(&self, is_slow: bool, is_responding: bool, is_stalled: bool) {
+        self.is_responding.store(is_responding, Ordering::Relaxed);
         self.is_slow.store(is_slow, Ordering::Relaxed);
         self.is_stalled.store(is_stalled, Ordering::Relaxed);
     }

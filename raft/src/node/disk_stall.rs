@@ -60,6 +60,11 @@ impl Detector {
         !self.recovery_left.is_zero()
     }
 
+    /// Whether the current wait is no longer than the disk's last sync explains.
+    fn is_responding(&self, last_sync_time: Duration) -> bool {
+        self.waited < (2 * last_sync_time).clamp(SLOW_AFTER, STALLED_AFTER)
+    }
+
     fn is_stalled(&self) -> bool {
         self.waited >= STALLED_AFTER
     }
@@ -101,7 +106,9 @@ impl Inner {
             let is_behind = backpressure::is_behind(self.throttle.memory_percent())
                 && !self.throttle.space.is_disk_full(self.node);
             let is_flush_stalled = flushes.sample(self.engine.flushed_bytes(), is_behind);
-            self.disk_health.set_progress(is_slow || is_flush_stalled, is_stalled);
+            let is_responding =
+                detector.is_responding(self.log.last_sync_time()) && !is_flush_stalled;
+            self.disk_health.set_progress(is_slow || is_flush_stalled, is_responding, is_stalled);
             let text = is_flush_stalled.then(|| {
                 let (node, seconds) = (self.node, FLUSH_STALLED_AFTER.as_secs());
                 format!("the disk of node {node} is stalled: no flush has finished for {seconds} s")
@@ -171,6 +178,11 @@ impl RaftNode {
     /// prefer other nodes.
     pub fn is_disk_slow(&self, node: NodeId) -> bool {
         self.inner.peers.is_disk_slow(node)
+    }
+
+    /// Whether the disk of `node` is so slow that it may not complete a write at all.
+    pub fn is_disk_unresponsive(&self, node: NodeId) -> bool {
+        self.inner.peers.is_disk_unresponsive(node)
     }
 
     /// Whether this node's disk is stalled. Its replicas no longer follow their leaders.

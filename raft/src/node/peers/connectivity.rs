@@ -27,6 +27,7 @@ struct PeerReport {
     stalled_ranges: Vec<u64>,
     non_voters: Option<wire::NonVoters>,
     is_disk_slow: bool,
+    is_slow_disk_responding: bool,
     space: Option<wire::SpaceReport>,
 }
 
@@ -45,6 +46,7 @@ impl PeerReports {
             stalled_ranges: heartbeat.stalled_ranges.clone(),
             non_voters: heartbeat.non_voters.clone(),
             is_disk_slow: heartbeat.is_disk_slow,
+            is_slow_disk_responding: heartbeat.is_slow_disk_responding,
             space: heartbeat.space,
         };
         self.0.write().insert(peer, report);
@@ -176,6 +178,17 @@ impl Peers {
             // The report of a peer that has fallen silent may be outdated.
             self.reports.is_disk_slow(node) && self.is_alive(node)
         }
+    }
+
+    /// Whether the disk of `node` is slow, and not known to complete its syncs.
+    pub(crate) fn is_disk_unresponsive(&self, node: NodeId) -> bool {
+        let is_responding = if node == self.node {
+            self.disk_health.is_slow_but_responding()
+        } else {
+            let reports = self.reports.0.read();
+            reports.get(&node).is_some_and(|it| it.is_slow_disk_responding)
+        };
+        self.is_disk_slow(node) && !(is_responding && self.is_connected_to(node))
     }
 
     /// Whether `node`, which may be this node, reports that its replica of a range cannot vote.

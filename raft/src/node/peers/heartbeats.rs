@@ -48,6 +48,7 @@ impl Peers {
             stalled_ranges: self.stalled_ranges.lock().clone(),
             non_voters: self.non_voters.lock().clone(),
             is_disk_slow: self.is_disk_slow(self.node),
+            is_slow_disk_responding: self.disk_health.is_slow_but_responding(),
             ..self.heartbeat_timing(peer)
         }
     }

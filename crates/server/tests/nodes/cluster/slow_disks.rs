@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_proto::internal::envelope::Body;
+use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
 use quorate_simulate::{Cluster, NodeSettings, node_id, wait_until};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::world::{TestCluster, run_simulated};
-use crate::requests::{Call, get, mixed, new_keyspace, put, strong};
+use crate::cluster::world::{TestCluster, eventually, run_simulated, with_cluster};
+use crate::requests::{Call, Leveled, ONE, get, mixed, new_keyspace, put, strong};
 use crate::tasks::holds_by;
 
 /// The longest ordinary failover: a leader's lease, an election timeout, and a few round trips.
@@ -197,5 +198,51 @@ fn a_long_partition_slows_neither_the_election_after_it_nor_the_next_failover() 
         sleep(Duration::from_secs(1)).await;
         let elapsed = replicas.fail_over().await;
         assert!(elapsed <= FAILOVER_MAX, "{elapsed:?}");
+    });
+}
+
+#[test]
+fn a_node_with_a_stalled_disk_lets_a_slow_replica_coordinate_its_writes() {
+    with_cluster(61, async |world| {
+        world.await_filled("default").await;
+        let (leader, [stalled, slow]) = world.followers("default", "k").await;
+        world.disks[stalled].set_stalled(true);
+        for at in [leader, slow, stalled] {
+            world.disks[at].set_sync_latency(Duration::from_millis(1_500));
+        }
+        let load = async {
+            loop {
+                world.call(leader, put("default", "other", "")).await;
+            }
+        };
+        let write = async {
+            let node = &world.nodes[stalled];
+            let are_all_slow = || [leader, slow].iter().all(|at| node.is_disk_slow(node_id(*at)));
+            eventually("all disks are slow", || node.is_disk_stalled() && are_all_slow()).await;
+            world.call(stalled, put("default", "k", "").at(ONE)).await.receipt.unwrap()
+        };
+        let receipt = tokio::select! {
+            () = load => unreachable!(),
+            receipt = write => receipt,
+        };
+        assert_ne!(receipt.node, node_id(stalled).0);
+    });
+}
+
+#[test]
+fn explain_counts_slow_disks_that_still_complete_their_syncs() {
+    with_cluster(62, async |world| {
+        world.await_filled("default").await;
+        let (leader, followers) = world.followers("default", "k").await;
+        for at in followers {
+            world.disks[at].set_sync_latency(Duration::from_millis(900));
+        }
+        for _ in 0..5 {
+            world.call(leader, put("default", "k", "")).await;
+        }
+        assert!(followers.iter().all(|at| world.nodes[leader].is_disk_slow(node_id(*at))));
+        let request = v1::ExplainRequest { keyspace: "default".to_owned(), key: None };
+        let levels = world.gateways[leader].admin().explain(&request).unwrap().levels;
+        assert!(levels.iter().all(|it| it.servable), "{levels:?}");
     });
 }
