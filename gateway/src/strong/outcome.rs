@@ -38,7 +38,8 @@ impl StrongPath {
                 GatewayError::field("handle", error.to_string())
             })?;
         let range_id = context.forwarded.map_or(handle.range, |forwarded| forwarded.range);
-        self.router.learn_range(range_id).await?;
+        let learned = tokio::time::timeout_at(context.deadline, self.router.learn_range(range_id));
+        learned.await.map_err(|_| GatewayError::RangeMoved { range: range_id })??;
         loop {
             match self.outcome_in_lineage(range_id, handle, &request, context).await {
                 Err(GatewayError::RangeEnded { .. }) if !context.is_expired() => {}

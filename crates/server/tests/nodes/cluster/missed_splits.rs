@@ -66,6 +66,9 @@ fn a_node_that_missed_a_split_does_not_call_a_handle_invalid() {
         world.isolate(lagging);
         let range = split(&world, KEYSPACE, "m").await[1];
         let request = v1::OutcomeRequest { handle: format!("r{range}-0000000000000007-1") };
+        let (started, timeout) = (tokio::time::Instant::now(), Duration::from_millis(100));
+        world.request_with_timeout(lagging, timeout, request.clone()).await.unwrap_err();
+        assert!(started.elapsed() < 2 * timeout, "{:?}", started.elapsed());
         let error = world.request(lagging, request.clone()).await.unwrap_err();
         assert_ne!(error.reason(), Some(Reason::FieldInvalid), "{error}");
         world.network.heal();
