@@ -1,6 +1,9 @@
 //! Scans: paging, both directions, hash partitions, snapshots, history and prefix deletes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_types::Reason;
 
@@ -96,7 +99,7 @@ fn a_delimiter_lists_each_sub_prefix_once() {
             for number in 0..30 {
                 world.put(0, keyspace, &format!("p/c/{number}"), "v").await;
             }
-            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            tokio::time::sleep(Duration::from_secs(2)).await;
             for (limit, reverse) in [(1, false), (1, true), (3, false), (3, true), (0, false)] {
                 let mut request = v1::ScanRequest {
                     limit,
@@ -228,7 +231,7 @@ fn invalid_page_tokens_and_revisions_are_rejected() {
 #[test]
 fn a_scan_of_an_idle_range_outlasts_the_next_write() {
     with_cluster(17, |world| async move {
-        let sleep_secs = |seconds| tokio::time::sleep(std::time::Duration::from_secs(seconds));
+        let sleep_secs = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
         let short = v1::KeyspaceOptions { history_ms: Some(20_000), ..Default::default() };
         world.create("idle", short).await;
         fill(&world, "idle").await;
@@ -321,5 +324,21 @@ fn a_scan_continues_past_thousands_of_invisible_keys() {
         }
         let request = v1::ScanRequest { at_revision, limit: 10, ..scan("gap", "") };
         assert_eq!(keys(&scan_all(&world, request).await.0), ["z"]);
+    });
+}
+
+#[test]
+fn a_scan_does_not_wait_for_a_replica_without_data() {
+    with_cluster(77, async |world| {
+        world.await_current_version().await;
+        let (node, is_append) = (&world.nodes[3], |body: &Body| matches!(body, Body::Append(_)));
+        world.network.lose_matching(node.node_id(), is_append, Duration::from_secs(60));
+        world.create("new", hashed(4)).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let catalog = node.catalog();
+        let mut ranges = catalog.keyspace("new").unwrap().ranges.iter();
+        assert!(ranges.any(|range| node.group(range.id).is_some_and(|it| it.is_filling())));
+        let timeout = Duration::from_millis(300);
+        world.request_with_timeout(3, timeout, scan("new", "").at(LINEARIZABLE)).await.unwrap();
     });
 }
