@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use quorate_proto::internal::Store;
 use quorate_types::causal::Update;
-use quorate_types::invariant;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Copies, invariant};
 use tokio::time::Instant;
 
+use crate::coordinator::read::ReadRequest;
 use crate::coordinator::write::local::{Durability, LocalWriter, decode_all};
 use crate::coordinator::write::overlap::CollectedState;
 use crate::coordinator::write::replicate::{Replication, StoredWrite, Waiter};
@@ -19,7 +20,7 @@ use crate::coordinator::write::{LocalCopy, Routed, legacy};
 use crate::error::EventualError;
 use crate::quorum::{Acks, Targets};
 use crate::replica::SyncHandle;
-use crate::request::{AppliedWrite, Fallback};
+use crate::request::{AppliedWrite, Fallback, SessionRequirement};
 
 /// A write that has been sent to the other holders.
 struct SentWrite {
@@ -200,11 +201,25 @@ impl LocalWriter<'_> {
     /// Adds the values that the log has beside a replicated write, so that its receipt reports them.
     async fn add_committed_siblings(&self, copy: &mut LocalCopy) {
         let LocalWriter { writer, request, placement, .. } = *self;
-        if !self.is_primary || copy.strong.met_rung.is_some() {
+        if copy.strong.met_rung.is_some() {
+            return;
+        }
+        let timeout = writer.host.step_timeout(placement, request.last_deadline());
+        if !self.is_primary {
+            let read = writer.reader.read(ReadRequest {
+                range: request.range,
+                key: request.key.clone(),
+                copies: Copies::Quorum,
+                strict: true,
+                wanted: SessionRequirement::default(),
+                deadline: Instant::now() + timeout,
+            });
+            if let Ok(found) = read.await {
+                copy.applied.state.join(&found.state);
+            }
             return;
         }
         if writer.host.committed_state.leader(request.range) != Some(writer.host.node) {
-            let timeout = writer.host.step_timeout(placement, request.last_deadline());
             writer.logs.catch_up_with_log(request.range, Some(&request.key), timeout).await;
         }
         if let Ok(committed) = self.committed_key() {

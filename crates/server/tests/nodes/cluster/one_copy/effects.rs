@@ -96,6 +96,31 @@ fn a_receipt_reports_a_sibling_that_its_coordinator_has_not_applied() {
 }
 
 #[test]
+fn a_stand_in_reports_the_siblings_of_a_committed_put() {
+    with_keyspace("siblings", async |keyspace| {
+        let (world, [second, third]) = (keyspace.world, keyspace.followers);
+        // A stand-in coordinates while all primaries count as slow.
+        let stall = |is_stalled| {
+            for at in [keyspace.leader, second, third] {
+                world.disks[at].set_sync_latency(Duration::from_millis(1));
+                world.disks[at].set_stalled(is_stalled);
+            }
+        };
+        stall(true);
+        let resume = async {
+            sleep(Duration::from_secs(1)).await;
+            stall(false);
+        };
+        tokio::join!(keyspace.write(keyspace.leader, "k", put("first"), LINEARIZABLE), resume);
+        let request = requests::put(&keyspace.name, "k", "second").at(QUORUM);
+        let written = world.call(keyspace.stand_in, request.with_context(Bytes::new())).await;
+        let receipt = written.receipt.unwrap();
+        assert_eq!((receipt.node, receipt.tentative), (node_id(keyspace.stand_in).0, false));
+        assert_eq!(receipt.siblings, 1);
+    });
+}
+
+#[test]
 fn a_resent_put_repeats_that_its_key_has_too_many_siblings() {
     with_keyspace("siblings", async |keyspace| {
         let sibling = |value: &str| {
