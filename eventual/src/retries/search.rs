@@ -27,6 +27,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// The tolerated lateness of an attempt, and the offsets of a client's clock and of a node's.
 const WAIT_MAX: Duration = CLOCK_OFFSET_MAX.saturating_mul(3);
 
+/// With less time after that wait, a write would give up on reading its key, and fall back. The next retry need not wait.
+const TIME_LEFT_MIN: Duration = Duration::from_millis(50);
+
 /// Reads keys for a search. The coordinator provides it.
 pub(crate) trait KeyAccess {
     /// Reads a key on a node, which may be this one. `None` if that fails.
@@ -124,7 +127,8 @@ impl Retries {
         probe!("retry: waited until its first attempt would be late");
         let until = Instant::now() + wait.min(WAIT_MAX);
         tokio::time::sleep_until(until.min(request.last_deadline())).await;
-        if until < request.last_deadline() { Ok(()) } else { Err(EventualError::TimedOut) }
+        let has_time = until + TIME_LEFT_MIN < request.last_deadline();
+        if has_time { Ok(()) } else { Err(EventualError::TimedOut) }
     }
 
     /// Whether a write that is not marked as a retry is one, as far as this node knows.

@@ -385,6 +385,31 @@ fn a_late_first_attempt_erases_nothing_on_a_node_that_is_cut_off_from_its_retry(
 }
 
 #[test]
+fn a_retry_that_waits_for_most_of_its_timeout_does_not_blame_the_primaries() {
+    with_cluster(45, async |world| {
+        let keyspace = Keyspace::create(&world, "mixed", "siblings").await;
+        let [isolated, coordinator] = keyspace.followers;
+        world.isolate(isolated);
+        keyspace.delay(keyspace.leader, coordinator, 5);
+        sleep(SETTLE).await;
+        let mut served = 0;
+        for timeout in (500..620).step_by(3).map(Duration::from_millis) {
+            let id = v1::RequestId {
+                clock: v1::ClientClock::Corrected.into(),
+                retry_age_us: Some(250_000),
+                ..keyspace.new_id()
+            };
+            let request = requests::put(&keyspace.name, "k", "v").at("eventual:quorum").with_id(id);
+            if let Ok(written) = world.request_with_timeout(coordinator, timeout, request).await {
+                assert_eq!(written.receipt.unwrap().fallback, "retry", "{timeout:?}");
+                served += 1;
+            }
+        }
+        assert!(served > 0);
+    });
+}
+
+#[test]
 fn a_first_attempt_that_would_look_prompt_erases_nothing_after_its_retry() {
     for ahead_us in [0, 450_000] {
         with_cluster(45, async |world| {
