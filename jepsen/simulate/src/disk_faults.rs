@@ -71,6 +71,8 @@ impl World {
     pub(crate) async fn fill_disks(&self, nodes: &[usize], free_percent: u64, duration: Duration) {
         let free_bytes = self.plan.disk_capacity().unwrap_or(0) * free_percent / 100;
         nodes.iter().for_each(|at| self.disk(*at).leave_free(free_bytes));
+        // A node releases its ballast at once.
+        self.sample_conditions();
         tokio::time::sleep(duration).await;
         nodes.iter().for_each(|at| self.free_disk(*at));
     }

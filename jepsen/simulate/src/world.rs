@@ -413,6 +413,8 @@ impl World {
         let path_contains = path.to_owned();
         self.disk(at).inject(DiskFault { path_contains, ..permanent_fault(operation, error) });
         self.members[at].lock().had_disk_errors = true;
+        // The node can fail before the next sample.
+        self.sample_conditions();
     }
 
     /// Kills a node's process. Its writes survive, synced or not.

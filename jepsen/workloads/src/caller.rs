@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, ClientError, SESSION_BEGIN};
@@ -25,6 +26,10 @@ pub trait Harness: Send + Sync {
     /// Whether all nodes use the current cluster version.
     fn is_upgraded(&self) -> bool {
         true
+    }
+    /// Scales a timeout that suits ordinary hardware to the cluster's.
+    fn scaled(&self, timeout: Duration) -> Duration {
+        timeout
     }
     /// Whether any fault has been injected.
     fn has_faults(&self) -> bool;

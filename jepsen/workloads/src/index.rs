@@ -261,7 +261,8 @@ impl Workload for Index {
 
     async fn finish(&self, caller: &mut Caller) {
         let level = if self.has_siblings() { ONE } else { Level::Linearizable };
-        let (client, deadline) = (caller.client(0), Instant::now() + READY_TIMEOUT);
+        let client = caller.client(0);
+        let deadline = Instant::now() + caller.harness.scaled(READY_TIMEOUT);
         while !matches!(self.is_ready(&client).await, Ok(true))
             || self.compare(caller, level, true).await.is_none()
         {

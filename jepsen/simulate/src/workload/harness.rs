@@ -60,6 +60,10 @@ impl Harness for SimulatedHarness {
         self.world.was_upgraded(Instant::now())
     }
 
+    fn scaled(&self, timeout: Duration) -> Duration {
+        self.world.scaled(timeout)
+    }
+
     fn has_faults(&self) -> bool {
         self.world.faults() > 0
     }

@@ -214,6 +214,10 @@ impl World {
                     || catalog.serves(*it) != newest.serves(*it)
             });
             found.extend(changed.map(Condition::Changing));
+            // A node that has missed the end of a split still refuses another one.
+            let outdated = catalog.keyspaces().iter().flat_map(|it| it.all_ranges());
+            let outdated = outdated.filter(|it| it.lineage.is_changing());
+            found.extend(outdated.map(|it| Condition::Changing(it.id)));
         }
         let ranges = newest.keyspaces().iter().flat_map(|it| it.all_ranges());
         let changing = ranges.filter(|it| it.lineage.is_changing() || !it.has_no_pending_move());
