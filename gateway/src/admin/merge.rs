@@ -49,7 +49,9 @@ impl Admin {
         };
         let changed =
             self.start_operation(deadline, "key", change, |view| progress(view).is_some()).await?;
-        progress(&changed).ok_or_else(|| GatewayError::internal("ranges to merge not found"))
+        // The caller's next poll starts the merge again, or learns why it cannot start.
+        let step = "the merge was aborted; starting it again".to_owned();
+        Ok(progress(&changed).unwrap_or(v1::MergeRangeResponse { range: 0, done: false, step }))
     }
 
     /// Rejects a merge that needs an unreachable node. It would be aborted, and a caller that polls for its

@@ -41,8 +41,9 @@ impl Admin {
         };
         let changed =
             self.start_operation(deadline, "key", change, |view| progress(view).is_some()).await?;
-        progress(&changed)
-            .ok_or_else(|| GatewayError::internal("split produced no successor ranges"))
+        // This node may learn of the split only together with a later merge. The caller's next poll splits again.
+        let step = "the halves were merged; splitting again".to_owned();
+        Ok(progress(&changed).unwrap_or(v1::SplitRangeResponse { step, ..Default::default() }))
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
+use quorate_simulate::node_id;
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
@@ -80,6 +82,19 @@ fn check_state_after_merge(seed: u64) {
             assert_eq!(delivered, ["c=missed", "w=missed", "d=late"], "resumed watch: {per_range}");
         }
         await_lease_expiry(&world).await;
+    });
+}
+
+#[test]
+fn a_merge_that_aborts_before_its_gateway_learns_of_it_is_not_an_internal_error() {
+    with_cluster(62, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        split(&world, KEYSPACE, "m").await;
+        await_settled(&world).await;
+        let (_, [gateway, _]) = world.followers(KEYSPACE, "a").await;
+        let is_update = |body: &Body| matches!(body, Body::Append(_) | Body::Catalog(_));
+        world.network.lose_matching(node_id(gateway), is_update, Duration::from_secs(12));
+        assert!(!world.request_merge(gateway, KEYSPACE, "m").await.unwrap().done);
     });
 }
 
