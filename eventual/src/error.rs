@@ -53,6 +53,9 @@ pub enum EventualError {
         /// The number of copies that were acknowledged.
         stored: usize,
     },
+    /// The coordinator of a forwarded write has not responded. The write may still take effect.
+    #[error("the write was forwarded to a replica that did not respond; it may still take effect")]
+    CoordinatorLost,
     /// Too few nodes responded to a read in time. No effect.
     #[error("only {responded} of {required} replicas of range {range} responded in time")]
     TooFewResponses {
@@ -182,6 +185,7 @@ impl EventualError {
     pub fn effect(&self) -> Effect {
         match self {
             Self::TooFewAcks { .. }
+            | Self::CoordinatorLost
             | Self::Log(_)
             | Self::NotCommitted { .. }
             | Self::RetryUnknown => Effect::Unknown,

@@ -156,8 +156,7 @@ impl Router {
 
 /// The error for a write that a coordinator may have accepted without responding.
 fn outcome_unknown() -> GatewayError {
-    let (wanted, stored) = (1, 0);
-    EventualError::TooFewAcks { required: wanted, stored }.into()
+    EventualError::CoordinatorLost.into()
 }
 
 /// Adjusts the result of a write after an earlier attempt was lost. That attempt may have taken effect, so no

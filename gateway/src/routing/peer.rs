@@ -10,6 +10,9 @@ use quorate_types::{NodeId, RangeId};
 use crate::request::context::Context;
 use crate::routing::Router;
 
+/// The part of a timeout that is reserved for the round trip to a peer in the same region.
+const RESPONSE_TIME: Duration = Duration::from_millis(20);
+
 impl Router {
     /// Forwards a client's single-range request to a peer's gateway.
     ///
@@ -37,9 +40,12 @@ impl Router {
         context: &Context,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
+        // The peer gives up first, because its error may say that the request has had no effect.
+        let response_time = RESPONSE_TIME + self.node.distances().round_trip_to(node);
+        let peer_timeout = timeout - response_time.min(timeout / 10);
         let forward = Forward {
             range: range.0,
-            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(peer_timeout.as_millis()).unwrap_or(u32::MAX),
             request: Some(request),
             sent_at: if context.is_session_generated { 0 } else { self.node.clock().0 },
             author: context.author.0,

@@ -22,9 +22,9 @@ pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) 
         | EventualError::Filling(_)
         | EventualError::PeerFailed(_) => (Code::Unavailable, Reason::HoldersMissing),
         EventualError::SessionBehind { .. } => (Code::Unavailable, Reason::NotCaughtUp),
-        EventualError::TooFewAcks { .. } | EventualError::NotCommitted { .. } => {
-            (Code::DeadlineExceeded, Reason::HoldersMissing)
-        }
+        EventualError::TooFewAcks { .. }
+        | EventualError::CoordinatorLost
+        | EventualError::NotCommitted { .. } => (Code::DeadlineExceeded, Reason::HoldersMissing),
         EventualError::TimedOut => (Code::DeadlineExceeded, Reason::TimedOut),
         EventualError::RetryUnknown => (Code::FailedPrecondition, Reason::BelowWindow),
         EventualError::RequestIdReused => (Code::FailedPrecondition, Reason::RequestIdReused),
@@ -90,6 +90,11 @@ pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str,
         EventualError::TooFewAcks { required: wanted, stored } => {
             put("wanted", wanted.to_string());
             put("stored", stored.to_string());
+        }
+        // Not even one replica has acknowledged it.
+        EventualError::CoordinatorLost => {
+            put("wanted", "1".to_owned());
+            put("stored", "0".to_owned());
         }
         EventualError::TooManyCopies(too_many) => {
             put("field", "consistency.rungs".to_owned());

@@ -121,6 +121,23 @@ fn a_stand_in_reports_the_siblings_of_a_committed_put() {
 }
 
 #[test]
+fn a_forwarded_write_that_misses_its_session_fails_without_effect() {
+    with_keyspace("counter", async |keyspace| {
+        let (world, isolated) = (keyspace.world, keyspace.followers[0]);
+        world.isolate(isolated);
+        keyspace.delay_to(keyspace.stand_in, 2);
+        sleep(SETTLE).await;
+        let request =
+            || requests::update(&keyspace.name, "k", Update::Increment(1)).at("eventual:one");
+        let written = world.call(isolated, request().in_session(&NEW_SESSION)).await;
+        let request = request().in_session(&written.receipt.unwrap().session_token);
+        let timeout = Duration::from_millis(200);
+        let refused = world.request_with_timeout(keyspace.stand_in, timeout, request).await;
+        assert_eq!(refused.unwrap_err().reason(), Some(Reason::NotCaughtUp));
+    });
+}
+
+#[test]
 fn a_resent_put_repeats_that_its_key_has_too_many_siblings() {
     with_keyspace("siblings", async |keyspace| {
         let sibling = |value: &str| {
