@@ -1,6 +1,7 @@
 //! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
 //! one range, a transaction is one entry of that range's log. Otherwise see `two_phase`.
 
+mod rejections;
 mod two_phase;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use quorate_raft::{Group, RaftNode};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
 
+use self::rejections::Rejections;
 use self::two_phase::{CrossRangeTxn, Part, forwarded_request, parts};
 use crate::causality::Causality;
 use crate::causality::session::consistency_of;
@@ -49,6 +51,7 @@ pub(crate) struct Transactions {
     router: Arc<Router>,
     causality: Arc<Causality>,
     strong: Arc<StrongPath>,
+    rejections: Rejections,
 }
 
 impl Transactions {
@@ -60,7 +63,8 @@ impl Transactions {
         causality: Arc<Causality>,
         strong: Arc<StrongPath>,
     ) -> Transactions {
-        Transactions { node, admission, attempts, router, causality, strong }
+        let rejections = Rejections::default();
+        Transactions { node, admission, attempts, router, causality, strong, rejections }
     }
 
     /// Runs a validated transaction.

@@ -149,6 +149,9 @@ impl Transactions {
         txn: &CrossRangeTxn<'_>,
     ) -> Result<v1::TxnResponse, AttemptError> {
         let (write, spent) = (txn.write, Timing::start());
+        if let Some(error) = self.rejections.find(write) {
+            return Err(AttemptError::Rejected(error));
+        }
         let mut tries = 0;
         let decision = loop {
             if write.context.is_expired() {
@@ -166,10 +169,8 @@ impl Transactions {
             }
         };
         let Decision { proposed, prepared } = decision;
-        let committed = self
-            .strong
-            .check_committed(write, group, proposed, spent)
-            .map_err(AttemptError::Rejected)?;
+        let committed = self.strong.check_committed(write, group, proposed, spent);
+        let committed = committed.map_err(|error| self.reject(write, error))?;
         let applied = &committed.proposed.applied;
         let revision = applied.revision;
         let (succeeded, home_results) = match &applied.outcome {
@@ -409,8 +410,17 @@ impl Transactions {
             ApplyOutcome::Deduplicated { closed: false, .. } => {
                 Ok(Some(Decision { proposed, prepared: Vec::new() }))
             }
+            ApplyOutcome::Deduplicated { closed: true, .. } => Err(self.reject(txn.write, error)),
             _ => Err(AttemptError::Rejected(error)),
         }
+    }
+
+    /// Ends a transaction that the home's log has rejected or closed, and remembers the reason for its retries.
+    fn reject(&self, write: &Write<'_>, error: GatewayError) -> AttemptError {
+        if error.effect() == Effect::None && error.reason().is_some_and(is_range_decision) {
+            self.rejections.record(write, error.clone());
+        }
+        AttemptError::Rejected(error)
     }
 
     /// Applies or releases the other ranges' parts in the background.

@@ -17,7 +17,8 @@ use crate::cluster::splits::split;
 use crate::cluster::watches::{start_watch, watch};
 use crate::cluster::world::{TestCluster, deadline, eventually, with_cluster};
 use crate::requests::{
-    Leveled, expect, get, hashed, op_delete, op_get, op_put, scan, strong, text, txn,
+    Leveled, Retryable, alter_keyspace, expect, get, hashed, op_delete, op_get, op_put, request_id,
+    scan, strong, text, txn,
 };
 use crate::tasks::{Stop, Workers};
 
@@ -197,6 +198,27 @@ fn a_transaction_over_quota_in_one_range_writes_nothing() {
             }
         }
         await_settled(&world).await;
+    });
+}
+
+#[test]
+fn a_retry_repeats_the_rejection_of_a_range_that_is_not_its_home() {
+    with_cluster(73, |world| async move {
+        world.create(KEYSPACE, strong("hash(8)")).await;
+        let (keys, first_tried) = (["a", "b", "c", "d", "e"], world.nodes[0].now());
+        for quota_bytes in [Some(8 * 1_000), Some(1 << 20)] {
+            let options = v1::KeyspaceOptions { quota_bytes, ..Default::default() };
+            let admin = world.gateways[0].admin();
+            admin.alter_keyspace(alter_keyspace(KEYSPACE, options), deadline()).await.unwrap();
+            // Wait until each range has its share of the quota.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            for (sequence, large) in (1..).zip(keys) {
+                let put = |key| op_put(key, &"x".repeat(if key == large { 1_000 } else { 1 }));
+                let id = request_id(7, sequence, first_tried);
+                let refused = world.request(0, txn(KEYSPACE, keys.map(put).into()).with_id(id));
+                assert_eq!(refused.await.unwrap_err().reason(), Some(Reason::QuotaExceeded));
+            }
+        }
     });
 }
 
