@@ -69,8 +69,10 @@ impl RaftNode {
     /// has stopped, or the range has not made it a voter yet.
     pub fn quorum(&self, view: &CatalogView, range: RangeId) -> Quorum {
         let inner = &self.inner;
-        // During a move, the log is ahead of the catalog. With a slow disk, it is behind.
-        let is_log_current = view.moves(range).current.is_none() && !self.is_disk_slow(inner.node);
+        // During a move, the log is ahead of the catalog. With a slow disk, or a leader behind a relay, it is behind.
+        let is_log_current = view.moves(range).current.is_none()
+            && !self.is_disk_slow(inner.node)
+            && !view.replicas(range).iter().any(|node| self.is_relayed(*node));
         let group = self.group(range).filter(|it| is_log_current && !it.is_filling());
         Quorum::new(view.replicas(range), |node| {
             inner.is_valid_member(node)

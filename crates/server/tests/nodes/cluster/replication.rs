@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use quorate_cluster::transport::DeliveryEvent;
 use quorate_eventual::EventualOptions;
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Redundancy, seed_thread};
 use quorate_simulate::{NodeOptions, NodeSettings, Process, node_id, node_index};
 use quorate_storage::disk::SimDisk;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::world::{TIMEOUT, deadline, eventually, run_simulated};
+use crate::cluster::world::{TIMEOUT, deadline, eventually, run_simulated, with_cluster};
 use crate::requests::{
     Call, Leveled, ONE, alter_keyspace, delete, get, in_mode, new_keyspace, put, replicated,
 };
@@ -343,5 +344,25 @@ fn missed_writes_are_sent_once() {
             let percent = 100 * received.load(Ordering::Relaxed) / (WRITES * VALUE_BYTES);
             assert!((100..160).contains(&percent), "{percent} % in {mode} at {level}");
         }
+    });
+}
+
+#[test]
+fn a_node_whose_replica_is_cut_off_from_the_leader_counts_a_new_voter() {
+    with_cluster(63, async |world| {
+        world.await_filled("default").await;
+        let (leader, [cut_off, other]) = world.followers("default", "k").await;
+        let is_append = |body: &Body| matches!(body, Body::Append(_));
+        world.network.lose_matching(node_id(cut_off), is_append, TIMEOUT);
+        let admin = world.gateways[leader].admin();
+        admin.alter_keyspace(alter_keyspace("default", replicated(4)), deadline()).await.unwrap();
+        eventually("the range grows", || world.replicas("default", "k").0.len() == 4).await;
+        // A chain, in which the new replica is the only neighbour of `cut_off`.
+        let new = world.others(&[leader, cut_off, other])[0];
+        world.network.partition(&[node_id(cut_off)], &[node_id(leader), node_id(other)]);
+        world.network.partition(&[node_id(new)], &[node_id(other)]);
+        sleep(DETECTION_TIME * 3).await;
+        world.call(cut_off, put("default", "k", "v")).await;
+        world.gateways[cut_off].admin().check_linearizable().unwrap();
     });
 }
