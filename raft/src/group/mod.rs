@@ -88,6 +88,8 @@ pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 
 /// Delay before retrying a proposal that the leader rejected twice although a quorum confirmed it.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// How often a slow proposal checks whether its result can still arrive.
+const DEPOSED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval for polling whether a leadership transfer has finished.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// For [`Bug::AcknowledgeBeforeMajority`]: long enough to get a rejection, too short to reach a majority.
@@ -227,6 +229,8 @@ pub struct Group {
     pub(crate) installing: tokio::sync::Mutex<()>,
     /// The term of the latest vote, including one that is still being synced.
     pub(crate) voted_term: Arc<AtomicU64>,
+    /// The term of the latest leader whose entries this replica has refused, because its disk was stalled.
+    pub(crate) refused_term: AtomicU64,
     /// Scales the configured Raft timings to the network.
     pub(crate) pace: Arc<Pace>,
     /// Whether the group is quiesced: timers are off because it is idle and all replicas are caught up.
@@ -254,7 +258,7 @@ quorate_types::send_and_sync!(
     size_estimate, load, raft, server_metrics, shared, calls, distances, clock,
     sync_times, proposals, read_rounds, lease, gate, next_to_close, confirmed_at, is_addition_applied,
     fill_index, required_options, request_origins, delegated_transfers, replication, leadership,
-    installing, voted_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
+    installing, voted_term, refused_term, pace, quiesced, quiesced_term, lease_timer, renewals, queue, claims,
     quota_claims, backlog, opened_at, activity, overdue_wait,
 );
 
@@ -302,9 +306,9 @@ impl Group {
     fn leader_id(&self) -> Option<u64> {
         let metrics = self.server_metrics.borrow_watched();
         // openraft does nothing else while it syncs a vote, so on a stalled disk its metrics go stale.
-        let is_current =
-            self.voted_term.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
-        metrics.current_leader.filter(|_| is_current)
+        let voted_term = self.voted_term.load(Ordering::Acquire);
+        let newest_term = voted_term.max(self.refused_term.load(Ordering::Relaxed));
+        metrics.current_leader.filter(|_| newest_term <= vote_to_wire(&metrics.vote).term)
     }
 
     /// Whether this replica has accepted the leader with this vote, and has not voted in a later term.
@@ -512,13 +516,24 @@ impl Group {
         } else {
             Batching::UnderLoad
         };
+        let refused_term = self.refused_term.load(Ordering::Relaxed);
         let sent = self.proposals.send(bytes, batching).await;
-        let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
+        let (mut receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
             return Ok((Applied::nothing(Revision::ZERO), None));
         }
         let wait_deadline = self.wait_deadline(deadline);
-        let result = match tokio::time::timeout_at(wait_deadline, receiver).await {
+        let received = loop {
+            let until = wait_deadline.min(Instant::now() + DEPOSED_POLL_INTERVAL);
+            let received = tokio::time::timeout_at(until, &mut receiver).await;
+            // A replica that refuses its successor's entries cannot learn the result.
+            let is_deposed =
+                || self.refused_term.load(Ordering::Relaxed) > refused_term && !self.is_leader();
+            if received.is_ok() || until == wait_deadline || is_deposed() {
+                break received;
+            }
+        };
+        let result = match received {
             Ok(Ok(result)) => result,
             Err(_) if is_planted(Bug::AcknowledgeBeforeMajority) => {
                 return Ok((Applied::nothing(Revision::ZERO), None));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -192,6 +193,11 @@ impl Inner {
             }
             // The replica could not respond before its next sync, and these would pile up in memory.
             (None, false) if is_for_specific_replica(&body) && self.disk_health.is_stalled() => {
+                // A deposed leader must still learn of its successor, or it would keep the requests of its node.
+                if let (Body::Append(append), Some(group)) = (&body, self.groups.get(range)) {
+                    let term = append.vote.map_or(0, |vote| vote.term);
+                    group.refused_term.fetch_max(term, Ordering::Relaxed);
+                }
                 self.refuse(from, range, envelope.id, "the disk is stalled");
             }
             (None, false) if !self.has_space_for(from, range, &body) => {

@@ -730,6 +730,7 @@ impl Inner {
             leadership: Leadership::default(),
             installing: tokio::sync::Mutex::default(),
             voted_term,
+            refused_term: AtomicU64::new(0),
             pace,
             quiesced: AtomicBool::new(false),
             quiesced_term: Mutex::new(0),

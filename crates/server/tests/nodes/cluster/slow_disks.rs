@@ -246,3 +246,31 @@ fn explain_counts_slow_disks_that_still_complete_their_syncs() {
         assert!(levels.iter().all(|it| it.servable), "{levels:?}");
     });
 }
+
+#[test]
+fn a_deposed_leader_with_a_stalled_disk_passes_its_writes_to_its_successor() {
+    with_cluster(63, async |world| {
+        world.await_filled("default").await;
+        let (leader, followers) = world.followers("default", "k").await;
+        let range = world.nodes[leader].catalog().keyspace("default").unwrap().ranges[0].id;
+        let group = world.nodes[leader].group(range).unwrap();
+        eventually("the range is idle", || group.is_quiesced()).await;
+        world.disks[leader].set_sync_latency(Duration::from_millis(1));
+        world.disks[leader].set_stalled(true);
+        // A write of another range makes the node notice the stall.
+        world.create("other", strong("hash(4)")).await;
+        eventually("the disk is stalled", || world.nodes[leader].is_disk_stalled()).await;
+        // The followers miss its entries, so they elect a new leader.
+        for at in followers {
+            let is_append = |body: &Body| matches!(body, Body::Append(_));
+            world.network.lose_matching(node_id(at), is_append, Duration::from_millis(500));
+        }
+        let (request, timeout) = (put("default", "k", ""), Duration::from_secs(5));
+        let (world, request) = (&world, &request);
+        join_all((0..300).map(async |millis| {
+            sleep(Duration::from_millis(millis * 10)).await;
+            world.request_with_timeout(leader, timeout, request.clone()).await.unwrap();
+        }))
+        .await;
+    });
+}
