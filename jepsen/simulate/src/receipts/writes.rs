@@ -36,8 +36,13 @@ impl World {
         {
             return Ok(());
         }
+        // A primary that is still receiving its data takes entries, but responds to no read.
+        let is_filling = receipt.replicas.iter().any(|id| {
+            let process = self.process(node_index(NodeId(*id)));
+            process.is_some_and(|it| !it.eventual.is_filled(RangeId(receipt.range)))
+        });
         let truth = self.truth.lock();
-        if truth.is_degraded() || truth.stable_for() < elapsed {
+        if is_filling || truth.is_degraded() || truth.stable_for() < elapsed {
             return Ok(());
         }
         Err(format!("fallback `primaries`, although nodes {:?} were prompt", receipt.replicas))

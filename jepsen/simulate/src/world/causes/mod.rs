@@ -19,7 +19,7 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::environment::Clock;
 use quorate_gateway::GatewayError;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::{RangeId, Reason, Timestamp};
+use quorate_types::{Mode, RangeId, Reason, Timestamp};
 use tokio::time::Instant;
 
 use self::conditions::{Condition, Conditions, Retained};
@@ -165,8 +165,13 @@ impl World {
         {
             ranges = vec![RangeId(named)];
         }
-        // An operator's request can also depend on nodes without a replica.
-        let evidence = self.evidence(request.and(Some(node)), &ranges, started.elapsed());
+        // An operator's request can also depend on nodes without a replica, and so can the search for an earlier attempt.
+        let id = request.cloned().and_then(|mut it| *it.request_id_mut()?);
+        let has_searched = error.reason == Reason::TimedOut.as_str()
+            && id.is_some_and(|it| it.retry_age_us.unwrap_or(0) > 0)
+            && keyspace.is_some_and(|it| it.options.mode != Mode::Strong);
+        let only_node = request.and(Some(node)).filter(|_| !has_searched);
+        let evidence = self.evidence(only_node, &ranges, started.elapsed());
         let evidence = Evidence { node: Some(node), ..evidence };
         let is_operator_error = request.is_none()
             && matches!(error.reason.parse(), Ok(Reason::FieldInvalid | Reason::IndexNotFound))
