@@ -368,6 +368,8 @@ pub(super) struct ReadOperation {
     in_flight: Vec<NodeId>,
     /// Nodes not yet asked, in reverse order.
     candidates: Vec<NodeId>,
+    /// Primaries that would be candidates if they were reachable.
+    absent: Vec<NodeId>,
     /// All other reachable nodes.
     reachable_nodes: Vec<NodeId>,
 }
@@ -393,6 +395,7 @@ impl ReadOperation {
             strict: request.strict,
             catch_up_ms: 0,
             refusals: 0,
+            absent: targets.missing.iter().copied().filter(counts).collect(),
             unreachable: targets.missing,
             range: request.range,
             key: request.key.clone(),
@@ -552,7 +555,9 @@ impl ReadOperation {
     }
 
     fn query_next(&mut self) -> Option<Duration> {
-        let to = self.candidates.pop()?;
+        let has_returned = |node: &mut NodeId| self.reader.host.peers.reachable(*node);
+        let to =
+            self.candidates.pop().or_else(|| self.absent.extract_if(.., has_returned).next())?;
         self.in_flight.push(to);
         let reader = self.reader.clone();
         let hedge_delay = reader.latencies.hedge_delay(to);

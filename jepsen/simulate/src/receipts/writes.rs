@@ -13,6 +13,8 @@ use crate::world::World;
 const LOG_WAIT: Duration = Duration::from_millis(450);
 /// How long a range's replicas may still be filled or copied after it has changed.
 const CHANGE_TIME: Duration = Duration::from_secs(5);
+/// How long a node may take to notice that a peer has returned.
+const DETECTION_TIME: Duration = Duration::from_millis(500);
 
 impl World {
     /// A write must not blame the primaries for a log that did not respond, if a majority of them was prompt. Between
@@ -42,7 +44,7 @@ impl World {
             process.is_some_and(|it| !it.eventual.is_filled(RangeId(receipt.range)))
         });
         let truth = self.truth.lock();
-        if is_filling || truth.is_degraded() || truth.stable_for() < elapsed {
+        if is_filling || truth.is_degraded() || truth.stable_for() < elapsed + DETECTION_TIME {
             return Ok(());
         }
         Err(format!("fallback `primaries`, although nodes {:?} were prompt", receipt.replicas))
