@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_storage::engine::IndexPage;
-use quorate_types::causal::{Dots, KeyState};
+use quorate_types::causal::{Dots, KeyState, WriteTag};
 use quorate_types::query::IndexPlace;
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
@@ -127,6 +127,11 @@ impl EventualNode {
     /// `u64::MAX` if there is none yet. Does not block.
     pub fn overlay_mark(&self, range: RangeId) -> u64 {
         self.parts.replicas.mark(range)
+    }
+
+    /// Whether this node remembers an attempt of a write.
+    pub fn knows_write(&self, tag: WriteTag) -> bool {
+        !self.parts.retries.attempts.find(tag).is_empty()
     }
 
     /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.

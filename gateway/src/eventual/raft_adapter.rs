@@ -63,6 +63,9 @@ pub async fn start_eventual(
     let weak = eventual.downgrade();
     let mark = move |range| weak.upgrade().map_or(MARK_UNABSORBED, |it| it.overlay_mark(range));
     raft.overlay_link().set_marks(mark);
+    let weak = eventual.downgrade();
+    let is_known = move |tag| weak.upgrade().is_some_and(|it| it.knows_write(tag));
+    raft.overlay_link().set_known_writes(is_known);
     let (weak, mut catalog) = (eventual.downgrade(), raft.watch_catalog());
     tokio::spawn(async move {
         while catalog.changed().await.is_ok() {

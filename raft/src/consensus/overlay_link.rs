@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 
 use quorate_types::RangeId;
-use quorate_types::causal::MARK_UNABSORBED;
+use quorate_types::causal::{MARK_UNABSORBED, WriteTag};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::machine::AppliedAttempt;
@@ -13,11 +13,13 @@ use crate::machine::AppliedAttempt;
 const ATTEMPTS_MAX: usize = 1 << 18;
 
 type Marks = Box<dyn Fn(RangeId) -> u64 + Send + Sync>;
+type KnownWrites = Box<dyn Fn(WriteTag) -> bool + Send + Sync>;
 
 /// The link of one node.
 #[derive(Default)]
 pub struct OverlayLink {
     marks: OnceLock<Marks>,
+    known_writes: OnceLock<KnownWrites>,
     attempts: Mutex<Vec<AppliedAttempt>>,
 }
 
@@ -37,6 +39,16 @@ impl OverlayLink {
     /// [`MARK_UNABSORBED`].
     pub(crate) fn mark(&self, range: RangeId) -> u64 {
         self.marks.get().map_or(MARK_UNABSORBED, |marks| marks(range))
+    }
+
+    /// Sets the test for whether the eventual store knows an attempt of a write. Only the first call has an effect.
+    pub fn set_known_writes(&self, is_known: impl Fn(WriteTag) -> bool + Send + Sync + 'static) {
+        let _ = self.known_writes.set(Box::new(is_known));
+    }
+
+    /// True until the eventual store has started, because it may read the write from its journal.
+    pub(crate) fn knows_write(&self, tag: WriteTag) -> bool {
+        self.known_writes.get().is_none_or(|is_known| is_known(tag))
     }
 
     pub(crate) fn add_attempts(&self, mut applied: Vec<AppliedAttempt>) {

@@ -31,6 +31,7 @@ pub(crate) mod report;
 pub(crate) mod required_options;
 pub(crate) mod reservations;
 mod revision_time;
+mod snapshot_attempts;
 pub(crate) mod space_gate;
 mod timers;
 pub(crate) mod write_gate;

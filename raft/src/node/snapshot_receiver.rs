@@ -9,7 +9,7 @@ use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_storage::log::GroupLog;
-use quorate_types::{NodeId, RangeId, probe};
+use quorate_types::{Mode, NodeId, RangeId, probe};
 use tokio::time::Instant;
 
 use crate::consensus::log_store::wait_synced;
@@ -180,6 +180,16 @@ impl Inner {
                 }
             }
             inner.respond_to_snapshot(from, range, id, answer);
+            let catalog = inner.catalog.current();
+            let is_strong =
+                catalog.range(range).is_some_and(|it| it.0.options.mode == Mode::Strong);
+            drop(inner);
+            if answer.installed
+                && !is_strong
+                && let Err(error) = group.report_stored_attempts().await
+            {
+                tracing::warn!(%range, %error, "failed to read the values of a snapshot");
+            }
         });
     }
 
