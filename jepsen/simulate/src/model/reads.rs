@@ -1,6 +1,7 @@
 //! The reads of the model workload. Each records what its response shows of every key that it covers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response, term};
@@ -320,6 +321,12 @@ impl Generator {
             .world
             .eventually("the replicas have converged again", READY_TIMEOUT, has_converged)
             .await?;
+        if model.profile.mode == Mode::Eventual && model.profile.capacity_bytes > 0 {
+            // The node that evicts may have received the last writes only now.
+            tokio::time::sleep(model.world.scaled(Duration::from_secs(1))).await;
+            let description = "the evictions have reached all replicas";
+            model.world.eventually(description, READY_TIMEOUT, has_converged).await?;
+        }
         self.is_final = true;
         let (pages, rows) = self.scan(request).await.ok_or(unreadable)?;
         let is_partial = |view: &View| !matches!(view, View::All(_) | View::First(_, Some(0)));
