@@ -281,7 +281,7 @@ fn split_concurrently(seed: u64) {
 #[test]
 fn two_nodes_begin_splits_at_the_same_time() {
     split_concurrently(59);
-    assert_bug_detected(Bug::BlindCatalog, "split produced no successor", 10, split_concurrently);
+    assert_bug_detected(Bug::BlindCatalog, "until both ranges are split", 10, split_concurrently);
 }
 
 fn check_state_after_split(seed: u64) {

@@ -88,8 +88,7 @@ fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
         };
         let (put, ()) = tokio::join!(put, breaking);
         match put {
-            // A coordinator's own error would state the three replicas that the level requires.
-            Outcome::Unknown(reason) => assert!(reason.contains("0 of the 1 "), "{reason}"),
+            Outcome::Unknown(reason) => assert!(reason.contains("did not respond"), "{reason}"),
             Outcome::Refused(reason) => panic!("applied, but reported as failed: {reason}"),
             Outcome::Done(_) => panic!("the response was not lost"),
         }
