@@ -51,6 +51,8 @@ pub(super) enum Condition {
     Changing(RangeId),
     /// Transactions across ranges have reserved keys of the range.
     Reserved(RangeId),
+    /// An index has just been created or dropped, or nodes disagree about the indexes.
+    IndexChanged,
     /// See [`super::Causes::has_impostor`].
     Impostor,
 }
@@ -214,6 +216,10 @@ impl World {
                     || catalog.serves(*it) != newest.serves(*it)
             });
             found.extend(changed.map(Condition::Changing));
+            let indexes = |catalog: &CatalogView| {
+                Vec::from_iter(catalog.indexes().map(|(_, it)| it.engine_index.id))
+            };
+            found.extend((indexes(catalog) != indexes(&newest)).then_some(Condition::IndexChanged));
             // A node that has missed the end of a split still refuses another one.
             let outdated = catalog.keyspaces().iter().flat_map(|it| it.all_ranges());
             let outdated = outdated.filter(|it| it.lineage.is_changing());

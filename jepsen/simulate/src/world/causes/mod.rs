@@ -109,7 +109,7 @@ impl World {
             Condition::Filling(at, range) => ranges.contains(&range) && node == Some(at),
             Condition::Delay(from, to, _) => concerns(from) && concerns(to),
             // Every clock moves the cluster's time.
-            Condition::WrongClock(_) | Condition::Impostor => true,
+            Condition::WrongClock(_) | Condition::Impostor | Condition::IndexChanged => true,
             Condition::Changing(range) | Condition::Reserved(range) => ranges.contains(&range),
         });
         let truth = self.truth.lock();

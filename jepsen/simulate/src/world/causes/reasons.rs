@@ -298,10 +298,13 @@ impl Evidence {
                 key.is_none()
                     && has(&|it| it.options.value_max_bytes as usize * 4 > RESPONSE_MAX_BYTES)
             }
+            // The token belongs to another index of the same name.
+            Reason::PageTokenMismatch => {
+                matches!(request, Some(Request::Query(_))) && has!(self, Condition::IndexChanged)
+            }
             // Simulated clients stay within these limits, use only what a node has issued, and need no credentials.
             Reason::KeyspaceExists
             | Reason::LeaseLimit
-            | Reason::PageTokenMismatch
             | Reason::RequestIdReused
             | Reason::ContextInvalid
             | Reason::TokenInvalid
