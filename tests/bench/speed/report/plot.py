@@ -15,7 +15,7 @@ GRID_COLOR = "#dddddd"
 ROUND_NUMBERS = [digit * 10.0**power for power in range(-3, 8) for digit in (1, 2, 5)]
 RATE_TICKS_MAX = 7
 OVERLOAD_WIDTH = 840
-SERVED_TICKS = [0, 0.25, 0.5, 0.75, 1, 1.25]
+SERVED_TICKS = [0, 0.4, 0.8, 1.2, 1.6]
 
 
 def render(rounds: Sequence[Figures]) -> str:
