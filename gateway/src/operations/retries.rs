@@ -71,7 +71,7 @@ impl Operations {
         Ok(response)
     }
 
-    /// Executes a request, and retries it if its range is split or merged meanwhile, or the cluster has been upgraded.
+    /// Executes a request, and retries it if its range is split or merged meanwhile, or this node's catalog was stale.
     ///
     /// # Errors
     ///
@@ -94,7 +94,7 @@ impl Operations {
         }
         let mut retries_left = SNAPSHOT_RETRIES_MAX;
         loop {
-            let version = self.node.catalog().cluster_version();
+            let epoch = self.node.catalog().wire().epoch;
             let result = match self.execute(request, context).await {
                 Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
                     probe!("split: request retried in the successors");
@@ -106,8 +106,8 @@ impl Operations {
                 Err(error) if retries_left > 0 && has_lost_own_snapshot(request, &error) => {
                     retries_left -= 1
                 }
-                Err(error) if error.asks_for_upgrade() => {
-                    if !self.router.learn_upgrade(version, context.deadline).await? {
+                Err(error) if error.may_be_stale_catalog() => {
+                    if !self.router.learn_newer_catalog(epoch, context.deadline).await? {
                         return Err(error);
                     }
                 }

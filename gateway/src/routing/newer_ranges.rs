@@ -76,14 +76,17 @@ impl Router {
     /// # Errors
     ///
     /// `RANGE_MOVED`: other nodes may know more about the range, and this node failed to catch up.
-    pub(crate) async fn learn_range(&self, range: RangeId) -> Result<(), GatewayError> {
-        self.refresh_for_range(range).await?;
+    pub(crate) async fn learn_range(
+        &self,
+        range: RangeId,
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
+        self.refresh_for_range(range, deadline).await?;
         let awaits_parents = || {
             let catalog = self.node.catalog();
             catalog.range(range).is_some() && is_newer(&catalog, range)
         };
         if awaits_parents() {
-            let deadline = Instant::now() + 2 * self.node.scaled_timeout(LEARN_TIMEOUT);
             self.learn_ranges(&[range], deadline).await;
         }
         if awaits_parents() { Err(GatewayError::RangeMoved { range }) } else { Ok(()) }
@@ -100,7 +103,7 @@ impl Router {
         let polling = async {
             while let Some(range) = self.first_newer(ranges) {
                 // On failure the loop asks again.
-                let _ = self.refresh_for_range(range).await;
+                let _ = self.refresh_for_range(range, deadline).await;
                 self.probe_parent_ended(range, timeout).await;
                 tokio::time::sleep(LEARN_PAUSE).await;
             }

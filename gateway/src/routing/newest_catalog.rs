@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
-use quorate_cluster::version::ClusterVersion;
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_raft::UpdateError;
 use quorate_types::{RangeId, boxed_future, validate_keyspace_name};
@@ -40,24 +39,28 @@ impl Router {
     /// # Errors
     ///
     /// `RANGE_MOVED`: the range may be newer than the local catalog, and the refresh failed.
-    pub(super) async fn refresh_for_range(&self, range: RangeId) -> Result<(), GatewayError> {
+    pub(super) async fn refresh_for_range(
+        &self,
+        range: RangeId,
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
         if range.0 < self.node.catalog().wire().next_range {
             return Ok(());
         }
-        let deadline = Instant::now() + self.node.scaled_timeout(RANGE_WAIT_MAX);
+        let deadline = deadline.min(Instant::now() + self.node.scaled_timeout(RANGE_WAIT_MAX));
         let newest = self.newest_catalog(deadline).await;
         newest.map(drop).ok_or(GatewayError::RangeMoved { range })
     }
 
-    /// Whether the cluster has a higher version than `known`. A node can miss the end of an upgrade.
+    /// Refreshes the catalog, and returns whether it is newer than the epoch `known`.
     ///
     /// # Errors
     ///
     /// `NO_LEADER`: the meta range did not respond.
     #[boxed_future]
-    pub(crate) async fn learn_upgrade(
+    pub(crate) async fn learn_newer_catalog(
         &self,
-        known: ClusterVersion,
+        known: u64,
         deadline: Instant,
     ) -> Result<bool, GatewayError> {
         let until = deadline.min(Instant::now() + self.node.scaled_timeout(NEWEST_WAIT_MAX));
@@ -66,7 +69,7 @@ impl Router {
             missing.retain(|node| !self.node.peer_reachable(*node));
             return Err(GatewayError::NoLeader { range: RangeId::META, missing, hint: None });
         };
-        Ok(newest.cluster_version() > known)
+        Ok(newest.wire().epoch > known)
     }
 
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.

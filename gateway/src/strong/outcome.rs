@@ -38,8 +38,7 @@ impl StrongPath {
                 GatewayError::field("handle", error.to_string())
             })?;
         let range_id = context.forwarded.map_or(handle.range, |forwarded| forwarded.range);
-        let learned = tokio::time::timeout_at(context.deadline, self.router.learn_range(range_id));
-        learned.await.map_err(|_| GatewayError::RangeMoved { range: range_id })??;
+        self.router.learn_range(range_id, context.deadline).await?;
         loop {
             match self.outcome_in_lineage(range_id, handle, &request, context).await {
                 Err(GatewayError::RangeEnded { .. }) if !context.is_expired() => {}
@@ -123,6 +122,7 @@ impl StrongPath {
                 | ApplyRefusal::LeaseFull
                 | ApplyRefusal::TooManyLeases
                 | ApplyRefusal::InvalidUpdate(_)
+                | ApplyRefusal::Aborted(_)
                 | ApplyRefusal::Ended,
             )
             | ApplyOutcome::Updated { .. }
@@ -176,6 +176,7 @@ fn close(handle: RequestHandle, range: &RangeView) -> Command {
         client: handle.request.client.0,
         sequence: handle.request.sequence,
         keys: Some(keys.into()),
+        ..CloseRequest::default()
     };
     command_without_id(command::Operation::CloseRequest(close))
 }

@@ -242,6 +242,9 @@ impl StrongPath {
             ApplyRefusal::InvalidUpdate(error) => EventualError::Write((**error).clone()).into(),
             ApplyRefusal::RequestIdReused => GatewayError::RequestIdReused,
             ApplyRefusal::Duplicate(message) => GatewayError::AlreadyInUse(message.clone()),
+            ApplyRefusal::Aborted(error) => {
+                GatewayError::Remote(Box::new(prost::Message::decode(&error[..]).ok()?))
+            }
             ApplyRefusal::BelowWindow
             | ApplyRefusal::Unchecked
             | ApplyRefusal::Ended

@@ -430,7 +430,7 @@ impl Machine {
             DedupVerdict::Reused => self.reject_reused(revision, write),
             DedupVerdict::Committed(result) => {
                 probe!("retry: outcome resolved from a recorded result");
-                Applied::replayed(result)
+                self.rejections.replay(result)
             }
             DedupVerdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
             DedupVerdict::New => {
@@ -443,7 +443,14 @@ impl Machine {
                     self.windows.verdict(write, || None) != DedupVerdict::New,
                     "'not applied' stays true: a closed request ID must not look new"
                 );
-                Applied::replayed(closed)
+                if request.rejection.is_empty() {
+                    return Applied::replayed(closed);
+                }
+                // A slice would keep the entry's whole batch in memory.
+                let error = Bytes::copy_from_slice(&request.rejection);
+                let applied = Applied::refused(revision, ApplyRefusal::Aborted(error));
+                self.rejections.record(&applied);
+                applied
             }
         }
     }

@@ -109,6 +109,8 @@ pub enum ApplyRefusal {
     Duplicate(String),
     /// An update exceeds a limit, or does not match the conflict policy. The request ID is closed.
     InvalidUpdate(Box<WriteError>),
+    /// Another range has rejected its part of the transaction, with this encoded error. The request ID is closed.
+    Aborted(Bytes),
 }
 
 /// A quota that a write would exceed.

@@ -457,9 +457,11 @@ impl GatewayError {
         Self::Internal { what: what.into(), effect: Effect::None }
     }
 
-    /// Whether the request was refused only for the cluster version. Such an error names the command that raises it.
-    pub(crate) fn asks_for_upgrade(&self) -> bool {
+    /// Whether a newer catalog may accept the request. A page token may come from an index or a recovery that this node
+    /// has missed. An error about the cluster version names the command that raises it.
+    pub(crate) fn may_be_stale_catalog(&self) -> bool {
         let remedy = match self {
+            Self::PageToken { .. } => return true,
             Self::Field { problem, .. } => problem.as_str(),
             Self::NotImplemented { alternative, .. } => alternative,
             _ => return false,

@@ -1,7 +1,6 @@
 //! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
 //! one range, a transaction is one entry of that range's log. Otherwise see `two_phase`.
 
-mod rejections;
 mod two_phase;
 
 use std::sync::Arc;
@@ -17,7 +16,6 @@ use quorate_raft::{Group, RaftNode};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Effect, Mode, ReadLevel, Revision, boxed_future};
 
-use self::rejections::Rejections;
 use self::two_phase::{CrossRangeTxn, Part, forwarded_request, parts};
 use crate::causality::Causality;
 use crate::causality::session::consistency_of;
@@ -51,7 +49,6 @@ pub(crate) struct Transactions {
     router: Arc<Router>,
     causality: Arc<Causality>,
     strong: Arc<StrongPath>,
-    rejections: Rejections,
 }
 
 impl Transactions {
@@ -63,8 +60,7 @@ impl Transactions {
         causality: Arc<Causality>,
         strong: Arc<StrongPath>,
     ) -> Transactions {
-        let rejections = Rejections::default();
-        Transactions { node, admission, attempts, router, causality, strong, rejections }
+        Transactions { node, admission, attempts, router, causality, strong }
     }
 
     /// Runs a validated transaction.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use futures::stream::{self, StreamExt};
+use prost::Message;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::transaction_answer::{Answer, Prepared};
 use quorate_proto::internal::transaction_step::Step;
@@ -149,9 +150,6 @@ impl Transactions {
         txn: &CrossRangeTxn<'_>,
     ) -> Result<v1::TxnResponse, AttemptError> {
         let (write, spent) = (txn.write, Timing::start());
-        if let Some(error) = self.rejections.find(write) {
-            return Err(AttemptError::Rejected(error));
-        }
         let mut tries = 0;
         let decision = loop {
             if write.context.is_expired() {
@@ -170,7 +168,7 @@ impl Transactions {
         };
         let Decision { proposed, prepared } = decision;
         let committed = self.strong.check_committed(write, group, proposed, spent);
-        let committed = committed.map_err(|error| self.reject(write, error))?;
+        let committed = committed.map_err(AttemptError::Rejected)?;
         let applied = &committed.proposed.applied;
         let revision = applied.revision;
         let (succeeded, home_results) = match &applied.outcome {
@@ -379,7 +377,8 @@ impl Transactions {
     }
 
     /// Handles a range's rejection of its part. The request ID is closed before the client is told that
-    /// nothing was applied, because an earlier copy of the request may still be in flight.
+    /// nothing was applied, because an earlier copy of the request may still be in flight. The home's log reports the
+    /// result of the first attempt that it has.
     async fn abort(
         &self,
         group: &Group,
@@ -403,24 +402,11 @@ impl Transactions {
             client: write_id.id.client.0,
             sequence: write_id.id.sequence,
             keys: None,
+            rejection: v1::Error::from(error).encode_to_vec().into(),
         });
         let deadline = txn.write.context.deadline;
         let proposed = group.propose(txn.write.command(close), deadline).await?;
-        match proposed.applied.outcome {
-            ApplyOutcome::Deduplicated { closed: false, .. } => {
-                Ok(Some(Decision { proposed, prepared: Vec::new() }))
-            }
-            ApplyOutcome::Deduplicated { closed: true, .. } => Err(self.reject(txn.write, error)),
-            _ => Err(AttemptError::Rejected(error)),
-        }
-    }
-
-    /// Ends a transaction that the home's log has rejected or closed, and remembers the reason for its retries.
-    fn reject(&self, write: &Write<'_>, error: GatewayError) -> AttemptError {
-        if error.effect() == Effect::None && error.reason().is_some_and(is_range_decision) {
-            self.rejections.record(write, error.clone());
-        }
-        AttemptError::Rejected(error)
+        Ok(Some(Decision { proposed, prepared: Vec::new() }))
     }
 
     /// Applies or releases the other ranges' parts in the background.

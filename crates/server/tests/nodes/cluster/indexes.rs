@@ -294,3 +294,25 @@ fn invalid_indexes_and_queries_are_rejected() {
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     });
 }
+
+#[test]
+fn a_node_that_has_missed_a_new_index_does_not_reject_its_page_token() {
+    with_cluster(97, |world| async move {
+        world.create("people", strong("ordered")).await;
+        for key in ["a", "b"] {
+            world.put(0, "people", key, &in_town("t")).await;
+        }
+        build(&world, "people", by_town()).await;
+        world.isolate(0);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        drop_index(&world, "people").await.unwrap();
+        build(&world, "people", by_town()).await;
+        let first = v1::QueryRequest { limit: 1, ..query("people", "", "linearizable") };
+        let page_token = world.call(1, first.clone()).await.next_page_token;
+        let next = v1::QueryRequest { page_token, ..first };
+        let refused = world.request(0, next.clone()).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+        world.network.heal();
+        assert_eq!(rows(&world.call(0, next).await), [(in_town("t"), "b".to_owned())]);
+    });
+}

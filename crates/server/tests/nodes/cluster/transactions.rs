@@ -210,6 +210,15 @@ fn a_retry_repeats_the_rejection_of_a_range_that_is_not_its_home() {
             let options = v1::KeyspaceOptions { quota_bytes, ..Default::default() };
             let admin = world.gateways[0].admin();
             admin.alter_keyspace(alter_keyspace(KEYSPACE, options), deadline()).await.unwrap();
+            // The retries reach a coordinator that has not seen the first attempts.
+            let catalog = world.nodes[0].catalog();
+            for range in &catalog.keyspace(KEYSPACE).unwrap().ranges {
+                let mut groups = world.nodes.iter().filter_map(|node| node.group(range.id));
+                if let Some(group) = groups.find(|group| group.is_leader()) {
+                    let next = range.replicas.iter().find(|it| Some(**it) != group.leader());
+                    group.transfer_leadership(*next.unwrap(), deadline()).await.unwrap();
+                }
+            }
             // Wait until each range has its share of the quota.
             tokio::time::sleep(Duration::from_secs(1)).await;
             for (sequence, large) in (1..).zip(keys) {
