@@ -22,7 +22,7 @@ use crate::consensus::network::vote_request_from_wire;
 use crate::group::Group;
 
 /// A range that has made no progress for this long is no longer in an ordinary election.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(2);
 /// A member ID that no replica has.
 const NO_MEMBER: u64 = u64::MAX;
 
@@ -48,6 +48,8 @@ struct Progress {
     /// Consecutive checks without progress. Counting checks instead of time keeps a pause of the
     /// whole process from looking like a stall.
     stalled_checks: u32,
+    /// How many of them had passed when the replica last lacked a healthy quorum.
+    explained_checks: u32,
 }
 
 impl Group {
@@ -176,21 +178,36 @@ impl Group {
     }
 
     /// Updates [`Group::stalled_for`]. A leader that is unreachable or has no quorum counts as no leader.
-    pub(crate) fn check_progress(&self, leader_lacks_quorum: bool) {
+    /// `is_catching_up`: the replica is receiving a snapshot from a leader that commits.
+    pub(crate) fn check_progress(&self, leader_lacks_quorum: bool, is_catching_up: bool) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let applied = metrics.last_applied.map(|id| id.index);
         let is_waiting = leader_lacks_quorum
             || metrics.current_leader.is_none()
-            || metrics.last_log_index > applied;
+            || metrics.last_log_index > applied && !is_catching_up;
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == self.id);
         drop(metrics);
         let mut progress = self.leadership.progress.lock();
         let is_stalled = is_voter && is_waiting && applied == progress.applied && !self.has_ended();
-        *progress = Progress {
-            applied,
-            stalled_checks: if is_stalled { progress.stalled_checks.saturating_add(1) } else { 0 },
-        };
+        if is_stalled {
+            progress.stalled_checks = progress.stalled_checks.saturating_add(1);
+        } else {
+            *progress = Progress { applied, ..Progress::default() };
+        }
+    }
+
+    /// The part of [`Group::stalled_for`] since `has_quorum` was last false. Call it after each progress check.
+    pub(crate) fn stalled_with_quorum_for(&self, has_quorum: impl FnOnce() -> bool) -> Duration {
+        if self.stalled_for().is_zero() {
+            return Duration::ZERO;
+        }
+        let has_quorum = has_quorum();
+        let mut progress = self.leadership.progress.lock();
+        if !has_quorum {
+            progress.explained_checks = progress.stalled_checks;
+        }
+        HEARTBEAT_INTERVAL * (progress.stalled_checks - progress.explained_checks)
     }
 
     /// Makes a quiesced follower verify that its leader still leads, and restart its election timer

@@ -9,6 +9,7 @@ use quorate_types::{RangeId, Task};
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
 
+use crate::group::leadership::STALLED_AFTER;
 use crate::group::{Group, backpressure};
 use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
@@ -86,7 +87,16 @@ impl Inner {
                 Some(route) => !group.is_quorum(|voter| !route.disconnected.contains(&voter.0)),
                 None => !self.peers.keeps_quorum(group, leader),
             };
-            group.check_progress(group.leader().is_some_and(lacks_quorum));
+            // A replica that receives a snapshot applies nothing, so only its leader knows whether the range commits.
+            let is_catching_up = |leader| {
+                self.is_receiving_snapshot(leader, group.range, STALLED_AFTER)
+                    && !self.peers.is_stalled_at(leader, group.range)
+            };
+            let leader = group.leader();
+            group.check_progress(
+                leader.is_some_and(lacks_quorum),
+                leader.is_some_and(is_catching_up),
+            );
         }
         let reported = active.iter().filter(|group| {
             group.is_stalled() && group.is_quorum(|node| self.peers.is_connected_to(node))
@@ -95,9 +105,11 @@ impl Inner {
         self.peers.set_stalled_ranges(reported.collect());
         // Unreachable nodes and stalled disks are already reported as such.
         let mut stalled = active.iter().filter(|group| {
-            group.stalled_for() >= RANGE_ALARM_AFTER
-                && !self.peers.is_disk_slow(self.node)
-                && group.is_quorum(|node| self.peers.is_healthy(node))
+            let has_quorum = || {
+                !self.peers.is_disk_slow(self.node)
+                    && group.is_quorum(|node| self.peers.is_healthy(node))
+            };
+            group.stalled_with_quorum_for(has_quorum) >= RANGE_ALARM_AFTER
         });
         let stalled = stalled
             .next()

@@ -112,7 +112,7 @@ impl RaftNode {
 
     /// Whether `peer` reports that its replica of `range` makes no progress although it reaches a majority.
     pub fn is_stalled_at(&self, peer: NodeId, range: RangeId) -> bool {
-        self.inner.peers.route_to(peer).is_some_and(|it| it.stalled_ranges.contains(&range.0))
+        self.inner.peers.is_stalled_at(peer, range)
     }
 
     /// Whether client requests reach `node` only through relays.

@@ -74,6 +74,20 @@ impl Inner {
         sizes.sum()
     }
 
+    /// Whether a snapshot of `range` is being installed, or its last chunk from `from` arrived less than `within` ago.
+    pub(super) fn is_receiving_snapshot(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        within: Duration,
+    ) -> bool {
+        self.inbound.snapshots.lock().get(&(range, from)).is_some_and(|it| match it.stage {
+            Stage::Collecting(_) => it.last_chunk_at.elapsed() < within,
+            Stage::Installing(_) => true,
+            Stage::Installed(_) => false,
+        })
+    }
+
     /// Removes an incomplete transfer, and returns the size that it had reached.
     pub(super) fn abandon_snapshot(&self, from: NodeId, range: RangeId) -> u64 {
         let mut incoming = self.inbound.snapshots.lock();

@@ -54,13 +54,9 @@ async fn await_transfer(world: &SharedWorld, node: usize) {
     }
 }
 
-/// Leaves the leader with only one follower, which needs a snapshot. Nothing can commit, so every attempt
-/// sends a snapshot at the same position. Returns the leader, that follower, and the node to keep isolated.
-async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usize) {
-    let leader = world.await_leader().await;
-    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+/// Writes [`KEYS`] keys, and waits until the isolated node `lagging` needs a snapshot.
+async fn write_until_purged(world: &SharedWorld, leader: usize, lagging: usize) {
     let last = world.group(lagging).unwrap().applied().index;
-    world.isolate(lagging);
     for key in 0..KEYS {
         assert!(put_at(world, leader, key, RECOVERY_TIMEOUT).await, "put failed");
     }
@@ -69,6 +65,15 @@ async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usiz
         assert!(Instant::now() < deadline, "the log is not purged");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Leaves the leader with only one follower, which needs a snapshot. Nothing can commit, so every attempt
+/// sends a snapshot at the same position. Returns the leader, that follower, and the node to keep isolated.
+async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usize) {
+    let leader = world.await_leader().await;
+    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.isolate(lagging);
+    write_until_purged(world, leader, lagging).await;
     world.isolate(other);
     (leader, lagging, other)
 }
@@ -127,6 +132,30 @@ fn a_lost_chunk_is_sent_again_at_once() {
     run_all(2 * MESSAGES, &settings, a_lost_message);
 }
 
+/// A former leader has an uncommitted entry, and applies nothing until its snapshot has arrived.
+async fn slow_transfer(world: SharedWorld) {
+    let lagging = world.await_leader().await;
+    let group = world.group(lagging).unwrap();
+    world.isolate(lagging);
+    assert!(!put_at(&world, lagging, 0, REQUEST_TIMEOUT).await);
+    let (before, other) = (group.applied(), (lagging + 1) % 3);
+    tokio::time::sleep(RESEND_TIMEOUT).await;
+    let leader = if world.group(other).unwrap().is_leader() { other } else { (other + 1) % 3 };
+    write_until_purged(&world, leader, lagging).await;
+    assert!(group.is_stalled());
+
+    world.network.set_bandwidth(KEYS * VALUE_BYTES as u64 / 6);
+    world.network.heal();
+    await_transfer(&world, lagging).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(group.applied(), before, "the transfer was too fast");
+    assert!(!group.is_stalled());
+}
+
+fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
+    run_all(1, &Settings::default(), slow_transfer);
+}
+
 /// Log size at which a range with few, large entries is purged.
 const PURGE_BYTES: u64 = 100_000;
 
@@ -162,5 +191,6 @@ fn a_log_of_few_large_entries_is_purged_by_their_size() {
 quorate_seeds::seeded_tests!(
     interrupted_transfer_is_retried,
     a_lost_chunk_is_sent_again_at_once,
+    a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range,
     a_log_of_few_large_entries_is_purged_by_their_size
 );

@@ -180,6 +180,11 @@ impl Peers {
         }
     }
 
+    /// See [`crate::RaftNode::is_stalled_at`].
+    pub(crate) fn is_stalled_at(&self, peer: NodeId, range: RangeId) -> bool {
+        self.route_to(peer).is_some_and(|it| it.stalled_ranges.contains(&range.0))
+    }
+
     /// Whether the disk of `node` is slow, and not known to complete its syncs.
     pub(crate) fn is_disk_unresponsive(&self, node: NodeId) -> bool {
         let is_responding = if node == self.node {

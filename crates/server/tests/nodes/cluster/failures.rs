@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use quorate_gateway::Limits;
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_proto::v1::outcome_response::State;
 use quorate_raft::testing::pause_apply;
+use quorate_simulate::node_id;
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
@@ -233,6 +235,25 @@ fn an_eventual_read_does_not_wait_for_a_just_isolated_coordinator() {
             (0..20).map(|_| world.request_with_timeout(0, Duration::from_millis(250), read()));
         for response in futures::future::join_all(reads).await {
             response.unwrap();
+        }
+    });
+}
+
+#[test]
+fn the_end_of_a_long_partition_raises_no_alarm_about_stalled_ranges() {
+    with_cluster(37, |world| async move {
+        let (_, [isolated, _]) = world.followers("default", "k").await;
+        world.put(0, "default", "k", "v").await;
+        world.isolate(isolated);
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        // The node learns late that it has a leader.
+        let is_append = |body: &Body| matches!(body, Body::Append(_));
+        world.network.lose_matching(node_id(isolated), is_append, Duration::from_secs(2));
+        world.network.heal();
+        for _ in 0..30 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let trouble = world.nodes[isolated].local_report(false, "").await.node.unwrap().trouble;
+            assert!(!trouble.contains("makes no progress"), "{trouble}");
         }
     });
 }
