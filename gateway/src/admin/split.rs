@@ -41,9 +41,15 @@ impl Admin {
         };
         let changed =
             self.start_operation(deadline, "key", change, |view| progress(view).is_some()).await?;
-        // This node may learn of the split only together with a later merge. The caller's next poll splits again.
+        if let Some(progress) = progress(&changed) {
+            return Ok(progress);
+        }
+        if any_keyspace(&changed, &request.keyspace)?.route(&request.key).0.id == range.id {
+            return Err(GatewayError::internal("split produced no successor ranges"));
+        }
+        // This node has learned of the split together with a later merge. The caller's next poll splits again.
         let step = "the halves were merged; splitting again".to_owned();
-        Ok(progress(&changed).unwrap_or(v1::SplitRangeResponse { step, ..Default::default() }))
+        Ok(v1::SplitRangeResponse { step, ..Default::default() })
     }
 }
 

@@ -1,5 +1,6 @@
 //! Starts and stops the heartbeat and election timers of a replica. `node::quiescence` decides when.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::group::Group;
@@ -12,6 +13,15 @@ impl Group {
         self.pace.set_idle(false);
         if self.is_quiesced() && self.leader_id().is_none_or(|leader| leader == self.id) {
             self.start_timers();
+        }
+    }
+
+    /// Wakes a range that is about to move, split or merge. It may have no leader, but a follower checks that first:
+    /// it would campaign at once, and depose a leader that is only idle.
+    pub(crate) fn wake_for_change(self: &Arc<Self>) {
+        if self.is_quiesced() {
+            self.wake();
+            self.probe_leader();
         }
     }
 

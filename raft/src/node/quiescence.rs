@@ -11,6 +11,7 @@
 //! | a connected replica asks for a vote | all that are asked |
 //! | the term changes, or no leader is known | that replica |
 //! | a request finds no leader, and the leader fails a probe | the follower on the gateway's node |
+//! | a move, split or merge | the leader, and followers whose probe of it fails |
 //!
 //! `maintenance` decides when a group is idle.
 

@@ -28,8 +28,7 @@ impl Rebalancer {
             else {
                 continue;
             };
-            // Wake the group: an idle range may have no leader.
-            group.wake_by_leader();
+            group.wake_for_change();
             if !known.lineage.successors.is_empty() {
                 group.flush_ahead();
             }

@@ -21,8 +21,7 @@ impl Rebalancer {
     pub(super) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
         let moving = view.moving().iter().filter_map(|range| self.groups.get(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
-        // Wake the groups: an idle range may have no leader.
-        groups.iter().for_each(|group| group.wake_by_leader());
+        groups.iter().for_each(|group| group.wake_for_change());
         if last_check.elapsed() >= CHECK_INTERVAL {
             *last_check = Instant::now();
             groups = self.groups.all();

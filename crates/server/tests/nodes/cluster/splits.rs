@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_gateway::WatchService;
+use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1::outcome_response::State;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_proto::v1::{self, pipeline_response::Response};
@@ -281,7 +283,31 @@ fn split_concurrently(seed: u64) {
 #[test]
 fn two_nodes_begin_splits_at_the_same_time() {
     split_concurrently(59);
-    assert_bug_detected(Bug::BlindCatalog, "until both ranges are split", 10, split_concurrently);
+    assert_bug_detected(Bug::BlindCatalog, "split produced no successor", 10, split_concurrently);
+}
+
+#[test]
+fn splitting_an_idle_range_starts_no_election_in_it() {
+    with_cluster(60, |world| async move {
+        world.create(KEYSPACE, strong("ordered")).await;
+        for key in ["b", "c", "d", "e"] {
+            let range = world.range_of(KEYSPACE, key);
+            let is_idle =
+                || world.nodes.iter().filter_map(|it| it.group(range)).all(|it| it.is_quiesced());
+            eventually("the range is idle", is_idle).await;
+            // The followers' election timeouts pass.
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            let votes = Arc::new(AtomicUsize::new(0));
+            let counter = votes.clone();
+            world.network.watch(move |_, _, _, envelope, _| {
+                if envelope.group == range.0 && matches!(envelope.body, Some(Body::Vote(_))) {
+                    counter.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            split(&world, KEYSPACE, key).await;
+            assert_eq!(votes.load(Ordering::Relaxed), 0, "at {key}");
+        }
+    });
 }
 
 fn check_state_after_split(seed: u64) {
