@@ -51,6 +51,15 @@ impl<'a> ReadOnlyTxn<'a> {
         operations(self.0).next().is_some() && operations(self.0).all(is_serializable)
     }
 
+    /// The highest revision at which one of its own ranges reads, or 0.
+    pub(super) fn highest_revision(self) -> i64 {
+        let revision = |operation: &Request| match operation {
+            Request::RequestRange(range) => range.revision,
+            _ => 0,
+        };
+        operations(self.0).map(revision).max().unwrap_or(0)
+    }
+
     /// Evaluates the compares, and reads the branch that they select.
     pub(super) async fn evaluate(
         self,

@@ -33,6 +33,8 @@ use crate::unserved::Unserved;
 
 /// Maximum timeout of a call forwarded by another node.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Maximum time that a serializable read waits for its replica to reach the requested revision.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a call forwarded by another node's gateway.
 pub fn etcd_for_peer(
@@ -123,11 +125,16 @@ async fn read(
     read: Read<'_>,
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
-    let is_serializable = match read {
-        Read::Range(request) | Read::Page(request) => request.serializable,
-        Read::Txn(txn) => txn.is_serializable(),
+    let (is_serializable, revision) = match read {
+        Read::Range(request) | Read::Page(request) => (request.serializable, request.revision),
+        Read::Txn(txn) => (txn.is_serializable(), txn.highest_revision()),
     };
     await_readable(group, !is_serializable, deadline).await?;
+    if is_serializable && revision > group.etcd(Revisions::current) {
+        // Another node may have reported the revision, as in etcd's STM. If this fails, it is a future revision.
+        let timeout = CATCH_UP_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let _ = Box::pin(group.read_barrier(Instant::now() + timeout)).await;
+    }
     loop {
         let mut reader = Reader::new(admission, group, prefix, deadline);
         let result = match read {

@@ -57,6 +57,8 @@ def test_a_row_without_figures_has_no_verdict() -> None:
 
 def test_a_rate_with_failed_requests_is_rejected() -> None:
     assert parse_rate("  Requests/sec:\t12.5\n") == 12.5
+    lagging = "[2]\tetcdserver: mvcc: required revision is a future revision\n"
+    assert parse_rate(f"  Requests/sec:\t12.5\n\nError distribution:\n  {lagging}") == 12.5
     with pytest.raises(BenchmarkError):
         parse_rate("  Requests/sec:\t12.5\n\nError distribution:\n  [3]\ttimeout\n")
 

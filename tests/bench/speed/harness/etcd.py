@@ -92,6 +92,8 @@ def parse_rate(report: str) -> float:
     # A report on watches begins with the rate of their creation.
     rates = re.findall(r"Requests/sec:\s*([\d.]+)", report)
     errors = report.partition("Error distribution:")[2]
+    # etcd fails an STM transaction whose second read reaches a lagging member. The rate omits those.
+    errors = re.sub(r".*required revision is a future revision", "", errors).strip()
     if errors or not rates:
         raise BenchmarkError(f"etcd's benchmark failed: {(errors or report)[-500:].strip()}")
     return float(rates[-1])
