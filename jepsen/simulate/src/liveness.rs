@@ -97,12 +97,14 @@ impl World {
             return;
         }
         self.end_unmodelled_faults();
+        // After a conflict, a new leader needs a round trip per message to repair its follower's log.
+        let grace_period = self.scaled(GRACE_PERIOD) * if self.has_tiny_appends() { 2 } else { 1 };
         loop {
             let stable_for = self.truth.lock().stable_for();
-            if stable_for >= self.scaled(GRACE_PERIOD) {
+            if stable_for >= grace_period {
                 break;
             }
-            sleep(self.scaled(GRACE_PERIOD) - stable_for).await;
+            sleep(grace_period - stable_for).await;
         }
         let (started, mut state, epochs) =
             (Instant::now(), self.cluster_state(), self.catalog_epochs());
@@ -136,13 +138,16 @@ impl World {
         }
     }
 
+    /// Whether a message has at most two log entries.
+    fn has_tiny_appends(&self) -> bool {
+        (1..=2).contains(&self.plan.settings.batches[Batch::Append as usize])
+    }
+
     /// Ends the faults for which the rules state no obligations.
     fn end_unmodelled_faults(&self) {
         // Each lost append costs a timeout, so a follower that gets one entry per message may never catch up.
-        let has_tiny_appends =
-            (1..=2).contains(&self.plan.settings.batches[Batch::Append as usize]);
         let has_bad_links = self.truth.lock().has_bad_links;
-        if self.exempt(Exemption::FaultEndedEarly, has_tiny_appends && has_bad_links) {
+        if self.exempt(Exemption::FaultEndedEarly, self.has_tiny_appends() && has_bad_links) {
             self.set_fault_rates(FaultRates::default());
         }
         for at in self.all() {

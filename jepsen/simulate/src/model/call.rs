@@ -165,6 +165,8 @@ pub(super) struct Call {
     pub(super) is_retried: bool,
     /// Since when the cluster had been without faults.
     pub(super) healthy_since: Option<u64>,
+    /// Since when its keyspace had had the same leaders. A new leader times leases from their last checkpoint.
+    pub(super) leaders_since: u64,
     /// When `await` confirmed its writes.
     pub(super) awaited: Option<u64>,
     /// Whether all nodes had the current cluster version when it began.

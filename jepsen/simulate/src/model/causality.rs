@@ -209,7 +209,9 @@ impl<'a> KeyWrites<'a> {
                 format!("{id} is readable over a second after its expiry"),
             ));
         }
-        if lease.is_some_and(|it| is_over(it.renewed.max(since) + it.ttl_us)) {
+        if lease
+            .is_some_and(|it| is_over(it.renewed.max(since).max(read.leaders_since) + it.ttl_us))
+        {
             return Err(("late-expiry".into(), format!("{id} outlives its lease")));
         }
         Ok(())

@@ -196,6 +196,7 @@ impl Generator {
         };
         (call.end, call.is_retried) = (model.now(), attempts > 1);
         call.healthy_since = healthy_since.filter(|_| healthy_since == model.healthy_since());
+        call.leaders_since = model.leaders_since();
         let name = format!("{request:?}");
         let name = name.split('(').next().unwrap_or_default();
         call.text = format!("{name} {}, attempt {attempts}", describe_request(at, &request));

@@ -82,6 +82,8 @@ struct Record {
     evicts_from: u64,
     /// When the cluster had recovered from its last fault.
     recovered: Option<u64>,
+    /// The terms of the keyspace's leaders, and when a call first saw them.
+    leaders: (Vec<u64>, u64),
     has_one_range: bool,
     /// The largest error of a clock. Beyond the documented bound, it is larger than any time.
     clock_error_us: u64,
@@ -125,6 +127,7 @@ impl Model {
             written_bytes: 0,
             evicts_from: NEVER,
             recovered: None,
+            leaders: (Vec::new(), 0),
             has_one_range: world.range_count(workload.keyspace()) == 1 && !plan.splits_ranges(),
             clock_error_us: 0,
             expiry_delay_us: (EXPIRY_DELAY + plan.settings.sync_latency * EXPIRY_SYNCS).as_micros()
@@ -155,6 +158,22 @@ impl Model {
     fn healthy_since(&self) -> Option<u64> {
         let recovered = self.record.lock().recovered.filter(|_| !self.world.has_corrupt_node());
         recovered.or((self.world.faults() == 0).then_some(self.origin.1))
+    }
+
+    /// Since when the keyspace's ranges have had their leaders.
+    fn leaders_since(&self) -> u64 {
+        let catalog = self.world.newest_catalog();
+        let ranges =
+            catalog.keyspace(self.workload.keyspace()).into_iter().flat_map(|it| &it.ranges);
+        let term = |range| {
+            self.world.all().filter_map(|at| self.world.group(at, range)?.leader_term()).max()
+        };
+        let terms = Vec::from_iter(ranges.map(|it| term(it.id).unwrap_or(0)));
+        let leaders = &mut self.record.lock().leaders;
+        if leaders.0 != terms {
+            *leaders = (terms, self.now());
+        }
+        leaders.1
     }
 
     /// Number of calls that were acknowledged.

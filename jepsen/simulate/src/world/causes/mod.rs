@@ -59,7 +59,7 @@ pub(crate) struct Causes {
 }
 
 impl World {
-    fn newest_catalog(&self) -> Arc<CatalogView> {
+    pub(crate) fn newest_catalog(&self) -> Arc<CatalogView> {
         let catalogs = self.processes().map(|it| it.raft.catalog());
         catalogs
             .chain([self.causes.catalog.lock().clone()])
