@@ -91,14 +91,14 @@ impl ReadPoints {
         // The larger branches are boxed, except `confirm_read`. Otherwise every read's future would be as large as
         // the largest branch.
         match requirement {
-            ReadRequirement::At(at) if group.closed() < at && self.should_pass_on(group) => {
+            ReadRequirement::At(at) if group.closed() < at && self.should_redirect(group) => {
                 Err(AttemptError::Redirect { hint: None })
             }
             ReadRequirement::At(at) => self.await_revision(group, at, timing, deadline).await,
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
                 self.confirm_read(group, key, timing, deadline).await
             }
-            ReadRequirement::Level(..) if self.should_pass_on(group) => {
+            ReadRequirement::Level(..) if self.should_redirect(group) => {
                 Err(AttemptError::Redirect { hint: None })
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
@@ -275,7 +275,7 @@ impl ReadPoints {
     }
 
     /// Whether a replica leaves a read to the others, because it is still receiving its data.
-    fn should_pass_on(&self, group: &Group) -> bool {
+    fn should_redirect(&self, group: &Group) -> bool {
         group.is_filling() && !self.is_last_resort(group)
     }
 

@@ -369,7 +369,7 @@ pub(super) struct ReadOperation {
     /// Nodes not yet asked, in reverse order.
     candidates: Vec<NodeId>,
     /// Primaries that would be candidates if they were reachable.
-    absent: Vec<NodeId>,
+    unreachable_candidates: Vec<NodeId>,
     /// All other reachable nodes.
     reachable_nodes: Vec<NodeId>,
 }
@@ -395,7 +395,7 @@ impl ReadOperation {
             strict: request.strict,
             catch_up_ms: 0,
             refusals: 0,
-            absent: targets.missing.iter().copied().filter(counts).collect(),
+            unreachable_candidates: targets.missing.iter().copied().filter(counts).collect(),
             unreachable: targets.missing,
             range: request.range,
             key: request.key.clone(),
@@ -556,8 +556,10 @@ impl ReadOperation {
 
     fn query_next(&mut self) -> Option<Duration> {
         let has_returned = |node: &mut NodeId| self.reader.host.peers.reachable(*node);
-        let to =
-            self.candidates.pop().or_else(|| self.absent.extract_if(.., has_returned).next())?;
+        let to = self
+            .candidates
+            .pop()
+            .or_else(|| self.unreachable_candidates.extract_if(.., has_returned).next())?;
         self.in_flight.push(to);
         let reader = self.reader.clone();
         let hedge_delay = reader.latencies.hedge_delay(to);

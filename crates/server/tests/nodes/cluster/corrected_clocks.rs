@@ -130,6 +130,15 @@ fn values_from_before_and_after_a_leap_of_revisions_get_their_ttl() {
     });
 }
 
+async fn assert_watch_starts_with_put(world: &TestCluster, node: usize, from_revision: u64) {
+    let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
+    let mut watcher = start_watch(world, node, request).await;
+    while watcher.events.is_empty() {
+        watcher.receive().await;
+    }
+    assert_eq!(watcher.events[0].kind(), v1::watch_event::Kind::Put);
+}
+
 #[test]
 fn a_later_watch_reports_a_value_that_was_absorbed_after_a_leap_of_revisions() {
     with_cluster(423, |world| async move {
@@ -144,13 +153,7 @@ fn a_later_watch_reports_a_value_that_was_absorbed_after_a_leap_of_revisions() {
         // The lead of the revisions shrinks by more than the TTL.
         world.clocks.iter().for_each(|it| it.set_offset(2 * LONG_TTL.as_micros() as i64));
         sleep(3 * SECOND).await;
-
-        let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
-        let mut watcher = start_watch(&world, leader, request).await;
-        while watcher.events.is_empty() {
-            watcher.receive().await;
-        }
-        assert_eq!(watcher.events[0].kind(), v1::watch_event::Kind::Put);
+        assert_watch_starts_with_put(&world, leader, from_revision).await;
     });
 }
 
@@ -167,13 +170,7 @@ fn a_later_watch_reports_a_value_that_a_get_returned_during_a_small_lead() {
         sleep(SECOND).await;
         assert!(world.call(leader, get("default", "k")).await.found);
         sleep(10 * SECOND).await;
-
-        let request = v1::WatchRequest { from_revision, ..watch("default", "k") };
-        let mut watcher = start_watch(&world, leader, request).await;
-        while watcher.events.is_empty() {
-            watcher.receive().await;
-        }
-        assert_eq!(watcher.events[0].kind(), v1::watch_event::Kind::Put);
+        assert_watch_starts_with_put(&world, leader, from_revision).await;
     });
 }
 
