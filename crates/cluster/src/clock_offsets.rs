@@ -19,9 +19,9 @@ use quorate_types::{NodeId, invariant, probe};
 const SAMPLES_MAX: usize = 10;
 /// Two clocks drift apart by at most one part in this many (100 ppm).
 const DRIFT_DIVISOR: u32 = 10_000;
-/// The longest delay assumed of a heartbeat without a round trip: the first ones after a start, and all
-/// heartbeats of the first release.
-const UNMEASURED_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The delay assumed of a heartbeat without a round trip: the first ones after a start, and all heartbeats of the first
+/// release. A process that has run for longer assumes that time, because a pause or a stalled connection can hold them.
+const UNMEASURED_DELAY: Duration = Duration::from_secs(10);
 
 /// Bounds on another clock minus this node's, microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct Sample {
     pub difference: i64,
     /// The round trip that the heartbeat completed, if it did.
     pub round_trip: Option<Duration>,
-    /// Time of arrival, counted from any fixed moment.
+    /// Time of arrival, counted from the process's start.
     pub received: Duration,
 }
 
@@ -62,7 +62,7 @@ impl Sample {
         let delay = if is_planted(Bug::DelayAsClockOffset) {
             0
         } else {
-            micros(self.round_trip.unwrap_or(UNMEASURED_DELAY_MAX))
+            micros(self.round_trip.unwrap_or(UNMEASURED_DELAY.max(self.received)))
         };
         Offset {
             lower: self.difference.saturating_sub(drift),
@@ -366,6 +366,13 @@ mod tests {
         assert_eq!(unmeasured(-1_800 * MS), (0, 500 * MS));
         assert_eq!(unmeasured(1_800 * MS), (1_800 * MS, 500 * MS));
         assert_eq!(unmeasured(-HOUR).0, -HOUR);
+    }
+
+    #[test]
+    fn heartbeats_that_waited_during_a_long_pause_show_no_wrong_clock() {
+        let received = Duration::from_secs(60);
+        let late = Sample { round_trip: None, received, ..sample(0, 30_000 * MS, 0) };
+        assert!(!fill(&mut PeerClocks::default(), late).is_alarming());
     }
 
     #[test]
