@@ -168,8 +168,11 @@ impl Writer {
             reading.query(required.min(reachable), None, deadline).await?;
         }
         let responded = reading.primaries();
-        // This node has no replica, and does not know yet that the range has ended.
-        if reading.refusals >= placement.holders.primaries.len() && !request.strong.is_empty() {
+        // This node has no replica, and does not know yet that the range has ended. Primaries also refuse while they start.
+        if reading.refusals >= placement.holders.primaries.len()
+            && !request.strong.is_empty()
+            && self.host.placement(request.range)?.is_ending()
+        {
             return Err(EventualError::NoRange(request.range));
         }
         Ok(CollectedState {

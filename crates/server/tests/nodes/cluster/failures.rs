@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_gateway::Limits;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_proto::v1::outcome_response::State;
 use quorate_raft::testing::pause_apply;
-use quorate_simulate::node_id;
+use quorate_simulate::{Cluster, node_id};
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
@@ -254,6 +255,34 @@ fn the_end_of_a_long_partition_raises_no_alarm_about_stalled_ranges() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let trouble = world.nodes[isolated].local_report(false, "").await.node.unwrap().trouble;
             assert!(!trouble.contains("makes no progress"), "{trouble}");
+        }
+    });
+}
+
+#[test]
+fn a_ladder_at_a_node_without_a_replica_succeeds_while_all_replicas_start() {
+    with_cluster(38, |world| async move {
+        world.await_current_version().await;
+        world.await_filled("default").await;
+        let (stand_in, (replicas, _)) =
+            (world.stand_in("default", "k"), world.replicas("default", "k"));
+        for at in &replicas {
+            world.kill(*at);
+            // The node responds to its peers long before its eventual store has started.
+            world.disk(*at).set_sync_latency(Duration::from_millis(100));
+        }
+        let starts = join_all(replicas.iter().map(|at| Cluster::start(&world, *at)));
+        let ladders = async {
+            loop {
+                world
+                    .call(stand_in, put("default", "k", "v").at("linearizable@20 > eventual:one"))
+                    .await;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            _ = starts => {}
+            () = ladders => {}
         }
     });
 }
