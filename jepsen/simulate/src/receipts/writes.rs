@@ -38,9 +38,13 @@ impl World {
         {
             return Ok(());
         }
+        let nodes = Vec::from_iter(receipt.replicas.iter().map(|id| node_index(NodeId(*id))));
+        if self.had_slow_link(&nodes, elapsed + DETECTION_TIME) {
+            return Ok(());
+        }
         // A primary that is still receiving its data takes entries, but responds to no read.
-        let is_filling = receipt.replicas.iter().any(|id| {
-            let process = self.process(node_index(NodeId(*id)));
+        let is_filling = nodes.iter().any(|at| {
+            let process = self.process(*at);
             process.is_some_and(|it| !it.eventual.is_filled(RangeId(receipt.range)))
         });
         let truth = self.truth.lock();

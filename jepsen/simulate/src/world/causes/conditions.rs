@@ -100,6 +100,19 @@ impl World {
         conditions.get(&Condition::Changing(range)).is_some_and(|at| at.elapsed() <= time)
     }
 
+    /// Whether a message between two of `nodes` was lost or long delayed within `time`, as behind large values.
+    pub(crate) fn had_slow_link(&self, nodes: &[usize], time: Duration) -> bool {
+        self.sample_conditions();
+        self.causes.conditions.lock().iter().any(|(condition, at)| {
+            let Condition::Delay(from, to, millis) = condition else { return false };
+            at.elapsed() <= time
+                && from != to
+                && nodes.contains(from)
+                && nodes.contains(to)
+                && Duration::from_millis(*millis) >= FAILURE_DELAY
+        })
+    }
+
     /// Whether a node's free space is near or below its reserve.
     pub(crate) fn is_disk_full(&self, at: usize) -> bool {
         let space = self.disk(at).space(Path::new("/"));
@@ -175,7 +188,9 @@ impl World {
         for at in self.all() {
             let (disk, process) = (self.disk(at), self.process(at));
             let is_member = |it: &Process| {
-                it.raft.catalog().epoch() > 0 && newest.node(it.raft.node_id()).is_some()
+                [&it.raft.catalog(), &newest]
+                    .iter()
+                    .all(|view| view.node(it.raft.node_id()).is_some())
             };
             // A flush may have freed the memory since the last sample.
             let has_backlog = |it: &Process| {
