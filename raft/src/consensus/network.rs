@@ -33,6 +33,7 @@ use crate::consensus::pace;
 use crate::consensus::pre_vote_tiebreak::PreVoteTiebreak;
 use crate::consensus::probes::{Election, ProbeResult};
 use crate::consensus::snapshot::SnapshotData;
+use crate::consensus::snapshot_delegation::SnapshotTargets;
 use crate::consensus::sync_times::{SYNC_TIME_MAX, SyncTimes};
 use crate::consensus::types::{
     Consensus, LogId, Vote, encode_payload, log_id_from_wire, log_id_term, log_id_to_wire,
@@ -86,6 +87,7 @@ pub(crate) struct ReplicationState {
     pub(crate) unreachable_leader: AtomicU64,
     /// The highest read index that this replica, as a follower, has failed to apply in time for a read.
     pub(crate) missed_read_index: AtomicU64,
+    pub(super) snapshot_targets: SnapshotTargets,
 }
 
 /// The work that a replica has queued. Followers report it in their responses.

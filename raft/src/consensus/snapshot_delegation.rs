@@ -4,6 +4,8 @@
 //! A follower applies only committed entries, so its snapshot is as good as the leader's if it covers the
 //! same index. It is sent with the leader's vote. See `snapshot_transfer` for chunking.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::errors::StreamingError;
@@ -12,7 +14,8 @@ use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
-use quorate_types::probe;
+use quorate_types::{NodeId, probe};
+use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::network::{Network, Snapshot};
 use crate::consensus::types::{Consensus, Vote, vote_from_wire, vote_to_wire};
@@ -22,6 +25,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time for the delegate to respond, or to apply up to the required index.
 pub(crate) const DELEGATE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The followers to which the leader is sending a snapshot. Two of one region would otherwise wait for each other.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTargets(Mutex<BTreeMap<NodeId, Weak<()>>>);
+
+impl SnapshotTargets {
+    /// Adds a follower until the result is dropped.
+    fn add(&self, node: NodeId) -> Arc<()> {
+        let transfer = Arc::new(());
+        self.0.lock().insert(node, Arc::downgrade(&transfer));
+        transfer
+    }
+
+    fn contains(&self, node: NodeId) -> bool {
+        self.0.lock().get(&node).is_some_and(|transfer| transfer.strong_count() > 0)
+    }
+}
+
 impl Network {
     /// Sends the target a snapshot that covers at least `snapshot`, from a nearby follower if possible.
     pub(super) async fn send_snapshot_from_nearby(
@@ -29,8 +49,10 @@ impl Network {
         vote: Vote,
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<Consensus>, StreamingError<Consensus>> {
+        let targets = &self.replication.snapshot_targets;
+        let _transfer = targets.add(self.target);
         let is_near = |id: &u64| {
-            node_of(*id) != self.target
+            !targets.contains(node_of(*id))
                 && self.distances.are_in_same_remote_region(node_of(*id), self.target)
         };
         let near = snapshot.meta.last_membership.voter_ids().filter(is_near);
