@@ -193,6 +193,10 @@ impl Maintenance for MaintenanceService {
             return Err(errors::bad_leader_transferee());
         }
         if target != self.0.gateway.node_id() {
+            // The range would serve nothing until the transfer has timed out.
+            if !self.0.gateway.node().peer_reachable(target) {
+                return Err(errors::bad_leader_transferee());
+            }
             group.transfer_leadership(target, deadline).await.map_err(|_| errors::timed_out())?;
         }
         let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;

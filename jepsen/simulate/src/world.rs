@@ -395,10 +395,12 @@ impl World {
         self.network.break_connections(node_id(one), node_id(other));
     }
 
-    /// Asks range leaders to transfer leadership to a node.
+    /// Asks range leaders to transfer leadership to a node. Like `move-leader`, skips those that know it to be unreachable.
     pub(crate) async fn transfer_leadership(&self, to: usize) {
         for (range, primaries) in self.ranges() {
-            let mut groups = primaries.iter().filter_map(|at| self.group(*at, range));
+            let nodes = primaries.iter().filter_map(|at| self.process(*at)).map(|it| it.raft);
+            let mut groups =
+                nodes.filter(|it| it.peer_reachable(node_id(to))).filter_map(|it| it.group(range));
             let leader = groups.find(|group| group.is_leader());
             if let Some(leader) = leader.filter(|_| primaries.contains(&to)) {
                 let deadline = Instant::now() + Duration::from_secs(1);

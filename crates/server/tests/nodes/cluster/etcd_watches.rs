@@ -1,4 +1,4 @@
-//! etcd's watches and reads when they, or their node's replica, are behind.
+//! etcd's watches when the watch, or its node's replica, is behind a compaction.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use quorate_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use quorate_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcd::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 use quorate_proto::v1;
 use quorate_types::KeyspaceOptions;
@@ -19,11 +19,11 @@ use tonic::Streaming;
 use crate::cluster::world::{TestCluster, with_cluster};
 use crate::requests::strong;
 
-const KEY: &str = "k";
+pub(super) const KEY: &str = "k";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the keyspace. Returns its leader and a follower.
-async fn create(world: &TestCluster) -> (usize, usize) {
+pub(super) async fn create(world: &TestCluster) -> (usize, usize) {
     world.await_current_version().await;
     world.create("etcd", v1::KeyspaceOptions { api: "etcd".to_owned(), ..strong("ordered") }).await;
     world.await_filled("etcd").await;
@@ -31,12 +31,12 @@ async fn create(world: &TestCluster) -> (usize, usize) {
     (leader, follower)
 }
 
-fn services(world: &TestCluster, node: usize) -> Handler {
+pub(super) fn services(world: &TestCluster, node: usize) -> Handler {
     quorate_etcd::in_process_services(world.gateways[node].clone(), "etcd".to_owned())
 }
 
 /// Puts the key `count` times. Returns the last revision.
-async fn put(kv: &mut KvClient<Handler>, count: usize) -> i64 {
+pub(super) async fn put(kv: &mut KvClient<Handler>, count: usize) -> i64 {
     let mut revision = 0;
     for _ in 0..count {
         let put = kv.put(PutRequest { key: KEY.into(), ..PutRequest::default() }).await;
@@ -116,26 +116,5 @@ fn a_store_can_be_watched_after_it_has_long_had_only_leases() {
         for watch in [from_now, watch(services(&world, leader), 1).await] {
             assert_eq!(read(watch, last).await, (vec![last], None));
         }
-    });
-}
-
-#[test]
-fn a_serializable_read_waits_for_a_revision_that_another_node_has_reported() {
-    with_cluster(4, |world| async move {
-        let (leader, follower) = create(&world).await;
-        let [mut writer, mut reader] =
-            [leader, follower].map(|at| KvClient::new(services(&world, at)));
-        let at = |revision| RangeRequest {
-            key: KEY.into(),
-            revision,
-            serializable: true,
-            ..Default::default()
-        };
-        let revision = put(&mut writer, 1).await;
-        let found = reader.range(at(revision)).await.unwrap().into_inner();
-        assert_eq!(found.kvs[0].mod_revision, revision);
-        world.isolate(follower);
-        let revision = put(&mut writer, 1).await;
-        assert_eq!(reader.range(at(revision)).await.unwrap_err().code(), tonic::Code::OutOfRange);
     });
 }
