@@ -175,7 +175,7 @@ fn requests_over_the_limit_are_rejected_with_retry_after() {
         let world = TestCluster::start(34, limits).await;
         world.put(0, "default", "k", "v").await;
         let many = (0..16).map(|_| world.request(0, put("default", "k", "v")));
-        let results = futures::future::join_all(many).await;
+        let results = join_all(many).await;
         let (served, refused): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
         assert!(served.len() >= 4 && !refused.is_empty());
         for error in refused.into_iter().map(Result::unwrap_err) {
@@ -234,7 +234,7 @@ fn an_eventual_read_does_not_wait_for_a_just_isolated_coordinator() {
         world.isolate(isolated);
         let reads =
             (0..20).map(|_| world.request_with_timeout(0, Duration::from_millis(250), read()));
-        for response in futures::future::join_all(reads).await {
+        for response in join_all(reads).await {
             response.unwrap();
         }
     });
