@@ -94,7 +94,7 @@ impl Operations {
         }
         let mut retries_left = SNAPSHOT_RETRIES_MAX;
         loop {
-            let epoch = self.node.catalog().wire().epoch;
+            let epoch = self.node.catalog().epoch();
             let result = match self.execute(request, context).await {
                 Err(ended @ GatewayError::RangeEnded { .. }) if may_retry => {
                     probe!("split: request retried in the successors");

@@ -69,7 +69,7 @@ impl Router {
             missing.retain(|node| !self.node.peer_reachable(*node));
             return Err(GatewayError::NoLeader { range: RangeId::META, missing, hint: None });
         };
-        Ok(newest.wire().epoch > known)
+        Ok(newest.epoch() > known)
     }
 
     /// Waits until the local catalog has a keyspace, if the cluster has it. The caller checks the result.
