@@ -623,7 +623,7 @@ impl Replica {
             );
             return Ok(Vec::new());
         }
-        let mut entries = Vec::new();
+        let (mut entries, is_first) = (Vec::new(), state.index == 0);
         if let Some((key, record)) = seed {
             self.write_seed(state, key, &record, &changes, &mut entries);
         }
@@ -631,7 +631,18 @@ impl Replica {
         if let Step::Accept { key, .. } | Step::Join { key, .. } = step {
             entries.extend(self.stage_duplicate_removal(state, key));
         }
+        if is_first && !matches!(step, Step::Filled) {
+            self.write_initial_fill(state, &mut entries);
+        }
         Ok(entries)
+    }
+
+    /// Follows a replica's first step. An initial member is filled by the catalog's word, but the catalog may have
+    /// dropped the range when this node restarts, and its successors must still inherit the flag.
+    fn write_initial_fill(&self, state: &mut State, entries: &mut Vec<LogEntry>) {
+        if state.filled {
+            self.write_step(state, &Step::Filled, Vec::new(), entries);
+        }
     }
 
     /// Rejects changes after the range has ended: its keys belong to its successors.

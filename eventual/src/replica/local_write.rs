@@ -82,7 +82,7 @@ impl Replica {
         if folds {
             state.fold_floors.reset_hints();
         }
-        let mut entries = Vec::new();
+        let (mut entries, is_first) = (Vec::new(), state.index == 0);
         let (index, mut changes) = (state.index + 1 + u64::from(before.is_seed()), Vec::new());
         let after = self.accept(state, key, &before, &deltas, index, &mut changes);
         if before.is_seed() && after.is_some() {
@@ -93,6 +93,9 @@ impl Replica {
         let (done, synced) = SyncHandle::pair();
         self.write_step(state, &step, changes, &mut entries);
         entries.extend(self.stage_duplicate_removal(state, key));
+        if is_first {
+            self.write_initial_fill(state, &mut entries);
+        }
         Ok(LocalWrite {
             flush: self.appends.append_deferred(entries, done),
             dot: self.first_dot(&deltas, state),

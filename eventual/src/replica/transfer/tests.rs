@@ -17,18 +17,18 @@ pub(crate) const COPY: TransferTerms =
     TransferTerms { copies: true, passes_clock: true, continues: true, hands_off: false };
 const JOIN: TransferTerms = TransferTerms { copies: false, continues: false, ..COPY };
 
-/// A filled parent and a blank successor.
-pub(crate) fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
+/// Opens replicas on one disk, by their range and whether the catalog names them as initial members.
+fn opener(has_log: bool) -> impl Fn(u64, bool) -> Arc<Replica> {
     let disk = Arc::new(SimDisk::new());
     let identity = LogIdentity { cluster: [7; 16], node: 1 };
     let options = LogOptions::small(1 << 20);
     let log = NodeLog::open(disk.clone(), Path::new("/log"), identity, options).unwrap();
     let engine = Engine::open(disk, Path::new("/engine"), EngineOptions::default()).unwrap();
-    let open = |range| {
+    move |range, is_initial_member| {
         let params = OpenParams {
             range: RangeId(range),
             actor: Actor { disk: 1, start: 1 },
-            is_initial_member: range == 1,
+            is_initial_member,
             counter: 0,
             committed_state: has_log.then(|| Arc::new(NoLogs) as Arc<dyn CommittedState>),
             attempts: Arc::new(crate::attempts::Attempts::empty(&log, Arc::new(NoLogs))),
@@ -37,8 +37,13 @@ pub(crate) fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
         let replica = Replica::open(params, &log, &engine).unwrap();
         assert!(!replica.build_tree_step().unwrap());
         Arc::new(replica)
-    };
-    (open(1), open(2))
+    }
+}
+
+/// A filled parent and a blank successor.
+pub(crate) fn replicas(has_log: bool) -> (Arc<Replica>, Arc<Replica>) {
+    let open = opener(has_log);
+    (open(1, true), open(2, false))
 }
 
 /// Applies write number `counter`, which has seen all earlier ones. Without a value it is a delete.
@@ -84,6 +89,20 @@ fn contents(replica: &Replica) -> String {
         String::from_utf8(key.iter().copied().chain(*b"=").chain(values).collect()).unwrap()
     });
     Vec::from_iter(rows).join(" ")
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_initial_member_fills_its_successor_after_the_catalog_has_dropped_its_range() {
+    let open = opener(false);
+    let parent = open(1, true);
+    write(&parent, "c", 1, Some("1"));
+    parent.sync_all().wait().await.unwrap();
+    drop(parent);
+    let (parent, successor) = (open(1, false), open(2, false));
+    begin(&parent, &successor, COPY);
+    complete(&parent);
+    assert_eq!(contents(&successor), "c=1");
+    assert!(successor.is_filled());
 }
 
 #[tokio::test(start_paused = true)]
