@@ -30,6 +30,7 @@ use tonic::Code;
 use crate::request::errors::access::{access_code_and_reason, access_metadata};
 use crate::request::errors::eventual::{eventual_code_and_reason, eventual_metadata};
 use crate::request::errors::text::{format_ids, truncate_message};
+use crate::request::page_token::OTHER_REQUEST;
 pub use wire::status_of;
 
 /// The domain of our `google.rpc.ErrorInfo`.
@@ -457,11 +458,11 @@ impl GatewayError {
         Self::Internal { what: what.into(), effect: Effect::None }
     }
 
-    /// Whether a newer catalog may accept the request. A page token may come from an index or a recovery that this node
+    /// Whether a newer catalog may accept the request. An intact page token may come from an index or a recovery that this node
     /// has missed. An error about the cluster version names the command that raises it.
     pub(crate) fn may_be_stale_catalog(&self) -> bool {
         let remedy = match self {
-            Self::PageToken { .. } => return true,
+            Self::PageToken { problem } => return *problem == OTHER_REQUEST,
             Self::Field { problem, .. } => problem.as_str(),
             Self::NotImplemented { alternative, .. } => alternative,
             _ => return false,

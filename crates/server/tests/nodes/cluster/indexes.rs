@@ -312,6 +312,9 @@ fn a_node_that_has_missed_a_new_index_does_not_reject_its_page_token() {
         let next = v1::QueryRequest { page_token, ..first };
         let refused = world.request(0, next.clone()).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+        let corrupt = v1::QueryRequest { page_token: next.page_token.slice(1..), ..next.clone() };
+        let refused = world.request(0, corrupt).await.unwrap_err();
+        assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         world.network.heal();
         assert_eq!(rows(&world.call(0, next).await), [(in_town("t"), "b".to_owned())]);
     });
