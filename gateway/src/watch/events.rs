@@ -464,10 +464,16 @@ impl Watches {
                     key: key.clone(),
                 };
                 let live = live_values(&key, Some(version)).map_err(from_engine_error)?;
-                // No clock decides: the log removes each expired value with an event of its own.
+                let may_be_expired =
+                    live.iter().any(|(_, value)| value.expiry.is_some_and(|at| at.0 <= revision.0));
+                let now = if may_be_expired {
+                    group.commit_clock(revision)
+                } else {
+                    ExpiryClock::BEFORE_ALL
+                };
                 let view = self
                     .causality
-                    .values_view(&key_ref, revision.0, live, ExpiryClock::BEFORE_ALL)?
+                    .values_view(&key_ref, revision.0, live, now)?
                     .truncate_for_event();
                 // A version without a visible value means that the key is absent, not empty.
                 if view.entry.is_none() {

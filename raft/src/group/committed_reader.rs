@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{Dot, Lifetime, Value};
-use quorate_types::{ConflictPolicy, Revision};
+use quorate_types::{ConflictPolicy, ExpiryClock, Revision};
 
 use crate::group::Group;
 use crate::machine::deadlines::ExpiryDeadlines;
@@ -24,6 +24,17 @@ impl Group {
     /// evaluated as of that one.
     pub fn reader(&self, policy: ConflictPolicy, at: Revision) -> CommittedReader<'_> {
         CommittedReader { group: self, policy, at, uses_clock: false, deadlines: OnceLock::new() }
+    }
+
+    /// The clock by which to evaluate the version with this revision as of its commit.
+    ///
+    /// Since cluster version 12 no clock decides: the log drops expired values, and removes the others with entries of
+    /// their own. For an earlier version, the commit time is estimated from the revision and the present lead.
+    pub fn commit_clock(&self, revision: Revision) -> ExpiryClock {
+        if self.shared.machine.lock().dropped_expired_at(revision) {
+            return ExpiryClock::BEFORE_ALL;
+        }
+        ExpiryClock { now: revision.into(), ..self.clock.expiry_clock() }
     }
 }
 

@@ -55,6 +55,11 @@ pub fn merged_meta(
     }
     let has_policy = |it: &RangeMeta| it.options.as_ref().is_some_and(|it| !it.conflict.is_empty());
     let takes_right_options = has_policy(&right) && !has_policy(&left);
+    let policy_since = if has_policy(&left) == has_policy(&right) {
+        left.policy_since.max(right.policy_since)
+    } else {
+        left.last_revision.max(right.last_revision) + 1
+    };
     let span_pair = <[KeySpan; 2]>::try_from(spans).unwrap_or_default();
     let [left_span, right_span] = span_pair;
     let (parts, numbers) = merge_parts([(left_span, left.parts), (right_span, right.parts)]);
@@ -67,6 +72,7 @@ pub fn merged_meta(
         // Deadlines need the conflict policy, which only one of the ranges may have yet.
         options: if takes_right_options { right.options } else { left.options },
         expiry_deadlines: [left.expiry_deadlines, right.expiry_deadlines].concat(),
+        policy_since,
         guard: left.guard.max(right.guard),
         loaded: left.loaded.max(right.loaded),
         parts: if windows.is_empty() { Vec::new() } else { parts },

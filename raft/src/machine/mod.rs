@@ -85,6 +85,8 @@ pub struct Machine {
     /// The conflict policy in `options`, by which commands evaluate keys. `None`: they see each key as it is stored,
     /// as before cluster version 12.
     policy: Option<ConflictPolicy>,
+    /// The revision at which `policy` was set.
+    policy_since: Revision,
     windows: DedupWindows,
     rejections: RecentRejections,
     expiry: ExpiryIndex,
@@ -120,6 +122,7 @@ impl Default for Machine {
             last_change: Revision::ZERO,
             options,
             policy: None,
+            policy_since: Revision::ZERO,
             windows: DedupWindows::default(),
             rejections: RecentRejections::default(),
             expiry: ExpiryIndex::default(),
@@ -167,6 +170,7 @@ impl Machine {
                 machine.last_change = Revision(meta.last_change);
                 machine.options = meta.options.unwrap_or(machine.options);
                 machine.policy = machine.options.conflict.parse().ok();
+                machine.policy_since = Revision(meta.policy_since);
                 machine.deadlines = ExpiryDeadlines::restore(meta.expiry_deadlines);
                 machine.usage =
                     quota::Usage::restore(meta.stored_bytes, meta.prefixes, &machine.options);
@@ -222,6 +226,7 @@ impl Machine {
             // Successors restart their terms, and applying the end has already waited out the lease.
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
             expiry_deadlines: self.deadlines.to_wire(),
+            policy_since: self.policy_since.0,
         };
         let mut records =
             vec![(Bytes::from_static(META_RECORD), Some(meta.encode_to_vec().into()))];
@@ -315,6 +320,11 @@ impl Machine {
     /// The deadlines that hide expired values until they are removed.
     pub(crate) fn deadlines(&self) -> &ExpiryDeadlines {
         &self.deadlines
+    }
+
+    /// Whether the entry at `revision` dropped the values that had expired, as entries do since cluster version 12.
+    pub(crate) fn dropped_expired_at(&self, revision: Revision) -> bool {
+        self.policy.is_some() && revision >= self.policy_since
     }
 
     /// Applies one command. Entries without a command (blank, membership) are not passed here.

@@ -119,7 +119,7 @@ impl Machine {
                 self.delete_interval(revision, &interval, store)?
             }
             Operation::Options(options) => {
-                self.set_options(options, store)?;
+                self.set_options(revision, options, store)?;
                 ApplyOutcome::Nothing
             }
             Operation::End(end) => {
@@ -173,6 +173,7 @@ impl Machine {
 
     fn set_options(
         &mut self,
+        revision: Revision,
         mut options: RangeOptions,
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
@@ -183,6 +184,7 @@ impl Machine {
         }
         let policy = options.conflict.parse().ok();
         if std::mem::replace(&mut self.policy, policy) != policy {
+            self.policy_since = revision;
             self.usage = Default::default();
         }
         self.options = options;

@@ -229,12 +229,8 @@ impl<'a> KeyWrites<'a> {
             let end = self.earliest_end(part);
             let is_counter = part.write.adds < Some(0);
             // A counter expires as a whole, so an increment cannot outlive one that it has seen.
-            // Before the upgrade, the log absorbs expired increments too, and only reads hide them.
             let outlives = |it: &Change<'_>| {
-                it.write.adds < Some(0)
-                    && (view.read.is_some() || it.call.is_upgraded)
-                    && part.call.is_seen_by(it.call)
-                    && it.call.end < end
+                it.write.adds < Some(0) && part.call.is_seen_by(it.call) && it.call.end < end
             };
             end <= view.end && !(is_counter && shown.iter().any(outlives))
         };

@@ -175,6 +175,34 @@ fn a_later_watch_reports_a_value_that_a_get_returned_during_a_small_lead() {
 }
 
 #[test]
+fn a_watch_hides_a_value_that_had_expired_when_it_was_absorbed_before_the_upgrade() {
+    with_cluster(425, |world| async move {
+        world.await_current_version().await;
+        set_cluster_version(&world, ClusterVersion(11)).await;
+        sleep(SECOND).await;
+        world.create("old", with_policy("mixed", "siblings")).await;
+        world.await_filled("old").await;
+        let (leader, [isolated, _]) = world.followers("old", "k").await;
+        let from_revision = world.call(leader, put("old", "other", "")).await.revision;
+        world.isolate(isolated);
+        world.call(isolated, put_with_ttl("old", "k", SECOND).at("eventual:one")).await;
+        sleep(SECOND * 2).await;
+        world.network.heal();
+        sleep(10 * SECOND).await;
+        let last = world.call(leader, put("old", "k", "last")).await.revision;
+
+        for version in [ClusterVersion(11), CLUSTER_VERSION] {
+            set_cluster_version(&world, version).await;
+            sleep(3 * SECOND).await;
+            let request = v1::WatchRequest { from_revision, ..watch("old", "k") };
+            let mut events = start_watch(&world, leader, request).await.events_until(last).await;
+            events.retain(|event| event.contains('='));
+            assert_eq!(events, ["k=last"], "version {version}");
+        }
+    });
+}
+
+#[test]
 fn values_written_while_all_clocks_are_wrong_get_their_ttl() {
     for years in [1, -1] {
         with_cluster(422, |world| async move {
