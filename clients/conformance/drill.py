@@ -51,6 +51,7 @@ class Nodes(Cluster):
 
     def __init__(self, home):
         self.home, self.program, self._processes = home, os.environ["QUORATE"], []
+        self.is_secure = True
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
         self.environment = {**inherited, "HOME": str(home)}
         addresses = free_addresses(2 * len(NODES))
