@@ -98,8 +98,8 @@ fn find_keyspace<'a>(
     name: &str,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), Status> {
     let missing = || {
-        if let Err(unknown) = check_catalog_loaded(catalog) {
-            return Status::unavailable(format!("etcdserver: {unknown}"));
+        if check_catalog_loaded(catalog).is_err() {
+            return errors::no_leader();
         }
         Status::unavailable(format!(
             "etcdserver: no keyspace `{name}` with the etcd API; create it with `quorate keyspace create \
@@ -255,4 +255,15 @@ fn is_change(call: &Call) -> bool {
 
 fn unexpected_outcome() -> Status {
     Status::internal("etcdserver: unexpected response type")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_catalog_responds_like_a_member_without_a_leader() {
+        let error = find_keyspace(&CatalogView::default(), "etcd").map(drop).unwrap_err();
+        assert_eq!(error.message(), "etcdserver: no leader");
+    }
 }
