@@ -85,6 +85,28 @@ async fn memory_pressure_flushes_the_largest_ranges() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn flushes_continue_if_writes_have_refilled_the_memory_meanwhile() {
+    let options = EngineOptions { memory_bytes_max: 1 << 20, ..options() };
+    let opened = TestEngine::new(&SimDisk::new(), options);
+    let [below, above] = &opened.neighbours;
+    let tables = [(below, "b"), (&opened.table, "k"), (above, "m")];
+    let fill = |index| {
+        for (table, key) in tables {
+            let change = put(bytes(key), 1 << 40 | index, vec![0; 200 << 10].into());
+            table.apply(Position { term: 1, index }, vec![change]);
+        }
+    };
+    let are_due = || tables.iter().any(|(table, _)| table.wants_flush());
+    fill(100);
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert!(are_due());
+    tables.iter().for_each(|(table, _)| table.freeze(vec![]));
+    fill(101);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(are_due(), "{} bytes wait for the next tick", opened.table.backlog_bytes());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_waiting_writer_resumes_when_another_range_frees_memory() {
     let options = EngineOptions { memory_bytes_max: 1 << 20, ..options() };
     let opened = TestEngine::new(&SimDisk::new(), options);

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::file::EngineFile;
 use super::range::Range;
@@ -16,11 +17,41 @@ const TICKS_UNTIL_DUE: u64 = 3;
 /// The ranges of a file become due together if they have this much unfrozen data in total. They then
 /// share one delta run, and compaction's cost is per run.
 const JOINT_FLUSH_BYTES_MIN: usize = 1 << 20;
+/// The interval between checks while memory is scarce.
+const PRESSURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Asks ranges to freeze.
 pub(super) struct Ticker {
-    pub(super) files: Vec<Arc<EngineFile>>,
-    pub(super) common: Arc<SharedState>,
+    files: Vec<Arc<EngineFile>>,
+    common: Arc<SharedState>,
+    /// The time from the next step to the next tick.
+    until_tick: Duration,
+}
+
+impl Ticker {
+    pub(super) fn new(files: Vec<Arc<EngineFile>>, common: Arc<SharedState>) -> Self {
+        Ticker { files, common, until_tick: Duration::ZERO }
+    }
+
+    fn tick(&mut self, ranges: &[Arc<Range>]) {
+        let now = self.common.tick.fetch_add(1, Ordering::Relaxed) + 1;
+        self.until_tick = self.common.options.flush_interval / 2;
+        self.common.update_memory_gauge();
+        if self.common.has_memory_pressure() {
+            flush_largest(ranges);
+        }
+        for file in &self.files {
+            flush_old(&file.ranges(), now);
+        }
+    }
+
+    fn pause(&mut self) -> NextStep {
+        let longest =
+            if self.common.has_memory_pressure() { PRESSURE_INTERVAL } else { Duration::MAX };
+        let pause = self.until_tick.min(longest);
+        self.until_tick -= pause;
+        NextStep::WaitTimeout(pause)
+    }
 }
 
 impl Worker for Ticker {
@@ -28,24 +59,23 @@ impl Worker for Ticker {
         if self.common.stop() != StopMode::Running {
             return NextStep::Stop;
         }
-        let now = self.common.tick.fetch_add(1, Ordering::Relaxed) + 1;
-        self.common.update_memory_gauge();
         let ranges: Vec<_> = self.files.iter().flat_map(|file| file.ranges()).collect();
-        if self.common.has_memory_pressure() {
+        if self.until_tick.is_zero() {
+            self.tick(&ranges);
+        } else if self.common.is_scarce(ranges.iter().map(unfrozen_bytes).sum()) {
+            // Memory will still be scarce after the flushes in progress, so no write will ring the bell.
             flush_largest(&ranges);
         }
-        for file in &self.files {
-            flush_old(&file.ranges(), now);
-        }
         if has_pending_data(&ranges) {
-            return NextStep::WaitTimeout(self.common.options.flush_interval / 2);
+            return self.pause();
         }
         // From here on, the next write rings the bell again. The second check catches a write that
         // came just before.
         self.common.ticking.store(false, Ordering::SeqCst);
         if has_pending_data(&ranges) && !self.common.ticking.swap(true, Ordering::SeqCst) {
-            return NextStep::WaitTimeout(self.common.options.flush_interval / 2);
+            return self.pause();
         }
+        self.until_tick = Duration::ZERO;
         NextStep::Wait
     }
 }

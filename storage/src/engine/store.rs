@@ -91,7 +91,12 @@ impl SharedState {
     /// Whether half of the memory budget is used, so that flushes should start. The other half
     /// absorbs writes until they finish.
     pub(super) fn has_memory_pressure(&self) -> bool {
-        self.memory_bytes() >= self.options.memory_bytes_max / 2
+        self.is_scarce(self.memory_bytes())
+    }
+
+    /// Whether there is memory pressure with `bytes` in use.
+    pub(super) fn is_scarce(&self, bytes: usize) -> bool {
+        bytes >= self.options.memory_bytes_max / 2
     }
 
     fn grow(&self, before: usize, after: usize) {
@@ -246,8 +251,8 @@ impl Inner {
         if unfrozen >= common.options.flush_threshold_bytes() {
             range.set_due();
         }
-        // Wake the ticker once each time memory becomes scarce. Its regular ticks take over while
-        // memory stays scarce.
+        // Wake the ticker once each time memory becomes scarce. It keeps checking while memory stays
+        // scarce.
         if common.has_memory_pressure() && !common.pressure_signalled.swap(true, Ordering::Relaxed)
         {
             self.ticker.notify();
@@ -372,7 +377,7 @@ impl Engine {
             let name = format!("engine-{number}");
             handles.push(disk.spawn(&name, file.notifier.clone(), Box::new(flusher))?);
         }
-        let worker = Ticker { files: files.clone(), common: common.clone() };
+        let worker = Ticker::new(files.clone(), common.clone());
         handles.push(disk.spawn("engine-tick", ticker.clone(), Box::new(worker))?);
         Ok(())
     }
