@@ -298,8 +298,13 @@ impl Store<'_> {
     fn check_quota(&self, call: &Call) -> Result<(), Problem> {
         let (profile, revision, time) =
             (&self.record.profile, call.revision, self.time_of(call.revision));
-        // One entry may apply several operations of a batch.
-        let changed = self.log.keys().filter(|key| self.at(key, revision).revision == revision);
+        // One entry may apply several operations of a batch. Another range may absorb a write at the same revision.
+        let is_written = |key: &String| {
+            let mut changes = self.writes.get(key.as_str()).into_iter().flat_map(|it| &it.changes);
+            self.at(key, revision).revision == revision
+                && changes.any(|it| it.call.revision == revision)
+        };
+        let changed = self.log.keys().filter(|key| is_written(key));
         let written = |revision, time| -> u64 {
             changed.clone().map(|key| self.bytes(key, self.at(key, revision), time)).sum()
         };
@@ -319,13 +324,13 @@ impl Store<'_> {
         // Other ranges absorb eventual writes without asking this one.
         let is_ordered =
             self.record.has_one_range || profile.mode == Mode::Strong && !profile.is_hashed;
-        let is_counted = |it: &Version| {
-            it.revision == revision
+        let is_counted = |key: &String, it: &Version| {
+            is_written(key)
                 || !profile.is_hashed
                     && (is_ordered || self.time_of(it.revision) + QUOTA_LAG_US < call.start)
         };
         let versions = self.log.keys().map(|key| (key, self.at(key, revision)));
-        let versions = Vec::from_iter(versions.filter(|(_, it)| is_counted(it)));
+        let versions = Vec::from_iter(versions.filter(|(key, it)| is_counted(key, it)));
         let used: u64 = versions.iter().map(|(key, it)| self.bytes(key, it, time)).sum();
         if used <= profile.capacity_bytes {
             return Ok(());
