@@ -24,7 +24,7 @@ use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::causal::MARK_UNABSORBED;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tracing_mutex::parkinglot::Mutex;
 
 use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
@@ -232,6 +232,7 @@ impl NetworkFactory {
             )),
             probe: Arc::default(),
             sends_heartbeats: false,
+            is_heartbeat_late: Arc::default(),
         }
     }
 }
@@ -256,6 +257,8 @@ pub(crate) struct Network {
     pub(super) probe: Arc<ProbeResult>,
     /// Whether openraft uses this client for heartbeats instead of replication.
     sends_heartbeats: bool,
+    /// Whether the last heartbeat got no response on the consensus connection.
+    is_heartbeat_late: Arc<AtomicBool>,
 }
 
 impl Network {
@@ -287,6 +290,25 @@ impl Network {
         self.append_within(request, APPEND_TIMEOUT + self.sync_times.margin(self.target)).await
     }
 
+    /// Sends a heartbeat, on both connections if the last one was late. On a slow link it can wait behind a large append
+    /// for longer than an election timeout, and no leader would last until that entry has arrived.
+    async fn heartbeat(&self, body: Body, timeout: Duration) -> Result<Body, CallError> {
+        let is_late = self.is_heartbeat_late.swap(true, Ordering::Relaxed);
+        let copy = is_late.then(|| body.clone());
+        let bulk = async { self.call(Class::Bulk, copy?, timeout).await.ok() };
+        tokio::select! {
+            biased;
+            response = self.call(Class::Consensus, body, timeout) => {
+                self.is_heartbeat_late.store(response.is_err(), Ordering::Relaxed);
+                response
+            }
+            Some(response) = bulk => {
+                probe!("raft: a heartbeat overtook a large append");
+                Ok(response)
+            }
+        }
+    }
+
     /// Sends one request. The time to store its entries is added to `timeout`.
     async fn append_within(
         &self,
@@ -305,7 +327,7 @@ impl Network {
         let body = Body::Append(request);
         let sent_at = tokio::time::Instant::now();
         let response = if self.sends_heartbeats {
-            self.call(Class::Consensus, body, timeout).await
+            self.heartbeat(body, timeout).await
         } else {
             self.transfer(Class::Consensus, body, timeout + write_time).await
         };

@@ -156,6 +156,20 @@ fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
     run_all(1, &Settings::default(), slow_transfer);
 }
 
+async fn slow_entry(world: SharedWorld) {
+    let leader = world.await_leader().await;
+    assert!(put_at(&world, leader, 0, RECOVERY_TIMEOUT).await);
+    world.network.set_bandwidth(100_000);
+    let (group, key) = world.group_of(leader, "default", b"large").unwrap();
+    let command = put(key, vec![0; 500_000].into());
+    group.propose(command, deadline_in(Duration::from_secs(8))).await.unwrap();
+    assert!(group.is_leader());
+}
+
+fn a_leader_outlasts_an_entry_that_takes_seconds_to_send() {
+    run_all(3, &Settings::default(), slow_entry);
+}
+
 /// Log size at which a range with few, large entries is purged.
 const PURGE_BYTES: u64 = 100_000;
 
@@ -192,5 +206,6 @@ quorate_seeds::seeded_tests!(
     interrupted_transfer_is_retried,
     a_lost_chunk_is_sent_again_at_once,
     a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range,
+    a_leader_outlasts_an_entry_that_takes_seconds_to_send,
     a_log_of_few_large_entries_is_purged_by_their_size
 );
