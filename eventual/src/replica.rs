@@ -62,7 +62,7 @@ use self::append_buffer::AppendBuffer;
 pub(crate) use self::append_buffer::PendingFlush;
 use self::dot_counter::DotCounter;
 pub(crate) use self::fold_floors::NO_FOLDS;
-pub(crate) use self::in_transit::{OutgoingWrite, Stage, TransitBudget};
+pub(crate) use self::in_transit::{LoggedState, OutgoingWrite, Stage, TransitBudget};
 pub(crate) use self::local_write::{Issuer, LocalWrite, PlanBasis, WriteMetadata};
 pub(crate) use self::open::OpenParams;
 pub(crate) use self::overlay::TrimAction;

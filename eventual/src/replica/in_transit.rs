@@ -50,11 +50,22 @@ struct Write {
     stage: Stage,
     has_hint: bool,
     since: Instant,
+    result: LoggedState,
+}
+
+/// The state in which the log has left a counter, set or map, as the leader has encoded it. Both parts are empty if it is
+/// unknown.
+#[derive(Default)]
+pub(crate) struct LoggedState {
+    /// A [`KeyState`], whose context is incomplete.
+    pub(crate) values: Bytes,
+    /// The [`Dots`] that the log knew for the key.
+    pub(crate) context: Bytes,
 }
 
 impl Write {
     fn bytes(&self) -> usize {
-        self.key.len() + self.delta.value.as_ref().map_or(0, Bytes::len)
+        self.key.len() + self.delta.value.as_ref().map_or(0, Bytes::len) + self.result.values.len()
     }
 }
 
@@ -118,7 +129,14 @@ impl InTransit {
 
     fn insert(&mut self, key: &Bytes, delta: Delta, stage: Stage, has_hint: bool) {
         self.by_key.entry(key.clone()).or_default().push(delta.dot);
-        let write = Write { key: key.clone(), delta, stage, has_hint, since: Instant::now() };
+        let write = Write {
+            key: key.clone(),
+            delta,
+            stage,
+            has_hint,
+            since: Instant::now(),
+            result: LoggedState::default(),
+        };
         self.budget.resize(0, write.bytes());
         self.hinted += usize::from(has_hint);
         self.writes.insert(write.delta.dot, write);
@@ -150,6 +168,25 @@ impl InTransit {
         let is_new = deltas.iter().any(|delta| !view.context().contains(delta.dot));
         view.join_deltas(&deltas);
         is_new
+    }
+
+    /// Joins the states in which the log has left a key. A delta replaces only what its entry found, so on a replica that
+    /// lacks earlier entries, it alone would show a state that the key never had.
+    ///
+    /// # Errors
+    /// [`EventualError`] if a state cannot be decoded.
+    pub(super) fn join_results(
+        &self,
+        key: &[u8],
+        view: &mut KeyState,
+    ) -> Result<(), EventualError> {
+        let writes =
+            self.by_key.get(key).into_iter().flatten().filter_map(|dot| self.writes.get(dot));
+        for result in writes.map(|write| &write.result).filter(|it| !it.context.is_empty()) {
+            let values = KeyState::decode(&result.values)?;
+            view.join(&KeyState::new(values.live().cloned(), Dots::from_bytes(&result.context)?));
+        }
+        Ok(())
     }
 
     /// The dots in `wanted` that are not those of visible writes.
@@ -232,6 +269,15 @@ impl Replica {
                 write.delta = delta;
             }
             in_transit.budget.resize(bytes_before, write.bytes());
+        }
+    }
+
+    /// Records the state in which a write's entry has left its key.
+    pub(crate) fn set_logged_state(&self, dot: Dot, result: LoggedState) {
+        let in_transit = &mut self.state.lock().in_transit;
+        if let Some(write) = in_transit.writes.get_mut(&dot) {
+            in_transit.budget.resize(write.result.values.len(), result.values.len());
+            write.result = result;
         }
     }
 

@@ -56,7 +56,12 @@ impl Replica {
         if !state.filled {
             return Err(EventualError::Filling(self.range));
         }
-        self.read_key(&state, key, &wanted)
+        let mut read = self.read_key(&state, key, &wanted)?;
+        // Otherwise the local replica of the log has applied those entries.
+        if read.has_row {
+            state.in_transit.join_results(key, &mut read.state)?;
+        }
+        Ok(read)
     }
 
     /// A key's row, without a lookup if the overlay is empty.

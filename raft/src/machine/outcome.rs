@@ -54,6 +54,8 @@ pub enum ApplyOutcome {
         live: Vec<(Dot, Value)>,
         /// For a put or delete, the key's earlier context. Otherwise the values that it replaced, except amounts.
         replaced: Box<Dots>,
+        /// For an update of a part of the key, the key's context afterwards.
+        context: Option<Box<Dots>>,
         /// The latest timestamp of a value that it read and replaced; 0 if there is none.
         newest_replaced: Timestamp,
     },

@@ -46,6 +46,8 @@ impl Machine {
         share_amendments(&mut after.live);
         self.last_revision = after.revision;
         self.last_change = after.revision;
+        let context = (whole_key.is_none() && matches!(results, Results::Wanted))
+            .then(|| Box::new(self.causal.seen(after.revision, &key)));
         if after.live != before {
             // A lease covers only the put that attached it.
             if !before.first().is_some_and(|leased| after.live.contains(leased)) {
@@ -69,6 +71,7 @@ impl Machine {
         Ok(ApplyOutcome::Updated {
             is_linearizable: after.is_linearizable,
             replaced: Box::new(replaced),
+            context,
             newest_replaced: newest_replaced.unwrap_or(Timestamp(0)),
             has_deleted_key: existed && after.live.is_empty(),
             live: if matches!(results, Results::Wanted) { after.live } else { Vec::new() },
@@ -118,6 +121,7 @@ impl Machine {
         Ok(ApplyOutcome::Updated {
             is_linearizable: live.is_some(),
             replaced: Box::new(replaced),
+            context: None,
             newest_replaced: Timestamp(0),
             has_deleted_key: false,
             live: live.unwrap_or_default(),

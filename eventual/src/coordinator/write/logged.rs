@@ -28,7 +28,7 @@ use crate::error::EventualError;
 use crate::mixed::propose::TOO_LARGE;
 use crate::quorum::Acks;
 use crate::replica::log_entry::Step::DeleteHints;
-use crate::replica::{Replica, Stage};
+use crate::replica::{LoggedState, Replica, Stage};
 use crate::request::{AppliedWrite, Fallback, Removal};
 use crate::wire::dots_from_wire;
 
@@ -256,6 +256,10 @@ impl LocalWriter<'_> {
             self.remember(&applied, &deltas, copies);
         }
         if self.is_primary {
+            if let Some(dot) = hidden.dots.last().filter(|_| !outcome.context.is_empty()) {
+                let (values, context) = (outcome.state.clone(), outcome.context.clone());
+                self.replica.set_logged_state(*dot, LoggedState { values, context });
+            }
             hidden.advance(Stage::Committed, deltas);
         } else {
             // A stand-in forgets the write, unless it would go on showing and folding the hints that the write replaces.

@@ -1,5 +1,7 @@
 //! Updates of sets and maps that reach a replica out of order.
 
+use quorate_proto::internal::envelope::Body;
+
 use super::*;
 
 fn put_field(name: &'static str, value: &str) -> Update {
@@ -26,6 +28,30 @@ fn a_replica_that_missed_updates_of_a_map_shows_the_state_of_the_next() {
             sleep(Duration::from_millis(30)).await;
             let got = world.call(reader, keyspace.get_request("k", "eventual:one")).await;
             assert_eq!(got.typed.unwrap().value, written.typed, "{mode}");
+        });
+    }
+}
+
+#[test]
+fn a_coordinator_whose_log_lags_shows_the_state_that_its_update_has_left() {
+    let remove = Update::Fields(vec![("x".into(), Update::Delete)]);
+    let cases = [
+        ("map", [put_field("x", "old"), remove, put_field("x", "new")]),
+        ("counter", [Update::Increment(1), Update::Delete, Update::Increment(4)]),
+    ];
+    for (policy, [first, missed, last]) in cases {
+        with_cluster(33, |world| async move {
+            let keyspace = Keyspace::create(&world, "mixed", policy).await;
+            let (leader, [lagging, _]) = (keyspace.leader, keyspace.followers);
+            keyspace.write(leader, "k", first, LADDER).await;
+            sleep(SETTLE).await;
+            let is_append = |body: &Body| matches!(body, Body::Append(_));
+            world.network.lose_matching(node_id(lagging), is_append, Duration::from_millis(200));
+            keyspace.write(leader, "k", missed, LINEARIZABLE).await;
+            let written = keyspace.write(lagging, "k", last, LADDER).await;
+            assert!(written.is_linearizable());
+            let got = world.call(lagging, keyspace.get_request("k", "eventual:one")).await;
+            assert_eq!(got.typed.unwrap().value, written.typed, "{policy}");
         });
     }
 }
