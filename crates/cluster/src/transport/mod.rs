@@ -53,8 +53,8 @@ pub enum Class {
 }
 
 /// Client requests and responses of at least this size use the bulk connection, so that they do not
-/// delay heartbeats.
-const BULK_BYTES_MIN: usize = 64 << 10;
+/// delay heartbeats. On a slow link, a burst of them takes seconds.
+const BULK_BYTES_MIN: usize = 8 << 10;
 
 impl Class {
     /// The class of a forwarded client request or response.
