@@ -158,10 +158,12 @@ fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
 
 async fn slow_entry(world: SharedWorld) {
     let leader = world.await_leader().await;
-    assert!(put_at(&world, leader, 0, RECOVERY_TIMEOUT).await);
-    world.network.set_bandwidth(100_000);
+    for key in 0..20 {
+        assert!(put_at(&world, leader, key, RECOVERY_TIMEOUT).await);
+    }
+    world.network.set_bandwidth(15_000);
     let (group, key) = world.group_of(leader, "default", b"large").unwrap();
-    let command = put(key, vec![0; 500_000].into());
+    let command = put(key, vec![0; 60_000].into());
     group.propose(command, deadline_in(Duration::from_secs(8))).await.unwrap();
     assert!(group.is_leader());
 }
