@@ -392,6 +392,8 @@ fn a_retry_that_waits_for_most_of_its_timeout_does_not_blame_the_primaries() {
         world.isolate(isolated);
         keyspace.delay(keyspace.leader, coordinator, 5);
         sleep(SETTLE).await;
+        // The first request of an idle range needs more time than the shortest of these timeouts leaves.
+        keyspace.write(coordinator, "k", put("first"), "eventual:quorum").await;
         let mut served = 0;
         for timeout in (500..620).step_by(3).map(Duration::from_millis) {
             let id = v1::RequestId {
