@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_types::stable_hash;
 
-use crate::harness::{CONTROL_TIMEOUT, Cluster, READY_TIMEOUT, count_from_env, wait_until};
+use crate::harness::{CONTROL_TIMEOUT, Cluster, READY_TIMEOUT, count_from_env, retry, wait_until};
 use crate::load::differences;
 use crate::load::{Ledger, Load, check};
 
@@ -143,16 +143,16 @@ async fn kill_under_load(
 /// Waits until all replicas are at one position, and asserts that their content is the same.
 async fn assert_replicas_agree(cluster: &Cluster) {
     let client = cluster.client();
-    wait_until("replicas at one position", READY_TIMEOUT, async || {
-        let Ok(mut ranges) = client.admin().ranges("default", true).await else {
-            return false;
-        };
+    retry("replicas at one position", READY_TIMEOUT, async || {
+        let mut ranges =
+            client.admin().ranges("default", true).await.map_err(|it| it.to_string())?;
         let replicas = ranges.remove(0).replicas;
         let first = &replicas[0];
-        let same_position = replicas.iter().all(|r| r.hash_applied == first.hash_applied);
-        let is_equal = replicas.iter().all(|r| r.hash == first.hash);
-        assert!(!same_position || is_equal, "replicas differ: {replicas:#?}");
-        same_position && !first.hash.is_empty()
+        if first.hash.is_empty() || replicas.iter().any(|r| r.hash_applied != first.hash_applied) {
+            return Err(format!("{replicas:?}"));
+        }
+        assert!(replicas.iter().all(|r| r.hash == first.hash), "replicas differ: {replicas:#?}");
+        Ok(())
     })
     .await;
 }

@@ -1,10 +1,12 @@
 //! Test harness: a cluster of server processes in a temporary directory, with helpers to kill, stop,
 //! restart and query them. The checks themselves belong in the tests.
 
+use std::cell::Cell;
 use std::fmt::Debug;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, Got, ReadOptions, TlsOptions, WriteOptions};
@@ -76,6 +78,7 @@ impl Cluster {
 
     /// Creates a cluster without nodes.
     pub fn empty() -> Cluster {
+        record_panics();
         Cluster { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), fault: None, certs: None }
     }
 
@@ -378,7 +381,26 @@ impl Drop for Cluster {
             }
             node.kill();
         }
+        if let Some(message) = LAST_PANIC.take().filter(|_| std::thread::panicking()) {
+            eprintln!("--- the test {message}");
+        }
     }
+}
+
+thread_local! {
+    static LAST_PANIC: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Lets a cluster repeat a test's panic message after its logs, because CI shows only the end of the output.
+fn record_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            LAST_PANIC.set(Some(panic.to_string()));
+            report(panic);
+        }));
+    });
 }
 
 impl Node {
