@@ -257,3 +257,26 @@ fn eventual_read_follows_a_session_that_has_seen_a_closed_timestamp() {
         }
     });
 }
+
+/// The leader returned to its preferred region, whose replica was moving and gave the leadership away again. No
+/// snapshot that took over three seconds arrived (`raft/src/node/rebalance/leader_balance.rs`).
+#[test]
+fn slow_move_within_the_preferred_region_keeps_its_leader() {
+    let mut plan = plan(4, Workload::Registers);
+    // This seed prefers the region of the first and the last node.
+    (plan.seed, plan.settings.has_regions) = (6, true);
+    script(plan, async |world| {
+        world.put(0, 0, 1).await;
+        let (range, to) = (world.locate(0).0, world.stand_in());
+        let from = 3 - to;
+        world.until("the preferred region leads", || world.leader(range) == Some(from)).await;
+        world.withhold_log(to);
+        world.move_replica(from, to).await;
+        let term = || world.group(1, range).unwrap().applied().term;
+        sleep(DETECTION_TIME).await;
+        let first_term = term();
+        sleep(TIMEOUT).await;
+        assert!(world.locate(0).1.contains(&from) && world.leader(range) != Some(from));
+        assert_eq!(term(), first_term);
+    });
+}

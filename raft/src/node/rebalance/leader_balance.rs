@@ -73,6 +73,8 @@ impl Rebalancer {
                 group.request_origins.0.lock().check(region, |node| view.region_of(node));
             let preferred = Some(view.geography(group.range).leaders.clone());
             let preferred = preferred.filter(|it| !it.is_empty()).or(writer_region);
+            // That replica would hand the leadership back, and each change of leader restarts the move's snapshot.
+            let leaving = view.moves(group.range).current.map(|it| NodeId(it.from));
             let least_loaded_in = |region: &str| {
                 let eligible = group.raft.voter_ids().map(node_of).filter(|node| {
                     let is_alive = *node != self.node
@@ -81,6 +83,7 @@ impl Rebalancer {
                     let is_in_region = view.region_of(*node) == region;
                     is_alive
                         && is_in_region
+                        && Some(*node) != leaving
                         && weight(*node) > 0.0
                         && group.is_nearly_caught_up(*node)
                         && !group.may_lag_in_apply(*node)
