@@ -637,8 +637,8 @@ impl Replica {
         Ok(entries)
     }
 
-    /// Follows a replica's first step. An initial member is filled by the catalog's word, but the catalog may have
-    /// dropped the range when this node restarts, and its successors must still inherit the flag.
+    /// Follows a replica's first step. An initial member counts as filled because the catalog lists it. The catalog may
+    /// have dropped the range when this node restarts, and its successors must still inherit the flag.
     fn write_initial_fill(&self, state: &mut State, entries: &mut Vec<LogEntry>) {
         if state.filled {
             self.write_step(state, &Step::Filled, Vec::new(), entries);

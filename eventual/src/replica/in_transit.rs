@@ -50,22 +50,31 @@ struct Write {
     stage: Stage,
     has_hint: bool,
     since: Instant,
-    result: LoggedState,
+    /// The state in which the log has left a counter, set or map. A delta replaces only what its entry found, so on a
+    /// replica that lacks earlier entries, it alone would show a state that the key never had.
+    result: Option<LoggedState>,
 }
 
-/// The state in which the log has left a counter, set or map, as the leader has encoded it. Both parts are empty if it is
-/// unknown.
-#[derive(Default)]
+/// A key's state after a log entry, as the leader has encoded it.
 pub(crate) struct LoggedState {
     /// A [`KeyState`], whose context is incomplete.
-    pub(crate) values: Bytes,
+    pub(crate) state: Bytes,
     /// The [`Dots`] that the log knew for the key.
     pub(crate) context: Bytes,
 }
 
+impl LoggedState {
+    fn decode(&self) -> Result<KeyState, EventualError> {
+        let state = KeyState::decode(&self.state)?;
+        Ok(KeyState::new(state.live().cloned(), Dots::from_bytes(&self.context)?))
+    }
+}
+
 impl Write {
     fn bytes(&self) -> usize {
-        self.key.len() + self.delta.value.as_ref().map_or(0, Bytes::len) + self.result.values.len()
+        self.key.len()
+            + self.delta.value.as_ref().map_or(0, Bytes::len)
+            + self.result.as_ref().map_or(0, |result| result.state.len())
     }
 }
 
@@ -129,17 +138,19 @@ impl InTransit {
 
     fn insert(&mut self, key: &Bytes, delta: Delta, stage: Stage, has_hint: bool) {
         self.by_key.entry(key.clone()).or_default().push(delta.dot);
-        let write = Write {
-            key: key.clone(),
-            delta,
-            stage,
-            has_hint,
-            since: Instant::now(),
-            result: LoggedState::default(),
-        };
+        let write =
+            Write { key: key.clone(), delta, stage, has_hint, since: Instant::now(), result: None };
         self.budget.resize(0, write.bytes());
         self.hinted += usize::from(has_hint);
         self.writes.insert(write.delta.dot, write);
+    }
+
+    fn update(&mut self, dot: Dot, change: impl FnOnce(&mut Write)) {
+        if let Some(write) = self.writes.get_mut(&dot) {
+            let bytes_before = write.bytes();
+            change(write);
+            self.budget.resize(bytes_before, write.bytes());
+        }
     }
 
     fn remove(&mut self, dot: Dot) -> Option<Write> {
@@ -170,8 +181,7 @@ impl InTransit {
         is_new
     }
 
-    /// Joins the states in which the log has left a key. A delta replaces only what its entry found, so on a replica that
-    /// lacks earlier entries, it alone would show a state that the key never had.
+    /// Joins the states in which the log has left a key.
     ///
     /// # Errors
     /// [`EventualError`] if a state cannot be decoded.
@@ -182,9 +192,8 @@ impl InTransit {
     ) -> Result<(), EventualError> {
         let writes =
             self.by_key.get(key).into_iter().flatten().filter_map(|dot| self.writes.get(dot));
-        for result in writes.map(|write| &write.result).filter(|it| !it.context.is_empty()) {
-            let values = KeyState::decode(&result.values)?;
-            view.join(&KeyState::new(values.live().cloned(), Dots::from_bytes(&result.context)?));
+        for result in writes.filter_map(|write| write.result.as_ref()) {
+            view.join(&result.decode()?);
         }
         Ok(())
     }
@@ -259,26 +268,21 @@ impl Replica {
         Some(in_transit.add_all(key, deltas, Stage::Proposed))
     }
 
-    /// Ends the stage `Proposed` of a write, with a delta that replaces its own.
+    /// Ends the stage `Proposed` of a write that has not committed, with a delta that replaces its own.
     pub(crate) fn advance_write(&self, dot: Dot, stage: Stage, delta: Option<Delta>) {
-        let in_transit = &mut self.state.lock().in_transit;
-        if let Some(write) = in_transit.writes.get_mut(&dot) {
-            let bytes_before = write.bytes();
+        self.state.lock().in_transit.update(dot, |write| {
             write.stage = stage;
             if let Some(delta) = delta {
                 write.delta = delta;
             }
-            in_transit.budget.resize(bytes_before, write.bytes());
-        }
+        });
     }
 
-    /// Records the state in which a write's entry has left its key.
-    pub(crate) fn set_logged_state(&self, dot: Dot, result: LoggedState) {
-        let in_transit = &mut self.state.lock().in_transit;
-        if let Some(write) = in_transit.writes.get_mut(&dot) {
-            in_transit.budget.resize(write.result.values.len(), result.values.len());
-            write.result = result;
-        }
+    /// Ends the stage `Proposed` of a write that the leader has applied, with the result of an update.
+    pub(crate) fn commit_write(&self, dot: Dot, delta: Delta, result: Option<LoggedState>) {
+        self.state.lock().in_transit.update(dot, |write| {
+            (write.stage, write.delta, write.result) = (Stage::Committed, delta, result);
+        });
     }
 
     /// Forgets a write that is now in the overlay.
@@ -382,9 +386,14 @@ impl Replica {
     ) -> Result<(), EventualError> {
         let Some(write) = state.in_transit.writes.get(&dot) else { return Ok(()) };
         let (key, deltas) = (write.key.clone(), vec![write.delta.encode()]);
-        let step =
-            if in_overlay { Step::accept(key, deltas) } else { hints_step(&key, &deltas, 1)? };
-        self.commit(state, &step).map(drop)
+        if !in_overlay {
+            return self.commit(state, &hints_step(&key, &deltas, 1)?).map(drop);
+        }
+        if let Some(result) = &write.result {
+            let step = Step::Join { key: key.clone(), state: result.decode()?.encode() };
+            self.commit(state, &step)?;
+        }
+        self.commit(state, &Step::accept(key, deltas)).map(drop)
     }
 
     /// Copies the visible writes of some keys into the overlay, where scans and indexes find them.

@@ -40,9 +40,10 @@ struct HiddenDeltas<'a> {
 }
 
 impl HiddenDeltas<'_> {
-    fn advance(mut self, stage: Stage, deltas: impl IntoIterator<Item = Delta>) {
+    /// The first delta carries the result, so that no reader sees one without it.
+    fn commit(mut self, deltas: Vec<Delta>, mut result: Option<LoggedState>) {
         for (dot, delta) in self.dots.drain(..).zip(deltas) {
-            self.replica.advance_write(dot, stage, Some(delta));
+            self.replica.commit_write(dot, delta, result.take());
         }
     }
 
@@ -256,11 +257,8 @@ impl LocalWriter<'_> {
             self.remember(&applied, &deltas, copies);
         }
         if self.is_primary {
-            if let Some(dot) = hidden.dots.last().filter(|_| !outcome.context.is_empty()) {
-                let (values, context) = (outcome.state.clone(), outcome.context.clone());
-                self.replica.set_logged_state(*dot, LoggedState { values, context });
-            }
-            hidden.advance(Stage::Committed, deltas);
+            let (state, context) = (outcome.state.clone(), outcome.context.clone());
+            hidden.commit(deltas, (!context.is_empty()).then_some(LoggedState { state, context }));
         } else {
             // A stand-in forgets the write, unless it would go on showing and folding the hints that the write replaces.
             let key = &self.request.key;

@@ -52,6 +52,10 @@ fn a_coordinator_whose_log_lags_shows_the_state_that_its_update_has_left() {
             assert!(written.is_linearizable());
             let got = world.call(lagging, keyspace.get_request("k", "eventual:one")).await;
             assert_eq!(got.typed.unwrap().value, written.typed, "{policy}");
+            let scan = requests::scan(&keyspace.name, "k").at("eventual:one");
+            let page = world.call(lagging, scan.clone()).await;
+            let expected = world.call(leader, scan).await;
+            assert_eq!(page.entries[0].value, expected.entries[0].value, "{policy}");
         });
     }
 }
