@@ -71,9 +71,6 @@ impl PeerHandler for Inner {
                 Admission::Reject(rejection) => return Err(rejection),
             }
         }
-        if matches!(known, Some(Admission::Accept)) {
-            self.peers.record_message(from);
-        }
         Ok(())
     }
 
@@ -398,7 +395,10 @@ impl Inner {
         let task = tokio::spawn(async move {
             while let Some((range, id, request)) = receiver.recv().await {
                 let (calls, class) = (calls.clone(), request.class());
+                let is_page = matches!(request.request, Some(Request::Page(_)));
                 let respond = move |response| {
+                    // A small page must not wait behind repair, nor a large one delay heartbeats.
+                    let class = if is_page { Class::by_size(&response) } else { class };
                     let body = Body::EventualResponse(Box::new(response));
                     calls.respond(from, class, range.0, id, body);
                 };

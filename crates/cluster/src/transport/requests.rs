@@ -95,13 +95,13 @@ fn eventual_class(request: &EventualRequest) -> Class {
             Eventual::Stores(_)
             | Eventual::Fetch(_)
             | Eventual::Fetches(_)
+            | Eventual::Page(_)
             | Eventual::Decide(_)
             | Eventual::Ladder(_)
             | Eventual::Collect(_),
         ) => Class::Consensus,
         Some(
             Eventual::HandOver(_)
-            | Eventual::Page(_)
             | Eventual::Join(_)
             | Eventual::TreeRoot(_)
             | Eventual::TreeLeaves(_)
