@@ -6,9 +6,13 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
 
-use crate::harness::{CONTROL_TIMEOUT, Cluster, READY_TIMEOUT, count_from_env, retry, wait_until};
+use crate::harness::{
+    CONTROL_TIMEOUT, Cluster, READY_TIMEOUT, client_options, count_from_env, retry, wait_for_port,
+    wait_until,
+};
 use crate::load::differences;
 use crate::load::{Ledger, Load, check};
 
@@ -56,6 +60,28 @@ async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
         .await;
         let status = node.terminate().await;
         assert!(status.success(), "{status}");
+    }
+}
+
+/// Its peers redial it only after a pause, and must not drop the responses to its first requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_gets_the_responses_to_its_first_requests() {
+    let mut cluster = Cluster::start(3).await;
+    let endpoints = vec![cluster.node(1).listen.to_string()];
+    for _ in 0..4 {
+        cluster.node(1).kill();
+        let client = cluster.client();
+        wait_until("an unreachable node", READY_TIMEOUT, async || {
+            let status = client.admin().status().await;
+            status.is_ok_and(|status| status.nodes.iter().any(|n| n.id == 1 && !n.reachable))
+        })
+        .await;
+        cluster.node(1).start();
+        wait_for_port(cluster.node(1).listen).await;
+        let client =
+            cluster.connect(ClientOptions { endpoints: endpoints.clone(), ..client_options() });
+        // This request waits for the hashes of all nodes for longer than the client's timeout.
+        client.admin().ranges("default", true).await.unwrap();
     }
 }
 

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tracing_mutex::parkinglot::{Mutex, RwLock};
 
+use super::lane::Lane;
 use super::{Class, PEER_MESSAGE_MAX_BYTES, PeerHandler, PeerTransport, Rejection, SendError};
 
 /// Maximum number of queued messages per peer and class.
@@ -68,11 +69,6 @@ pub struct TransportOptions {
     pub address_overrides: BTreeMap<NodeId, String>,
     /// Certificates for mutual TLS. If `None`, peers are not authenticated.
     pub credentials: Option<Arc<Credentials>>,
-}
-
-#[derive(Debug, Default)]
-struct Lane {
-    sender: RwLock<Option<mpsc::Sender<Envelope>>>,
 }
 
 #[derive(Debug)]
@@ -172,17 +168,12 @@ impl PeerTransport for GrpcTransport {
             Class::Consensus => &lanes.consensus,
             Class::Bulk => &lanes.bulk,
         };
-        let sender = lane.sender.read();
-        let sender = sender.as_ref().ok_or(SendError::NotConnected)?;
-        sender.try_send(envelope).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => SendError::Full,
-            mpsc::error::TrySendError::Closed(_) => SendError::NotConnected,
-        })
+        lane.send(envelope)
     }
 
     fn connected(&self, to: NodeId) -> bool {
         let peers = self.peers.read();
-        peers.get(&to).is_some_and(|lanes| lanes.consensus.sender.read().is_some())
+        peers.get(&to).is_some_and(|lanes| lanes.consensus.is_connected())
     }
 }
 
@@ -217,6 +208,7 @@ impl Dialler {
             let Some(handler) = self.handler.upgrade() else {
                 return;
             };
+            self.lane.drop_old_responses();
             handler.lost(self.to, self.class);
             drop(handler);
             tokio::time::sleep(pause).await;
@@ -229,7 +221,7 @@ impl Dialler {
         let channel = self.connect().await?;
         let (sender, receiver) = self.queue();
         let mut responses = self.call(channel, receiver).await?;
-        *self.lane.sender.write() = Some(sender);
+        self.lane.connect(sender);
         tracing::debug!(to = %self.to, class = ?self.class, "connected");
         // The peer sends only empty frames on this call; its end is the connection's end.
         let ended = loop {
@@ -245,7 +237,7 @@ impl Dialler {
                 }
             }
         };
-        *self.lane.sender.write() = None;
+        self.lane.disconnect();
         ended
     }
 
@@ -286,7 +278,7 @@ impl Dialler {
         };
         let (sender, receiver) = self.queue();
         // Without a sender the old queue ends, and with it the call.
-        *self.lane.sender.write() = Some(sender);
+        self.lane.connect(sender);
         let delivered = tokio::time::timeout(RENEWAL_TIMEOUT, async {
             loop {
                 match responses.message().await {

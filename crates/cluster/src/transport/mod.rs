@@ -7,6 +7,7 @@ mod budget;
 mod calls;
 mod delivery;
 mod grpc;
+mod lane;
 mod requests;
 mod simulated;
 mod simulated_strangers;
@@ -90,6 +91,7 @@ pub enum Rejection {
 
 /// The interface to the network between nodes. Envelopes to one peer in one class arrive in order
 /// or not at all. After a loss, all later envelopes are lost until the next connection.
+/// A response may wait briefly for that connection.
 pub trait PeerTransport: Send + Sync + Debug {
     /// Sets the handler for received messages and starts the transport.
     fn start(&self, handler: Weak<dyn PeerHandler>);
