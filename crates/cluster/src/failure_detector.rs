@@ -25,6 +25,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const DEVIATION_MIN: Duration = Duration::from_millis(96);
 /// A peer that is silent for this long is unreachable, however irregular its heartbeats were.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How long another message keeps a peer reachable. It is so short that a crash is detected no later.
+const MESSAGE_GAP_MAX: Duration = Duration::from_millis(500);
 /// Default phi above which a peer is unreachable: one false suspicion in 10^8 heartbeats, if
 /// intervals are normally distributed.
 pub const PHI_MAX_DEFAULT: f64 = 8.0;
@@ -105,6 +107,15 @@ impl FailureDetector {
         }
         peer.record_interval(now, deviations_max);
         was_unreachable
+    }
+
+    /// Records another message, behind which heartbeats may be queued on a slow link. It keeps a reachable peer
+    /// reachable, for at most three seconds after its last heartbeat.
+    pub fn record_message(&mut self, node: NodeId, now: Duration) {
+        if let Some(peer) = self.peers.get_mut(&node).filter(|peer| now < peer.unreachable_at) {
+            let extended = (now + MESSAGE_GAP_MAX).min(peer.last_heartbeat + SILENCE_MAX);
+            peer.unreachable_at = peer.unreachable_at.max(extended);
+        }
     }
 
     /// Records that this node is active. After a long pause, extends its peers' deadlines by that
@@ -274,6 +285,16 @@ mod tests {
         }
         for phi in [1.0, 8.0, 100.0] {
             assert!((phi_at(deviations_at(phi)) - phi).abs() < 1e-6);
+        }
+    }
+
+    #[test]
+    fn other_messages_keep_a_peer_reachable_for_three_seconds() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
+        send_heartbeats(&mut liveness, 0, 10_100);
+        for at in (10_200..14_000).step_by(200) {
+            liveness.record_message(PEER, ms(at));
+            assert_eq!(liveness.is_reachable(PEER, ms(at)), at < 13_000, "{at}");
         }
     }
 

@@ -71,6 +71,9 @@ impl PeerHandler for Inner {
                 Admission::Reject(rejection) => return Err(rejection),
             }
         }
+        if matches!(known, Some(Admission::Accept)) {
+            self.peers.record_message(from);
+        }
         Ok(())
     }
 

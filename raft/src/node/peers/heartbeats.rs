@@ -142,6 +142,11 @@ impl Peers {
         }
     }
 
+    /// Records that messages arrive from a peer.
+    pub(crate) fn record_message(&self, from: NodeId) {
+        self.detector.lock().record_message(from, self.started_at.elapsed());
+    }
+
     /// Sets a peer's state, and returns the previous one.
     pub(crate) fn replace_state(&self, peer: NodeId, state: PeerState) -> Option<PeerState> {
         self.states.lock().insert(peer, state)
