@@ -229,7 +229,8 @@ impl Cluster {
         self.connect(ClientOptions { endpoints, ..client_options() })
     }
 
-    fn connect(&self, options: ClientOptions) -> Client {
+    /// Returns a client with these options, and the cluster's certificates.
+    pub fn connect(&self, options: ClientOptions) -> Client {
         let client = match self.certs.clone() {
             Some(dir) => Client::connect_with_tls(options, TlsOptions::new(dir)),
             None => Client::connect(options),
