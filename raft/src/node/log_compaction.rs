@@ -99,14 +99,21 @@ impl Inner {
         let kept = self.options.retained_entries;
         let first = log.first_within(durable, retained_bytes);
         let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
-        let upto = upto.min(self.lowest_match_index(group, &log, durable));
+        let upto = upto.min(self.lowest_needed_index(group, &log, durable, must_halve));
         if let Err(error) = trigger.purge_log(upto).await {
             tracing::debug!(range = %group.range, %error, "failed to purge log");
         }
     }
 
-    /// The lowest match index among live followers, ignoring those that are far behind.
-    fn lowest_match_index(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
+    /// The index after which live followers need the log, within the limit for lagging ones. A follower beyond that limit
+    /// gets a snapshot, and then needs all entries since. Those are kept too, unless space is short.
+    fn lowest_needed_index(
+        &self,
+        group: &Group,
+        log: &GroupLog,
+        durable: u64,
+        is_short: bool,
+    ) -> u64 {
         let oldest_retained =
             log.first_within(durable, self.options.retained_bytes * LAGGING_RETENTION_FACTOR);
         let metrics = group.raft.metrics();
@@ -114,7 +121,8 @@ impl Inner {
         let followers = metrics.replication.iter().flatten();
         let live = followers.filter(|(id, _)| self.peers.is_alive(node_of(**id)));
         let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
-        matched.filter(|upto| *upto >= oldest_retained).min().unwrap_or(u64::MAX)
+        let needed = matched.filter(|upto| *upto >= oldest_retained || !is_short);
+        needed.map(|upto| upto.max(oldest_retained.saturating_sub(1))).min().unwrap_or(u64::MAX)
     }
 }
 

@@ -156,6 +156,27 @@ fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
     run_all(1, &Settings::default(), slow_transfer);
 }
 
+/// More entries arrive during each transfer than the leader retains for a follower that is down.
+async fn writes_during_transfer(world: SharedWorld) {
+    let leader = world.await_leader().await;
+    let lagging = (leader + 1) % 3;
+    world.isolate(lagging);
+    write_until_purged(&world, leader, lagging).await;
+    world.network.set_bandwidth(KEYS * VALUE_BYTES as u64 / 6);
+    world.network.heal();
+    let applied = |node| world.group(node).unwrap().applied().index;
+    let deadline = deadline_in(Duration::from_secs(40));
+    while applied(lagging) + 10 < applied(leader) {
+        assert!(Instant::now() < deadline, "each snapshot was followed by another");
+        assert!(put_at(&world, leader, 0, RECOVERY_TIMEOUT).await);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+fn a_follower_continues_from_the_log_after_a_slow_snapshot() {
+    run_all(1, &Settings::default(), writes_during_transfer);
+}
+
 async fn slow_entry(world: SharedWorld) {
     let leader = world.await_leader().await;
     for key in 0..20 {
@@ -208,6 +229,7 @@ quorate_seeds::seeded_tests!(
     interrupted_transfer_is_retried,
     a_lost_chunk_is_sent_again_at_once,
     a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range,
+    a_follower_continues_from_the_log_after_a_slow_snapshot,
     a_leader_outlasts_an_entry_that_takes_seconds_to_send,
     a_log_of_few_large_entries_is_purged_by_their_size
 );
