@@ -156,7 +156,7 @@ fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
     run_all(1, &Settings::default(), slow_transfer);
 }
 
-/// More entries arrive during each transfer than the leader retains for a follower that is down.
+/// More bytes arrive during each transfer than the leader retains for a follower that is down.
 async fn writes_during_transfer(world: SharedWorld) {
     let leader = world.await_leader().await;
     let lagging = (leader + 1) % 3;
@@ -174,7 +174,14 @@ async fn writes_during_transfer(world: SharedWorld) {
 }
 
 fn a_follower_continues_from_the_log_after_a_slow_snapshot() {
-    run_all(1, &Settings::default(), writes_during_transfer);
+    let settings = Settings {
+        purge_entries: 1_000_000,
+        kept_entries: 1_000_000,
+        purge_bytes: 450_000,
+        kept_bytes: 300_000,
+        ..Settings::default()
+    };
+    run_all(1, &settings, writes_during_transfer);
 }
 
 async fn slow_entry(world: SharedWorld) {
