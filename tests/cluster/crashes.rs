@@ -68,14 +68,10 @@ async fn sigterm_right_after_the_first_response_stops_a_node_cleanly() {
 async fn a_restarted_node_gets_the_responses_to_its_first_requests() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = vec![cluster.node(1).listen.to_string()];
-    for _ in 0..4 {
+    // After 0.6 s, the peers dial every 0.4 s. The restarts fall into different parts of that pause.
+    for downtime_ms in [700, 800, 900, 1_000] {
         cluster.node(1).kill();
-        let client = cluster.client();
-        wait_until("an unreachable node", READY_TIMEOUT, async || {
-            let status = client.admin().status().await;
-            status.is_ok_and(|status| status.nodes.iter().any(|n| n.id == 1 && !n.reachable))
-        })
-        .await;
+        tokio::time::sleep(Duration::from_millis(downtime_ms)).await;
         cluster.node(1).start();
         wait_for_port(cluster.node(1).listen).await;
         let client =
