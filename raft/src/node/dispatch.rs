@@ -12,7 +12,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::internal::eventual_request::Request;
 use quorate_storage::disk::DiskMutex;
-use quorate_types::{NodeId, RangeId};
+use quorate_types::{NodeId, RangeId, probe};
 use tokio::sync::mpsc;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -370,6 +370,27 @@ impl Inner {
     }
 
     fn serve_eventual(
+        &self,
+        from: NodeId,
+        range: RangeId,
+        id: u64,
+        request: wire::EventualRequest,
+    ) {
+        if !self.is_new_range(range) {
+            return self.queue_eventual(from, range, id, request);
+        }
+        // The sender has a newer catalog. A refusal would fail the first requests to a new keyspace.
+        probe!("catalog: eventual request waited for a new range");
+        let (opened, inner) = (self.await_new_range(range), self.weak.clone());
+        tokio::spawn(async move {
+            opened.await;
+            if let Some(inner) = inner.upgrade() {
+                inner.queue_eventual(from, range, id, request);
+            }
+        });
+    }
+
+    fn queue_eventual(
         &self,
         from: NodeId,
         range: RangeId,

@@ -304,6 +304,8 @@ pub(crate) struct Inner {
     pub(crate) groups: Arc<Groups>,
     /// Held while groups are opened or closed.
     pub(crate) opening: tokio::sync::Mutex<()>,
+    /// The groups match a catalog that had all ranges with a lower ID.
+    pub(crate) reconciled_below: watch::Sender<RangeId>,
     /// Held while a replica is hashed for a status request, which reads all of it.
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) catalog: Arc<CatalogStore>,
@@ -555,6 +557,7 @@ impl Inner {
                 config,
                 groups,
                 opening: tokio::sync::Mutex::default(),
+                reconciled_below: watch::Sender::new(RangeId(0)),
                 hashing: Arc::default(),
                 membership: Membership::new(node, catalog.clone()),
                 catalog,

@@ -29,6 +29,8 @@ use crate::node::{Inner, StartError};
 
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Enough to hear of a newer catalog in a heartbeat, fetch it, and save it.
+const NEW_RANGE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Name of the setting for how many results the deduplication window keeps per client.
 pub const SETTING_WINDOW: &str = "window-results";
 
@@ -43,7 +45,29 @@ impl Inner {
         }
         let _opening = self.opening.lock().await;
         let view = self.catalog.persist().await?;
-        self.match_groups_to(view).await
+        let next_range = RangeId(view.wire().next_range);
+        self.match_groups_to(view).await?;
+        self.reconciled_below.send_replace(next_range);
+        Ok(())
+    }
+
+    /// Whether a range is so new that this node has not learned of it, or has not opened it yet. The successors of a
+    /// split or merge do not count once they are known, because their parents open them.
+    pub(crate) fn is_new_range(&self, range: RangeId) -> bool {
+        range >= *self.reconciled_below.borrow()
+            && self.membership.is_member()
+            && (self.catalog.borrow().range(range))
+                .is_none_or(|(_, known)| known.lineage.parents.is_empty())
+    }
+
+    /// Waits until a [new range](Self::is_new_range) is open, for at most [`NEW_RANGE_WAIT_MAX`].
+    pub(crate) fn await_new_range(&self, range: RangeId) -> impl Future<Output = ()> + use<> {
+        let mut reconciled = self.reconciled_below.subscribe();
+        async move {
+            let opened = reconciled.wait_for(|below| range < *below);
+            // After a timeout, the caller continues with what this node has.
+            let _ = tokio::time::timeout(NEW_RANGE_WAIT_MAX, opened).await;
+        }
     }
 
     async fn match_groups_to(self: &Arc<Self>, view: Arc<CatalogView>) -> Result<(), StartError> {

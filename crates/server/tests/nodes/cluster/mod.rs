@@ -44,6 +44,7 @@ mod mixed_merges;
 mod mixed_splits;
 mod mixed_transactions;
 mod moves;
+mod new_keyspaces;
 mod one_copy;
 mod operator_requests;
 mod pipelines;
