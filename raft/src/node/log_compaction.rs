@@ -41,10 +41,14 @@ impl Inner {
         self.options.purge_bytes.saturating_mul(BUDGET_FACTOR)
     }
 
+    fn is_log_index_over_budget(&self) -> bool {
+        self.log.index_bytes() > self.options.memory.bytes(Budget::LogIndex)
+    }
+
     /// Compares the logs with the budget. Unless the disk is full, it does not apply while a peer is down
     /// or has just returned. The memory budget of their index always applies.
     pub(super) fn log_size(&self) -> LogSize {
-        if self.log.index_bytes() > self.options.memory.bytes(Budget::LogIndex) {
+        if self.is_log_index_over_budget() {
             return LogSize::OverBudget;
         }
         let budget = self.log_budget_bytes();
@@ -67,8 +71,8 @@ impl Inner {
         }
     }
 
-    /// Purges a range's log if it is due. `snapshot` is the index of its last snapshot, and is updated.
-    pub(super) async fn compact_log(&self, group: &Group, snapshot: &mut u64, size: LogSize) {
+    /// Purges a range's log if it is due. `compacted_at` is its flushed index at the last compaction, and is updated.
+    pub(super) async fn compact_log(&self, group: &Group, compacted_at: &mut u64, size: LogSize) {
         let durable = if is_planted(Bug::PurgeBeforeFlush) {
             group.applied().index
         } else {
@@ -84,35 +88,39 @@ impl Inner {
             probe!("raft: log halved to fit its budget");
             self.options.retained_bytes.min(flushed_bytes / 2)
         } else if flushed_bytes >= self.options.purge_bytes
-            || durable >= snapshot.saturating_add(self.options.purge_entries)
+            || durable >= compacted_at.saturating_add(self.options.purge_entries)
         {
             self.options.retained_bytes
         } else {
             return;
         };
+        let by_count = durable.saturating_sub(self.options.retained_entries);
+        let by_bytes = log.first_within(durable, retained_bytes).saturating_sub(1);
+        let mut needed = self.lowest_needed_index(group, &log, durable, must_halve);
+        if self.is_log_index_over_budget() {
+            needed = needed.max(by_count);
+        }
+        let upto = by_count.max(by_bytes).min(needed);
+        // openraft purges only what its last snapshot covers. A later call purges the rest, once the next one is built.
         let trigger = group.raft.trigger();
-        if durable > *snapshot && trigger.snapshot().await.is_err() {
+        if upto <= snapshot_index(group) {
+            *compacted_at = durable;
+        } else if trigger.snapshot().await.is_err() {
             return;
         }
-        *snapshot = durable;
-        // Purge up to the last snapshot, minus the entries retained for lagging followers.
-        let kept = self.options.retained_entries;
-        let first = log.first_within(durable, retained_bytes);
-        let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
-        let upto = upto.min(self.lowest_needed_index(group, &log, durable, must_halve));
         if let Err(error) = trigger.purge_log(upto).await {
             tracing::debug!(range = %group.range, %error, "failed to purge log");
         }
     }
 
     /// The index after which live followers need the log, within the limit for lagging ones. A follower beyond that limit
-    /// gets a snapshot, and then needs all entries since. Those are kept too, unless space is short.
+    /// gets a snapshot, and then needs all entries since. Those are kept too, unless the log must be halved.
     fn lowest_needed_index(
         &self,
         group: &Group,
         log: &GroupLog,
         durable: u64,
-        is_short: bool,
+        must_halve: bool,
     ) -> u64 {
         let oldest_retained =
             log.first_within(durable, self.options.retained_bytes * LAGGING_RETENTION_FACTOR);
@@ -121,9 +129,14 @@ impl Inner {
         let followers = metrics.replication.iter().flatten();
         let live = followers.filter(|(id, _)| self.peers.is_alive(node_of(**id)));
         let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
-        let needed = matched.filter(|upto| *upto >= oldest_retained || !is_short);
+        let needed = matched.filter(|upto| *upto >= oldest_retained || !must_halve);
         needed.map(|upto| upto.max(oldest_retained.saturating_sub(1))).min().unwrap_or(u64::MAX)
     }
+}
+
+/// The last index that the range's snapshot covers, or 0.
+fn snapshot_index(group: &Group) -> u64 {
+    group.raft.metrics().borrow_watched().snapshot.as_ref().map_or(0, |id| id.index)
 }
 
 /// Whether this replica leads a follower or learner that may need a snapshot. A transfer takes long, and the

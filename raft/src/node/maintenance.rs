@@ -47,7 +47,8 @@ struct GroupActivity {
     use_count: u64,
     applied: u64,
     since: Instant,
-    snapshot: u64,
+    /// The flushed index at the last log compaction.
+    compacted_at: u64,
     /// The quiesce message sent in the last round, to be repeated once.
     quiesce: Option<wire::Quiesce>,
     pauses: WritePauses,
@@ -184,14 +185,14 @@ impl Inner {
             use_count,
             applied,
             since: Instant::now(),
-            snapshot: 0,
+            compacted_at: 0,
             quiesce: None,
             pauses: WritePauses::default(),
         };
         let known = activity.entry(group.range).or_insert_with(fresh);
         if known.use_count != use_count || known.applied != applied {
             *known = GroupActivity {
-                snapshot: known.snapshot,
+                compacted_at: known.compacted_at,
                 pauses: std::mem::take(&mut known.pauses),
                 ..fresh()
             };
@@ -205,7 +206,7 @@ impl Inner {
             group.flush().await;
         }
         if !self.rebalancer.is_log_held(group) {
-            self.compact_log(group, &mut known.snapshot, log_size).await;
+            self.compact_log(group, &mut known.compacted_at, log_size).await;
         }
         group.shared.feed.free_if_unused(Instant::now());
         // Track pauses on followers too: any of them may be the leader when the floor advances.

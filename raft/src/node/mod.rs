@@ -354,7 +354,8 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         election_timeout_max: options.election_max_ms,
         // Maintenance triggers each group's snapshots, based on log position and size.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: options.retained_entries,
+        // It also triggers each purge, because openraft's own would ignore what followers need.
+        max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: LAG_ENTRIES_MAX,
         max_payload_entries: Batch::Append.size(APPEND_ENTRIES_MAX) as u64,
         state_machine_channel_size: Some(UNAPPLIED_COMMITS_MAX),

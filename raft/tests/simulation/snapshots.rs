@@ -156,7 +156,7 @@ fn a_replica_that_receives_a_snapshot_does_not_report_a_stalled_range() {
     run_all(1, &Settings::default(), slow_transfer);
 }
 
-/// More bytes arrive during each transfer than the leader retains for a follower that is down.
+/// More bytes or entries arrive during each transfer than the leader retains for a follower that is down.
 async fn writes_during_transfer(world: SharedWorld) {
     let leader = world.await_leader().await;
     let lagging = (leader + 1) % 3;
@@ -181,7 +181,9 @@ fn a_follower_continues_from_the_log_after_a_slow_snapshot() {
         kept_bytes: 300_000,
         ..Settings::default()
     };
-    run_all(1, &settings, writes_during_transfer);
+    for settings in [settings, Settings::default()] {
+        run_all(1, &settings, writes_during_transfer);
+    }
 }
 
 async fn slow_entry(world: SharedWorld) {
