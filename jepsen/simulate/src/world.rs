@@ -537,6 +537,8 @@ impl World {
                 self.trace.update_names(|names| {
                     names.disks.insert(disk, node_id(at).0);
                 });
+                // The node can replace the outdated catalog from its disk before the next sample.
+                self.sample_conditions();
             }
             Err(_) if self.disk(at).is_powered_off() => {}
             Err(problem) if self.is_corrupt(at) => {

@@ -101,6 +101,27 @@ fn a_corrected_clock_justifies_errors_until_its_node_is_heard() {
 }
 
 #[test]
+fn a_split_justifies_errors_until_a_restarted_node_learns_of_it() {
+    let found = violations(async |world, put| {
+        let catalog = world.newest_catalog();
+        let replicas = &catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas;
+        let replicas = Vec::from_iter(replicas.iter().copied().map(node_index));
+        let restarted = world.others(&replicas)[0];
+        world.kill(restarted);
+        let process = world.process(replicas[0]).unwrap();
+        world.request_split(process, DEFAULT_KEYSPACE, "m".into()).await;
+        sleep(RECOVERY_TIME * 3).await;
+        world.restart(restarted).await;
+        sleep(RECOVERY_TIME / 2).await;
+        refuse(world, restarted, &put, Reason::RangeMoved);
+        assert_eq!(world.violations(), [""; 0]);
+        sleep(RECOVERY_TIME * 2).await;
+        refuse(world, restarted, &put, Reason::RangeMoved);
+    });
+    assert_eq!(found, ["unjustified RANGE_MOVED"]);
+}
+
+#[test]
 fn a_partition_does_not_justify_refusing_a_stale_read_at_a_filled_replica() {
     let found = violations(async |world, _| {
         let catalog = world.newest_catalog();
