@@ -9,9 +9,10 @@
 //! - the order of leases in LeaseLeases, and of keys in TimeToLive;
 //! - how watch events are batched into responses, and the order of events within one revision.
 //!
-//! Watches and serializable ranges read a node's local state, so each is preceded by a linearizable
-//! read on the same node. One watch covers all keys of a sequence from start to end. It is drained
-//! before each compaction, because etcd would still deliver the events while Quorate might lag.
+//! Watches, serializable ranges and transactions of such ranges read a node's local state, so each is
+//! preceded by a linearizable read on the same node. One watch covers all keys of a sequence from start
+//! to end. It is drained before each compaction, because etcd would still deliver the events while
+//! Quorate might lag.
 
 use std::time::Instant;
 

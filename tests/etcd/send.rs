@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use quorate_proto::etcd::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use quorate_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcd::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader, TxnResponse, WatchCancelRequest,
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, ResponseHeader, TxnRequest, TxnResponse,
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
@@ -69,6 +70,14 @@ fn mask_inner(txn: &mut TxnResponse) {
             None => 0,
         };
     }
+}
+
+/// Whether a transaction has operations, and all of them are serializable ranges.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure).peekable();
+    operations.peek().is_some()
+        && operations
+            .all(|it| matches!(&it.request, Some(Request::RequestRange(it)) if it.serializable))
 }
 
 fn to_outcome<T: Debug>(
@@ -130,10 +139,15 @@ impl Store {
             Operation::Delete(delete) => {
                 to_outcome(kv.delete_range(delete).await, |a| mask(&mut a.header))
             }
-            Operation::Txn(txn) => to_outcome(kv.txn(txn).await, |a| {
-                mask_inner(a);
-                mask(&mut a.header)
-            }),
+            Operation::Txn(txn) => {
+                if is_serializable(&txn) {
+                    self.read_barrier().await;
+                }
+                to_outcome(kv.txn(txn).await, |a| {
+                    mask_inner(a);
+                    mask(&mut a.header)
+                })
+            }
             Operation::Compact { revision, physical } => {
                 let request = CompactionRequest { revision, physical };
                 to_outcome(kv.compact(request).await, |a| mask(&mut a.header))
