@@ -305,7 +305,7 @@ pub trait CommittedState: Send + Sync {
         key: &[u8],
     ) -> Result<Option<(KeyState, u64)>, EventualError>;
 
-    /// A page of committed keys, in order, with the log's base from before the scan. `None` if this node has
+    /// A page of committed keys, with the log's base from before the scan. `None` if this node has
     /// no replica of the range's log.
     ///
     /// # Errors
@@ -489,7 +489,8 @@ pub struct TailPage {
 /// A page of committed keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The encoded keys, in scan order.
+    /// The encoded keys, in no order. They include each deleted key whose dots `base` does not cover. Some may lie
+    /// past `resume`.
     pub keys: Vec<Bytes>,
     /// The base of the log's clock from before the keys were read. It applies to every key.
     pub base: Dots,

@@ -1,8 +1,8 @@
 //! Scans of a `mixed` range's view: the committed state joined with the overlay rows, key by key.
 //!
 //! Rows are read first, because a row that is trimmed meanwhile is in the committed state, which is read
-//! afterwards. A key in neither page is judged by the log's base from before both reads; the overlay's clock
-//! says nothing about keys without a row.
+//! afterwards. A key in neither page is judged by the log's base from before its keys were read; the
+//! overlay's clock says nothing about keys without a row.
 
 use std::collections::BTreeSet;
 
@@ -102,9 +102,6 @@ impl Replica {
             bytes_max,
             keys_only: false,
         };
-        // Read the base before both pages, so that it does not run ahead of them.
-        let empty_request = request(start.clone(), start.clone());
-        let before = committed_state.keys(self.range, &empty_request)?.unwrap_or_default();
         let (first, records_end) = self.rows.records_from(start);
         let last = if end.is_empty() { records_end } else { self.rows.record(end) };
         let rows = self.table.scan(&request(first, last))?;
@@ -131,6 +128,6 @@ impl Replica {
         if reverse {
             states.reverse();
         }
-        Ok(ViewPage { states, base: before.base, resume, tentative })
+        Ok(ViewPage { states, base: committed.base, resume, tentative })
     }
 }

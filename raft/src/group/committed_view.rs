@@ -9,7 +9,7 @@ use quorate_cluster::replica_ids::generation_of;
 use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::Revision;
 use quorate_types::causal::{Actor, Dot, Dots, KeyState};
-use quorate_types::{LeaseId, RequestId, Timestamp};
+use quorate_types::{KeyInterval, LeaseId, RequestId, Timestamp};
 
 use crate::group::Group;
 use crate::machine::{Applied, ApplyOutcome, live_values};
@@ -21,6 +21,25 @@ pub struct CommittedView {
     pub state: KeyState,
     /// The state reflects at least this log index.
     pub index: u64,
+}
+
+/// Takes ascending `keys` in the request's direction and within its limits. Also returns the key at which to resume.
+fn take_page<'a>(
+    mut keys: impl DoubleEndedIterator<Item = &'a Bytes>,
+    request: &ScanRequest,
+) -> (Vec<Bytes>, Option<Bytes>) {
+    let (mut page, mut bytes) = (Vec::<Bytes>::new(), 0);
+    while let Some(key) = if request.reverse { keys.next_back() } else { keys.next() } {
+        if let Some(last) = page.last()
+            && (page.len() >= request.rows_max || bytes >= request.bytes_max)
+        {
+            let resume = if request.reverse { last } else { key }.clone();
+            return (page, Some(resume));
+        }
+        bytes += key.len();
+        page.push(key.clone());
+    }
+    (page, None)
 }
 
 impl Group {
@@ -107,8 +126,9 @@ impl Group {
         }
     }
 
-    /// Returns a page of committed keys in scan order, the dots that the log had seen for every key before
-    /// the scan, and the key at which to resume.
+    /// Returns a page of committed keys, the dots that the log had seen for every key before the scan, and the key
+    /// at which to resume. The page includes each deleted key whose dots those do not cover. Its keys are in no
+    /// order, and some may lie past the key at which to resume.
     ///
     /// # Errors
     /// [`EngineError`] if the stored data cannot be read.
@@ -116,13 +136,24 @@ impl Group {
         &self,
         request: &ScanRequest,
     ) -> Result<(Vec<Bytes>, Dots, Option<Bytes>), EngineError> {
-        let base = {
+        let (start, end) = self.shared.table.interval();
+        let interval = KeyInterval::new(request.start.clone(), request.end.clone())
+            .intersect(&KeyInterval::new(start, end));
+        let (base, (mut keys, resume)) = {
             let machine = self.shared.machine.lock();
-            machine.causal().base(machine.last_revision())
+            let causal = machine.causal();
+            (
+                causal.base(machine.last_revision()),
+                take_page(causal.beyond_keys_in(&interval), request),
+            )
         };
-        let page = self.shared.table.scan(request)?;
-        let keys = page.rows.into_iter().map(|(key, _)| key);
-        Ok((keys.collect(), base, page.resume))
+        let mut request = request.clone();
+        if let Some(resume) = &resume {
+            *(if request.reverse { &mut request.start } else { &mut request.end }) = resume.clone();
+        }
+        let page = self.shared.table.scan(&request)?;
+        keys.extend(page.rows.into_iter().map(|(key, _)| key));
+        Ok((keys, base, page.resume.or(resume)))
     }
 
     /// Returns all dots that the log has absorbed, including retired incarnations, and the applied index at

@@ -8,6 +8,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -20,6 +21,7 @@ use super::{
     join_key,
 };
 use crate::ids::Author;
+use crate::key::KeyInterval;
 use crate::time::{Revision, Timestamp};
 
 const STORED_VERSION: u8 = 1;
@@ -192,6 +194,16 @@ impl CommittedState {
     /// The dots of a key that the base does not cover. Usually `None`.
     pub fn beyond(&self, key: &[u8]) -> Option<&Dots> {
         self.beyond.get(key)
+    }
+
+    /// The keys in `interval` that have dots beyond the base, in ascending order. Deleted keys are among them.
+    pub fn beyond_keys_in(
+        &self,
+        interval: &KeyInterval,
+    ) -> impl DoubleEndedIterator<Item = &Bytes> {
+        let KeyInterval { start, end } = interval;
+        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.max(start)) };
+        self.beyond.range::<Bytes, _>((Bound::Included(start), end)).map(|(key, _)| key)
     }
 
     /// The number of keys with dots beyond the base.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_types::Reason;
 
-use super::log_first::{QUORUM, STRICT, is_append, write_around_the_leader};
+use super::log_first::{QUORUM, STRICT, is_append, is_eventual, write_around_the_leader};
 use super::*;
 use crate::requests::{Causal, NEW_SESSION};
 
@@ -163,4 +163,39 @@ fn a_local_quorum_of_the_same_replicas_sees_a_quorum_write() {
         let found = keyspace.read(keyspace.followers[0], "k", "eventual:local_quorum").await;
         assert_eq!(found, ["v"]);
     });
+}
+
+/// The log lacks an earlier write of the same coordinator, so its base does not cover the deleted value.
+#[test]
+fn a_quorum_scan_omits_a_deleted_key_that_a_lagging_primary_still_has() {
+    // The scan asks only one of the followers.
+    for (follower, reverse) in [(0, false), (0, true), (1, false), (1, true)] {
+        with_keyspace("siblings", async |keyspace| {
+            let (world, name) = (keyspace.world, &keyspace.name);
+            let (leader, lagging) = (keyspace.leader, keyspace.followers[follower]);
+            world.network.lose_matching(node_id(leader), is_eventual, SETTLE);
+            for key in ["k0", "k1", "k2", "k3", "k4"] {
+                keyspace.write(lagging, key, put("v"), "eventual:quorum,strict@60").await;
+            }
+            world.network.lose_matching(node_id(lagging), is_append, SETTLE);
+            for key in ["k1", "k2", "k3"] {
+                let got = world.call(lagging, keyspace.get_request(key, "eventual:one")).await;
+                let context = got.receipt.unwrap().context;
+                let delete = requests::delete(name, key).at(LINEARIZABLE).with_context(context);
+                world.call(leader, delete).await;
+            }
+            let mut scan =
+                v1::ScanRequest { reverse, limit: 2, ..requests::scan(name, "k").at(QUORUM) };
+            let mut keys = Vec::new();
+            loop {
+                let page = world.call(leader, scan.clone()).await;
+                keys.extend(page.entries.iter().map(|it| text(&it.key)));
+                scan.page_token = page.next_page_token;
+                if scan.page_token.is_empty() {
+                    break;
+                }
+            }
+            assert_eq!(keys, if reverse { ["k4", "k0"] } else { ["k0", "k4"] });
+        });
+    }
 }

@@ -54,7 +54,7 @@ pub(super) fn is_append(body: &quorate_proto::internal::envelope::Body) -> bool 
     matches!(body, quorate_proto::internal::envelope::Body::Append(_))
 }
 
-fn is_eventual(body: &quorate_proto::internal::envelope::Body) -> bool {
+pub(super) fn is_eventual(body: &quorate_proto::internal::envelope::Body) -> bool {
     matches!(body, quorate_proto::internal::envelope::Body::Eventual(_))
 }
 
