@@ -51,7 +51,7 @@ use quorate_cluster::distances::Distances;
 use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::{Calls, ENTRY_MAX_BYTES};
-use quorate_proto::internal::{Command, RangeOptions};
+use quorate_proto::internal::Command;
 use quorate_storage::engine::RangeTable;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, NodeId, RangeId, Revision, probe};
@@ -218,8 +218,7 @@ pub struct Group {
     pub(crate) is_addition_applied: AtomicBool,
     /// The leader's commit index when this replica was still empty; see [`Group::is_filling`].
     pub(crate) fill_index: AtomicU64,
-    /// The range's options according to the catalog, if writes depend on them; see `required_options`.
-    pub(crate) required_options: Mutex<Option<Box<RangeOptions>>>,
+    pub(crate) required_options: Mutex<required_options::RequiredOptions>,
     /// Where the leader's requests come from.
     pub(crate) request_origins: RequestOrigins,
     /// Snapshots that this replica sends on the leader's behalf.

@@ -160,7 +160,10 @@ impl Drop for QuotaClaim<'_> {
 impl Group {
     /// Whether the range's keyspace has a quota.
     pub fn has_quotas(&self) -> bool {
-        self.required_options.lock().as_deref().is_some_and(super::required_options::has_quotas)
+        self.lock_required_options()
+            .options
+            .as_deref()
+            .is_some_and(super::required_options::has_quotas)
     }
 
     /// The sizes of the keys that a command would write now.
@@ -187,8 +190,9 @@ impl Group {
 
     /// The limits of the keyspace's quotas whose encoded prefixes match `filter`.
     pub fn quota_limits(&self, filter: impl Fn(&Bytes) -> bool) -> Vec<QuotaLimit> {
-        let options = self.required_options.lock();
-        let Some(options) = options.as_deref().filter(|it| super::required_options::has_quotas(it))
+        let required = self.lock_required_options();
+        let Some(options) =
+            required.options.as_deref().filter(|it| super::required_options::has_quotas(it))
         else {
             return Vec::new();
         };
@@ -245,7 +249,7 @@ impl Group {
                 query.limits.iter().map(|limit| claims.usage(limit, query.revokes)).collect();
             (usages, (claims.abandoned > claims.settled).then_some(claims.abandoned))
         };
-        let options = self.required_options.lock().clone();
+        let options = self.lock_required_options().options.clone();
         // This entry follows the abandoned writes, and makes a new range count its usage.
         if let Some(options) =
             options.filter(|_| unsettled.is_some() || self.missing_options().is_some())

@@ -3,20 +3,34 @@
 //! A periodic task of the leader proposes the range's options. Until it runs, a new leader would accept unlimited
 //! writes, and a new range would evaluate keys without their policy.
 
+use std::ops::DerefMut;
+use std::sync::Arc;
+
+use quorate_cluster::catalog::CatalogView;
 use quorate_proto::internal::{Command, RangeOptions, command};
+use tokio::sync::watch;
 
 use crate::consensus::types::CommandBytes;
 use crate::group::Group;
+use crate::node::reconcile::range_options;
+
+/// The options that a range's writes depend on, according to this node's current catalog.
+pub(crate) struct RequiredOptions {
+    catalog: watch::Receiver<Arc<CatalogView>>,
+    /// `None` if there is no quota, and the range has its conflict policy, which never changes once it is set.
+    pub(super) options: Option<Box<RangeOptions>>,
+}
+
+impl RequiredOptions {
+    pub(crate) fn new(mut catalog: watch::Receiver<Arc<CatalogView>>) -> Self {
+        catalog.mark_changed();
+        Self { catalog, options: None }
+    }
+}
 
 /// Whether the options contain a quota.
 pub(crate) fn has_quotas(options: &RangeOptions) -> bool {
     options.quota > 0 || !options.prefixes.is_empty()
-}
-
-/// The catalog's options, boxed, if a write must check that they are applied. `applied` is the conflict policy in the
-/// range's own options, which never changes once it is set.
-pub(crate) fn if_required(wanted: &RangeOptions, applied: &str) -> Option<Box<RangeOptions>> {
-    (has_quotas(wanted) || lacks_policy(wanted, applied)).then(|| Box::new(wanted.clone()))
 }
 
 fn lacks_policy(wanted: &RangeOptions, applied: &str) -> bool {
@@ -24,9 +38,24 @@ fn lacks_policy(wanted: &RangeOptions, applied: &str) -> bool {
 }
 
 impl Group {
+    /// Locks the required options, and recomputes them if the catalog has changed. The node accepts a request by the same
+    /// catalog, so a background task would update them too late.
+    pub(super) fn lock_required_options(&self) -> impl DerefMut<Target = RequiredOptions> {
+        let mut required = self.required_options.lock();
+        if required.catalog.has_changed().unwrap_or(false) {
+            let view = required.catalog.borrow_and_update().clone();
+            if let Some((keyspace, _)) = view.range(self.range) {
+                let wanted = range_options(&self.clock, &view, keyspace);
+                let is_required = has_quotas(&wanted) || !wanted.conflict.is_empty();
+                required.options = is_required.then(|| Box::new(wanted));
+            }
+        }
+        required
+    }
+
     /// The command that sets the catalog's options, if this replica lacks one that writes depend on.
     pub(super) fn missing_options(&self) -> Option<CommandBytes> {
-        let mut required = self.required_options.lock();
+        let required = &mut self.lock_required_options().options;
         let wanted = required.as_deref()?;
         let machine = self.shared.machine.lock();
         let applied = machine.options();

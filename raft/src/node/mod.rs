@@ -86,6 +86,7 @@ use crate::group::proposals::Proposals;
 use crate::group::read_index::{Member, ReadRounds};
 use crate::group::read_lease::ReadLeaseState;
 use crate::group::rebalance_state::{RequestOrigins, SizeEstimate, SplitState};
+use crate::group::required_options::RequiredOptions;
 use crate::group::reservations::ReservationQueue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
@@ -723,9 +724,7 @@ impl Inner {
             gate: WriteGate::default(),
             is_addition_applied: AtomicBool::new(false),
             fill_index: AtomicU64::new(0),
-            required_options: Mutex::new(view.range(range).and_then(|(keyspace, _)| {
-                crate::group::required_options::if_required(&self.range_options(view, keyspace), "")
-            })),
+            required_options: Mutex::new(RequiredOptions::new(self.catalog.subscribe())),
             next_to_close: Mutex::default(),
             confirmed_at: Mutex::default(),
             request_origins: RequestOrigins::default(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_cluster::catalog::{self, CatalogView, KeyspaceView};
 use quorate_cluster::moves::MOVES_VERSION;
+use quorate_cluster::node_clock::NodeClock;
 use quorate_cluster::version::KEY_EVALUATION_VERSION;
 use quorate_cluster::version::{
     ClusterVersion, ENGINE_FORMAT_2_VERSION, HISTORY_QUOTAS_VERSION, set_bootstrap_version,
@@ -20,7 +21,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::group::required_options::if_required;
 use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 use crate::node::catalog_updater::UPDATE_ATTEMPT_TIMEOUT;
 use crate::node::lost_ranges::history_start_command;
@@ -261,31 +261,6 @@ impl Inner {
         }
     }
 
-    /// The options that the ranges of a keyspace should have.
-    pub(crate) fn range_options(
-        &self,
-        view: &CatalogView,
-        keyspace: &KeyspaceView,
-    ) -> RangeOptions {
-        let window = view.wire().settings.get(SETTING_WINDOW).and_then(|w| w.parse().ok());
-        let is_kept = view.retained_from(keyspace, self.clock.expiry_clock()).is_some();
-        let history = keyspace.options.history.as_micros().max(is_kept.into());
-        let mut options = RangeOptions {
-            history: u64::try_from(history).unwrap_or(u64::MAX),
-            window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-            expires_with_winner: view.expiry_rule(keyspace.options.conflict).with_winner,
-            ..RangeOptions::default()
-        };
-        if view.cluster_version() >= KEY_EVALUATION_VERSION && keyspace.options.api != Api::Etcd {
-            options.conflict = keyspace.options.conflict.to_string();
-        }
-        if !view.is_merging_for_quota(keyspace) {
-            options.quota = range_quota(view, keyspace);
-            options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
-        }
-        options
-    }
-
     /// Advances the other ranges of a keyspace that has had a recovery. Until then, no watch could start from their
     /// revisions.
     async fn advance_to_history_start(&self, view: &CatalogView) {
@@ -306,13 +281,12 @@ impl Inner {
     /// the log, so it takes effect at the same index on all replicas.
     async fn apply_options(&self, view: &CatalogView) {
         for keyspace in view.keyspaces() {
-            let wanted = self.range_options(view, keyspace);
+            let wanted = range_options(&self.clock, view, keyspace);
             for range in &keyspace.ranges {
                 let Some(group) = self.groups.get(range.id) else {
                     continue;
                 };
                 let applied = group.shared.machine.lock().options().clone();
-                *group.required_options.lock() = if_required(&wanted, &applied.conflict);
                 if !group.is_leader() || applied == wanted {
                     continue;
                 }
@@ -325,6 +299,31 @@ impl Inner {
             }
         }
     }
+}
+
+/// The options that the ranges of a keyspace should have.
+pub(crate) fn range_options(
+    clock: &NodeClock,
+    view: &CatalogView,
+    keyspace: &KeyspaceView,
+) -> RangeOptions {
+    let window = view.wire().settings.get(SETTING_WINDOW).and_then(|w| w.parse().ok());
+    let is_kept = view.retained_from(keyspace, clock.expiry_clock()).is_some();
+    let history = keyspace.options.history.as_micros().max(is_kept.into());
+    let mut options = RangeOptions {
+        history: u64::try_from(history).unwrap_or(u64::MAX),
+        window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
+        expires_with_winner: view.expiry_rule(keyspace.options.conflict).with_winner,
+        ..RangeOptions::default()
+    };
+    if view.cluster_version() >= KEY_EVALUATION_VERSION && keyspace.options.api != Api::Etcd {
+        options.conflict = keyspace.options.conflict.to_string();
+    }
+    if !view.is_merging_for_quota(keyspace) {
+        options.quota = range_quota(view, keyspace);
+        options.prefixes = range_prefix_limits(keyspace, view.cluster_version());
+    }
+    options
 }
 
 /// Each range gets the whole quota if the ranges share it, and otherwise an equal part.
