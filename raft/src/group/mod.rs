@@ -23,6 +23,7 @@ pub(crate) mod membership;
 pub(crate) mod overdue_values;
 pub(crate) mod proposals;
 pub(crate) mod quota_claims;
+pub(crate) mod range_options;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;

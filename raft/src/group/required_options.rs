@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::consensus::types::CommandBytes;
 use crate::group::Group;
-use crate::node::reconcile::range_options;
+use crate::group::range_options::range_options;
 
 /// The options that a range's writes depend on, according to this node's current catalog.
 pub(crate) struct RequiredOptions {
