@@ -299,10 +299,13 @@ impl Store<'_> {
         let (profile, revision, time) =
             (&self.record.profile, call.revision, self.time_of(call.revision));
         // One entry may apply several operations of a batch. Another range may absorb a write at the same revision.
+        // If the batch had no response, the revision of its deletes is unknown.
+        let is_in_entry = |other: &Call| {
+            other.revision == revision || other.is_logged && other.start == call.start
+        };
         let is_written = |key: &String| {
             let mut changes = self.writes.get(key.as_str()).into_iter().flat_map(|it| &it.changes);
-            self.at(key, revision).revision == revision
-                && changes.any(|it| it.call.revision == revision)
+            self.at(key, revision).revision == revision && changes.any(|it| is_in_entry(it.call))
         };
         let changed = self.log.keys().filter(|key| is_written(key));
         let written = |revision, time| -> u64 {
