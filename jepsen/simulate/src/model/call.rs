@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, typed_value::Value};
+use quorate_types::RequestId;
 
 /// Identifies a value, an element or an increment of one key. Increments count down from -1.
 pub(super) type Id = i64;
@@ -154,6 +155,8 @@ pub(super) enum Served {
 pub(super) struct Call {
     /// The operation, level, node and receipt, for reports.
     pub(super) text: String,
+    /// Identifies its request. The operations of a batch are separate calls with the same ID.
+    pub(super) request: RequestId,
     pub(super) start: u64,
     pub(super) end: u64,
     pub(super) session: Option<u64>,

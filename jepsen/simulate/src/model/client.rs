@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::SESSION_BEGIN;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{Mode, Reason};
+use quorate_types::{ClientId, Mode, Reason, RequestId};
 use quorate_workloads::Random;
 use tokio::time::{Instant, sleep};
 
@@ -158,7 +158,10 @@ impl Generator {
             Request::Delete(ref it) if it.prefix => false,
             _ => is_logged || self.is_upgraded(),
         };
+        self.sequence += 1;
+        let client = FIRST_CLIENT + self.number;
         let mut call = Call {
+            request: RequestId { client: ClientId(client), sequence: self.sequence },
             start: model.now(),
             session: (!requested.session_token.is_empty()).then_some(self.session.0),
             is_fenced: requested.fence,
@@ -169,13 +172,12 @@ impl Generator {
             ..Call::default()
         };
         let healthy_since = model.healthy_since();
-        self.sequence += 1;
         let mut attempts = 0;
         let mut at;
         let result = loop {
             if let Some(id) = request.request_id_mut() {
                 *id = Some(v1::RequestId {
-                    client: FIRST_CLIENT + self.number,
+                    client,
                     sequence: self.sequence,
                     first_tried: call.start,
                     retry_age_us: Some(model.now() - call.start),

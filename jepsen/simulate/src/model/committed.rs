@@ -300,9 +300,8 @@ impl Store<'_> {
             (&self.record.profile, call.revision, self.time_of(call.revision));
         // One entry may apply several operations of a batch. Another range may absorb a write at the same revision.
         // If the batch had no response, the revision of its deletes is unknown.
-        let is_in_entry = |other: &Call| {
-            other.revision == revision || other.is_logged && other.start == call.start
-        };
+        let is_in_entry =
+            |other: &Call| other.revision == revision || other.request == call.request;
         let is_written = |key: &String| {
             let mut changes = self.writes.get(key.as_str()).into_iter().flat_map(|it| &it.changes);
             self.at(key, revision).revision == revision && changes.any(|it| is_in_entry(it.call))
