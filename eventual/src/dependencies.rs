@@ -121,7 +121,7 @@ pub struct RangePlacement {
     pub keys: KeyInterval,
     /// Its primaries and stand-ins.
     pub holders: Holders,
-    /// Its initial primaries, which need no filling. One that is leaving counts until it has handed off its data.
+    /// Its initial primaries, which need no filling. One of the [`RangePlacement::predecessors`] still counts.
     pub initial_primaries: Vec<NodeId>,
     /// The node to which a replica is being moved.
     pub incoming: Option<NodeId>,
@@ -161,6 +161,8 @@ pub struct QuorumChange {
     pub filling: Option<NodeId>,
     /// Whether `filling` is an additional primary, and not the replacement of a dead one.
     pub is_growing: bool,
+    /// The one of `absent` that `filling` replaces. If it returns, it has what a leaving primary would have.
+    pub replaced: Option<NodeId>,
     /// Whether any change of the primaries, or its fill or handoff, is in progress.
     pub is_pending: bool,
     /// Former primaries that died before their handoff. They perform it when they return.
@@ -173,6 +175,16 @@ impl RangePlacement {
     /// Whether a node has left the range, and the catalog has not recorded its handoff.
     pub(crate) fn owes_handoff(&self, node: NodeId) -> bool {
         self.leaving.contains(&node) || self.change.absent.contains(&node)
+    }
+
+    /// The former primaries that a new one may fill from, and that stay filled until it is.
+    pub(crate) fn predecessors(&self) -> impl Iterator<Item = &NodeId> {
+        self.leaving.iter().chain(&self.change.replaced)
+    }
+
+    /// Whether a node is one of the [`RangePlacement::predecessors`].
+    pub(crate) fn is_predecessor(&self, node: NodeId) -> bool {
+        self.predecessors().any(|it| *it == node)
     }
 
     /// Whether a level overlaps `linearizable`: it needs a majority of the primaries, in any region.

@@ -63,6 +63,7 @@ static NO_MOVES: wire::RangeMoves = wire::RangeMoves {
     filling: 0,
     is_growing: false,
     absent: Vec::new(),
+    replaced: 0,
 };
 
 /// Why a catalog cannot be used or changed.

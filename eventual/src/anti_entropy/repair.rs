@@ -144,8 +144,8 @@ impl Repairer {
                 if has_log && !replica.is_absorption_stalled(grace) {
                     continue;
                 }
-                let leaving = placement.leaving.iter().filter(|_| !replica.is_filled());
-                for node in primaries.iter().chain(leaving) {
+                let predecessors = placement.predecessors().filter(|_| !replica.is_filled());
+                for node in primaries.iter().chain(predecessors) {
                     if *node != self.host.node && (has_log || self.is_due(&replica, *node)) {
                         self.compare(&replica, *node).await;
                     }

@@ -5,7 +5,8 @@
 //! replica stays until all current primaries serve.
 //!
 //! A primary that is added, or that replaces a dead one, compares with all live primaries, after each has learned
-//! of it, unless it makes their number even. The dead node hands off its data when it returns.
+//! of it, unless it makes their number even. The dead node hands off its data when it returns. If its replacement is
+//! not filled by then, it takes the part of a leaving primary, except that the fill does not wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,10 +33,14 @@ pub(super) struct MoveState {
 
 #[derive(Debug, Default)]
 struct FillSources {
-    /// The other current and former primaries.
+    /// The range's generation, in which all comparisons began.
+    generation: u32,
+    /// The other current and leaving primaries.
     others: BTreeSet<NodeId>,
     /// Those with which all keys were compared, and whether each was filled.
     compared: BTreeMap<NodeId, bool>,
+    /// Whether all keys were compared with the replaced primary, which was filled and knew that it had left.
+    has_replaced: bool,
 }
 
 impl FillSources {
@@ -49,7 +54,8 @@ impl FillSources {
         if !leaving.iter().all(|node| self.compared.contains_key(node)) {
             return false;
         }
-        let filled = self.compared.values().filter(|filled| **filled).count();
+        let filled = self.compared.values().filter(|filled| **filled).count()
+            + usize::from(self.has_replaced);
         let majority = replicas / 2 + 1;
         let intersects_every_majority = filled + majority > replicas;
         intersects_every_majority || filled > 0 && self.compared.len() == self.others.len()
@@ -101,11 +107,17 @@ impl Repairer {
         let others: BTreeSet<NodeId> =
             others.copied().filter(|node| *node != self.host.node).collect();
         // A former primary acknowledges writes until it learns that it has left.
-        let is_usable = !placement.leaving.contains(&peer.node) || peer.has_left;
+        let is_usable = !placement.is_predecessor(peer.node) || peer.has_left;
+        let is_added = change.filling == Some(self.host.node);
         let mut all = self.move_state.sources.lock();
         let sources = all.entry(range).or_default();
-        if sources.others != others {
-            *sources = FillSources { others, ..FillSources::default() };
+        if sources.others != others || sources.generation != change.generation {
+            *sources =
+                FillSources { generation: change.generation, others, ..FillSources::default() };
+        }
+        if is_usable && is_added && change.replaced == Some(peer.node) && peer.is_filled {
+            probe!("move: replacement compared with the returned primary");
+            sources.has_replaced = true;
         }
         if is_usable && sources.others.contains(&peer.node) {
             sources.compared.insert(peer.node, peer.is_filled);
@@ -116,13 +128,14 @@ impl Repairer {
         );
         // Release 2 could move all replicas of a `mixed` range without filling any. No other node has its writes.
         let has_all_sources = placement.has_log && sources.compared.len() == sources.others.len();
-        let is_added = change.filling == Some(self.host.node);
         let mut live = sources.others.iter().filter(|node| !change.dead.contains(node));
         // A majority of an even number contains a majority of the others, so it overlaps all earlier ones. It also
         // needs the new primary as soon as another one fails.
         let grows_to_even =
             change.is_growing && placement.holders.primaries.len().is_multiple_of(2);
-        if is_added && !grows_to_even && !live.all(|node| sources.compared.contains_key(node)) {
+        // The live primaries must stop counting a dead one, unless that one knows itself that it has left.
+        let needs_all_live = is_added && !grows_to_even && !sources.has_replaced;
+        if needs_all_live && !live.all(|node| sources.compared.contains_key(node)) {
             return false;
         }
         let replicas_before =
@@ -197,7 +210,11 @@ impl Repairer {
         }
         for node in &recipients {
             let repaired = self.repair_with(replica, *node).await?;
-            if placement.leaving.contains(&self.host.node) && !repaired.peer_is_filled {
+            let is_source = placement.leaving.contains(&self.host.node)
+                || placement.change.replaced == Some(self.host.node)
+                    && placement.change.filling == Some(*node)
+                    && replica.is_filled();
+            if is_source && !repaired.peer_is_filled {
                 return Err(EventualError::Filling(range));
             }
         }
@@ -232,6 +249,7 @@ mod tests {
             let sources = FillSources {
                 others: others.iter().copied().map(NodeId).collect(),
                 compared: compared.iter().map(|(id, all)| (NodeId(*id), *all)).collect(),
+                ..FillSources::default()
             };
             sources.is_enough(replicas, &[])
         };
@@ -246,11 +264,24 @@ mod tests {
         assert!(!enough(&[1, 2], &[(1, false), (2, false)], 3));
         // A former primary that was not compared may still acknowledge writes.
         let compared_peers = BTreeMap::from([(NodeId(1), true), (NodeId(2), true)]);
-        let sources =
-            FillSources { others: [1, 2, 3].map(NodeId).into(), compared: compared_peers };
+        let sources = FillSources {
+            others: [1, 2, 3].map(NodeId).into(),
+            compared: compared_peers,
+            ..FillSources::default()
+        };
         assert!(sources.is_enough(3, &[]) && !sources.is_enough(3, &[NodeId(3)]));
         // A range with a single replica.
         assert!(enough(&[1], &[(1, true)], 1));
         assert!(!enough(&[], &[], 1));
+    }
+
+    #[test]
+    fn returned_primary_counts_as_one_source() {
+        let others = [1, 2].map(NodeId).into();
+        let mut sources = FillSources { others, has_replaced: true, ..FillSources::default() };
+        // It lacks the writes that 1 and 2 have acknowledged.
+        assert!(!sources.is_enough(3, &[]));
+        sources.compared.insert(NodeId(1), true);
+        assert!(sources.is_enough(3, &[]) && !sources.is_enough(5, &[]));
     }
 }

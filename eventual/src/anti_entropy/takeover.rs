@@ -33,7 +33,7 @@ impl Repairer {
         let Ok(placement) = self.host.placement(replica.range) else {
             return;
         };
-        for node in placement.leaving.iter().chain(&placement.holders.primaries) {
+        for node in placement.predecessors().chain(&placement.holders.primaries) {
             if *node != self.host.node && self.replicas.can_take_over(replica, &placement) {
                 probe!("move: fill hastened by a request");
                 self.compare(replica, *node).await;

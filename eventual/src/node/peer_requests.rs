@@ -86,7 +86,7 @@ impl EventualNode {
         let placement = self.parts.host.placement(range)?;
         let replica = self.parts.replicas.get(range)?;
         let primary = placement.holders.is_primary(self.parts.host.node);
-        let has_left = !primary && placement.leaving.contains(&self.parts.host.node);
+        let has_left = !primary && placement.is_predecessor(self.parts.host.node);
         self.parts.replicas.request_takeover(&replica, &placement);
         let request = request
             .request

@@ -125,12 +125,14 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                 local,
                 regions: regions.clone(),
             };
+            let replaced = Some(NodeId(range.moves.replaced)).filter(|node| *node != NO_NODE);
             let placement = RangePlacement {
                 keys: range.interval.clone(),
                 holders,
                 // An initial member that has since lost its disk must be filled like a new replica.
                 initial_primaries: (range.replicas.iter().copied())
                     .chain(range.moves.leaving.iter().copied().map(NodeId))
+                    .chain(replaced)
                     .filter(is_initial_member)
                     .collect(),
                 incoming: range
@@ -142,6 +144,7 @@ fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
                     generation: range.moves.generation,
                     filling: Some(NodeId(range.moves.filling)).filter(|node| *node != NO_NODE),
                     is_growing: range.moves.is_growing,
+                    replaced,
                     is_pending: !range.has_no_pending_move(),
                     absent: range.moves.absent.iter().copied().map(NodeId).collect(),
                     dead: catalog.dead_nodes().to_vec(),

@@ -2,6 +2,7 @@
 //! the steps itself, and asserts that they have reached the situation in question.
 
 mod lagging_nodes;
+mod rebuilds;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -9,9 +9,11 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::RangeMoves;
 use quorate_types::{Mode, NodeId, RangeId, Ring, probe};
 
-use crate::catalog::moves::{NO_NODE, keyspace_mode, with_draining};
+use crate::catalog::moves::{NO_NODE, keyspace_mode, start_generation, with_draining};
 use crate::catalog::placement::{check_drainable, ranges_on_node};
-use crate::catalog::version::{RECOVERY_VERSION, REPLICATION_VERSION, require_version};
+use crate::catalog::version::{
+    RECOVERY_VERSION, REPLICATION_VERSION, RETURNED_SOURCE_VERSION, require_version, version_of,
+};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
 /// The value of a dead node's setting if an operator has given up its data.
@@ -157,6 +159,7 @@ pub(crate) fn may_skip_fill(catalog: &wire::Catalog, moves: &RangeMoves, from: N
 
 /// Stops all ranges from waiting for the handoffs of dead nodes.
 pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
+    let records_replaced = version_of(next) >= RETURNED_SOURCE_VERSION;
     for node in dead_nodes_in(next) {
         let is_lost = is_lost(next, node);
         let ranges = next.ranges.iter_mut();
@@ -175,15 +178,19 @@ pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
                 continue;
             }
             moves.leaving.retain(|left| *left != node.0);
-            moves.brought.remove(&node.0);
             if is_eventual {
                 probe!("cluster: handoff of a dead node postponed");
                 moves.absent.push(node.0);
                 // A removal has already started a generation.
                 if let Some(added) = added {
-                    moves.generation += 1;
+                    start_generation(moves);
                     (moves.filling, moves.is_growing) = (*added, false);
+                    moves.replaced = if records_replaced { node.0 } else { NO_NODE.0 };
                 }
+            }
+            // The replica's ID shows whether it is an initial one, which needs no filling.
+            if moves.replaced != node.0 {
+                moves.brought.remove(&node.0);
             }
         }
     }

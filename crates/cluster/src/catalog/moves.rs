@@ -151,6 +151,20 @@ fn clear_handoff(moves: &mut RangeMoves, node: NodeId) {
     moves.leaving.retain(|left| *left != node.0);
     moves.absent.retain(|left| *left != node.0);
     moves.brought.remove(&node.0);
+    if moves.replaced == node.0 {
+        moves.replaced = NO_NODE.0;
+    }
+}
+
+/// Stops waiting for the fill of a range's new primary.
+pub(crate) fn clear_fill(moves: &mut RangeMoves) {
+    (moves.filling, moves.is_growing, moves.replaced) = (NO_NODE.0, false, NO_NODE.0);
+}
+
+/// Starts a range's next generation. A primary that an earlier one replaced has missed this change of the quorums.
+pub(crate) fn start_generation(moves: &mut RangeMoves) {
+    moves.generation += 1;
+    moves.replaced = NO_NODE.0;
 }
 
 /// The next catalog, which starts moving a range's replica.
@@ -271,12 +285,12 @@ pub fn with_move_ended(
         moves.leaving.push(current.from);
     }
     if moves.filling == current.from {
-        (moves.filling, moves.is_growing) = (NO_NODE.0, false);
+        clear_fill(moves);
     }
     if [current.from, current.to].contains(&NO_NODE.0)
         && mode_of(base, range).is_some_and(|mode| mode != Mode::Strong)
     {
-        moves.generation += 1;
+        start_generation(moves);
         if current.to != NO_NODE.0 {
             probe!("cluster: primary added to a range");
             (moves.filling, moves.is_growing) = (current.to, true);
@@ -356,7 +370,7 @@ pub fn with_fill_finished(
     let mut next = next_epoch(base);
     let found = range_replicas(&mut next, range).filter(|it| it.moves.filling == node.0);
     let moves = found.ok_or_else(|| refused("the node is not filling the range"))?.moves;
-    (moves.filling, moves.is_growing) = (NO_NODE.0, false);
+    clear_fill(moves);
     Ok(next)
 }
 
@@ -369,7 +383,7 @@ pub(crate) fn clear_handoffs(catalog: &mut wire::Catalog, node: NodeId) {
             clear_handoff(moves, node);
         }
         if moves.filling == node.0 {
-            (moves.filling, moves.is_growing) = (NO_NODE.0, false);
+            clear_fill(moves);
         }
     }
 }

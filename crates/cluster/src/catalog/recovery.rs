@@ -12,7 +12,7 @@ use quorate_proto::internal as wire;
 use quorate_types::{Mode, NodeId, RangeId, Revision};
 
 use crate::catalog::history_start::restart_history;
-use crate::catalog::moves::{NO_NODE, keyspace_mode};
+use crate::catalog::moves::{clear_fill, keyspace_mode};
 use crate::catalog::replica_ids::{disk_in, replica_id};
 use crate::catalog::version::{RECOVERY_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
@@ -132,7 +132,7 @@ fn keep_only(range: &mut wire::CatalogRange, survivor: NodeId, has_eventual_stor
     moves.current = None;
     moves.count += 1;
     moves.brought = [(survivor.0, moves.count)].into();
-    (moves.filling, moves.is_growing) = (NO_NODE.0, false);
+    clear_fill(moves);
     if has_eventual_store {
         // Like dead nodes, they hand off their eventual writes if they return.
         moves.absent = former.into_iter().filter(|node| *node != survivor.0).collect();

@@ -151,6 +151,9 @@ pub const HISTORY_START_VERSION: ClusterVersion = ClusterVersion(12);
 /// deadline. Quotas count all its values, and a touch or a rewrite keeps their identity.
 pub const KEY_EVALUATION_VERSION: ClusterVersion = ClusterVersion(12);
 
+/// From this version on, a dead node that returns while its replacement is being filled counts as a source of the fill.
+pub(crate) const RETURNED_SOURCE_VERSION: ClusterVersion = ClusterVersion(12);
+
 impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
