@@ -57,7 +57,7 @@ impl Deref for Pipeline {
 #[derive(Debug)]
 pub(crate) struct PipelineStreams {
     streams: Vec<Mutex<Option<Lane>>>,
-    pub(crate) window: Window,
+    window: Arc<Window>,
     kib: Semaphore,
 }
 
@@ -70,15 +70,22 @@ struct Lane {
 
 /// A request's share of the in-flight limits, released on drop.
 pub(crate) struct Admission<'a> {
-    _request: Slot<'a>,
+    slot: Option<Slot<'a>>,
     _kib: SemaphorePermit<'a>,
+}
+
+impl Admission<'_> {
+    /// Lets another request into the window. The memory of this one still counts.
+    pub(crate) fn leave_window(&mut self) {
+        self.slot = None;
+    }
 }
 
 impl PipelineStreams {
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
             streams: (0..endpoints).map(|_| Mutex::new(None)).collect(),
-            window: Window::default(),
+            window: Arc::default(),
             kib: Semaphore::new(PIPELINE_IN_FLIGHT_MAX_KIB as usize),
         }
     }
@@ -94,12 +101,12 @@ impl PipelineStreams {
             .clamp(1, PIPELINE_IN_FLIGHT_MAX_KIB);
         if let (Some(request), Ok(kib)) = (self.window.try_enter(), self.kib.try_acquire_many(kib))
         {
-            return Some(Admission { _request: request, _kib: kib });
+            return Some(Admission { slot: Some(request), _kib: kib });
         }
         let permits = async {
             let request = self.window.enter(timeout).await;
             let kib = self.kib.acquire_many(kib).await.ok()?;
-            Some(Admission { _request: request, _kib: kib })
+            Some(Admission { slot: Some(request), _kib: kib })
         };
         tokio::time::timeout(timeout, permits).await.ok().flatten()
     }
@@ -112,7 +119,8 @@ impl PipelineStreams {
         let lane = match &mut *slot {
             Some(lane) if lane.generation == generation && !lane.stream.has_ended() => lane,
             slot => {
-                let stream = Arc::new(PipelineStream::open(endpoint.kv()));
+                let stream =
+                    Arc::new(PipelineStream::open(endpoint.kv(), Arc::clone(&self.window)));
                 slot.insert(Lane { stream, generation })
             }
         };

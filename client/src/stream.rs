@@ -19,6 +19,7 @@ use crate::auth_channel::AuthChannel;
 use crate::failure::Failure;
 use crate::limits::{ATTEMPT_GRACE, PIPELINE_IN_FLIGHT_MAX};
 use crate::request::{Request, Response};
+use crate::window::Window;
 
 /// The response is boxed because it is large, and passes through several futures.
 pub(crate) type CallResult = Result<Box<Response>, Failure>;
@@ -89,11 +90,11 @@ impl Callers {
 }
 
 impl PipelineStream {
-    /// Begins to open a stream; requests may be sent at once.
-    pub(crate) fn open(kv: KvClient<AuthChannel>) -> Self {
+    /// Begins to open a stream; requests may be sent at once. Its responses resize `window`.
+    pub(crate) fn open(kv: KvClient<AuthChannel>, window: Arc<Window>) -> Self {
         let (outgoing, requests) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX);
         let callers = Arc::new(Callers::default());
-        let reader = tokio::spawn(run(kv, requests, Arc::clone(&callers)));
+        let reader = tokio::spawn(run(kv, requests, Arc::clone(&callers), window));
         Self { outgoing, callers, reader }
     }
 
@@ -137,6 +138,7 @@ async fn run(
     mut kv: KvClient<AuthChannel>,
     requests: mpsc::Receiver<v1::PipelineRequest>,
     callers: Arc<Callers>,
+    window: Arc<Window>,
 ) {
     let mut responses = match kv.pipeline(ReceiverStream::new(requests)).await {
         Ok(response) => response.into_inner(),
@@ -148,7 +150,10 @@ async fn run(
     };
     loop {
         match responses.message().await {
-            Ok(Some(message)) => callers.complete(message.id, decode_response(message.response)),
+            Ok(Some(message)) => {
+                window.record_response(message.congested);
+                callers.complete(message.id, decode_response(message.response));
+            }
             Ok(None) => return callers.fail_all(&ended()),
             Err(status) => return callers.fail_all(&stream_failure(&status)),
         }

@@ -1,9 +1,11 @@
-//! The limit on a pipeline's requests in flight, which shrinks while nodes lack CPU time.
+//! The congestion window of a pipeline: the limit on its requests in flight.
 //!
-//! A node needs almost as much CPU time to refuse a pipelined request as to serve it. The excess must therefore wait
-//! in the client. Like TCP's congestion window, this one is halved after a refusal, and grows with each success.
+//! A node that gets more requests than it can serve refuses some and lets others time out, and their retries cost more
+//! than the requests did. The excess must therefore wait in the client. This follows TCP's slow start and explicit
+//! congestion notification: the window starts small, and each response says whether it may grow or must shrink.
+//! Latency is no signal, because slow disks and distant regions need a large window.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::pin::pin;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,29 +14,47 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::PIPELINE_IN_FLIGHT_MAX;
 
+#[cfg(test)]
+mod tests;
+
 const SIZE_MIN: usize = 4;
-/// The window grows by one after this many successes.
-const SUCCESSES_PER_SLOT: usize = 8;
-/// Refusals within this time of a reduction have the same cause.
-const REDUCTION_INTERVAL: Duration = Duration::from_millis(500);
+const SIZE_INITIAL: usize = 16;
+/// A response changes the window by this many slots: in slow start, after recent congestion, and if it reports congestion.
+const SLOW_START_STEP: f64 = 1.0;
+const GROWTH_STEP: f64 = 0.25;
+const CONGESTION_STEP: f64 = -0.5;
+/// Slow start resumes this long after the last report of congestion.
+const CONGESTION_TIME: Duration = Duration::from_secs(5);
+/// The window keeps unused slots for as many requests as it has served in this time. A steady load so outlasts an
+/// election without waiting, but a burst starts slowly.
+const RATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Without congestion, a request waits for at most its timeout divided by this.
+const DELAYS_PER_TIMEOUT: u32 = 4;
 /// How often a request looks for an unused slot in the second half of its timeout.
 const LATE_CHECKS: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct Window {
     slots: Semaphore,
-    /// Whether the window is below its maximum. Otherwise no request takes the lock.
-    is_reduced: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    size: usize,
-    /// The slots in use that the window no longer has.
-    excess: usize,
-    successes: usize,
-    reduced_at: Option<Instant>,
+    /// In slots. The fraction is not usable.
+    size: f64,
+    /// The permits of `slots`, used or not. Those beyond `size` are removed once they are released.
+    permits: usize,
+    congested_at: Option<Instant>,
+    /// The responses since `counted_from`.
+    responses: u32,
+    counted_from: Instant,
+}
+
+impl State {
+    fn is_congested(&self) -> bool {
+        self.congested_at.is_some_and(|at| at.elapsed() < CONGESTION_TIME)
+    }
 }
 
 /// One request's place in the window, released on drop.
@@ -45,36 +65,46 @@ pub(crate) struct Slot<'a> {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        if self.window.is_reduced.load(Relaxed) {
-            let mut state = self.window.state.lock();
-            if let Some(permit) = self.permit.take_if(|_| state.excess > 0) {
-                state.excess -= 1;
-                permit.forget();
-            }
+        let mut state = self.window.state.lock();
+        if let Some(permit) = self.permit.take_if(|_| state.permits > state.size as usize) {
+            state.permits -= 1;
+            permit.forget();
         }
     }
 }
 
 impl Default for Window {
     fn default() -> Self {
-        let size = PIPELINE_IN_FLIGHT_MAX;
-        Self {
-            slots: Semaphore::new(size),
-            is_reduced: AtomicBool::new(false),
-            state: Mutex::new(State { size, excess: 0, successes: 0, reduced_at: None }),
-        }
+        let state = State {
+            size: SIZE_INITIAL as f64,
+            permits: SIZE_INITIAL,
+            congested_at: None,
+            responses: 0,
+            counted_from: Instant::now(),
+        };
+        Self { slots: Semaphore::new(SIZE_INITIAL), state: Mutex::new(state) }
     }
 }
 
 impl Window {
+    /// Takes a slot if one is unused.
     pub(crate) fn try_enter(&self) -> Option<Slot<'_>> {
+        self.limit_to_recent_rate();
         self.slots.try_acquire().ok().map(|permit| Slot { window: self, permit: Some(permit) })
     }
 
     /// Waits for a slot, in order of arrival. The caller must enforce `request_timeout`. After half of it, a request
     /// lets all others go first, because they would otherwise all be sent just before their deadlines.
     pub(crate) async fn enter(&self, request_timeout: Duration) -> Slot<'_> {
-        if let Ok(Ok(permit)) = timeout(request_timeout / 2, self.slots.acquire()).await {
+        let in_order = async {
+            let mut acquire = pin!(self.slots.acquire());
+            if let Ok(permit) = timeout(request_timeout / DELAYS_PER_TIMEOUT, &mut acquire).await {
+                return permit;
+            }
+            self.open_unless_congested();
+            acquire.await
+        };
+        if let Ok(Ok(permit)) = timeout(request_timeout / 2, in_order).await {
             return Slot { window: self, permit: Some(permit) };
         }
         loop {
@@ -85,77 +115,60 @@ impl Window {
         }
     }
 
-    /// Records that a node has refused a request for lack of CPU time.
-    pub(crate) fn reduce(&self) {
+    /// Records a response, and whether its node has reported congestion.
+    pub(crate) fn record_response(&self, is_congested: bool) {
         let mut state = self.state.lock();
-        if state.reduced_at.is_some_and(|at| at.elapsed() < REDUCTION_INTERVAL) {
-            return;
-        }
-        let in_use = state.size.saturating_sub(self.slots.available_permits());
-        let size = (in_use / 2).max(SIZE_MIN);
-        self.is_reduced.store(true, Relaxed);
-        state.excess += state.size - size;
-        state.excess -= self.slots.forget_permits(state.excess);
-        (state.size, state.reduced_at) = (size, Some(Instant::now()));
+        state.responses = state.responses.saturating_add(1);
+        let step = if is_congested {
+            state.congested_at = Some(Instant::now());
+            // Removing unused slots one by one would slow down no request.
+            self.remove_unused(&mut state, 0.0);
+            CONGESTION_STEP
+        } else if state.is_congested() {
+            GROWTH_STEP
+        } else {
+            SLOW_START_STEP
+        };
+        let size = state.size + step;
+        self.resize(&mut state, size);
     }
 
-    /// Records that a request has succeeded.
-    pub(crate) fn grow(&self) {
-        if !self.is_reduced.load(Relaxed) {
-            return;
+    fn limit_to_recent_rate(&self) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let intervals = (now - state.counted_from).div_duration_f64(RATE_INTERVAL);
+        if intervals >= 1.0 {
+            let served = f64::from(state.responses) / intervals;
+            self.remove_unused(&mut state, served);
+            (state.responses, state.counted_from) = (0, now);
         }
+    }
+
+    /// Shrinks the window to the slots in use, but not below `size` or its initial size.
+    fn remove_unused(&self, state: &mut State, size: f64) {
+        let in_use = state.permits - self.slots.available_permits();
+        let kept = size.max(in_use.max(SIZE_INITIAL) as f64);
+        if state.size.floor() > kept {
+            self.resize(state, kept);
+        }
+    }
+
+    /// Responses that are slow for another reason than CPU time would grow the window too slowly.
+    fn open_unless_congested(&self) {
         let mut state = self.state.lock();
-        state.successes = (state.successes + 1) % SUCCESSES_PER_SLOT;
-        if state.successes == 0 && state.size < PIPELINE_IN_FLIGHT_MAX {
-            state.size += 1;
-            match state.excess.checked_sub(1) {
-                Some(excess) => state.excess = excess,
-                None => self.slots.add_permits(1),
-            }
-            self.is_reduced.store(state.size < PIPELINE_IN_FLIGHT_MAX, Relaxed);
+        if !state.is_congested() {
+            self.resize(&mut state, PIPELINE_IN_FLIGHT_MAX as f64);
+            (state.responses, state.counted_from) = (0, Instant::now());
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-
-    fn fill(window: &Window) -> Vec<Slot<'_>> {
-        std::iter::from_fn(|| window.try_enter()).collect()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_refusal_halves_the_window_and_successes_restore_it() {
-        let window = Window::default();
-        let slots = fill(&window);
-        window.reduce();
-        window.reduce();
-        drop(slots);
-        assert_eq!(fill(&window).len(), PIPELINE_IN_FLIGHT_MAX / 2);
-        sleep(REDUCTION_INTERVAL).await;
-        window.reduce();
-        assert_eq!(fill(&window).len(), SIZE_MIN);
-        (0..2 * SUCCESSES_PER_SLOT * PIPELINE_IN_FLIGHT_MAX).for_each(|_| window.grow());
-        assert_eq!(fill(&window).len(), PIPELINE_IN_FLIGHT_MAX);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_request_near_its_deadline_lets_a_newer_one_go_first() {
-        let (window, second) = (Window::default(), Duration::from_secs(1));
-        let mut slots = fill(&window);
-        let old = timeout(8 * second, window.enter(8 * second));
-        let new = async {
-            sleep(5 * second).await;
-            window.enter(8 * second).await
-        };
-        let release = async {
-            sleep(6 * second).await;
-            slots.pop();
-        };
-        let (old, _new, ()) = tokio::join!(old, new, release);
-        assert!(old.is_err());
+    fn resize(&self, state: &mut State, size: f64) {
+        state.size = size.clamp(SIZE_MIN as f64, PIPELINE_IN_FLIGHT_MAX as f64);
+        let permits = state.size as usize;
+        if permits < state.permits {
+            state.permits -= self.slots.forget_permits(state.permits - permits);
+        } else {
+            self.slots.add_permits(permits - state.permits);
+            state.permits = permits;
+        }
     }
 }

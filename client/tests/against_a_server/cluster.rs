@@ -150,6 +150,7 @@ impl State {
 pub struct SharedState {
     state: Mutex<State>,
     hung: [AtomicBool; 8],
+    is_congested: AtomicBool,
     in_flight: AtomicUsize,
     in_flight_peak: AtomicUsize,
 }
@@ -208,6 +209,11 @@ impl Cluster {
     /// Like a stopped process: connections stay open, but no request gets a response.
     pub fn hang(&self, server: usize) {
         self.shared.hung[server].store(true, Ordering::SeqCst);
+    }
+
+    /// Makes the responses of pipelines report congestion.
+    pub fn report_congestion(&self) {
+        self.shared.is_congested.store(true, Ordering::SeqCst);
     }
 
     pub fn faults(&self, faults: impl IntoIterator<Item = Fault>) {
@@ -667,7 +673,8 @@ impl Server {
                         Reply::Error(error) => Response::Error(error),
                         Reply::Broken => return Err(Status::unavailable("the stream broke")),
                     };
-                    Ok(v1::PipelineResponse { id: request.id, response: Some(response) })
+                    let congested = server.shared.is_congested.load(Ordering::SeqCst);
+                    Ok(v1::PipelineResponse { id: request.id, response: Some(response), congested })
                 }
             })
             .buffer_unordered(100_000)

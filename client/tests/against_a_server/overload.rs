@@ -53,6 +53,19 @@ async fn a_burst_of_refused_requests_succeeds_once_the_node_serves_again() {
 }
 
 #[tokio::test]
+async fn a_pipeline_keeps_a_burst_away_from_a_congested_node() {
+    let cluster = Cluster::start(1);
+    cluster.report_congestion();
+    cluster.faults(vec![Fault::Delay(Duration::from_millis(5)); 200]);
+    let client = cluster.client_with(|options| options.timeout = Duration::from_secs(60));
+    let pipeline = client.pipeline();
+    for result in join_all((0..200).map(|_| pipeline.put("k", "v"))).await {
+        result.unwrap();
+    }
+    assert!(cluster.in_flight_peak() <= 16, "{}", cluster.in_flight_peak());
+}
+
+#[tokio::test]
 async fn a_slow_node_keeps_its_connection() {
     let cluster = Cluster::start(1);
     let balancer = Balancer::over(&cluster.addresses).await;

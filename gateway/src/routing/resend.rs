@@ -118,7 +118,7 @@ impl SentWrite {
 
 /// The response to a probe of a write that the leader is executing.
 fn executing(number: u64) -> PipelineResponse {
-    PipelineResponse { id: number, response: None }
+    PipelineResponse { id: number, ..PipelineResponse::default() }
 }
 
 impl Router {
@@ -267,7 +267,8 @@ mod tests {
         assert!(WRITE.needs_resend(LEADER, &lost));
         assert!(!WRITE.needs_resend(FOLLOWER, &lost));
         let error = Some(Response::Error(quorate_proto::v1::Error::default()));
-        let rejected = reply(Some(PipelineResponse { id: 0, response: error }), NodeId(0));
+        let rejected =
+            reply(Some(PipelineResponse { response: error, ..Default::default() }), NodeId(0));
         assert!(WRITE.needs_resend(LEADER, &Ok(rejected)));
     }
 

@@ -134,13 +134,13 @@ impl ForwardHandler for Handler {
 }
 
 fn success_response(id: u64, response: Response) -> ForwardResponse {
-    let response = v1::PipelineResponse { id, response: Some(response) };
+    let response = v1::PipelineResponse { id, response: Some(response), congested: false };
     ForwardResponse { response: Some(response), ..ForwardResponse::default() }
 }
 
 fn error_response(error: GatewayError) -> ForwardResponse {
     let leader_hint = error.leader_hint().map_or(0, |hint| hint.0);
     let response = Some(Response::Error(v1::Error::from(error)));
-    let response = v1::PipelineResponse { id: 0, response };
+    let response = v1::PipelineResponse { id: 0, response, congested: false };
     ForwardResponse { response: Some(response), leader_hint, ..ForwardResponse::default() }
 }

@@ -25,6 +25,7 @@ use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
+use crate::request::gate::Gate;
 use crate::request::response::{BoxedResult, effect_of, is_read_only_batch, payload_bytes};
 use crate::server::grpc::with_size_error_details;
 
@@ -65,6 +66,7 @@ impl Drop for UnreadBytes {
 /// The response stream of one pipeline.
 pub struct ResponseStream {
     queue: mpsc::Receiver<Result<QueuedResponse, Status>>,
+    gate: Arc<Gate>,
 }
 
 impl Stream for ResponseStream {
@@ -75,6 +77,7 @@ impl Stream for ResponseStream {
         self.queue.poll_recv(task).map_ok(|queued| v1::PipelineResponse {
             id: queued.id,
             response: Some(*queued.response),
+            congested: self.gate.is_congested(),
         })
     }
 }
@@ -91,9 +94,10 @@ where
     // One more for the error that ends a stream.
     let (sender, queue) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX + 1);
     let gate = gateway.admission().gate().clone();
+    let responses = ResponseStream { queue, gate: gate.clone() };
     let driver = Box::pin(drive(gateway, principal, requests, sender));
     tokio::spawn(async move { gate.client_tasks().run_pipeline(driver).await });
-    ResponseStream { queue }
+    responses
 }
 
 async fn drive<Requests>(

@@ -5706,7 +5706,9 @@ type PipelineResponse struct {
 	//	*PipelineResponse_Query
 	//	*PipelineResponse_Aggregate
 	//	*PipelineResponse_Touch
-	Response      isPipelineResponse_Response `protobuf_oneof:"response"`
+	Response isPipelineResponse_Response `protobuf_oneof:"response"`
+	// The node's CPU is saturated, and it has enough requests. Keep fewer in flight, or it will refuse some.
+	Congested     bool `protobuf:"varint,14,opt,name=congested,proto3" json:"congested,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5924,6 +5926,13 @@ func (x *PipelineResponse) GetTouch() *TouchResponse {
 		}
 	}
 	return nil
+}
+
+func (x *PipelineResponse) GetCongested() bool {
+	if x != nil {
+		return x.Congested
+	}
+	return false
 }
 
 type isPipelineResponse_Response interface {
@@ -7183,7 +7192,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x05touch\x18\x1a \x01(\v2\x18.quorate.v1.TouchRequestH\x00R\x05touch\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\v \x01(\rR\ttimeoutMsB\t\n" +
-	"\arequest\"\xfb\b\n" +
+	"\arequest\"\x99\t\n" +
 	"\x10PipelineResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\x03get\x18\x02 \x01(\v2\x17.quorate.v1.GetResponseH\x00R\x03get\x12+\n" +
@@ -7207,7 +7216,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"lease_show\x18\x17 \x01(\v2\x1d.quorate.v1.LeaseShowResponseH\x00R\tleaseShow\x121\n" +
 	"\x05query\x18\x18 \x01(\v2\x19.quorate.v1.QueryResponseH\x00R\x05query\x12=\n" +
 	"\taggregate\x18\x19 \x01(\v2\x1d.quorate.v1.AggregateResponseH\x00R\taggregate\x121\n" +
-	"\x05touch\x18\x1a \x01(\v2\x19.quorate.v1.TouchResponseH\x00R\x05touchB\n" +
+	"\x05touch\x18\x1a \x01(\v2\x19.quorate.v1.TouchResponseH\x00R\x05touch\x12\x1c\n" +
+	"\tcongested\x18\x0e \x01(\bR\tcongestedB\n" +
 	"\n" +
 	"\bresponse\"\x85\x02\n" +
 	"\x05Error\x12\x12\n" +

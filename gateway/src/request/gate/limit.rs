@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 /// The limit exceeds the recent completions by this much, so that throughput can grow.
 pub(super) const LIMIT_MIN: usize = 32;
+/// Fewer requests are never congestion. They would share too few log entries, and so cost more CPU time each.
+const CONGESTION_MIN: usize = 24;
 /// The limit at the start of a burst.
 pub(super) const LIMIT_INITIAL: usize = 256;
 /// Well below the timeouts after which Raft, eventual writes and clients suspect a failure.
@@ -34,6 +36,8 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Limit {
     requests: usize,
+    /// The requests that the node completes within [`TARGET_LATENCY`].
+    completions: usize,
     /// The samples of the last [`WINDOW`], and one earlier sample.
     samples: VecDeque<Sample>,
     saturated_at: Option<Instant>,
@@ -41,7 +45,12 @@ pub(super) struct Limit {
 
 impl Default for Limit {
     fn default() -> Limit {
-        Limit { requests: LIMIT_INITIAL, samples: VecDeque::new(), saturated_at: None }
+        Limit {
+            requests: LIMIT_INITIAL,
+            completions: 0,
+            samples: VecDeque::new(),
+            saturated_at: None,
+        }
     }
 }
 
@@ -56,6 +65,13 @@ impl Limit {
         self.saturated_at.is_some_and(|at| now - at < 4 * WINDOW)
     }
 
+    /// Whether `requests` in flight are more than a saturated node needs. That is about half of the limit, so that clients
+    /// can slow down before a queue forms.
+    pub(super) fn is_congested(&self, requests: usize, now: Instant) -> bool {
+        self.saturated_at.is_some_and(|at| now - at < WINDOW)
+            && requests > CONGESTION_MIN + self.completions / 2
+    }
+
     /// Adjusts the limit. `scheduling_delay` is how late the sample was taken.
     pub(super) fn adjust(&mut self, sample: Sample, scheduling_delay: Duration, has_waiters: bool) {
         self.samples.push_back(sample);
@@ -65,7 +81,7 @@ impl Limit {
         let first = self.samples[0];
         let span = sample.at - first.at;
         let share = TARGET_LATENCY.div_duration_f64(span.max(WINDOW));
-        let completed = (sample.completed - first.completed) as f64 * share;
+        self.completions = ((sample.completed - first.completed) as f64 * share) as usize;
         let is_saturated = scheduling_delay > SCHEDULING_DELAY_MAX
             && sample.busy.saturating_sub(first.busy) >= span.mul_f64(BUSY_SHARE_MIN);
         self.saturated_at = self.saturated_at.max(is_saturated.then_some(sample.at));
@@ -74,7 +90,7 @@ impl Limit {
             (false, true) => self.requests + self.requests / 16,
             (false, false) => self.requests,
         };
-        self.requests = wanted.max(LIMIT_MIN + completed as usize);
+        self.requests = wanted.max(LIMIT_MIN + self.completions);
     }
 }
 
@@ -85,7 +101,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(50);
 
     /// The limit after two seconds with waiting requests.
-    fn settled(per_second: u64, scheduling_delay: Duration, busy_share: f64) -> usize {
+    fn settled(per_second: u64, scheduling_delay: Duration, busy_share: f64) -> Limit {
         let (mut limit, start) = (Limit::default(), Instant::now());
         for elapsed in (0..40).map(|step| INTERVAL * step) {
             let completed = per_second * elapsed.as_millis() as u64 / 1_000;
@@ -93,19 +109,29 @@ mod tests {
                 Sample { at: start + elapsed, completed, busy: elapsed.mul_f64(busy_share) };
             limit.adjust(sample, scheduling_delay, true);
         }
-        limit.get()
+        limit
     }
 
     #[test]
     fn a_saturated_node_admits_what_it_completes_within_the_target_latency() {
-        assert_eq!(settled(0, INTERVAL, 1.0), LIMIT_MIN);
-        assert_eq!(settled(400, INTERVAL, 1.0), LIMIT_MIN + 60);
-        assert_eq!(settled(40_000, INTERVAL, 1.0), LIMIT_MIN + 6_000);
+        assert_eq!(settled(0, INTERVAL, 1.0).get(), LIMIT_MIN);
+        assert_eq!(settled(400, INTERVAL, 1.0).get(), LIMIT_MIN + 60);
+        assert_eq!(settled(40_000, INTERVAL, 1.0).get(), LIMIT_MIN + 6_000);
     }
 
     #[test]
     fn the_limit_grows_while_requests_wait_for_something_else_than_the_cpu() {
-        assert!(settled(0, Duration::ZERO, 1.0) > 4 * LIMIT_INITIAL);
-        assert!(settled(0, INTERVAL, 0.1) > 4 * LIMIT_INITIAL, "the node is mostly idle");
+        assert!(settled(0, Duration::ZERO, 1.0).get() > 4 * LIMIT_INITIAL);
+        assert!(settled(0, INTERVAL, 0.1).get() > 4 * LIMIT_INITIAL, "the node is mostly idle");
+    }
+
+    #[test]
+    fn only_a_saturated_node_is_congested_and_before_it_reaches_its_limit() {
+        let limit = settled(400, INTERVAL, 1.0);
+        let now = limit.samples[limit.samples.len() - 1].at;
+        assert!(limit.is_congested(limit.get() - 1, now));
+        assert!(!limit.is_congested(limit.get() / 2, now));
+        assert!(!limit.is_congested(limit.get(), now + WINDOW));
+        assert!(!settled(400, Duration::ZERO, 1.0).is_congested(usize::MAX, now));
     }
 }

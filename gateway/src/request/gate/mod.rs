@@ -265,6 +265,14 @@ impl Gate {
         self.refused.get_or_init(|| counter!("quorate_gateway_queue_refused_total")).increment(1);
     }
 
+    /// Whether clients should keep fewer requests in flight.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.client_tasks.is_limited() && {
+            let state = self.state.lock();
+            state.limit.is_congested(state.executing() + state.waiting.len(), Instant::now())
+        }
+    }
+
     /// The number of waiting requests.
     pub(crate) fn waiting(&self) -> usize {
         self.state.lock().waiting.len()

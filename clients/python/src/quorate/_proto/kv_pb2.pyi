@@ -1001,7 +1001,7 @@ class PipelineRequest(_message.Message):
     def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., batch: _Optional[_Union[BatchRequest, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetRequest, _Mapping]] = ..., txn: _Optional[_Union[TxnRequest, _Mapping]] = ..., history: _Optional[_Union[HistoryRequest, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeRequest, _Mapping]] = ..., update: _Optional[_Union[UpdateRequest, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeRequest, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowRequest, _Mapping]] = ..., query: _Optional[_Union[QueryRequest, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class PipelineResponse(_message.Message):
-    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "touch")
+    __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "error", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "touch", "congested")
     ID_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -1022,6 +1022,7 @@ class PipelineResponse(_message.Message):
     QUERY_FIELD_NUMBER: _ClassVar[int]
     AGGREGATE_FIELD_NUMBER: _ClassVar[int]
     TOUCH_FIELD_NUMBER: _ClassVar[int]
+    CONGESTED_FIELD_NUMBER: _ClassVar[int]
     id: int
     get: GetResponse
     put: PutResponse
@@ -1042,7 +1043,8 @@ class PipelineResponse(_message.Message):
     query: QueryResponse
     aggregate: AggregateResponse
     touch: TouchResponse
-    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ..., query: _Optional[_Union[QueryResponse, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ...) -> None: ...
+    congested: bool
+    def __init__(self, id: _Optional[int] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., batch: _Optional[_Union[BatchResponse, _Mapping]] = ..., compare_and_set: _Optional[_Union[CompareAndSetResponse, _Mapping]] = ..., txn: _Optional[_Union[TxnResponse, _Mapping]] = ..., history: _Optional[_Union[HistoryResponse, _Mapping]] = ..., outcome: _Optional[_Union[OutcomeResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ..., update: _Optional[_Union[UpdateResponse, _Mapping]] = ..., await_converged: _Optional[_Union[AwaitConvergedResponse, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrantResponse, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[LeaseKeepAliveResponse, _Mapping]] = ..., lease_revoke: _Optional[_Union[LeaseRevokeResponse, _Mapping]] = ..., lease_show: _Optional[_Union[LeaseShowResponse, _Mapping]] = ..., query: _Optional[_Union[QueryResponse, _Mapping]] = ..., aggregate: _Optional[_Union[AggregateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., congested: bool = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "reason", "effect", "retry_after_ms", "metadata")

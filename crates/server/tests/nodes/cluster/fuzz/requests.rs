@@ -21,7 +21,7 @@ fn a_cluster_survives_random_requests() {
     let kind = |name| pool.get_message_by_name(name).unwrap();
     let to_dynamic = |response| {
         let mut reply = DynamicMessage::new(kind("quorate.v1.PipelineResponse"));
-        let typed = v1::PipelineResponse { id: 0, response };
+        let typed = v1::PipelineResponse { response, ..Default::default() };
         reply.transcode_from(&typed).unwrap();
         reply
     };
