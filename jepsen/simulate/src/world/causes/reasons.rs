@@ -209,11 +209,16 @@ impl Evidence {
             }
             Reason::NoLeader => is_late,
             // A node that has a wrong clock or has just started denies no attempt, so a retry waits until its first
-            // attempt is late.
+            // attempt is late. Neither does a failed stand-in, but only a strict write then waits beyond a short timeout.
             Reason::TimedOut => {
+                let is_strict = consistency.is_some_and(|it| it.rungs.iter().any(|it| it.strict));
+                let awaits_stand_in = is_strict
+                    && has!(self, Condition::Down(_) | Condition::DiskFailed(_))
+                    && self.elapsed <= 2 * CLOCK_OFFSET_MAX;
                 is_late
                     || lacks_hint
-                    || is_resent && (is_early || has!(self, Condition::WrongClock(_)))
+                    || is_resent
+                        && (is_early || awaits_stand_in || has!(self, Condition::WrongClock(_)))
             }
             Reason::HoldersMissing => is_eventual && is_late,
             Reason::NotCaughtUp => (has_token || is_write || awaits) && is_late || lacks_hint,

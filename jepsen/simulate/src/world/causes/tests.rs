@@ -217,3 +217,21 @@ fn a_failed_batch_reports_the_effect_of_all_its_operations() {
     });
     assert_eq!(found, [""; 0]);
 }
+
+#[test]
+fn a_failed_stand_in_justifies_only_the_timeout_of_a_strict_retry() {
+    for (strict, retry_age_us, violations_wanted) in [(true, 1, 0), (false, 1, 1), (true, 0, 1)] {
+        let found = violations(async move |world, _| {
+            let catalog = world.newest_catalog();
+            let replicas = &catalog.keyspace(DEFAULT_KEYSPACE).unwrap().ranges[0].replicas;
+            let replicas = Vec::from_iter(replicas.iter().copied().map(node_index));
+            let level = Level::Eventual { copies: v1::Copies::One, strict };
+            let mut put = put_request(DEFAULT_KEYSPACE, 1, 1, level);
+            let retry_age_us = Some(retry_age_us);
+            put.request_id = Some(v1::RequestId { retry_age_us, ..v1::RequestId::default() });
+            world.kill(world.others(&replicas)[0]);
+            refuse(world, replicas[0], &Request::Put(put), Reason::TimedOut);
+        });
+        assert_eq!(found.len(), violations_wanted, "{strict} {retry_age_us}: {found:?}");
+    }
+}
