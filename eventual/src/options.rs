@@ -25,7 +25,7 @@ pub struct EventualOptions {
     pub repair_interval: Duration,
     /// Minimum time between attempts to close finished incarnations.
     pub close_interval: Duration,
-    /// Bandwidth limit for repair and hinted handoff, in bytes per second.
+    /// Bandwidth limit for repair, and for the hinted handoff to each node, in bytes per second.
     pub background_bytes_per_second: u64,
     /// Most keys that one log entry absorbs.
     pub absorb_keys_max: usize,

@@ -11,8 +11,8 @@ pub enum Task {
     Absorption,
     /// Merkle repair with one peer.
     Repair(NodeId),
-    /// Delivers hints to their primaries.
-    HintedHandoff,
+    /// Delivers hints to one primary.
+    HintedHandoff(NodeId),
     /// Flushes and trims the eventual store.
     EventualMaintenance,
     /// Removes expired values from the eventual store.
@@ -32,7 +32,7 @@ impl fmt::Display for Task {
         formatter.write_str(match self {
             Task::Absorption => "absorption",
             Task::Repair(peer) => return write!(formatter, "repair with node {peer}"),
-            Task::HintedHandoff => "hinted handoff",
+            Task::HintedHandoff(peer) => return write!(formatter, "hinted handoff to node {peer}"),
             Task::EventualMaintenance => "maintenance of the eventual store",
             Task::Expiry => "expiry",
             Task::LogMaintenance => "expiry or garbage collection",

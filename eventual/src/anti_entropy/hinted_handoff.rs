@@ -1,10 +1,15 @@
 //! Hinted handoff: sends each reachable primary its hints, in batches and at a bounded rate, and records
 //! which ones it has on disk. `hints` decides when a hint may be deleted.
 
+use std::collections::BTreeSet;
+use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use quorate_proto::internal::{
     HandOver, Stored, eventual_request::Request, eventual_response::Response, hand_over,
 };
@@ -13,7 +18,7 @@ use quorate_types::causal::Dot;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task, probe};
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::anti_entropy::backlog::Backlog;
 use crate::anti_entropy::throttle;
@@ -37,23 +42,35 @@ const COMMITTED_BYTES_MAX: usize = 64 << 10;
 const COMMITTED_HINTS_MAX: usize = 8_192;
 /// Most delivered hints that one step deletes.
 const DELIVERED_HINTS_MAX: usize = 4_096;
-/// Pause between handoff rounds.
+/// Interval at which handoff rounds start.
 const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a primary to store one batch.
 pub(super) const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the background handoff task.
+/// Starts the background handoff task. Each primary has its own rounds, so that a slow or distant one delays no other.
 pub(crate) fn start(handoff: &Arc<HintedHandoff>) -> AbortHandle {
     let weak = Arc::downgrade(handoff);
     let task = tokio::spawn(async move {
+        let (mut rounds, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+        // These get another round even without hints, which ends their alarms.
+        let mut failed = BTreeSet::new();
+        let mut pause = pin!(sleep(HANDOFF_INTERVAL));
         loop {
-            tokio::time::sleep(HANDOFF_INTERVAL).await;
-            let Some(handoff) = weak.upgrade() else { return };
-            for replica in handoff.replicas.active() {
-                let delivered = handoff.deliver_hints(&replica).await;
-                handoff.host.record_task(Task::HintedHandoff, replica.range, &delivered);
-                if let Err(error) = delivered {
-                    tracing::debug!(range = %replica.range, %error, "hinted handoff failed");
+            tokio::select! {
+                biased;
+                () = &mut pause => {
+                    let Some(handoff) = weak.upgrade() else { return };
+                    for node in handoff.targets().union(&mem::take(&mut failed)).copied() {
+                        if running.insert(node) {
+                            let handoff = handoff.clone();
+                            rounds.push(async move { (node, handoff.run_round(node).await) });
+                        }
+                    }
+                    pause.set(sleep(HANDOFF_INTERVAL));
+                }
+                Some((node, result)) = rounds.next() => {
+                    running.remove(&node);
+                    failed.extend(result.is_err().then_some(node));
                 }
             }
         }
@@ -93,20 +110,33 @@ impl HintedHandoff {
         }
     }
 
-    /// Delivers a range's hints to the reachable primaries.
-    async fn deliver_hints(&self, replica: &Arc<Replica>) -> Result<(), EventualError> {
+    /// The primaries that lack some of this node's hints.
+    pub(crate) fn targets(&self) -> BTreeSet<NodeId> {
+        self.replicas.active().iter().flat_map(|replica| self.targets_of(replica)).collect()
+    }
+
+    fn targets_of(&self, replica: &Replica) -> BTreeSet<NodeId> {
         if replica.with_hints(|hints| hints.is_empty()) {
-            return Ok(());
+            return BTreeSet::new();
         }
-        let placement = self.host.placement(replica.range)?;
-        // One failing primary must not block delivery to the others.
+        let Ok(placement) = self.host.placement(replica.range) else { return BTreeSet::new() };
+        replica.with_hints(|hints| hints.targets(&placement.holders.primaries))
+    }
+
+    /// Delivers the hints of all ranges to one primary, if it is reachable. Returns the first error.
+    async fn run_round(&self, node: NodeId) -> Result<(), EventualError> {
         let mut result = Ok(());
-        for node in replica.with_hints(|hints| hints.targets(&placement.holders.primaries)) {
-            if node == self.host.node {
-                result = result.and(self.deliver_hints_locally(replica).await);
-            } else if self.host.peers.reachable(node) {
-                result = result.and(self.deliver_hints_to(replica, node).await);
-            }
+        for replica in self.replicas.active() {
+            let delivered =
+                if !self.host.can_reach(node) || !self.targets_of(&replica).contains(&node) {
+                    Ok(())
+                } else if node == self.host.node {
+                    self.deliver_hints_locally(&replica).await
+                } else {
+                    self.deliver_hints_to(&replica, node).await
+                };
+            self.host.record_task(Task::HintedHandoff(node), replica.range, &delivered);
+            result = result.and(delivered);
         }
         result
     }

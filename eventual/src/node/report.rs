@@ -90,14 +90,7 @@ impl EventualNode {
 
     /// The primaries that have not received some hint stored on this node.
     pub fn hint_targets(&self) -> BTreeSet<NodeId> {
-        let mut targets = BTreeSet::new();
-        for replica in self.parts.replicas.active() {
-            let Ok(placement) = self.parts.host.placement(replica.range) else {
-                continue;
-            };
-            targets.extend(replica.with_hints(|hints| hints.targets(&placement.holders.primaries)));
-        }
-        targets
+        self.parts.handoff.targets()
     }
 
     /// Reports on this node's replica of a range. Reads all its rows.

@@ -280,3 +280,27 @@ fn slow_move_within_the_preferred_region_keeps_its_leader() {
         assert_eq!(term(), first_term);
     });
 }
+
+/// A node delivered its hints to one primary after another, and waited for each
+/// (`eventual/src/anti_entropy/hinted_handoff.rs`).
+#[test]
+fn silent_primary_delays_no_hints_for_the_others() {
+    let mut plan = plan(4, Workload::Siblings);
+    plan.settings.replication = 3;
+    script(plan, async |world| {
+        let (holder, mut primaries) = (world.stand_in(), world.locate(0).1);
+        primaries.sort_unstable();
+        let silent = primaries[0];
+        world.isolate(holder);
+        sleep(DETECTION_TIME).await;
+        world.try_put(holder, 0, 1, Level::ONE).await.unwrap();
+        let is_eventual = |body: &Body| matches!(body, Body::Eventual(_));
+        world.network.lose_matching(node_id(silent), is_eventual, 6 * TIMEOUT);
+        world.network.heal();
+        let targets = || world.process(holder).unwrap().eventual.hint_targets();
+        assert_eq!(targets().len(), 3);
+        let is_delivered = || targets() == [node_id(silent)].into();
+        // Less than the timeout of one delivery.
+        world.eventually("the hints are delivered", DETECTION_TIME, is_delivered).await.unwrap();
+    });
+}
