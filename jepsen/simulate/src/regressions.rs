@@ -3,6 +3,7 @@
 
 mod lagging_nodes;
 mod rebuilds;
+mod transactions;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -428,16 +429,18 @@ fn eagerly_purging() -> Plan {
     plan
 }
 
+/// Whether a message appends a command for which `matches` returns true.
+fn appends(body: &Body, matches: fn(command::Operation) -> bool) -> bool {
+    let Body::Append(append) = body else { return false };
+    let payloads = append.entries.iter().filter_map(|it| it.payload.get(1..));
+    payloads.filter_map(|it| Command::decode(it).ok()?.operation).any(matches)
+}
+
 /// Deposes the leader of key 0 after it has appended `puts` puts and the `End` entry of `change`, and lets it rejoin
 /// once the range has ended. Returns the indexes of its last committed entry, the next leader's purge point and its end.
 async fn depose_at_the_end(world: &Cluster, puts: i64, change: impl Future) -> (u64, u64, u64) {
-    fn has(body: &Body, matches: fn(command::Operation) -> bool) -> bool {
-        let Body::Append(append) = body else { return false };
-        let payloads = append.entries.iter().filter_map(|it| it.payload.get(1..));
-        payloads.filter_map(|it| Command::decode(it).ok()?.operation).any(matches)
-    }
-    let has_end = |body: &Body| has(body, |it| matches!(it, command::Operation::End(_)));
-    let has_put = |body: &Body| has(body, |it| matches!(it, command::Operation::Put(_)));
+    let has_end = |body: &Body| appends(body, |it| matches!(it, command::Operation::End(_)));
+    let has_put = |body: &Body| appends(body, |it| matches!(it, command::Operation::Put(_)));
     let lose = |is_lost: fn(&Body) -> bool| {
         world
             .all()

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quorate_proto::internal::command::Operation;
 use quorate_proto::internal::transaction_operation::Operation::Delete;
 use quorate_proto::internal::{Command, Decision, Expire, TransactionOperation, WriteBatch};
-use quorate_types::Revision;
 use quorate_types::planted::{Bug, is_planted};
+use quorate_types::{Revision, probe};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing_mutex::parkinglot::Mutex;
@@ -94,23 +94,31 @@ pub struct ReservationInfo {
 }
 
 impl Group {
-    /// Waits until the operation conflicts with no reservation and no earlier waiter.
+    /// Waits until the operation conflicts with no reservation and no earlier waiter, and the range would accept it.
     pub(super) async fn await_turn<'a>(
         &'a self,
         operation: Option<&Operation>,
-        queued: Option<QueueTicket<'a>>,
+        mut queued: Option<QueueTicket<'a>>,
         deadline: Instant,
     ) -> Result<QueueTicket<'a>, ProposeError> {
-        let queued = queued.unwrap_or_else(|| self.queue.join(operation));
         let mut watch = self.watch_applied();
         loop {
             let departed = self.queue.departed.notified();
-            let must_wait = |operation| {
-                self.queue.conflicts_with_earlier(operation, queued.ticket)
-                    || self.shared.machine.lock().is_reserved(&Footprint::of(operation))
-            };
-            if !operation.is_some_and(must_wait) {
-                return Ok(queued);
+            let awaits_end = |it| self.shared.machine.lock().is_closed_to(&Footprint::of(it));
+            if operation.is_some_and(awaits_end) {
+                // Other writes of its keys need not wait for the split or merge.
+                probe!("transaction: prepare waited for its range to end");
+                queued = None;
+            } else {
+                let ticket = queued.take().unwrap_or_else(|| self.queue.join(operation));
+                let must_wait = |operation| {
+                    self.queue.conflicts_with_earlier(operation, ticket.ticket)
+                        || self.shared.machine.lock().is_reserved(&Footprint::of(operation))
+                };
+                if !operation.is_some_and(must_wait) {
+                    return Ok(ticket);
+                }
+                queued = Some(ticket);
             }
             tokio::select! {
                 biased;

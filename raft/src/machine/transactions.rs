@@ -377,6 +377,15 @@ impl Machine {
         }
     }
 
+    /// Whether a command is a new reservation, which the range refuses until it has ended or its merge is aborted.
+    pub fn is_closed_to(&self, footprint: &Footprint<'_>) -> bool {
+        let is_new = |attempt| !self.transactions.has_reserved(Attempt::from(attempt));
+        self.transactions.is_draining
+            && self.ended.is_none()
+            && footprint.role == Role::Prepare
+            && footprint.attempt.is_some_and(is_new)
+    }
+
     /// Whether a reservation blocks writes to a key.
     pub fn is_key_reserved(&self, key: &[u8]) -> bool {
         self.transactions.conflicts(key, true, None)
