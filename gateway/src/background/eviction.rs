@@ -44,7 +44,7 @@ struct Measurement {
     /// The time that the ages refer to.
     now: Timestamp,
     bytes_by_age: BTreeMap<u64, u64>,
-    /// The time that the latest scan took, without long waits.
+    /// The time that the latest scan took, without round trips between regions and long waits.
     work: Duration,
 }
 
@@ -178,7 +178,8 @@ impl Evictor {
         let unchanged = earlier.filter(|it| changes.is_some() && it.changes == changes);
         let (now, bytes_by_age) =
             unchanged.map_or((now, result.bytes_by_age), |it| (it.now, it.bytes_by_age));
-        let work = started.elapsed().min(SCAN_DURATION * steps);
+        let in_transit = self.node.distances().round_trip_to(node) * steps;
+        let work = started.elapsed().saturating_sub(in_transit).min(SCAN_DURATION * steps);
         Ok(Measurement { node, changes, now, bytes_by_age, work })
     }
 

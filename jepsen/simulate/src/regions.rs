@@ -24,6 +24,12 @@ impl World {
             * u32::from(self.plan.settings.has_regions)
     }
 
+    /// The longest round trip between two regions; zero if the plan has no regions.
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        let longest_ms = ROUND_TRIPS_MS.as_flattened().iter().copied().max().unwrap_or(0);
+        Duration::from_millis(longest_ms) * u32::from(self.plan.settings.has_regions)
+    }
+
     /// The geography options for a workload's keyspace, if any. Half of all seeds pin its leaders to a
     /// region.
     pub(crate) fn geography(&self, workload: Workload) -> Option<v1::Geography> {

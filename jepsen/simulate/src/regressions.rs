@@ -1,6 +1,7 @@
 //! The bugs that seeds have found, as scripts. A seed's run changes with any change of timing, so each test performs
 //! the steps itself, and asserts that they have reached the situation in question.
 
+mod eviction;
 mod lagging_nodes;
 mod rebuilds;
 mod transactions;
@@ -274,34 +275,6 @@ fn node_joins_while_its_first_peer_is_silent() {
         world.join();
         sleep(TIMEOUT).await;
         assert!(world.process(3).unwrap().raft.catalog().node(node_id(3)).is_some());
-    });
-}
-
-/// A replica that was still being filled measured another replica of a cache, and then did not check again
-/// until its own data changed (`gateway/src/background/eviction.rs`).
-#[test]
-fn cache_shrinks_while_its_first_replica_is_being_filled() {
-    script(plan(4, Workload::Cache), async |world| {
-        let ((range, primaries), new) = (world.locate(0), world.stand_in());
-        world.try_put(primaries[1], 0, 0, Level::ONE).await.unwrap();
-        world.withhold_fills();
-        world.move_replica(primaries[0], new).await;
-        sleep(DETECTION_TIME).await;
-        // The new replica misses all writes.
-        world.network.lose_matching(
-            node_id(new),
-            |body| matches!(body, Body::Eventual(_)),
-            6 * TIMEOUT,
-        );
-        for key in 1..100 {
-            world.try_put(primaries[1], key, 1 << 40, Level::ONE).await.unwrap();
-        }
-        sleep(DETECTION_TIME).await;
-        assert_eq!(world.locate(0).1[0], new);
-        assert!(!world.process(new).unwrap().eventual.is_filled(range));
-        let oldest = Request::Get(get_request(world.keyspace(), 1, Level::ONE));
-        let got = world.serve(primaries[1], TIMEOUT, oldest).await;
-        assert!(matches!(&got, Ok(Response::Get(it)) if !it.found), "{got:?}");
     });
 }
 

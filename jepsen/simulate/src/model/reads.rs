@@ -322,8 +322,12 @@ impl Generator {
             .eventually("the replicas have converged again", READY_TIMEOUT, has_converged)
             .await?;
         if model.profile.mode == Mode::Eventual && model.profile.capacity_bytes > 0 {
-            // The node that evicts may have received the last writes only now.
-            tokio::time::sleep(model.world.scaled(Duration::from_secs(1))).await;
+            // The node that evicts may have received the last writes only now. It visits four ranges at a time: to finish
+            // its current check, to measure again, and to evict.
+            let world = &model.world;
+            let visits =
+                world.longest_round_trip() * world.range_count(&self.keyspace()) as u32 * 3 / 4;
+            tokio::time::sleep(world.scaled(Duration::from_secs(1)) + visits).await;
             let description = "the evictions have reached all replicas";
             model.world.eventually(description, READY_TIMEOUT, has_converged).await?;
         }
