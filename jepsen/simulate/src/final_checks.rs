@@ -22,6 +22,8 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often that timeout starts while ranges keep splitting.
 const CATCH_UP_ROUNDS_MAX: u32 = 4;
+/// A node repairs one range after another. Between regions, both timeouts grow by this many round trips per range.
+const ROUND_TRIPS_PER_RANGE: u32 = 5;
 const RESTARTED_NODES: usize = 3;
 /// A restarted node of a healthy cluster must catch up within this time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(4);
@@ -45,12 +47,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
-    let timeout = world.scaled(RECOVERY_TIMEOUT);
+    let repair_time =
+        world.longest_round_trip() * ROUND_TRIPS_PER_RANGE * world.ranges().len() as u32;
+    let repair_time = repair_time.min(RECOVERY_TIMEOUT);
+    let timeout = world.scaled(RECOVERY_TIMEOUT) + repair_time;
     let mut deadline = Instant::now() + timeout;
     // Requests would wake idle ranges, so this comes first.
     for round in 1.. {
         let ranges = world.ranges().len();
-        match await_caught_up(world, Instant::now() + world.scaled(CATCH_UP_TIMEOUT)).await {
+        let caught_up_at = Instant::now() + world.scaled(CATCH_UP_TIMEOUT) + repair_time;
+        match await_caught_up(world, caught_up_at).await {
             Ok(()) => break,
             // After each split, a lagging node passes its hints to the new ranges again.
             Err(_) if round < CATCH_UP_ROUNDS_MAX && world.ranges().len() > ranges => {
