@@ -1,6 +1,7 @@
 //! What the simulator knows and the nodes do not: the faults in effect, the error of each clock, and which
 //! node can have learned of an event. Liveness and receipt checks compare the nodes' claims with it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_cluster::transport::{DeliveryEvent, FaultRates};
@@ -21,6 +22,8 @@ pub(crate) struct GroundTruth {
     pub(crate) changed_at: Instant,
     /// The size of the largest log entry that a leader has sent.
     pub(crate) largest_entry_bytes: usize,
+    /// The links, as sender and receiver, on which an old heartbeat was redelivered since this was last emptied.
+    pub(crate) replayed_heartbeats: BTreeSet<(usize, usize)>,
     /// The largest difference between two clock offsets so far.
     clock_spread: Duration,
 }
@@ -66,6 +69,7 @@ impl GroundTruth {
             has_bad_links: false,
             changed_at: now,
             largest_entry_bytes: 0,
+            replayed_heartbeats: BTreeSet::new(),
             clock_spread: Duration::ZERO,
         }
     }
@@ -94,6 +98,11 @@ impl GroundTruth {
                 // A replayed heartbeat makes a failed node look alive. Bad links count as a fault anyway.
                 if event == DeliveryEvent::Redelivered && !self.has_bad_links {
                     self.changed_at = self.changed_at.max(Instant::now());
+                }
+                if event == DeliveryEvent::Redelivered
+                    && matches!(envelope.body, Some(Body::Beat(_)))
+                {
+                    self.replayed_heartbeats.insert((from, to));
                 }
                 if is_copy {
                     // Only a duplicate was lost.

@@ -39,7 +39,7 @@ pub(super) enum Condition {
     /// The syncs of one flush or compaction step take seconds in total.
     SlowFlush(usize),
     WrongClock(usize),
-    /// The node has heard nothing from some peer since that peer's clock was wrong.
+    /// The node has heard nothing from some peer since that peer's clock was wrong, or since an old heartbeat of it arrived.
     OldClockReading(usize),
     /// The node has hints for the range, which may be the only copies of their writes.
     Hints(usize, RangeId),
@@ -158,6 +158,7 @@ impl World {
                 _ => {}
             }
         }
+        readings.append(&mut self.truth.lock().replayed_heartbeats);
         readings.retain(|(from, to)| from != to && self.process(*to).is_some());
         readings.iter().map(|(_, to)| Condition::OldClockReading(*to)).collect()
     }

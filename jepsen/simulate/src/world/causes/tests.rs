@@ -101,6 +101,26 @@ fn a_corrected_clock_justifies_errors_until_its_node_is_heard() {
 }
 
 #[test]
+fn an_old_heartbeat_justifies_clock_errors_only_after_a_clock_was_wrong() {
+    let found = violations(async |world, put| {
+        world.set_clock_offset(1, 60_000);
+        world.set_clock_offset(1, 0);
+        sleep(RECOVERY_TIME * 2).await;
+        world.truth.lock().replayed_heartbeats.insert((1, 0));
+        refuse(world, 0, &put, Reason::ClockOffset);
+        assert_eq!(world.violations(), [""; 0]);
+        sleep(RECOVERY_TIME * 2).await;
+        refuse(world, 0, &put, Reason::ClockOffset);
+    });
+    assert_eq!(found, ["unjustified CLOCK_OFFSET"]);
+    let found = violations(async |world, put| {
+        world.truth.lock().replayed_heartbeats.insert((1, 0));
+        refuse(world, 0, &put, Reason::ClockOffset);
+    });
+    assert_eq!(found, ["unjustified CLOCK_OFFSET"]);
+}
+
+#[test]
 fn a_split_justifies_errors_until_a_restarted_node_learns_of_it() {
     let found = violations(async |world, put| {
         let catalog = world.newest_catalog();
