@@ -9,8 +9,9 @@ use tracing_mutex::parkinglot::Mutex;
 
 /// A batch of hints of at least this size indicates a backlog.
 const BATCH_BYTES_MIN: usize = 64 << 10;
-/// The backlog has ended if no such batch arrives for this long.
-const GAP_MAX: Duration = Duration::from_secs(5);
+/// The backlog has ended if no such batch arrives for this long. Writes without a hint, and sessions that
+/// need them, wait as long for repair.
+const GAP_MAX: Duration = Duration::from_secs(2);
 /// Repair resumes after this long even if hints keep arriving.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
