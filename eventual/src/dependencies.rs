@@ -121,7 +121,7 @@ pub struct RangePlacement {
     pub keys: KeyInterval,
     /// Its primaries and stand-ins.
     pub holders: Holders,
-    /// Its initial primaries, which need no filling. One of the [`RangePlacement::predecessors`] still counts.
+    /// Its initial primaries, which need no filling. One that is leaving or being replaced still counts.
     pub initial_primaries: Vec<NodeId>,
     /// The node to which a replica is being moved.
     pub incoming: Option<NodeId>,
