@@ -147,10 +147,6 @@ impl StrongPath {
         group.count_request(Some(&read.key));
         let table = group.table();
         let at = snapshot.at;
-        // A prepared transaction may still write the key below later revisions.
-        let applied = (level != ReadLevel::Linearizable && at.is_none()).then(|| group.applied());
-        let reserved_above =
-            applied.filter(|it| it.may_write && group.is_reserved(&read.key)).map(|it| it.closed.0);
         let reader = &snapshot.reader(group, key_ref.keyspace.options.conflict, level);
         let view = match at {
             None if key_ref.keyspace.options.mode == Mode::Mixed => {
@@ -173,9 +169,8 @@ impl StrongPath {
         let snapshot = snapshot.including([returned]);
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
-        if let Some(closed) = reserved_above {
-            receipt.revision = closed.max(returned);
-        }
+        // A prepared transaction writes the key only above its current version.
+        receipt.revision = receipt.revision.max(returned);
         if at.is_none() && key_ref.keyspace.options.mode == Mode::Mixed {
             let range = key_ref.range.id;
             receipt.tentative = self.eventual_store.is_tentative(range, &key_ref.key)?;
@@ -195,9 +190,9 @@ impl StrongPath {
         level: ReadLevel,
         context: &Context,
     ) -> v1::Receipt {
-        let revision = snapshot.at.unwrap_or(snapshot.revision);
-        let newest =
-            snapshot.at.unwrap_or_else(|| revision.max(Revision(group.table().last_revision())));
+        let revision = snapshot.at.or(snapshot.reserved_above).unwrap_or(snapshot.revision);
+        let last_revision = || Revision(group.table().last_revision());
+        let newest = snapshot.at.unwrap_or_else(|| snapshot.revision.max(last_revision()));
         let rung = consistency::read_rung_to_wire(level);
         let mut receipt =
             receipt(self.node.node_id(), group, rung, revision, snapshot.timing, context);

@@ -31,8 +31,10 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct ReadSnapshot {
     /// The revision to read at; `None`: the newest state.
     pub(crate) at: Option<Revision>,
-    /// The state includes at least everything up to this revision.
+    /// The state includes at least everything up to this revision, except as `reserved_above` says.
     pub(crate) revision: Revision,
+    /// A prepared transaction may still write the keys of the read above this revision, even below `revision`.
+    pub(crate) reserved_above: Option<Revision>,
     /// An upper bound on the state's age; `None`: unknown.
     pub(crate) staleness: Option<Duration>,
     /// The time spent reaching this point.
@@ -107,7 +109,7 @@ impl ReadPoints {
             }
             ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, wanted) => {
                 await_closed(group, wanted, deadline).await?;
-                Ok(self.newest_snapshot(group, timing.confirmed()))
+                Ok(self.newest_snapshot(group, key, timing.confirmed()))
             }
             // This is rejected before routing, but a peer of another version may still send it.
             ReadRequirement::Level(ReadLevel::Eventual(_) | ReadLevel::StrictEventual(_), _) => {
@@ -144,6 +146,7 @@ impl ReadPoints {
         Ok(ReadSnapshot {
             at: None,
             revision: point.revision,
+            reserved_above: None,
             staleness: Some(Duration::ZERO),
             timing: timing.confirmed(),
             missing: String::new(),
@@ -169,6 +172,7 @@ impl ReadPoints {
         Ok(ReadSnapshot {
             at: Some(at),
             revision: at,
+            reserved_above: None,
             staleness,
             timing: timing.confirmed(),
             missing: String::new(),
@@ -206,7 +210,7 @@ impl ReadPoints {
         let age_now = age_of(now, group.closed());
         // The receipt's own figure decides, because the clock can jump between two readings.
         let is_fresh = |snapshot: &ReadSnapshot| snapshot.staleness.is_some_and(|it| it <= age);
-        let snapshot = self.newest_snapshot(group, timing);
+        let snapshot = self.newest_snapshot(group, key, timing);
         if is_fresh(&snapshot) || is_planted(Bug::ServePastBound) {
             // Advance it now, so that the next read need not wait for a cross-region round trip.
             if age_now > allowed / 2 && self.node.distances().has_regions() {
@@ -229,7 +233,7 @@ impl ReadPoints {
         } else {
             self.close_across_election(group, target, limit).await
         };
-        let snapshot = self.newest_snapshot(group, timing.confirmed());
+        let snapshot = self.newest_snapshot(group, key, timing.confirmed());
         if is_fresh(&snapshot) {
             return Ok(snapshot);
         }
@@ -303,12 +307,15 @@ impl ReadPoints {
         })
     }
 
-    /// The newest local state: a prefix of the log that includes everything up to the closed timestamp.
-    pub(crate) fn newest_snapshot(&self, group: &Group, timing: Timing) -> ReadSnapshot {
-        let staleness = group.age_bound();
+    /// The newest local state of `key`, or of the whole range: a prefix of the log that includes everything up to the
+    /// closed timestamp.
+    fn newest_snapshot(&self, group: &Group, key: Option<&[u8]>, timing: Timing) -> ReadSnapshot {
+        let (staleness, applied) = (group.age_bound(), group.applied());
+        let is_reserved = applied.may_write && key.is_none_or(|key| group.is_reserved(key));
         ReadSnapshot {
             at: None,
-            revision: group.applied_revision(),
+            revision: applied.revision,
+            reserved_above: is_reserved.then_some(applied.closed),
             staleness,
             timing,
             missing: String::new(),
@@ -341,7 +348,7 @@ impl ReadPoints {
             {
                 Ok(ReadSnapshot {
                     missing: format!("the log up to {wanted} {missing}").trim_end().to_owned(),
-                    ..self.newest_snapshot(group, timing.confirmed())
+                    ..self.newest_snapshot(group, key, timing.confirmed())
                 })
             }
             Err(failure) => Err(failure),
