@@ -65,11 +65,11 @@ impl Limit {
         self.saturated_at.is_some_and(|at| now - at < 4 * WINDOW)
     }
 
-    /// Whether `requests` in flight are more than a saturated node needs. That is about half of the limit, so that clients
-    /// can slow down before a queue forms.
+    /// Whether `requests` in flight are more than a saturated node needs. That is just below the limit, so that clients
+    /// slow down before a queue forms. A lower value would throttle requests that wait for a slow disk or a rung's budget.
     pub(super) fn is_congested(&self, requests: usize, now: Instant) -> bool {
         self.saturated_at.is_some_and(|at| now - at < WINDOW)
-            && requests > CONGESTION_MIN + self.completions / 2
+            && requests > CONGESTION_MIN + self.completions
     }
 
     /// Adjusts the limit. `scheduling_delay` is how late the sample was taken.
@@ -130,7 +130,7 @@ mod tests {
         let limit = settled(400, INTERVAL, 1.0);
         let now = limit.samples[limit.samples.len() - 1].at;
         assert!(limit.is_congested(limit.get() - 1, now));
-        assert!(!limit.is_congested(limit.get() / 2, now));
+        assert!(!limit.is_congested(400 / 5, now), "400 a second that each wait for 200 ms");
         assert!(!limit.is_congested(limit.get(), now + WINDOW));
         assert!(!settled(400, Duration::ZERO, 1.0).is_congested(usize::MAX, now));
     }
