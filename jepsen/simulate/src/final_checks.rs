@@ -55,8 +55,8 @@ pub(crate) async fn await_recovery(world: &SharedWorld) {
     // Requests would wake idle ranges, so this comes first.
     for round in 1.. {
         let ranges = world.ranges().len();
-        let caught_up_at = Instant::now() + world.scaled(CATCH_UP_TIMEOUT) + repair_time;
-        match await_caught_up(world, caught_up_at).await {
+        let catch_up_deadline = Instant::now() + world.scaled(CATCH_UP_TIMEOUT) + repair_time;
+        match await_caught_up(world, catch_up_deadline).await {
             Ok(()) => break,
             // After each split, a lagging node passes its hints to the new ranges again.
             Err(_) if round < CATCH_UP_ROUNDS_MAX && world.ranges().len() > ranges => {
