@@ -97,10 +97,11 @@ impl Operations {
                     bucket: 0,
                     key: Bytes::new(),
                 });
+                let newest = entries.first().and_then(|entry| entry.version.as_ref());
                 let receipt = self.strong.read_receipt(
                     session,
                     &group,
-                    snapshot,
+                    snapshot.including(newest.map(|version| version.revision)),
                     Observed::Values,
                     level,
                     &context,

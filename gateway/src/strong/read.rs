@@ -169,8 +169,6 @@ impl StrongPath {
         let snapshot = snapshot.including([returned]);
         let mut receipt =
             self.read_receipt(&read.session, group, snapshot, observed, level, context);
-        // A prepared transaction writes the key only above its current version.
-        receipt.revision = receipt.revision.max(returned);
         if at.is_none() && key_ref.keyspace.options.mode == Mode::Mixed {
             let range = key_ref.range.id;
             receipt.tentative = self.eventual_store.is_tentative(range, &key_ref.key)?;
@@ -190,7 +188,7 @@ impl StrongPath {
         level: ReadLevel,
         context: &Context,
     ) -> v1::Receipt {
-        let revision = snapshot.at.or(snapshot.reserved_above).unwrap_or(snapshot.revision);
+        let revision = snapshot.at.unwrap_or(snapshot.complete_to);
         let last_revision = || Revision(group.table().last_revision());
         let newest = snapshot.at.unwrap_or_else(|| snapshot.revision.max(last_revision()));
         let rung = consistency::read_rung_to_wire(level);

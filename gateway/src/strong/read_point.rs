@@ -31,10 +31,11 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct ReadSnapshot {
     /// The revision to read at; `None`: the newest state.
     pub(crate) at: Option<Revision>,
-    /// The state includes at least everything up to this revision, except as `reserved_above` says.
+    /// The replica has reached this revision, which is the time for TTLs.
     pub(crate) revision: Revision,
-    /// A prepared transaction may still write the keys of the read above this revision, even below `revision`.
-    pub(crate) reserved_above: Option<Revision>,
+    /// The read lacks no write up to this revision. It is below `revision` while a prepared transaction may still
+    /// write its keys.
+    pub(crate) complete_to: Revision,
     /// An upper bound on the state's age; `None`: unknown.
     pub(crate) staleness: Option<Duration>,
     /// The time spent reaching this point.
@@ -58,10 +59,12 @@ impl ReadSnapshot {
         group.reader(policy, self.at.unwrap_or(self.revision)).with_clock(uses_clock)
     }
 
-    /// Advances to the revisions of the versions that an atomic read has returned, which may be newer.
+    /// Advances to the revisions of the versions that an atomic read has returned, which may be newer. A receipt may
+    /// claim them only if no prepared transaction can write below them. That always holds for a single key.
     pub(crate) fn including(self, revisions: impl IntoIterator<Item = u64>) -> ReadSnapshot {
-        let revision = revisions.into_iter().map(Revision).fold(self.revision, Revision::max);
-        ReadSnapshot { revision, ..self }
+        let newest = Revision(revisions.into_iter().max().unwrap_or(0));
+        let (revision, complete_to) = (self.revision.max(newest), self.complete_to.max(newest));
+        ReadSnapshot { revision, complete_to, ..self }
     }
 }
 
@@ -146,7 +149,7 @@ impl ReadPoints {
         Ok(ReadSnapshot {
             at: None,
             revision: point.revision,
-            reserved_above: None,
+            complete_to: point.revision,
             staleness: Some(Duration::ZERO),
             timing: timing.confirmed(),
             missing: String::new(),
@@ -172,7 +175,7 @@ impl ReadPoints {
         Ok(ReadSnapshot {
             at: Some(at),
             revision: at,
-            reserved_above: None,
+            complete_to: at,
             staleness,
             timing: timing.confirmed(),
             missing: String::new(),
@@ -315,7 +318,7 @@ impl ReadPoints {
         ReadSnapshot {
             at: None,
             revision: applied.revision,
-            reserved_above: is_reserved.then_some(applied.closed),
+            complete_to: if is_reserved { applied.closed } else { applied.revision },
             staleness,
             timing,
             missing: String::new(),

@@ -203,6 +203,12 @@ impl Group {
         self.shared.machine.lock().is_key_reserved(key)
     }
 
+    /// Like [`Group::is_reserved`], for several keys at one time.
+    pub fn is_any_reserved<'a>(&self, mut keys: impl Iterator<Item = &'a [u8]>) -> bool {
+        let machine = self.shared.machine.lock();
+        keys.any(|key| machine.is_key_reserved(key))
+    }
+
     /// All reservations, as applied on this replica.
     pub fn reserved(&self) -> Vec<ReservationInfo> {
         let machine = self.shared.machine.lock();

@@ -54,38 +54,57 @@ fn transaction_waits_for_a_merge_without_blocking_its_keys() {
     });
 }
 
-/// A prepared transaction commits below the revisions of later writes to other keys. Only a get accounted for that in
-/// its receipt (`gateway/src/strong/read_point.rs`).
+/// A prepared transaction commits below the revisions of later writes to other keys. A receipt must account for that if
+/// its read has one of the transaction's keys (`gateway/src/strong/read_point.rs`).
 #[test]
 fn stale_reads_report_no_revision_of_a_transaction_that_they_lack() {
     script(plan(3, Workload::Registers), async |world| {
         split(&world).await;
-        // Returns whether each kind of read has found `key`, with its receipt, and the revision of `other`.
-        let read = async |node, key, other| {
-            let (keyspace, consistency) = (world.keyspace().to_owned(), Level::Stale.to_proto());
-            let get = |key| v1::operation::Get { key: encode_key(key) };
-            let operations = [key, other]
-                .map(|key| Some(v1::operation::Operation::Get(get(key))))
-                .map(|operation| v1::Operation { operation });
-            let batch = Request::Batch(v1::BatchRequest {
+        let (keyspace, consistency) = (world.keyspace().to_owned(), Level::Stale.to_proto());
+        let batch = |keys: &[_]| {
+            let get = |key| v1::operation::Operation::Get(v1::operation::Get { key });
+            let get = |key: &_| v1::Operation { operation: Some(get(encode_key(*key))) };
+            Request::Batch(v1::BatchRequest {
                 keyspace: keyspace.clone(),
-                operations: operations.into(),
+                operations: keys.iter().map(get).collect(),
                 consistency: consistency.clone(),
                 request_id: None,
+            })
+        };
+        // Returns whether each kind of read has found `key`, with its receipt, and the revision of `other`.
+        let read = async |node, key, other| {
+            let history = Request::History(v1::HistoryRequest {
+                keyspace: keyspace.clone(),
+                key: encode_key(key),
+                consistency: consistency.clone(),
+                ..Default::default()
             });
-            let key = encode_key(key);
-            let history = v1::HistoryRequest { keyspace, key, consistency, ..Default::default() };
-            let (Ok(Response::Batch(batch)), Ok(Response::History(history))) = tokio::join!(
-                world.serve(node, TIMEOUT, batch),
-                world.serve(node, TIMEOUT, Request::History(history)),
-            ) else {
-                panic!("a stale read has failed");
+            let scan = Request::Scan(v1::ScanRequest {
+                keyspace: keyspace.clone(),
+                prefix: encode_key(key),
+                consistency: consistency.clone(),
+                ..Default::default()
+            });
+            let requests = [history, scan, batch(&[key, other]), batch(&[other])];
+            let responses = join_all(requests.map(|it| world.serve(node, TIMEOUT, it))).await;
+            let [
+                Ok(Response::History(history)),
+                Ok(Response::Scan(scan)),
+                Ok(Response::Batch(both)),
+                Ok(Response::Batch(unreserved)),
+            ] = &responses[..]
+            else {
+                panic!("a stale read has failed: {responses:?}");
             };
+            let revision = |it: &v1::OperationResult| it.entry.as_ref().map_or(0, |it| it.revision);
+            let claimed = unreserved.receipt.as_ref().unwrap().revision;
+            assert!(revision(&unreserved.results[0]) <= claimed, "{unreserved:?}");
             let reads = [
-                ("history", !history.entries.is_empty(), history.receipt.unwrap()),
-                ("batch", batch.results[0].entry.is_some(), batch.receipt.unwrap()),
+                ("history", !history.entries.is_empty(), history.receipt.clone().unwrap()),
+                ("scan", !scan.entries.is_empty(), scan.receipt.clone().unwrap()),
+                ("batch", both.results[0].entry.is_some(), both.receipt.clone().unwrap()),
             ];
-            (reads, batch.results[1].entry.as_ref().map_or(0, |it| it.revision))
+            (reads, revision(&both.results[1]))
         };
         let write_and_read = async |(delay_ms, (key, other))| {
             sleep(Duration::from_millis(delay_ms)).await;
