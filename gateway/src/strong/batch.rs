@@ -240,23 +240,11 @@ impl StrongPath {
                     session,
                     context.deadline,
                 );
-                let snapshot = waiting.await?;
+                let mut snapshot = waiting.await?;
                 let policy = batch.keyspace.options.conflict;
-                let reader_at =
-                    |newest| snapshot.clone().including([newest]).reader(&group, policy, level);
-                // A transaction may be finished or prepared during the read.
-                let is_reserved =
-                    || group.is_any_reserved(part.operations.iter().map(|get| &get.key[..]));
-                let was_reserved = snapshot.complete_to < snapshot.revision && is_reserved();
-                let results = read_atomically(&part.operations, &group, reader_at)
-                    .map_err(AttemptError::Rejected)?;
-                let entries = results.iter().filter_map(|result| result.entry.as_ref());
-                let newest = entries.map(|entry| entry.revision).max();
-                let may_lack_write = |newest: &u64| {
-                    *newest > snapshot.complete_to.0 && (was_reserved || is_reserved())
-                };
-                let claimed = newest.filter(|it| !may_lack_write(it));
-                let snapshot = snapshot.including(claimed);
+                let results =
+                    read_atomically(&part.operations, &group, &mut snapshot, policy, level)
+                        .map_err(AttemptError::Rejected)?;
                 let receipt =
                     self.read_receipt(session, &group, snapshot, Observed::Values, level, &context);
                 Ok(v1::BatchResponse { results, receipt: Some(receipt) })

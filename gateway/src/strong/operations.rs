@@ -7,17 +7,17 @@ use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::internal::{TransactionOperation, Write, transaction_operation};
 use quorate_proto::v1::{self, operation::Operation as Op};
+use quorate_raft::Group;
 use quorate_raft::machine::{ApplyOutcome, GetReader, Results, TxnResult};
-use quorate_raft::{CommittedReader, Group};
 use quorate_storage::engine::Version;
-use quorate_types::limits::RESPONSE_MAX_BYTES;
-use quorate_types::{ConflictPolicy, KeyspaceOptions, Revision};
+use quorate_types::{ConflictPolicy, KeyspaceOptions, ReadLevel, Revision};
 
 use crate::request::budget::omitted_result;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::from_engine_error;
 use crate::request::response::key_value;
 use crate::request::validate;
+use crate::strong::read_point::ReadSnapshot;
 use crate::strong::write::check_put_allowed;
 
 /// Rejects puts to keys that hold counters, sets or maps.
@@ -100,28 +100,24 @@ impl EncodedOperation {
 }
 
 /// Reads all gets from the table atomically, so no log entry is seen in part. Gets beyond the response's
-/// budget are omitted. `reader_at` returns a reader of a state that includes a revision.
-pub(crate) fn read_atomically<'a>(
+/// budget are omitted. Advances `snapshot` to the state that was read.
+pub(crate) fn read_atomically(
     gets: &[EncodedOperation],
     group: &Group,
-    reader_at: impl FnOnce(u64) -> CommittedReader<'a>,
+    snapshot: &mut ReadSnapshot,
+    policy: ConflictPolicy,
+    level: ReadLevel,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     // The reader asks for each key once, in this order.
     let mut seen = HashSet::with_capacity(gets.len());
     let keys = gets.iter().map(|get| &get.key[..]);
     let keys: Vec<&[u8]> = keys.filter(|key| seen.insert(*key)).collect();
-    let mut versions = group.table().multi_get_iter(&keys).map_err(from_engine_error)?;
-    // All keys are evaluated as of the newest version among them.
-    let (mut first, mut bytes, mut newest) = (Vec::new(), 0, 0);
-    while bytes <= RESPONSE_MAX_BYTES
-        && let Some(version) = versions.next()
-    {
-        if let Ok(Some(found)) = &version {
-            (bytes, newest) = (bytes + found.bytes(), found.revision.max(newest));
-        }
-        first.push(version);
-    }
-    let (mut versions, state) = (first.into_iter().chain(versions), reader_at(newest));
+    let (versions, revision, complete_to) =
+        group.read_between_entries(&keys, || group.table().multi_get_iter(&keys));
+    let mut versions = versions.map_err(from_engine_error)?;
+    snapshot.revision = snapshot.revision.max(revision);
+    snapshot.complete_to = snapshot.complete_to.max(complete_to);
+    let state = snapshot.reader(group, policy, level);
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));

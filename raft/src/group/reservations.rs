@@ -203,10 +203,17 @@ impl Group {
         self.shared.machine.lock().is_key_reserved(key)
     }
 
-    /// Like [`Group::is_reserved`], for several keys at one time.
-    pub fn is_any_reserved<'a>(&self, mut keys: impl Iterator<Item = &'a [u8]>) -> bool {
+    /// Calls `read` between two batches of entries, so it must not wait for the disk. Also returns the last revision
+    /// of that state, and the revision up to which no prepared transaction can write one of `keys`.
+    pub fn read_between_entries<T>(
+        &self,
+        keys: &[&[u8]],
+        read: impl FnOnce() -> T,
+    ) -> (T, Revision, Revision) {
         let machine = self.shared.machine.lock();
-        keys.any(|key| machine.is_key_reserved(key))
+        let is_reserved = keys.iter().any(|key| machine.transactions().writer_of(key).is_some());
+        let last = machine.last_revision();
+        (read(), last, if is_reserved { machine.complete_revision() } else { last })
     }
 
     /// All reservations, as applied on this replica.
