@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// The limit exceeds the recent completions by this much, so that throughput can grow.
 pub(super) const LIMIT_MIN: usize = 32;
 /// Fewer requests are never congestion. They would share too few log entries, and so cost more CPU time each.
-const CONGESTION_MIN: usize = 24;
+const CONGESTION_MIN: usize = LIMIT_MIN * 3 / 4;
 /// The limit at the start of a burst.
 pub(super) const LIMIT_INITIAL: usize = 256;
 /// Well below the timeouts after which Raft, eventual writes and clients suspect a failure.
