@@ -65,6 +65,7 @@ pub(super) const TIPS: &[(&str, &str)] = &[
     ("move-leader", "each range has its own leader: `quorate ranges` lists them, and `quorate node drain ID` empties a node"),
     ("check", "`quorate bench` measures performance"),
     ("catalog, services", "a service is a key with a lease: `quorate put KEY ADDRESS --lease ID`, then `quorate scan PREFIX`"),
+    ("ranges _", "`quorate ranges` lists ranges; `quorate range` splits, merges and moves them"),
     ("range split --at", "the key is a positional argument: `quorate range split KEY`"),
     // Access and connections.
     ("role grant-permission", "`quorate role grant ROLE read,write --prefix PREFIX` grants permissions"),

@@ -139,6 +139,7 @@ mod tests {
             ("snapshot save copy.db", "backup create"),
             ("snapshot status copy.db", "`quorate backup`"),
             ("role grant-permission app read app/", "role grant ROLE"),
+            ("ranges split m", "`quorate range` splits"),
             ("range split --at m", "the key is a positional"),
             ("kv delete -recurse app/", "delete --prefix PREFIX"),
             ("kv", "no `kv`"),
