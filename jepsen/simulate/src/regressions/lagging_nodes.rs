@@ -304,3 +304,34 @@ fn silent_primary_delays_no_hints_for_the_others() {
         world.eventually("the hints are delivered", DETECTION_TIME, is_delivered).await.unwrap();
     });
 }
+
+/// A lag of a few entries counted as caught up, however long they took to arrive
+/// (`raft/src/node/rebalance/leader_balance.rs`).
+#[test]
+fn leaders_move_to_a_restarted_node_only_once_it_has_caught_up() {
+    const RANGES: i64 = 16;
+    script(plan(3, Workload::Registers), async |world| {
+        for key in 1..RANGES {
+            world.request_split(world.process(0).unwrap(), world.keyspace(), encode_key(key)).await;
+            let is_split = || {
+                world.range_count(world.keyspace()) == key as usize + 1
+                    && world.check_changes_complete().is_ok()
+            };
+            world.until("the range is split", is_split).await;
+        }
+        world.kill(2);
+        sleep(2 * TIMEOUT).await;
+        let led_by = |at| (0..RANGES).find(|key| world.leader(world.locate(*key).0) == Some(at));
+        // One range of each leader lags, and the others are up to date.
+        for at in [0, 1] {
+            world.put(at, led_by(at).unwrap(), 1).await;
+        }
+        let has_put = |body: &Body| appends(body, |it| matches!(it, command::Operation::Put(_)));
+        world.network.lose_matching(node_id(2), has_put, 2 * TIMEOUT);
+        world.restart(2).await;
+        sleep(TIMEOUT * 3 / 2).await;
+        assert_eq!(led_by(2), None);
+        sleep(TIMEOUT).await;
+        world.until("the node leads a range", || led_by(2).is_some()).await;
+    });
+}

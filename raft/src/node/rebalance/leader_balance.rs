@@ -2,7 +2,7 @@
 //! come from. Within a region, nodes that lead many ranges transfer some to replicas on nodes that lead few.
 //! Each node decides independently, using the leader counts in node heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::group::Group;
 use crate::node::rebalance::Rebalancer;
 
 /// Interval between checks, long enough for heartbeats to reflect the previous round's transfers.
@@ -26,9 +27,36 @@ const LEADER_RATIO_MIN: f64 = 1.2;
 const TRANSFERS_MAX: usize = 4;
 /// Timeout for one leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Maximum transfers to other regions per check.
 const REGION_TRANSFERS_MAX: usize = 32;
+
+/// The previous check of the leaders.
+pub(super) struct LeaderCheck {
+    at: Instant,
+    /// The last log index of each range that this node led.
+    last_indexes: BTreeMap<RangeId, u64>,
+}
+
+impl LeaderCheck {
+    pub(super) fn new(at: Instant) -> LeaderCheck {
+        LeaderCheck { at, last_indexes: BTreeMap::new() }
+    }
+
+    /// Starts a check. Returns the nodes that still lack entries which were written before the previous one. A transfer
+    /// to such a node would wait behind its backlog, even in a range that is up to date, and block writes meanwhile.
+    fn start(&mut self, led: &[Arc<Group>]) -> BTreeSet<NodeId> {
+        let previous = std::mem::replace(self, LeaderCheck::new(Instant::now())).last_indexes;
+        let mut lagging = BTreeSet::new();
+        for group in led {
+            let due = previous.get(&group.range).copied().unwrap_or(0);
+            let is_lagging = |id: &u64| group.replication_progress(Some(*id)).0 < due;
+            lagging.extend(group.raft.voter_ids().filter(is_lagging).map(node_of));
+            self.last_indexes.insert(group.range, group.replication_progress(None).1);
+        }
+        lagging
+    }
+}
+
 /// The number of ranges that each node leads.
 struct LeaderCounts(BTreeMap<NodeId, f64>);
 
@@ -49,15 +77,15 @@ impl LeaderCounts {
 
 impl Rebalancer {
     /// Counts the ranges that this node leads, and transfers some of them if leadership is unbalanced.
-    pub(super) fn balance_leaders(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
+    pub(super) fn balance_leaders(self: &Arc<Self>, view: &CatalogView, check: &mut LeaderCheck) {
         let led = self.groups.all().into_iter().filter(|g| g.is_leader());
         let led: Vec<_> = led.filter(|group| group.range != RangeId::META).collect();
         let count = u32::try_from(led.len()).unwrap_or(u32::MAX);
         self.leader_count.store(count, Ordering::Relaxed);
-        if last_check.elapsed() < CHECK_INTERVAL || view.cluster_version() < MOVES_VERSION {
+        if check.at.elapsed() < CHECK_INTERVAL || view.cluster_version() < MOVES_VERSION {
             return;
         }
-        *last_check = Instant::now();
+        let lagging = check.start(&led);
         let counts = self.peers.leader_counts().into_iter().chain([(self.node, count)]);
         let mut leader_counts =
             LeaderCounts(counts.map(|(node, count)| (node, f64::from(count))).collect());
@@ -85,6 +113,7 @@ impl Rebalancer {
                         && is_in_region
                         && Some(*node) != leaving
                         && weight(*node) > 0.0
+                        && !lagging.contains(node)
                         && group.is_nearly_caught_up(*node)
                         && !group.may_lag_in_apply(*node)
                         && self.peers.can_lead(&group, *node)

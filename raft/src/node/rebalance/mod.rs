@@ -35,6 +35,7 @@ use crate::node::handlers::EventualHandler;
 use crate::node::peers::Peers;
 use crate::node::rebalance::auto_split::NextMeasurement;
 use crate::node::rebalance::dead_nodes::Downtimes;
+use crate::node::rebalance::leader_balance::LeaderCheck;
 use crate::node::rebalance::progress::ProgressTable;
 use crate::node::rebalance::range_costs::Surveys;
 use crate::node::rebalance::range_sizes::SizeRequests;
@@ -46,7 +47,7 @@ type CatalogChange =
 /// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
 pub(crate) struct LastChecks {
     voters: Instant,
-    leaders: Instant,
+    leaders: LeaderCheck,
     moves: Instant,
     merges: Instant,
     load: Instant,
@@ -59,7 +60,7 @@ impl Default for LastChecks {
         let now = Instant::now();
         LastChecks {
             voters: now,
-            leaders: now,
+            leaders: LeaderCheck::new(now),
             moves: now,
             merges: now,
             load: now,
