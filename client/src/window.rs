@@ -21,8 +21,8 @@ const SIZE_MIN: usize = 4;
 const SIZE_INITIAL: usize = 16;
 /// A response changes the window by this many slots: in slow start, after recent congestion, and if it reports congestion.
 const SLOW_START_STEP: f64 = 1.0;
-const GROWTH_STEP: f64 = 0.25;
-const CONGESTION_STEP: f64 = -0.5;
+const GROWTH_STEP: f64 = 0.1;
+const CONGESTION_STEP: f64 = -1.0;
 /// Slow start resumes this long after the last report of congestion.
 const CONGESTION_TIME: Duration = Duration::from_secs(5);
 /// The window keeps unused slots for as many requests as it has served in this time. A steady load so outlasts an

@@ -18,11 +18,13 @@ fn round_trip(window: &Window, is_congested: bool) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_window_doubles_until_congestion_halves_it_and_then_grows_slowly() {
+async fn the_window_doubles_until_congestion_shrinks_it_and_then_grows_slowly() {
     let window = Window::default();
     assert_eq!([false; 7].map(|it| round_trip(&window, it)), [16, 32, 64, 128, 256, 512, 512]);
-    assert_eq!([true, true, false, false].map(|it| round_trip(&window, it)), [512, 256, 128, 160]);
-    assert_eq!([true; 8].map(|it| round_trip(&window, it))[7], SIZE_MIN);
+    let slots = fill(&window);
+    (0..408).for_each(|_| window.record_response(true));
+    drop(slots);
+    assert_eq!([false, false, true, true].map(|it| round_trip(&window, it)), [104, 114, 125, 4]);
     sleep(CONGESTION_TIME).await;
     assert_eq!([false; 3].map(|it| round_trip(&window, it)), [4, 8, 16]);
 }

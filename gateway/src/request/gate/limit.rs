@@ -68,8 +68,7 @@ impl Limit {
     /// Whether `requests` in flight are more than a saturated node needs. That is just below the limit, so that clients
     /// slow down before a queue forms. A lower value would throttle requests that wait for a slow disk or a rung's budget.
     pub(super) fn is_congested(&self, requests: usize, now: Instant) -> bool {
-        self.saturated_at.is_some_and(|at| now - at < WINDOW)
-            && requests > CONGESTION_MIN + self.completions
+        self.is_saturated(now) && requests > CONGESTION_MIN + self.completions
     }
 
     /// Adjusts the limit. `scheduling_delay` is how late the sample was taken.
@@ -131,7 +130,8 @@ mod tests {
         let now = limit.samples[limit.samples.len() - 1].at;
         assert!(limit.is_congested(limit.get() - 1, now));
         assert!(!limit.is_congested(400 / 5, now), "400 a second that each wait for 200 ms");
-        assert!(!limit.is_congested(limit.get(), now + WINDOW));
+        assert!(limit.is_congested(limit.get(), now + WINDOW));
+        assert!(!limit.is_congested(limit.get(), now + 4 * WINDOW));
         assert!(!settled(400, Duration::ZERO, 1.0).is_congested(usize::MAX, now));
     }
 }
