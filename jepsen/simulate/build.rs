@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// The crates that may have probes. `quorate-tidy` rejects a probe in any other.
-const CRATES: [&str; 5] = ["storage", "crates/cluster", "raft", "eventual", "gateway"];
+const CRATES: [&str; 5] = ["storage", "cluster", "raft", "eventual", "gateway"];
 
 fn main() -> io::Result<()> {
     let mut names = Vec::new();

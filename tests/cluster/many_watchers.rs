@@ -4,7 +4,7 @@
 //! `QUORATE_WATCHERS=1000 QUORATE_EVENTS=60000 QUORATE_RATE=1000 cargo test --test cluster
 //! many_watch_one_prefix -- --nocapture` is the long run.
 
-#[path = "../../client/examples/watchers/measure.rs"]
+#[path = "../../clients/rust/examples/watchers/measure.rs"]
 mod measure;
 
 use std::time::Duration;

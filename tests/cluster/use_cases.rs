@@ -3,13 +3,13 @@
 
 #![allow(dead_code, reason = "each program has a `main`")]
 
-#[path = "../../client/examples/cache.rs"]
+#[path = "../../clients/rust/examples/cache.rs"]
 mod cache;
-#[path = "../../client/examples/configuration.rs"]
+#[path = "../../clients/rust/examples/configuration.rs"]
 mod configuration;
-#[path = "../../client/examples/devices.rs"]
+#[path = "../../clients/rust/examples/devices.rs"]
 mod devices;
-#[path = "../../client/examples/sessions.rs"]
+#[path = "../../clients/rust/examples/sessions.rs"]
 mod sessions;
 
 use crate::doc_examples::run_doc_page;

@@ -66,13 +66,13 @@ mod tests {
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut emitted = BTreeSet::new();
         for part in [
-            "crates/cli/src",
-            "crates/cluster/src",
-            "crates/etcd/src",
+            "cli/src",
+            "cluster/src",
+            "server/etcd/src",
             "eventual/src",
             "gateway/src",
             "raft/src",
-            "crates/server/src",
+            "server/src",
             "storage/src",
         ] {
             let files = walkdir::WalkDir::new(workspace.join(part)).into_iter();

@@ -166,7 +166,8 @@ fn meaning(declarations: &str, reason: Reason) -> String {
 /// Returns the page as Markdown.
 pub fn page() -> String {
     let classification = Classification::from_source();
-    let (declarations, client) = (read("crates/types/src/error.rs"), read("client/src/retry.rs"));
+    let (declarations, client) =
+        (read("base/types/src/error.rs"), read("clients/rust/src/retry.rs"));
     let transient = between(&client, "fn is_transient(", "=> true");
     let mut rows = Vec::from(OTHER_REASONS.map(|row| row.map(str::to_owned)));
     for reason in Reason::ALL {

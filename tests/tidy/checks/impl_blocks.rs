@@ -8,9 +8,9 @@ use crate::tokens::{Token, tokenize};
 
 /// Types that still have methods elsewhere, with the directory of those methods. Do not add any.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("Cached", "client/src/config/"),
-    ("Client", "client/src/"),
-    ("EtcdStore", "crates/etcd/src/snapshot/"),
+    ("Cached", "clients/rust/src/config/"),
+    ("Client", "clients/rust/src/"),
+    ("EtcdStore", "server/etcd/src/snapshot/"),
     ("Cluster", "jepsen/lab/src/nemesis/"),
     ("World", "jepsen/simulate/src/receipts/"),
     ("SharedState", "raft/src/group/"),

@@ -3,10 +3,20 @@
 use crate::repository::{lines_of, read, report, rust_files};
 
 /// The directories of the product's crates.
-const PRODUCT: [&str; 7] =
-    ["storage/", "raft/", "eventual/", "gateway/", "crates/", "client/", "proto/"];
+const PRODUCT: [&str; 10] = [
+    "cli/",
+    "server/",
+    "gateway/",
+    "clients/rust/",
+    "raft/",
+    "eventual/",
+    "storage/",
+    "cluster/",
+    "proto/",
+    "base/",
+];
 /// Defines the macros, and tests them.
-const DEFINITIONS: &str = "crates/types/src/instrumentation.rs";
+const DEFINITIONS: &str = "base/types/src/instrumentation.rs";
 
 fn product_files() -> impl Iterator<Item = (String, String)> {
     rust_files()

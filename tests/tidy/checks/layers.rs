@@ -11,7 +11,7 @@ use crate::tokens::{Token, group_length, starts_with, tokenize};
 /// The top-level modules of each crate, lowest first. Modules not listed are unconstrained.
 const LAYERS: [(&str, &[&str]); 4] = [
     ("raft", &["machine", "consensus", "group", "node"]),
-    ("crates/cluster", &["catalog", "transport"]),
+    ("cluster", &["catalog", "transport"]),
     (
         "eventual",
         &[

@@ -7,7 +7,7 @@ use crate::tokens::{starts_with, tokenize};
 
 /// The variants of `Bug`, each with its name if it has one. Read from the source to avoid building Quorate.
 fn planted() -> BTreeMap<String, Option<String>> {
-    let source = read("crates/types/src/planted.rs");
+    let source = read("base/types/src/planted.rs");
     let (_, list) = source.split_once("\nbugs! {").unwrap();
     let (list, _) = list.split_once("\n}").unwrap();
     let entries = list.lines().map(str::trim).filter(|line| !line.starts_with("//"));
@@ -44,8 +44,8 @@ fn every_planted_bug_has_a_test() {
     let mut in_lab = names_with_cells();
     in_lab.retain(|name| !not_in_lab.contains(&format!("{name:?}")));
     let mut tested = BTreeSet::new();
-    // The models in `crates/types/tests` have bugs of their own, some with the same names.
-    for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("crates/types/tests/")) {
+    // The models in `base/types/tests` have bugs of their own, some with the same names.
+    for (path, text) in rust_files().filter(|(path, _)| !path.starts_with("base/types/tests/")) {
         tested.extend(test_identifiers(&path, &text).into_iter().map(str::to_owned));
     }
     let untested = planted().into_iter().filter(|(variant, name)| {

@@ -14,7 +14,7 @@ fn violations(source: &str) -> Vec<usize> {
 
 #[test]
 fn simulated_node_tests_have_a_seeded_schedule() {
-    let files = rust_files().filter(|(path, _)| path.starts_with("crates/server/tests/"));
+    let files = rust_files().filter(|(path, _)| path.starts_with("server/tests/"));
     report(
         "use `run_simulated` or `with_cluster`; with a random schedule, a failure cannot be reproduced",
         files.flat_map(|(path, text)| {

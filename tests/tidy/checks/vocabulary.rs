@@ -30,18 +30,18 @@ const FORBIDDEN: [(&str, &str); 19] = [
 /// Documents may also quote these names in a code span.
 const KEPT: [(&str, &[&str]); 9] = [
     // Public items of the client crate.
-    ("Upkeep", &["client/", "jepsen/lab/src/run.rs", "crates/cli/src/cli/cluster/keyspace.rs"]),
-    ("patience", &["client/", "crates/server/src/links/side.rs"]),
+    ("Upkeep", &["clients/rust/", "jepsen/lab/src/run.rs", "cli/src/cli/cluster/keyspace.rs"]),
+    ("patience", &["clients/rust/", "server/src/links/side.rs"]),
     // Names in `log.proto`.
     ("Heir", &["proto/", "raft/src/"]),
-    ("heirs", &["proto/", "raft/src/", "crates/cluster/src/catalog"]),
-    ("founders", &["proto/", "crates/cluster/src/catalog"]),
+    ("heirs", &["proto/", "raft/src/", "cluster/src/catalog"]),
+    ("founders", &["proto/", "cluster/src/catalog"]),
     // An upgrade stage in the output of the command line.
-    ("under-way", &["crates/cli/src/cli/cluster/upgrade.rs"]),
+    ("under-way", &["cli/src/cli/cluster/upgrade.rs"]),
     // A flag of `tests/mutants/run`.
     ("--innocent", &["tests/mutants/run", "docs/"]),
     // A method of the Prometheus exporter.
-    ("run_upkeep", &["gateway/", "crates/server/"]),
+    ("run_upkeep", &["gateway/", "server/"]),
     // The name of a background job.
     ("engine-heirs", &["storage/src/engine/split.rs"]),
 ];
@@ -160,7 +160,7 @@ fn forbidden_terms_are_rejected_in_any_spelling() {
 
 #[test]
 fn exemptions_apply_only_where_listed() {
-    assert!(violations("client/src/admin.rs", "pub struct Upkeep;").is_empty());
+    assert!(violations("clients/rust/src/admin.rs", "pub struct Upkeep;").is_empty());
     assert_eq!(violations("raft/src/lib.rs", "pub struct Upkeep;").len(), 1);
     assert_eq!(violations("a.md", "`patience` is the patience").len(), 1);
     let guide = "## Vocabulary\n| heir | successor |\n\nRoll the dice.";

@@ -1,5 +1,5 @@
 //! Tests of schema checks. Inputs that exhaust resources are in
-//! `crates/server/tests/nodes/cluster/fuzz/amplifiers.rs`.
+//! `server/tests/nodes/cluster/fuzz/amplifiers.rs`.
 
 use super::*;
 

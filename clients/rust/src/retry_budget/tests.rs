@@ -4,7 +4,7 @@
 use super::*;
 use crate::liveness::frozen_failure;
 
-const TABLE: &str = include_str!("../../../clients/conformance/policies.txt");
+const TABLE: &str = include_str!("../../../conformance/policies.txt");
 
 /// A request's gate and deadline.
 struct Pending {

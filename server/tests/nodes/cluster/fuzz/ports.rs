@@ -88,14 +88,12 @@ impl FuzzClient {
             audience: "quorate".to_owned(),
             user_claim: "sub".to_owned(),
         };
-        let keys = JwtKeys::parse(include_bytes!("../../../../../../gateway/tests/jwt/keys.json"))
-            .unwrap();
+        let keys =
+            JwtKeys::parse(include_bytes!("../../../../../gateway/tests/jwt/keys.json")).unwrap();
         guarded.world.gateways[0].authorizer().accept_jwts(options, keys);
         let mut tokens = vec![guarded.user("app", &["all"]).await; 9];
         tokens.extend(
-            include_str!("../../../../../../gateway/tests/jwt/tokens.txt")
-                .lines()
-                .map(str::to_owned),
+            include_str!("../../../../../gateway/tests/jwt/tokens.txt").lines().map(str::to_owned),
         );
         tokens.push("qs_00ff_7_1999999999999_app".to_owned());
         FuzzClient { generator: MessageGenerator::new(seed, &["default"]), tokens }

@@ -54,7 +54,7 @@ fn texts() {
         check(seed, "hash(16)", parses_as::<Partitioning>);
         check(seed, "admin,orders=writes,orders/pay/=all", parses_as::<AuditPolicy>);
         check(seed, "90m", |input| parse_duration(&String::from_utf8_lossy(input)).is_ok());
-        check(seed, include_str!("../../../../../../gateway/tests/jwt/keys.json"), |input| {
+        check(seed, include_str!("../../../../../gateway/tests/jwt/keys.json"), |input| {
             JwtKeys::parse(input).is_ok()
         });
     });
