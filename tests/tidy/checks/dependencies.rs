@@ -184,7 +184,7 @@ fn linux_is_named_in_one_crate() {
         "inotify",
     ];
     // The lab's network namespaces exist only on Linux.
-    let exempt = ["crates/platform/", "jepsen/lab/", "tests/"];
+    let exempt = ["base/platform/", "jepsen/lab/", "tests/"];
     let mut found = Vec::new();
     for (path, text) in rust_files() {
         if path.contains("src/") && !exempt.iter().any(|dir| path.starts_with(dir)) {
@@ -238,7 +238,7 @@ fn every_member_takes_the_workspace_lints() {
 }
 
 /// The normal and build dependencies of each workspace package.
-fn manifests() -> BTreeMap<String, BTreeSet<String>> {
+pub fn manifests() -> BTreeMap<String, BTreeSet<String>> {
     manifest_paths()
         .map(|path| {
             let manifest = manifest(&path);
