@@ -5,4 +5,4 @@ images:
   # Set the repository and tag of the image built by `packaging/build image`.
   - name: quorate
     newName: quorate
-    newTag: 0.6.0
+    newTag: 0.7.0

@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: quorate
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   maxUnavailable: 1
   selector:
@@ -25,7 +25,7 @@ metadata:
   labels:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: quorate
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/component: nodes
 spec:
   clusterIP: None
@@ -52,7 +52,7 @@ metadata:
   labels:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: quorate
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   selector:
     app.kubernetes.io/name: quorate
@@ -75,7 +75,7 @@ metadata:
   labels:
     app.kubernetes.io/name: quorate
     app.kubernetes.io/instance: quorate
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   replicas: 3
   serviceName: quorate
@@ -91,7 +91,7 @@ spec:
       labels:
         app.kubernetes.io/name: quorate
         app.kubernetes.io/instance: quorate
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -126,7 +126,7 @@ spec:
               app.kubernetes.io/instance: quorate
       containers:
         - name: quorate
-          image: quorate:0.6.0
+          image: quorate:0.7.0
           imagePullPolicy: IfNotPresent
           args:
             # Pod quorate-0 is node 1. All pods have the same list of nodes.
