@@ -4,7 +4,6 @@
 //! and `quorate-server` runs a node.
 
 pub mod cli;
-pub mod config;
 pub mod dev;
 
 use quorate_client::value_json;

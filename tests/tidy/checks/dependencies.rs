@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::repository::{lines_of, manifest, manifest_paths, relative, report, rust_files};
 
 /// The workspace crates that each crate may depend on, except in tests.
-const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
+const MAY_DEPEND_ON: [(&str, &[&str]); 26] = [
     ("quorate-types", &[]),
     ("quorate-allocator", &[]),
     ("quorate-platform", &[]),
@@ -83,6 +83,10 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
         "quorate-transfer",
         &["quorate-types", "quorate-documents", "quorate-cluster", "quorate-client"],
     ),
+    (
+        "quorate-config",
+        &["quorate-types", "quorate-documents", "quorate-client", "quorate-transfer"],
+    ),
     ("quorate-bench", &["quorate-types", "quorate-client"]),
     ("quorate-jepsen", &[]),
     ("quorate-levels", &["quorate-types", "quorate-client", "quorate-jepsen"]),
@@ -134,6 +138,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 25] = [
             "quorate-tls",
             "quorate-jepsen",
             "quorate-backup",
+            "quorate-config",
             "quorate-sql",
             "quorate-transfer",
             "quorate-bench",

@@ -11,6 +11,7 @@ use clap::Args;
 use quorate_client::atomic_file;
 use quorate_client::config::Config;
 use quorate_client::secrets::Secrets;
+use quorate_config::{flatten, nest};
 use quorate_documents::{Node, SettingsForm, write};
 use quorate_transfer::{Target, TransferError, display_key, marks};
 use serde_json::json;
@@ -21,7 +22,6 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::write_file;
-use crate::config::{flatten, nest};
 
 /// Values by relative key, each with its revision if known.
 type Values = BTreeMap<Bytes, (Bytes, Option<u64>)>;

@@ -1,6 +1,6 @@
 //! `quorate config`: atomic updates of bundles of keys, with history and rollback.
 //!
-//! Steps are implemented in `quorate_client::config`. `crate::config` converts directories and files to keys.
+//! Steps are implemented in `quorate_client::config`. `quorate_config` converts directories and files to keys.
 //!
 //! `exec`, `flag` and `render` are the commands that consume configuration.
 
@@ -26,6 +26,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use quorate_client::Client;
 use quorate_client::config::{Config, ConfigError, Plan};
+use quorate_config::{Bundle, SourceError, read_bundle};
 use quorate_documents::Reference;
 use quorate_transfer::marks;
 use quorate_types::Reason;
@@ -33,7 +34,6 @@ use quorate_types::Reason;
 use super::error::CliError;
 use super::exit::Exit;
 use super::global::Session;
-use crate::config::{Bundle, SourceError, read_bundle};
 
 /// Subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]

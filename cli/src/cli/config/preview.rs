@@ -2,13 +2,13 @@
 
 use quorate_client::config::{Change, Plan};
 use quorate_client::secrets::MASK;
+use quorate_documents::{LineChange, line_changes};
 use quorate_transfer::display_key;
 use serde_json::{Map, Value};
 
 use super::super::error::CliError;
 use super::super::output::Output;
 use crate::cli::output::colour::Paint;
-use crate::config::{LineChange, line_changes};
 use crate::value_json::put_bytes;
 
 /// Maximum diff lines shown per key. The remaining lines are only counted.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::config::{ConfigValues, Stage};
+use quorate_config::{is_unsafe_variable, variables};
 use quorate_types::parse_duration;
 
 use super::cached::{self, CachedArgs};
@@ -20,7 +21,6 @@ use crate::cli::global::Session;
 use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
 use crate::cli::{exit::Exit, input};
-use crate::config::{is_unsafe_variable, variables};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:

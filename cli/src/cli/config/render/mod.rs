@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::Client;
 use quorate_client::config::ConfigValues;
+use quorate_config::render;
 use quorate_documents::into_text;
 use quorate_types::parse_duration;
 
@@ -23,7 +24,6 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::signal::ForwardedSignals;
-use crate::config::render;
 
 /// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;

@@ -1,4 +1,5 @@
-//! Converts configuration directories and YAML, TOML or JSON files to keys, and back.
+//! Converts configuration directories and YAML, TOML or JSON files to keys and back, and renders
+//! templates and environment variables from keys.
 //!
 //! Steps, which apply the keys, are implemented in `quorate_client::config`.
 
@@ -10,7 +11,6 @@ mod unsafe_variables;
 mod variables;
 
 pub use document::{BundleError, flatten, nest};
-pub use quorate_documents::{LineChange, line_changes};
 pub use source::{Bundle, SourceError, read_bundle};
 pub use template::{Rendering, TemplateError, render};
 pub use unsafe_variables::is_unsafe_variable;
