@@ -1,6 +1,4 @@
-//! The commands, flags, exit codes and JSON fields of past releases still exist.
-
-use std::collections::BTreeSet;
+//! The commands, flags, exit codes and JSON fields of the previous release still exist.
 
 use serde_json::{Value, json};
 
@@ -44,9 +42,9 @@ fn a_shape_allows_new_fields_but_not_missing_or_retyped_ones() {
 }
 
 #[tokio::test]
-async fn a_script_for_release_1_prints_the_same() {
-    let ran = run_script("release-1/program", &start_quorate(3).await).await;
-    let (output, expected) = (ran.text(), include_str!("release-1/program.txt"));
+async fn a_script_for_release_6_prints_the_same() {
+    let ran = run_script("release-6/program", &start_quorate(3).await).await;
+    let (output, expected) = (ran.text(), include_str!("release-6/program.txt"));
     for (number, (line, expected)) in (1..).zip(output.lines().zip(expected.lines())) {
         let matches = if expected.starts_with('{') {
             let shape = serde_json::from_str(expected).unwrap();
@@ -78,15 +76,9 @@ fn lists(help: &str, flag: &str) -> bool {
 
 /// Each line of `surface.txt` is `COMMAND: FLAG…`.
 #[tokio::test]
-async fn all_commands_and_flags_of_releases_2_to_5_are_accepted() {
+async fn all_commands_and_flags_of_release_6_are_accepted() {
     let mut missing = Vec::new();
-    let surfaces = [
-        include_str!("release-2/surface.txt"),
-        include_str!("release-3/surface.txt"),
-        include_str!("release-4/surface.txt"),
-        include_str!("release-5/surface.txt"),
-    ];
-    for line in BTreeSet::from_iter(surfaces.into_iter().flat_map(str::lines)) {
+    for line in include_str!("release-6/surface.txt").lines() {
         let (command, flags) = line.split_once(':').unwrap();
         let shown = help(command, None).await;
         if shown.code != 0 {

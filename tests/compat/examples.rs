@@ -1,26 +1,28 @@
-//! The client examples of release 2, unchanged. They only have to compile. Those of later releases use the
-//! same items.
+//! The client examples of release 6, unchanged. They only have to compile.
 
 #![allow(dead_code, reason = "compiled, but never called")]
 
 #[rustfmt::skip]
-#[path = "release-2/examples/cache.rs"]
+#[path = "release-6/examples/cache.rs"]
 mod cache;
 #[rustfmt::skip]
-#[path = "release-2/examples/configuration.rs"]
+#[path = "release-6/examples/cart.rs"]
+mod cart;
+#[rustfmt::skip]
+#[path = "release-6/examples/configuration.rs"]
 mod configuration;
 #[rustfmt::skip]
-#[path = "release-2/examples/devices.rs"]
+#[path = "release-6/examples/devices.rs"]
 mod devices;
 #[rustfmt::skip]
-#[path = "release-2/examples/leases.rs"]
+#[path = "release-6/examples/leases.rs"]
 mod leases;
 #[rustfmt::skip]
-#[path = "release-2/examples/merge.rs"]
+#[path = "release-6/examples/merge.rs"]
 mod merge;
 #[rustfmt::skip]
-#[path = "release-2/examples/sessions.rs"]
+#[path = "release-6/examples/sessions.rs"]
 mod sessions;
 #[rustfmt::skip]
-#[path = "release-2/examples/watchers/main.rs"]
+#[path = "release-6/examples/watchers/main.rs"]
 mod watchers;

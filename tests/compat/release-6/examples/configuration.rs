@@ -1,6 +1,6 @@
-//! A service that follows its settings, and keeps the last ones while no node answers.
+//! A service that watches its settings and keeps the last known values while no node responds.
 //!
-//! After `quorate dev` and the commands of `docs/uses/configuration.md`:
+//! After `quorate dev` and the commands of `docs/guide/uses/configuration.md`:
 //! `cargo run -p quorate-client --example configuration`.
 
 use std::error::Error;
@@ -11,27 +11,24 @@ use quorate_client::{Client, ClientOptions};
 
 const WORKERS: &str = "services/shop/workers";
 
-/// From the cluster, or else from the copy.
+/// Reads the number of workers from the cluster, falling back to the local copy.
 async fn workers(settings: &Cached) -> Result<u32, Box<dyn Error>> {
     let ladder = "linearizable@2s > cached:10m".parse()?;
     let (entry, _) = settings.get(WORKERS.as_bytes(), &ladder).await?;
     Ok(str::from_utf8(&entry.ok_or("workers are not set")?.value)?.parse()?)
 }
 
-/// Starts, and is told of one change.
+/// Reads the settings at startup, then waits for one change.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let client = client.keyspace("settings")?;
-    // With a folder, the copy is there for the next start too.
-    let options = CachedOptions {
-        prefix: "services/shop/".into(),
-        folder: None,
-    };
+    // If `folder` is set, the copy also survives a restart.
+    let options = CachedOptions { prefix: "services/shop/".into(), folder: None };
     let mut settings = client.cached(options).await?;
     let before = workers(&settings).await?;
     writeln!(out, "starting with {before} workers")?;
     settings.follow();
 
-    // What an operator would do.
+    // Simulate an operator's change.
     let changed = client.put(WORKERS, (before + 1).to_string()).await?;
     let mut changes = settings.changes();
     changes.wait_for(|at| *at >= changed.revision).await?;

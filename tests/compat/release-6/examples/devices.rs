@@ -1,6 +1,7 @@
-//! A device that reports every ten minutes, and its hours as the replicas sum them up.
+//! A device that reports every ten minutes, with hourly summaries computed by the replicas.
 //!
-//! After `quorate dev` and the commands of `docs/uses/devices.md`: `cargo run -p quorate-client --example devices`.
+//! After `quorate dev` and the commands of `docs/guide/uses/devices.md`:
+//! `cargo run -p quorate-client --example devices`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -14,16 +15,13 @@ use serde_json::json;
 const LEVEL: &str = "eventual:quorum";
 
 async fn report(readings: &Client, key: String, bar: u32) -> Result<(), Box<dyn Error>> {
-    let options = WriteOptions {
-        ladder: Some(LEVEL.parse()?),
-        ..WriteOptions::default()
-    };
+    let options = WriteOptions { ladder: Some(LEVEL.parse()?), ..WriteOptions::default() };
     let value = json!({"bar": bar}).to_string();
     readings.put_with(key, value, options).await?;
     Ok(())
 }
 
-/// The pressures of one device, by hour. Several pages may have a part of the same hour.
+/// Summarizes one device's pressure readings by hour. An hour may span several pages.
 async fn hours(
     readings: &Client,
     device: &str,
@@ -33,22 +31,22 @@ async fn hours(
     options.summarize = vec!["$.bar".to_owned()];
     options.scan = ScanOptions::prefix(format!("{device}/"));
     options.scan.read.ladder = Some(LEVEL.parse()?);
-    let mut hours: BTreeMap<Bytes, Summary> = BTreeMap::new();
+    let mut summaries: BTreeMap<Bytes, Summary> = BTreeMap::new();
     loop {
         let page = readings.aggregate(options.clone()).await?;
         for group in page.groups {
             let hour = group.terms[0].clone().ok_or("a key without a time")?;
-            let known = hours.entry(hour.into_text()).or_default();
-            known.join(&group.summaries[0]);
+            let summary = summaries.entry(hour.into_text()).or_default();
+            summary.join(&group.summaries[0]);
         }
         if page.next_page_token.is_empty() {
-            return Ok(hours);
+            return Ok(summaries);
         }
         options.scan.page_token = page.next_page_token;
     }
 }
 
-/// Two hours of one pump.
+/// Writes and summarizes two hours of readings from one pump.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let readings = client.keyspace("readings")?;
     for number in 0..12 {

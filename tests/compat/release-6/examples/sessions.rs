@@ -1,6 +1,7 @@
-//! Sessions that end by themselves, and all of which can be ended for one user.
+//! Login sessions that expire automatically and can all be revoked for one user.
 //!
-//! After `quorate dev` and the commands of `docs/uses/sessions.md`: `cargo run -p quorate-client --example sessions`.
+//! After `quorate dev` and the commands of `docs/guide/uses/sessions.md`:
+//! `cargo run -p quorate-client --example sessions`.
 
 use std::error::Error;
 use std::io::Write;
@@ -13,18 +14,15 @@ use serde_json::json;
 
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// Begins a session. A real one has a long random name.
+/// Starts a session. A real application would use a long random name.
 async fn sign_in(sessions: &Client, name: &str, user: &str) -> Result<(), ClientError> {
-    let options = WriteOptions {
-        ttl: Some(IDLE_MAX),
-        ..WriteOptions::default()
-    };
+    let options = WriteOptions { ttl: Some(IDLE_MAX), ..WriteOptions::default() };
     let value = json!({"user": user}).to_string();
     sessions.put_with(name.to_owned(), value, options).await?;
     Ok(())
 }
 
-/// Without a majority, a replica that is at most 10 s behind answers.
+/// Checks a session. Without a majority, falls back to a replica that is at most 10 s behind.
 async fn is_open(sessions: &Client, name: &str) -> Result<bool, Box<dyn Error>> {
     let options = ReadOptions {
         ladder: Some("linearizable@2s > bounded:10s".parse()?),
@@ -34,17 +32,17 @@ async fn is_open(sessions: &Client, name: &str) -> Result<bool, Box<dyn Error>> 
     Ok(got.entry.is_some())
 }
 
-/// Ends all sessions that had begun when it was called, and says how many.
+/// Ends all of the user's sessions that started before the call, and returns their number.
 async fn sign_out_everywhere(sessions: &Client, user: &str) -> Result<usize, ClientError> {
-    let of_user = QueryOptions::equal("by-user", Term::text(user));
-    let open: Vec<_> = sessions.query_all(of_user).try_collect().await?;
+    let user_query = QueryOptions::equal("by-user", Term::text(user));
+    let open: Vec<_> = sessions.query_all(user_query).try_collect().await?;
     for session in &open {
         sessions.delete(session.key.clone()).await?;
     }
     Ok(open.len())
 }
 
-/// One user on two devices.
+/// Signs one user in on two devices, then out of both.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let sessions = client.keyspace("sessions")?;
     for name in ["r2d4", "t8b1"] {

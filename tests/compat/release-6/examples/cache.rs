@@ -1,6 +1,7 @@
-//! A cache in front of something slow.
+//! A read-through cache in front of a slow backend.
 //!
-//! After `quorate dev` and the commands of `docs/uses/cache.md`: `cargo run -p quorate-client --example cache`.
+//! After `quorate dev` and the commands of `docs/guide/uses/cache.md`:
+//! `cargo run -p quorate-client --example cache`.
 
 use std::error::Error;
 use std::io::Write;
@@ -8,26 +9,21 @@ use std::io::Write;
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, ReadOptions, WriteOptions};
 
-/// A page, and whether the cache had it. A cache that does not answer is one that has nothing.
+/// Returns a page and whether it was cached. A cache error counts as a miss.
 async fn page(pages: &Client, path: &'static str) -> Result<(Bytes, bool), Box<dyn Error>> {
-    let read = ReadOptions {
-        ladder: Some("eventual:one".parse()?),
-        ..ReadOptions::default()
-    };
+    let read = ReadOptions { ladder: Some("eventual:one".parse()?), ..ReadOptions::default() };
     let cached = pages.get_with(path, read).await;
     if let Some(entry) = cached.ok().and_then(|got| got.entry) {
         return Ok((entry.value, true));
     }
-    let made = Bytes::from(format!("<h1>{path}</h1>"));
-    let write = WriteOptions {
-        ladder: Some("eventual:one,memory".parse()?),
-        ..WriteOptions::default()
-    };
-    let _ = pages.put_with(path, made.clone(), write).await;
-    Ok((made, false))
+    let rendered = Bytes::from(format!("<h1>{path}</h1>"));
+    let write =
+        WriteOptions { ladder: Some("eventual:one,memory".parse()?), ..WriteOptions::default() };
+    let _ = pages.put_with(path, rendered.clone(), write).await;
+    Ok((rendered, false))
 }
 
-/// Asks for one page twice.
+/// Requests the same page twice.
 pub async fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
     let pages = client.keyspace("pages")?;
     for _ in 0..2 {
