@@ -43,7 +43,7 @@ use crate::catalog::regions::Geography;
 use crate::catalog::replica_ids::{new_keyspace_incarnation, replica_id_in};
 use crate::catalog::restores::Restore;
 use crate::catalog::splits::Lineage;
-use crate::catalog::version::ClusterVersion;
+use crate::catalog::version::{CLUSTER_VERSION, ClusterVersion, SETTING_VERSION};
 use crate::etcd_settings;
 
 /// The key of the meta range that holds the catalog.
@@ -441,7 +441,7 @@ fn node_view(node: &wire::CatalogNode) -> NodeView {
     }
 }
 
-/// The first catalog of a cluster: its nodes, and the default keyspace.
+/// The first catalog of a cluster: its nodes, the default keyspace, and this binary's version.
 pub fn first_catalog(
     cluster: &str,
     nodes: Vec<wire::CatalogNode>,
@@ -454,6 +454,7 @@ pub fn first_catalog(
         next_range: RangeId::META.0 + 1,
         next_keyspace: 1,
         meta_voters: meta_voters.iter().map(|n| n.0).collect(),
+        settings: [(SETTING_VERSION.to_owned(), CLUSTER_VERSION.to_string())].into(),
         ..wire::Catalog::default()
     };
     let nodes = base.nodes.iter().filter(|n| !n.removed).count();

@@ -44,8 +44,6 @@ pub struct NodeClock {
     max_offset: AtomicU64,
     /// [`NodeClock::revision_floor`], extrapolated back to `origin`; 0: no revision is known.
     floor_at_origin: AtomicU64,
-    /// Whether the cluster version allows a lead.
-    may_lead: AtomicBool,
 }
 
 impl NodeClock {
@@ -66,7 +64,6 @@ impl NodeClock {
             has_peers: AtomicBool::new(true),
             max_offset: AtomicU64::new(0),
             floor_at_origin: AtomicU64::new(0),
-            may_lead: AtomicBool::new(false),
         }
     }
 
@@ -87,17 +84,14 @@ impl NodeClock {
     /// The revision time and its lead over the wall clock.
     pub fn expiry_clock(&self) -> ExpiryClock {
         let (wall, now) = self.wall_and_revision_time();
-        if now == wall
-            || !self.may_lead.load(Ordering::Relaxed)
-            || is_planted(Bug::IgnoreFutureRevisions)
-        {
+        if now == wall || is_planted(Bug::IgnoreFutureRevisions) {
             return wall.into();
         }
         let lead = now.saturating_duration_since(wall);
         ExpiryClock { now, lead }
     }
 
-    /// How far revisions are ahead of the wall clock, even if the revision time may not follow them yet.
+    /// How far revisions are ahead of the wall clock.
     pub fn revision_lead(&self) -> Duration {
         let (wall, now) = self.wall_and_revision_time();
         now.saturating_duration_since(wall)
@@ -117,11 +111,6 @@ impl NodeClock {
         // A read may close a revision that is this far ahead, and must not advance the time by doing so.
         let floor = self.floor_after(elapsed_micros).saturating_sub(CLOCK_OFFSET_MAX);
         (wall, wall.max(floor))
-    }
-
-    /// Sets whether the revision time may follow revisions that are ahead of the wall clock.
-    pub fn allow_lead(&self, is_allowed: bool) {
-        self.may_lead.store(is_allowed, Ordering::Relaxed);
     }
 
     /// The highest observed revision, plus the time since. Zero if none was observed.

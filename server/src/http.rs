@@ -262,7 +262,7 @@ async fn show_readiness(
         ready = ready.and_then(|()| shared.gateway.admin().check_linearizable());
     }
     if ready.is_ok() && has_check("caught-up") {
-        // The manifests of earlier releases probe without `once`.
+        // Kubernetes probes imply `once`, or the failure of one node would make the others unready.
         let is_kubelet =
             headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"kube-probe/"));
         ready = shared.check_caught_up(has_check("once") || is_kubelet).await;

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::version::KEY_EVALUATION_VERSION;
 use quorate_gateway::keyring::settings::needed_keys;
 use quorate_gateway::request::key::keyspace;
 use quorate_gateway::request::secret_marks::is_secret;
@@ -48,7 +47,6 @@ pub(crate) async fn rewrite_page(
 ) -> Result<v1::RewriteSecretsResponse, GatewayError> {
     let catalog = gateway.node().confirmed_catalog(deadline).await;
     let catalog = catalog.ok_or(GatewayError::CatalogUnknown)?;
-    gateway.keyring().check_version()?;
     gateway.check_clock()?;
     let keyspace = keyspace(&catalog, &request.keyspace)?;
     let (active, is_whole) = (gateway.keyring().active(), request.prefix.is_none());
@@ -173,9 +171,8 @@ impl Rewriter<'_> {
         let Rewriter { gateway, keyspace, deadline } = *self;
         let skipped = |problem: &str| Ok(Outcome::Skipped(problem.to_owned()));
         // Only the eventual store and contexts refer to the identity of a value.
-        let keeps_identity = keyspace.options.mode == Mode::Mixed
-            && !keyspace.options.conflict.is_typed()
-            && gateway.node().catalog().cluster_version() >= KEY_EVALUATION_VERSION;
+        let keeps_identity =
+            keyspace.options.mode == Mode::Mixed && !keyspace.options.conflict.is_typed();
         if row.values.len() > 1 && row.lease != 0 && !keeps_identity {
             return skipped("it has both a lease and siblings; write the value that should remain");
         }

@@ -8,10 +8,7 @@ use quorate_types::{KeyInterval, Partitioning, prefix_end};
 
 use crate::catalog::CatalogError;
 use crate::catalog::splits::refused;
-use crate::catalog::version::{ClusterVersion, require_version};
 
-/// From this cluster version on, no node splits between colocated keys.
-const COLOCATION_VERSION: ClusterVersion = ClusterVersion(5);
 const SEPARATOR_MAX_BYTES: usize = 16;
 
 /// The common prefix of the colocated keys that a split at `at` would separate, if any.
@@ -57,7 +54,6 @@ pub fn set_colocation(
     name: &str,
     separator: &str,
 ) -> Result<(), CatalogError> {
-    require_version(next, COLOCATION_VERSION, "key colocation")?;
     if separator.len() > SEPARATOR_MAX_BYTES {
         return Err(refused(format!("a separator must not exceed {SEPARATOR_MAX_BYTES} bytes")));
     }

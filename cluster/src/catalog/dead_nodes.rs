@@ -11,9 +11,6 @@ use quorate_types::{Mode, NodeId, RangeId, Ring, probe};
 
 use crate::catalog::moves::{NO_NODE, keyspace_mode, start_generation, with_draining};
 use crate::catalog::placement::{check_drainable, ranges_on_node};
-use crate::catalog::version::{
-    RECOVERY_VERSION, REPLICATION_VERSION, RETURNED_SOURCE_VERSION, require_version, version_of,
-};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
 /// The value of a dead node's setting if an operator has given up its data.
@@ -92,15 +89,7 @@ impl CatalogView {
 }
 
 /// The next catalog, in which a node is dead, or alive again.
-///
-/// # Errors
-/// [`CatalogError::Refused`] until all nodes support rebuilds.
-pub fn with_dead(
-    base: &wire::Catalog,
-    node: NodeId,
-    is_dead: bool,
-) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, REPLICATION_VERSION, "rebuilding replicas")?;
+pub fn with_dead(base: &wire::Catalog, node: NodeId, is_dead: bool) -> wire::Catalog {
     let mut next = next_epoch(base);
     if is_dead {
         probe!("cluster: node declared dead");
@@ -110,33 +99,26 @@ pub fn with_dead(
         probe!("cluster: dead node returned");
         next.settings.remove(&setting(node));
     }
-    Ok(next)
+    next
 }
 
 /// The next catalog, in which rebuilds are paused or resumed.
-///
-/// # Errors
-/// [`CatalogError::Refused`] until all nodes obey a pause.
-pub fn with_rebuilds_paused(
-    base: &wire::Catalog,
-    is_paused: bool,
-) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, RECOVERY_VERSION, "pausing rebuilds")?;
+pub fn with_rebuilds_paused(base: &wire::Catalog, is_paused: bool) -> wire::Catalog {
     let mut next = next_epoch(base);
     if is_paused {
         next.settings.insert(SETTING_PAUSED.to_owned(), String::new());
     } else {
         next.settings.remove(SETTING_PAUSED);
     }
-    Ok(next)
+    next
 }
 
 /// The next catalog, in which a node is dead and draining, and no range waits for its data.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] as [`with_dead`], or if the other nodes cannot take its replicas.
+/// [`CatalogError::Refused`] if the other nodes cannot take its replicas.
 pub fn with_lost(base: &wire::Catalog, node: NodeId) -> Result<wire::Catalog, CatalogError> {
-    check_drainable(&with_dead(base, node, true)?, node)?;
+    check_drainable(&with_dead(base, node, true), node)?;
     let mut next = with_draining(base, node, true)?;
     next.settings.insert(setting(node), LOST.to_owned());
     postpone_handoffs(&mut next);
@@ -159,7 +141,6 @@ pub(crate) fn may_skip_fill(catalog: &wire::Catalog, moves: &RangeMoves, from: N
 
 /// Stops all ranges from waiting for the handoffs of dead nodes.
 pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
-    let records_replaced = version_of(next) >= RETURNED_SOURCE_VERSION;
     for node in dead_nodes_in(next) {
         let is_lost = is_lost(next, node);
         let ranges = next.ranges.iter_mut();
@@ -185,7 +166,7 @@ pub(crate) fn postpone_handoffs(next: &mut wire::Catalog) {
                 if let Some(added) = added {
                     start_generation(moves);
                     (moves.filling, moves.is_growing) = (*added, false);
-                    moves.replaced = if records_replaced { node.0 } else { NO_NODE.0 };
+                    moves.replaced = node.0;
                 }
             }
             // The replica's ID shows whether it is an initial one, which needs no filling.

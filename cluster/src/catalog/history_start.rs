@@ -8,8 +8,7 @@ use quorate_proto::internal as wire;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, Revision, stable_hash};
 
-use crate::catalog::version::{HISTORY_START_VERSION, version_of};
-use crate::catalog::{CatalogView, KeyspaceView};
+use crate::catalog::KeyspaceView;
 
 fn setting(keyspace: u32) -> String {
     format!("history-start/{keyspace}")
@@ -34,10 +33,7 @@ pub(crate) fn restart_history(next: &mut wire::Catalog, keyspace: u32, start: Re
         return;
     }
     let start = start.max(Revision(history_start_in(next, keyspace).0 + 1));
-    // Older nodes know only the incarnation, and would disagree about page tokens and links.
-    if version_of(next) >= HISTORY_START_VERSION {
-        set_history_start(next, keyspace, start);
-    }
+    set_history_start(next, keyspace, start);
     for it in next.keyspaces.iter_mut().filter(|it| it.id == keyspace) {
         it.incarnation =
             stable_hash([it.incarnation, start.0].map(u64::to_be_bytes).as_flattened());
@@ -59,19 +55,14 @@ impl KeyspaceView {
     pub fn recovered_at(&self) -> Revision {
         if self.history_start > self.restored_at() { self.history_start } else { Revision::ZERO }
     }
-}
 
-impl CatalogView {
-    /// The oldest revision after which a watch of a keyspace may continue.
-    pub fn oldest_watch_position(&self, keyspace: &KeyspaceView) -> Revision {
-        match keyspace.options.api {
-            Api::Quorate => keyspace.history_start.max(keyspace.restored_at()),
+    /// The oldest revision after which a watch may continue.
+    pub fn oldest_watch_position(&self) -> Revision {
+        match self.options.api {
+            Api::Quorate => self.history_start.max(self.restored_at()),
             // A watch of the first etcd revision begins just before the entry that created it. A restore has
             // compacted all earlier revisions.
-            Api::Etcd if self.cluster_version() >= HISTORY_START_VERSION => {
-                Revision(keyspace.recovered_at().0.saturating_sub(1))
-            }
-            Api::Etcd => Revision::ZERO,
+            Api::Etcd => Revision(self.recovered_at().0.saturating_sub(1)),
         }
     }
 }

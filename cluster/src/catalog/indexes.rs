@@ -13,7 +13,6 @@ use quorate_types::limits::INDEXES_MAX;
 use quorate_types::query::{Expression, Index, validate_index_name};
 use quorate_types::{Api, FieldError, KeyspaceId, KeyspaceOptions, Mode};
 
-use crate::catalog::version::{QUERIES_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch};
 
 /// An index ID is the epoch that created it, followed by a counter of this many bits.
@@ -152,7 +151,6 @@ pub(crate) fn add_stored_index(
     keyspace: &str,
     index: &v1::Index,
 ) -> Result<(), CatalogError> {
-    require_version(next, QUERIES_VERSION, "indexes")?;
     // Nodes cannot load a catalog with an expression that does not parse.
     validate_index_name(&index.name).map_err(OptionsError::Field)?;
     index.on.parse::<Expression>().map_err(OptionsError::from)?;

@@ -7,15 +7,15 @@
 
 use quorate_proto::{internal as wire, v1};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{KeyspaceOptions, Mode, Partitioning, Splitting};
+use quorate_types::{KeyspaceOptions, Mode, Splitting};
 
 use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::check_index;
 use crate::catalog::regions::{place_new_keyspace, set_geography};
 use crate::catalog::replication::{choose_replication, set_automatic};
-use crate::catalog::split_policy::{QUOTA_MERGE_RANGES_MAX, set_default_policy};
-use crate::catalog::splits::{fixed_ranges_reason, has_quota, set_splitting, unsupported_reason};
+use crate::catalog::split_policy::set_default_policy;
+use crate::catalog::splits::{set_splitting, unsupported_reason};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, links, with_keyspace, with_options};
 
 /// The options that are not part of [`KeyspaceOptions`]. `None` keeps the current or default value.
@@ -106,12 +106,12 @@ fn apply_and_check(
 fn violations_in(catalog: &wire::Catalog, name: &str) -> Result<Vec<CatalogError>, CatalogError> {
     let view = CatalogView::new(catalog.clone())?;
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
-    Ok(violations(&view, view.keyspace(name).ok_or_else(missing)?))
+    Ok(violations(view.keyspace(name).ok_or_else(missing)?))
 }
 
 /// The rules that a keyspace breaks. Each includes the value that has no effect, so that setting
 /// another such value is a new violation.
-fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> {
+fn violations(keyspace: &KeyspaceView) -> Vec<CatalogError> {
     let KeyspaceView { name, options, .. } = keyspace;
     let mut found = Vec::new();
     let mut add = |field, reason| found.push(CatalogError::Field { field, reason });
@@ -122,7 +122,7 @@ fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> 
     {
         add("split", format!("{problem} automatically: {reason}; use --split by-hand"));
     }
-    if let Some(reason) = fixed_ranges_reason(view.wire(), options) {
+    if let Some(reason) = unsupported_reason(options) {
         let separator = &keyspace.colocation_separator;
         if !separator.is_empty() {
             add(
@@ -130,22 +130,6 @@ fn violations(view: &CatalogView, keyspace: &KeyspaceView) -> Vec<CatalogError> 
                 format!("{problem} at separator `{separator}`: {reason}; use --together ''"),
             );
         }
-    }
-    let is_split =
-        options.partitioning == Partitioning::Ordered && keyspace.all_ranges().count() > 1;
-    if is_split
-        && has_quota(options)
-        && !view.shares_quotas(keyspace)
-        && !view.is_merging_for_quota(keyspace)
-    {
-        add(
-            "options",
-            format!(
-                "keyspace `{name}` has been split, and a quota requires a single range until \
-                 `quorate upgrade finish`; run that, or `quorate range merge` (with --split auto, the \
-                 cluster merges up to {QUOTA_MERGE_RANGES_MAX} itself)"
-            ),
-        );
     }
     if let (Mode::Eventual, Some(bytes)) = (options.mode, options.quota_bytes) {
         add(
@@ -253,12 +237,12 @@ mod tests {
                 accepted += u32::from(is_valid);
             }
         }
-        // With a log: nothing, split, together, a quota, or split and a quota. Without one: all but a quota.
-        assert_eq!(accepted, 5 + 5 + 4);
+        // With a log: nothing, split or together, each with or without a quota. Without one: all but a quota.
+        assert_eq!(accepted, 6 + 6 + 4);
     }
 
     #[test]
-    fn keyspace_that_is_split_by_hand_cannot_get_a_quota_before_version_10() {
+    fn keyspace_that_is_split_by_hand_can_get_a_quota() {
         let strong = in_mode(Mode::Strong);
         let by_hand = Settings { splitting: Some(Splitting::ByHand), ..Settings::default() };
         let base = create(&strong, by_hand);
@@ -268,9 +252,8 @@ mod tests {
         let prefix_quota =
             KeyspaceOptions { quotas: [("app/".to_owned(), one_key)].into(), ..strong.clone() };
         for options in [with_quota(&strong, 9), prefix_quota] {
-            assert!(alter(&split, &options).unwrap_err().contains("single range"));
+            alter(&split, &options).unwrap();
         }
-        alter(&split, &strong).unwrap();
     }
 
     #[test]
@@ -341,7 +324,7 @@ mod tests {
             ..with_quota(&in_mode(Mode::Strong), 9)
         };
         let mut source = with_options(&source, NAME, &unchecked).unwrap();
-        assert_eq!(violations_in(&source, NAME).unwrap().len(), 2);
+        assert_eq!(violations_in(&source, NAME).unwrap().len(), 1);
         let id = keyspace(&source).id.0;
         set_compaction(&mut source, id, true);
         set_automatic(&mut source, NAME, true).unwrap();

@@ -12,7 +12,6 @@ use quorate_proto::v1::link::Kind;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
-use crate::catalog::version::{REGIONS_VERSION, require_version};
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch, remove_keyspace,
     with_keyspace,
@@ -98,7 +97,6 @@ pub fn check_can_link(
     name: &str,
     keyspace: &str,
 ) -> Result<(), CatalogError> {
-    require_version(base, REGIONS_VERSION, "links")?;
     if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
         let reason =
             format!("a link name must have 1 to {NAME_MAX_BYTES} characters from a-z 0-9 . _ -");

@@ -21,20 +21,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
-use quorate_types::{KeyInterval, KeyspaceOptions, Mode, NodeId, RangeId, probe};
+use quorate_types::{KeyInterval, Mode, NodeId, RangeId, probe};
 
 use crate::catalog::moves::is_pending;
 use crate::catalog::splits::{
-    check_can_split_or_merge, check_no_pending_move, check_not_changing, fixed_ranges_reason,
-    refused, truncate_ancestors, unsupported_error, unsupported_reason,
+    check_can_split_or_merge, check_no_pending_move, check_not_changing, refused,
+    truncate_ancestors, unsupported_error,
 };
-use crate::catalog::version::{ClusterVersion, require_version};
 use crate::catalog::{CatalogError, CatalogView, RangeView, next_epoch};
-
-/// From this cluster version on, all nodes support merges.
-pub const MERGES_VERSION: ClusterVersion = ClusterVersion(5);
-/// From this cluster version on, all nodes support merges of `mixed` ranges.
-pub const MIXED_MERGES_VERSION: ClusterVersion = ClusterVersion(7);
 
 /// The next catalog, which starts merging the two ranges that meet at an encoded key.
 ///
@@ -45,28 +39,15 @@ pub fn with_merge(
     keyspace: u32,
     at: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, MERGES_VERSION, "merges")?;
     let mut next = next_epoch(base);
     let mut keyspaces = next.keyspaces.iter();
     let missing = || refused("the keyspace does not exist");
     let existing = keyspaces.find(|existing| existing.id == keyspace);
     let existing = existing.ok_or_else(missing)?;
-    let view = CatalogView::new(base.clone())?;
-    let is_for_quota =
-        view.keyspace(&existing.name).is_some_and(|it| view.is_merging_for_quota(it));
-    let reason_against = |options: &KeyspaceOptions| {
-        if is_for_quota { unsupported_reason(options) } else { fixed_ranges_reason(base, options) }
-    };
-    match check_can_split_or_merge(existing, "merged", reason_against)?.mode {
-        Mode::Strong => {}
-        Mode::Mixed => {
-            require_version(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
-        }
-        Mode::Eventual => {
-            let reason = "it is in mode eventual; `quorate export` and `quorate import` copy it to a \
-                          new keyspace";
-            return Err(unsupported_error(existing, "merged", reason));
-        }
+    if check_can_split_or_merge(existing, "merged")?.mode == Mode::Eventual {
+        let reason = "it is in mode eventual; `quorate export` and `quorate import` copy it to a \
+                      new keyspace";
+        return Err(unsupported_error(existing, "merged", reason));
     }
     let is_serving = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
     let mut ranges = next.ranges.iter().filter(is_serving);
@@ -332,14 +313,12 @@ mod tests {
     };
     use crate::catalog::splits::{with_split, with_successor_started};
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
 
     fn catalog() -> wire::Catalog {
         let base = first_catalog("c", nodes(4), &[]).unwrap();
-        let raised = with_version_raised(&base, |_| Some(MERGES_VERSION)).unwrap();
         let options = KeyspaceOptions { mode: Mode::Strong, ..KeyspaceOptions::default() };
-        with_keyspace(&raised, "k", &options).unwrap()
+        with_keyspace(&base, "k", &options).unwrap()
     }
 
     fn view(catalog: &wire::Catalog, ended: &[RangeId]) -> CatalogView {

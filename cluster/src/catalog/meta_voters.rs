@@ -4,14 +4,10 @@
 //! keyspace must survive. If no node can take a drained node's voter, that voter is removed. So is a dead
 //! node's, down to three.
 
-use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
 use crate::catalog::CatalogView;
-use crate::catalog::version::{REPLICATION_VERSION, SCALE_DOWN_VERSION, version_of};
 
-/// Setting, used before [`REPLICATION_VERSION`]: the number of voters before the first was removed.
-const SETTING_WANTED: &str = "meta-voters-wanted";
 /// The numbers of voters that survive the loss of one node, and of two.
 pub(crate) const VOTERS_FEW: usize = 3;
 const VOTERS_MAX: usize = 5;
@@ -21,26 +17,16 @@ impl CatalogView {
     pub fn can_remove_meta_voter(&self, node: NodeId) -> bool {
         let voters = self.replicas(RangeId::META);
         let staying = self.staying_nodes().filter(|other| other.id != node).count();
-        let is_supported = self.cluster_version() >= REPLICATION_VERSION
-            || self.cluster_version() >= SCALE_DOWN_VERSION
-                && !self.has_regions()
-                && staying >= VOTERS_FEW;
         let can_take = |other| {
             !voters.contains(&other) && self.keeps_survival_goal(RangeId::META, node, other)
         };
-        is_supported
-            && voters.contains(&node)
+        voters.contains(&node)
             && voters.len() > staying.clamp(1, VOTERS_FEW)
             && !self.available_nodes().any(|other| can_take(other.id))
     }
 
     pub(crate) fn wanted_meta_voters(&self) -> usize {
         let (voters, nodes) = (self.replicas(RangeId::META).len(), self.available_nodes().count());
-        if self.cluster_version() < REPLICATION_VERSION {
-            let wanted =
-                self.wire().settings.get(SETTING_WANTED).and_then(|it| it.parse::<usize>().ok());
-            return voters.max(wanted.unwrap_or(0).min(nodes));
-        }
         let wanted = voters.max(match nodes {
             VOTERS_MAX.. => VOTERS_MAX,
             VOTERS_FEW.. => VOTERS_FEW,
@@ -52,13 +38,5 @@ impl CatalogView {
             return VOTERS_FEW;
         }
         wanted
-    }
-}
-
-/// Records the number of voters before one is removed, if the cluster version restores only that number.
-pub(crate) fn remember_voters(next: &mut wire::Catalog) {
-    if version_of(next) < REPLICATION_VERSION {
-        let voters = next.meta_voters.len().to_string();
-        next.settings.entry(SETTING_WANTED.to_owned()).or_insert(voters);
     }
 }

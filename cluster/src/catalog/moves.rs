@@ -15,12 +15,8 @@ use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
 use quorate_types::{Mode, NodeId, RangeId, probe};
 
 use crate::catalog::placement::ranges_on_node;
-use crate::catalog::version::{ClusterVersion, require_version, version_of};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 use crate::catalog::{dead_nodes, merges, splits};
-
-/// From this cluster version on, all nodes support replica moves.
-pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
 
 /// The source of a move that only adds a replica, or the target of one that only removes a replica. See
 /// [`super::replication`].
@@ -109,11 +105,6 @@ pub(crate) fn keyspace_mode(keyspaces: &[wire::CatalogKeyspace], id: u32) -> Opt
     keyspace.options.as_ref()?.mode.parse().ok()
 }
 
-/// Moves may start only once every node supports them.
-fn require_moves_version(base: &wire::Catalog) -> Result<(), CatalogError> {
-    require_version(base, MOVES_VERSION, "moves")
-}
-
 /// Rejects a move that would weaken the keyspace's survival goal.
 fn check_survival_goal(
     base: &wire::Catalog,
@@ -190,7 +181,6 @@ pub(crate) fn with_replica_change(
     from: NodeId,
     to: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
-    require_moves_version(base)?;
     if !merges::is_aligning_move(base, range, from, to) {
         splits::check_not_changing(base, range)?;
         check_survival_goal(base, range, from, to)?;
@@ -394,9 +384,6 @@ pub(crate) fn assign_replacement_number(
     range: RangeId,
     replacement: NodeId,
 ) {
-    if version_of(catalog) < MOVES_VERSION {
-        return;
-    }
     if let Some(RangeReplicasMut { moves, .. }) = range_replicas(catalog, range) {
         moves.count += 1;
         moves.brought.insert(replacement.0, moves.count);
@@ -412,7 +399,6 @@ pub fn with_draining(
     node: NodeId,
     draining: bool,
 ) -> Result<wire::Catalog, CatalogError> {
-    require_moves_version(base)?;
     let mut next = next_epoch(base);
     active_node_mut(&mut next, node)?.draining = draining;
     Ok(next)
@@ -423,8 +409,7 @@ mod tests {
     use super::*;
     use crate::catalog::replica_ids::{generation_of, node_of};
     use crate::catalog::tests::nodes as members;
-    use crate::catalog::version::with_version_raised;
-    use crate::catalog::{first_catalog, with_node_removed, with_replica_replaced};
+    use crate::catalog::{first_catalog, with_node_removed};
 
     const RANGE: RangeId = RangeId(2);
 
@@ -433,7 +418,7 @@ mod tests {
         let voters = [NodeId(1), NodeId(2), NodeId(3)];
         let base = first_catalog("c", members(5), &voters).unwrap();
         assert_eq!(base.ranges[0].id, RANGE.0);
-        with_version_raised(&base, |_| Some(MOVES_VERSION)).unwrap()
+        base
     }
 
     /// The nodes that hold the range, and one that does not.
@@ -511,17 +496,5 @@ mod tests {
         assert!(error_message(&drained, replica_nodes[0], free).contains("--cancel"));
         let removed = with_node_removed(&away, replica_nodes[0]);
         assert_eq!(role(&removed, replica_nodes[0]), None, "no handoff is awaited");
-    }
-
-    #[test]
-    fn moves_require_the_cluster_version() {
-        let mut base = catalog();
-        base.settings.clear();
-        let (replica_nodes, free) = nodes(&base);
-        assert!(with_move(&base, RANGE, replica_nodes[0], free).is_err());
-        assert!(with_draining(&base, free, true).is_err());
-        // Replacing a lost node adds no fields that older nodes would drop.
-        let next = with_replica_replaced(&base, RANGE, replica_nodes[0], free).unwrap();
-        assert_eq!(next.ranges[0].moves, None);
     }
 }

@@ -9,7 +9,6 @@ use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
 pub use self::space::Space;
-use crate::catalog::meta_voters::remember_voters;
 use crate::catalog::moves::{NO_NODE, after_moves, is_pending, with_replica_change};
 use crate::catalog::{CatalogError, CatalogView, NodeView};
 
@@ -73,11 +72,7 @@ impl PlannedMove {
     /// # Errors
     /// [`CatalogError::Refused`] explains why it cannot start.
     pub fn start(&self, base: &wire::Catalog) -> Result<wire::Catalog, CatalogError> {
-        let mut next = with_replica_change(base, self.range, self.from, self.to)?;
-        if self.range == RangeId::META && self.to == NO_NODE {
-            remember_voters(&mut next);
-        }
-        Ok(next)
+        with_replica_change(base, self.range, self.from, self.to)
     }
 }
 
@@ -405,9 +400,8 @@ fn moves_for_drain(
 mod tests {
     use super::*;
     use crate::catalog::dead_nodes::{with_dead, with_lost, with_rebuilds_paused};
-    use crate::catalog::moves::{MOVES_VERSION, with_draining, with_move_ended};
+    use crate::catalog::moves::{with_draining, with_move_ended};
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::{CLUSTER_VERSION, with_version_raised};
     use crate::catalog::{first_catalog, with_keyspace};
     use quorate_types::{KeyspaceOptions, Partitioning};
 
@@ -421,8 +415,7 @@ mod tests {
         let base = first_catalog("c", nodes, &voters).unwrap();
         let options =
             KeyspaceOptions { partitioning: Partitioning::Hash(16), ..KeyspaceOptions::default() };
-        let base = with_keyspace(&base, "h", &options).unwrap();
-        with_version_raised(&base, |_| Some(MOVES_VERSION)).unwrap()
+        with_keyspace(&base, "h", &options).unwrap()
     }
 
     #[test]
@@ -505,15 +498,14 @@ mod tests {
 
     #[test]
     fn rebuild_moves_only_what_fits_and_can_be_paused() {
-        let base = with_version_raised(&after_join(), |_| Some(CLUSTER_VERSION)).unwrap();
-        let mut base = with_dead(&base, NodeId(3), true).unwrap();
+        let mut base = with_dead(&after_join(), NodeId(3), true);
         base.meta_voters = vec![1, 2, 4];
         let moves = |base: &wire::Catalog, spare_bytes| {
             let view = CatalogView::new(base.clone()).unwrap();
             plan_moves(&view, &costs_with_space(4, spare_bytes), |node| node.0 != 3).len()
         };
         assert_eq!([9, 15, 25].map(|bytes| moves(&base, bytes)), [0, 1, 2]);
-        let paused = with_rebuilds_paused(&base, true).unwrap();
+        let paused = with_rebuilds_paused(&base, true);
         assert_eq!(moves(&paused, 25), 0);
         assert_eq!(moves(&with_lost(&paused, NodeId(3)).unwrap(), 25), 2);
     }
@@ -547,6 +539,9 @@ mod tests {
     fn heavy_ranges_spread_and_converge() {
         for heavy in 1..=4 {
             let mut base = catalog();
+            for keyspace in &mut base.keyspaces {
+                keyspace.options.get_or_insert_default().replication = 1;
+            }
             for (at, range) in (0..).zip(&mut base.ranges) {
                 range.replicas = vec![1 + at % 4];
             }
@@ -584,7 +579,7 @@ mod tests {
 
     #[test]
     fn a_few_ranges_stay_where_they_are() {
-        let voters = [NodeId(1), NodeId(2), NodeId(3)];
+        let voters = [1, 2, 3, 4, 5].map(NodeId);
         let base = first_catalog("c", nodes(5), &voters).unwrap();
         let base = with_keyspace(&base, "other", &KeyspaceOptions::default()).unwrap();
         let view = CatalogView::new(base).unwrap();

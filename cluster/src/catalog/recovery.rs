@@ -14,7 +14,6 @@ use quorate_types::{Mode, NodeId, RangeId, Revision};
 use crate::catalog::history_start::restart_history;
 use crate::catalog::moves::{clear_fill, keyspace_mode};
 use crate::catalog::replica_ids::{disk_in, replica_id};
-use crate::catalog::version::{RECOVERY_VERSION, require_version};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 
 /// Prefix of the setting that holds a range's last [`Recovery`]. The range ID follows.
@@ -84,14 +83,13 @@ fn family_of(catalog: &wire::Catalog, range: RangeId) -> BTreeSet<u64> {
 /// the other replicas may have issued.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] if the survivor has no replica, or the cluster has not finished its upgrade.
+/// [`CatalogError::Refused`] if the survivor has no replica.
 pub fn with_range_recovered(
     base: &wire::Catalog,
     range: RangeId,
     survivor: Survivor,
     history_start: Revision,
 ) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, RECOVERY_VERSION, "recovering ranges")?;
     let (view, node) = (CatalogView::new(base.clone())?, survivor.node);
     let Some((keyspace, _)) =
         view.range(range).filter(|_| view.replica_role(range, node).is_some())
@@ -150,7 +148,6 @@ mod tests {
     use crate::catalog::replica_ids::set_disk;
     use crate::catalog::splits::with_split;
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::with_version_raised;
 
     const RANGE: RangeId = RangeId(2);
 
@@ -163,20 +160,13 @@ mod tests {
         CatalogView::new(with_range_recovered(base, RANGE, survivor, Revision(90))?)
     }
 
-    fn upgraded() -> wire::Catalog {
-        let first = first_catalog("c", nodes(3), &[NodeId(1)]).unwrap();
-        assert!(recover(&first, 2, false).is_err(), "before the upgrade");
-        with_version_raised(&first, |_| Some(RECOVERY_VERSION)).unwrap()
+    fn catalog() -> wire::Catalog {
+        first_catalog("c", nodes(3), &[NodeId(1)]).unwrap()
     }
 
     #[test]
     fn each_recovery_starts_a_new_history() {
-        let older = recover(&upgraded(), 2, false).unwrap();
-        assert!(older.keyspaces()[0].recovered_at().is_none(), "older nodes would ignore it");
-        let current = with_version_raised(&upgraded(), |_| {
-            Some(crate::catalog::version::HISTORY_START_VERSION)
-        });
-        let before = CatalogView::new(current.unwrap()).unwrap();
+        let before = CatalogView::new(catalog()).unwrap();
         let once = recover(before.wire(), 2, false).unwrap();
         let twice = recover(once.wire(), 2, false).unwrap();
         let keyspaces = [&before, &once, &twice].map(|view| &view.keyspaces()[0]);
@@ -187,8 +177,8 @@ mod tests {
     #[test]
     fn old_copy_survives_as_the_next_disk_of_its_node() {
         let node = NodeId(2);
-        assert!(!recover(&upgraded(), 2, false).unwrap().awaits_old_copy(RANGE, node));
-        let view = recover(&upgraded(), 2, true).unwrap();
+        assert!(!recover(&catalog(), 2, false).unwrap().awaits_old_copy(RANGE, node));
+        let view = recover(&catalog(), 2, true).unwrap();
         assert!(view.awaits_old_copy(RANGE, node) && !view.awaits_old_copy(RANGE, NodeId(1)));
         let mut registered = view.wire().clone();
         set_disk(&mut registered, node, &wire::Disk { id: 9, added: 1, ..Default::default() });
@@ -199,7 +189,7 @@ mod tests {
 
     #[test]
     fn survivor_gets_a_new_id_in_a_range_and_its_successors() {
-        let base = upgraded();
+        let base = catalog();
         assert!(recover(&base, 4, false).is_err());
         let key = CatalogView::new(base.clone()).unwrap().keyspaces()[0].route(b"m").1;
         let view = recover(&with_split(&base, RANGE, &key).unwrap(), 2, false).unwrap();

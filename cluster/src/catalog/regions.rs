@@ -11,7 +11,6 @@ use quorate_types::{Api, Mode, NodeId, RangeId, Survive, format_duration};
 
 use crate::catalog::moves::NO_NODE;
 use crate::catalog::replica_ids::replica_id_in;
-use crate::catalog::version::{REGIONS_VERSION, bootstrap_version, require_version, version_of};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace_mut};
 
 /// A keyspace's placement policy for regions and zones.
@@ -183,16 +182,6 @@ impl CatalogView {
     }
 }
 
-/// A node's entry for registration. Omits the region while older versions may run, because they
-/// would drop it with each catalog change.
-pub fn for_cluster_version(base: &wire::Catalog, node: &wire::CatalogNode) -> wire::CatalogNode {
-    let mut node = node.clone();
-    if version_of(base).max(bootstrap_version(base)) < REGIONS_VERSION {
-        node.region.clear();
-    }
-    node
-}
-
 pub(crate) fn keyspace_of<'a>(
     view: &'a CatalogView,
     name: &str,
@@ -236,7 +225,6 @@ pub fn set_geography(
     name: &str,
     change: &v1::Geography,
 ) -> Result<(), CatalogError> {
-    require_version(next, REGIONS_VERSION, "regions")?;
     if let Some(Err(error)) =
         (change.survive.as_deref().filter(|it| !it.is_empty())).map(str::parse::<Survive>)
     {
@@ -266,7 +254,6 @@ pub(crate) fn restore_geography(
     if saved.survive().is_empty() && saved.leaders().is_empty() && saved.lease_reads_ms() == 0 {
         return Ok(());
     }
-    require_version(next, REGIONS_VERSION, "regions")?;
     keyspace_mut(next, name)?.geography = Some(saved.clone());
     let view = CatalogView::new(next.clone())?;
     if let Some(reason) = lease_reads_problem(keyspace_of(&view, name)?) {
@@ -331,7 +318,6 @@ pub(crate) mod tests {
     use super::*;
     use crate::catalog::moves::with_move;
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
     use quorate_types::{KeyspaceOptions, Partitioning};
 
@@ -348,7 +334,6 @@ pub(crate) mod tests {
             replication,
             ..KeyspaceOptions::default()
         };
-        let base = with_version_raised(&base, |_| Some(REGIONS_VERSION)).unwrap();
         with_keyspace(&base, "k", &options).unwrap()
     }
 

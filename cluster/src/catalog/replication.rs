@@ -13,9 +13,6 @@ use quorate_types::{Api, KeyspaceOptions, RangeId, probe};
 
 use crate::catalog::links::state_keyspace_name;
 use crate::catalog::regions::{keyspace_of, survival_problem};
-use crate::catalog::version::{
-    ETCD_REPLICATION_VERSION, REPLICATION_VERSION, bootstrap_version, require_version, version_of,
-};
 use crate::catalog::{
     CatalogError, CatalogView, KEYSPACE_DEFAULT, KeyspaceView, NodeView, keyspace_mut, next_epoch,
     with_keyspace,
@@ -53,8 +50,7 @@ pub(crate) fn set_automatic(
     let id = keyspace.id;
     let is_etcd = keyspace.options.as_ref().is_some_and(|it| it.api.parse() == Ok(Api::Etcd));
     next.settings.insert(setting(id), is_automatic.to_string());
-    let version = version_of(next).max(bootstrap_version(next));
-    if is_automatic && is_etcd && version >= ETCD_REPLICATION_VERSION {
+    if is_automatic && is_etcd {
         next.settings.insert(members_setting(id), String::new());
     } else {
         next.settings.remove(&members_setting(id));
@@ -131,8 +127,7 @@ impl CatalogView {
         };
         let grows = keyspace.has_automatic_replication
             && wanted > keyspace.options.replication
-            && self.available_nodes().count() >= usize::from(wanted)
-            && self.cluster_version() >= REPLICATION_VERSION;
+            && self.available_nodes().count() >= usize::from(wanted);
         grows.then_some(wanted)
     }
 }
@@ -176,7 +171,6 @@ pub(crate) fn choose_replication(
     let keyspace = keyspace_of(&view, name)?;
     let (requested, nodes) = (keyspace.options.replication, view.staying_nodes().count());
     if requested != before {
-        require_version(base, REPLICATION_VERSION, "changes of the replication factor")?;
         if usize::from(requested) > nodes {
             return Err(CatalogError::TooFewNodes { requested, nodes });
         }

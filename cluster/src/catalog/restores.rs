@@ -19,9 +19,6 @@ use crate::catalog::indexes::{IndexView, add_stored_index};
 use crate::catalog::regions::restore_geography;
 use crate::catalog::replication::set_automatic;
 use crate::catalog::splits::set_splitting;
-use crate::catalog::version::{
-    HISTORY_START_VERSION, RESTORES_VERSION, require_version, version_of,
-};
 use crate::catalog::{
     CatalogError, CatalogView, KeyspaceView, next_epoch, remove_keyspace, with_ranges,
 };
@@ -142,20 +139,19 @@ impl CatalogView {
 /// The next catalog, with a keyspace's restore record set or removed.
 ///
 /// # Errors
-/// Not all nodes support restores, or the keyspace no longer exists.
+/// The keyspace no longer exists.
 pub fn with_restore(
     base: &wire::Catalog,
     keyspace: &KeyspaceView,
     restore: Option<&Restore>,
 ) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, RESTORES_VERSION, "restores")?;
     if base.keyspaces.iter().all(|known| known.id != keyspace.id.0) {
         return Err(CatalogError::KeyspaceMissing(keyspace.name.clone()));
     }
     let mut next = next_epoch(base);
     let id = keyspace.id.0;
     set_restore_record(&mut next, id, restore);
-    if let Some(restore) = restore.filter(|_| version_of(base) >= HISTORY_START_VERSION) {
+    if let Some(restore) = restore {
         set_history_start(&mut next, id, restore.ended.max(history_start_in(base, id)));
     }
     Ok(next)
@@ -168,14 +164,13 @@ pub fn with_restore(
 /// stored options that break them.
 ///
 /// # Errors
-/// As [`crate::catalog::with_keyspace`]; or not all nodes support restores.
+/// As [`crate::catalog::with_keyspace`].
 pub fn with_restore_started(
     base: &wire::Catalog,
     saved: &v1::SavedKeyspace,
     authors: &[String],
     replaced: Option<u32>,
 ) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, RESTORES_VERSION, "restores")?;
     // No `..`: a new field must be restored, or be listed here as not needed.
     let v1::SavedKeyspace {
         name,

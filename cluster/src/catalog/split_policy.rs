@@ -1,19 +1,13 @@
-//! Which keyspaces the cluster splits automatically, and how that combines with quotas. No I/O.
-//!
-//! Before cluster version 10, a quota is enforced by one range's log. A keyspace with policy `auto` is then not
-//! split while it has a quota, and is merged back into one range if it gets one later.
+//! Which keyspaces the cluster splits automatically. No I/O.
 
 use quorate_proto::internal as wire;
 use quorate_types::{KeyspaceOptions, Mode, Splitting};
 
-use crate::catalog::splits::{has_quota, unsupported_reason};
-use crate::catalog::version::{DEFAULT_SPLITS_VERSION, EVENTUAL_SPLITS_VERSION, ONE_COPY_VERSION};
+use crate::catalog::splits::unsupported_reason;
 use crate::catalog::{CatalogView, KeyspaceView};
 
-/// The stored policy of a keyspace that is `auto` by default. Earlier releases read it as `by-hand`.
+/// The stored policy of a keyspace that is `auto` by default.
 const DEFAULT_AUTO: &str = "default";
-/// Most ranges that are merged for a quota. The result must fit on the nodes of one range.
-pub const QUOTA_MERGE_RANGES_MAX: usize = 16;
 
 /// Parses a stored policy. Also returns whether it is `auto` by default.
 pub(crate) fn stored_policy(keyspace: &wire::CatalogKeyspace) -> (Splitting, bool) {
@@ -35,15 +29,11 @@ pub(crate) fn set_default_policy(next: &mut wire::Catalog, name: &str, options: 
 }
 
 impl CatalogView {
-    /// Whether the cluster splits a keyspace's large ranges now. A cache is not split, because its ranges
+    /// Whether the cluster splits a keyspace's large ranges. A cache is not split, because its ranges
     /// could not be merged once eviction has emptied them.
     pub fn splits_by_size(&self, keyspace: &KeyspaceView) -> bool {
-        let is_supported = keyspace.options.mode != Mode::Eventual
-            || self.cluster_version() >= EVENTUAL_SPLITS_VERSION && keyspace.evict_above_bytes == 0;
-        keyspace.splitting == Splitting::Auto
-            && is_supported
-            && (!has_quota(&keyspace.options) || self.shares_quotas(keyspace))
-            && (!keyspace.is_auto_by_default || self.cluster_version() >= DEFAULT_SPLITS_VERSION)
+        let is_cache = keyspace.options.mode == Mode::Eventual && keyspace.evict_above_bytes > 0;
+        keyspace.splitting == Splitting::Auto && keyspace.supports_splits() && !is_cache
     }
 
     /// Whether the cluster splits a keyspace's busy ranges now. By default it does not if every node has a
@@ -57,55 +47,24 @@ impl CatalogView {
             && keyspace.options.mode != Mode::Eventual
             && (has_spare_node || !keyspace.is_auto_by_default)
     }
-
-    /// Whether a keyspace's quotas limit the sum of all its ranges, however many there are.
-    pub fn shares_quotas(&self, keyspace: &KeyspaceView) -> bool {
-        keyspace.supports_splits() && self.cluster_version() >= ONE_COPY_VERSION
-    }
-
-    /// Whether a keyspace's ranges are being merged into one for its quotas, which are not enforced until then.
-    pub fn is_merging_for_quota(&self, keyspace: &KeyspaceView) -> bool {
-        if keyspace.splitting != Splitting::Auto
-            || !has_quota(&keyspace.options)
-            || self.shares_quotas(keyspace)
-        {
-            return false;
-        }
-        // The ranges that remain after the splits and merges in progress.
-        let remaining =
-            keyspace.all_ranges().filter(|range| range.lineage.successors.is_empty()).count();
-        (keyspace.ranges.len() > 1 || remaining > 1)
-            && remaining <= QUOTA_MERGE_RANGES_MAX
-            && unsupported_reason(&keyspace.options).is_none()
-            && self.cluster_version() >= DEFAULT_SPLITS_VERSION
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use quorate_types::{Mode, Partitioning, encode_key};
+    use quorate_types::{Mode, Partitioning};
 
     use super::*;
     use crate::catalog::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
-    use crate::catalog::merges::with_merge;
     use crate::catalog::regions::tests::catalog;
-    use crate::catalog::splits::{with_split, with_successor_started};
-    use crate::catalog::version::SETTING_VERSION;
     use crate::catalog::{KEYSPACE_DEFAULT, with_keyspace};
 
     const NAME: &str = "n";
 
-    fn at_version(version: u32) -> wire::Catalog {
-        let mut base = catalog(3);
-        base.settings.insert(SETTING_VERSION.to_owned(), version.to_string());
-        base
-    }
-
     fn create(options: &KeyspaceOptions, splitting: Option<Splitting>) -> wire::Catalog {
         let settings = Settings { splitting, ..Settings::default() };
-        with_keyspace_created(&at_version(9), NAME, options, settings).unwrap()
+        with_keyspace_created(&catalog(3), NAME, options, settings).unwrap()
     }
 
     fn views(catalog: &wire::Catalog, name: &str) -> (CatalogView, KeyspaceView) {
@@ -123,16 +82,16 @@ mod tests {
     #[test]
     fn new_keyspaces_split_unless_told_otherwise() {
         let plain = KeyspaceOptions::default();
-        assert!(splits(&at_version(9), KEYSPACE_DEFAULT).0);
-        assert!(!splits(&at_version(8), KEYSPACE_DEFAULT).0);
+        assert!(splits(&catalog(3), KEYSPACE_DEFAULT).0);
         assert!(splits(&create(&plain, None), NAME).0);
         assert!(!splits(&create(&plain, Some(Splitting::ByHand)), NAME).0);
-        let stored_earlier = with_keyspace(&at_version(9), NAME, &plain).unwrap();
+        let limited = KeyspaceOptions { quota_bytes: Some(9), ..plain.clone() };
+        assert!(splits(&create(&limited, None), NAME).0);
+        let stored_earlier = with_keyspace(&catalog(3), NAME, &plain).unwrap();
         assert!(!splits(&stored_earlier, NAME).0);
-        let changes: [fn(&mut KeyspaceOptions); 3] = [
+        let changes: [fn(&mut KeyspaceOptions); 2] = [
             |options| options.partitioning = Partitioning::Hash(4),
             |options| options.history = Duration::ZERO,
-            |options| options.quota_bytes = Some(9),
         ];
         for change in changes {
             let mut options = plain.clone();
@@ -150,12 +109,10 @@ mod tests {
             ..KeyspaceOptions::default()
         };
         assert_eq!(splits(&create(&options, None), NAME), (true, false));
-        let mut chosen = create(&options, Some(Splitting::Auto));
+        let chosen = create(&options, Some(Splitting::Auto));
         let cache = Settings { evict_above_bytes: Some(1 << 30), ..Settings::default() };
         let cache = with_keyspace_altered(&chosen, NAME, &options, cache).unwrap();
         assert_eq!(splits(&cache, NAME), (false, false));
-        chosen.settings = at_version(8).settings;
-        assert_eq!(splits(&chosen, NAME), (false, false));
     }
 
     #[test]
@@ -166,32 +123,5 @@ mod tests {
         assert_eq!(splits(&create(&on(nodes), None), NAME), (true, false));
         let chosen = create(&on(nodes), Some(Splitting::Auto));
         assert_eq!(splits(&chosen, NAME), (true, true));
-    }
-
-    #[test]
-    fn a_quota_merges_a_limited_number_of_ranges_in_version_9() {
-        let mut base = create(&KeyspaceOptions::default(), None);
-        let limited = KeyspaceOptions { quota_bytes: Some(9), ..KeyspaceOptions::default() };
-        for ranges in 2..=QUOTA_MERGE_RANGES_MAX + 1 {
-            let (_, keyspace) = views(&base, NAME);
-            let key = format!("{ranges:02}");
-            let at = encode_key(keyspace.id, &Partitioning::Ordered, key.as_bytes());
-            base = with_split(&base, keyspace.route_encoded(&at).id, &at).unwrap();
-            for successor in views(&base, NAME).1.inactive_ranges {
-                base = with_successor_started(&base, successor.id).unwrap();
-            }
-            match with_keyspace_altered(&base, NAME, &limited, Settings::default()) {
-                Ok(altered) => {
-                    assert!(ranges <= QUOTA_MERGE_RANGES_MAX);
-                    let (view, keyspace) = views(&altered, NAME);
-                    assert!(view.is_merging_for_quota(&keyspace));
-                    with_merge(&altered, keyspace.id.0, &at).unwrap();
-                }
-                Err(error) => {
-                    assert!(ranges > QUOTA_MERGE_RANGES_MAX, "{error}");
-                    assert!(error.to_string().contains("quorate range merge"));
-                }
-            }
-        }
     }
 }

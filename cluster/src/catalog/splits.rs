@@ -16,22 +16,13 @@ use quorate_proto::options::from_wire;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
-    Api, KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Splitting,
+    Api, KeyInterval, KeyspaceId, KeyspaceOptions, Partitioning, RangeId, Splitting,
 };
 
 use crate::catalog::colocation::check_split_key;
 use crate::catalog::merges::{interval, parts_within};
 use crate::catalog::moves::check_not_pending;
-use crate::catalog::version::{
-    ClusterVersion, EVENTUAL_SPLITS_VERSION, ONE_COPY_VERSION, require_version, version_of,
-};
 use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, next_epoch};
-
-/// From this cluster version on, all nodes support splits.
-pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
-/// From this cluster version on, all nodes can pass a `mixed` range's eventual data to its
-/// successors.
-pub const MIXED_SPLITS_VERSION: ClusterVersion = ClusterVersion(5);
 
 /// Keeps only the most recent ancestors. The list is ordered oldest first.
 pub(crate) fn truncate_ancestors(mut ancestors: Vec<u64>) -> Vec<u64> {
@@ -148,16 +139,8 @@ pub(crate) fn check_not_changing(base: &wire::Catalog, range: RangeId) -> Result
     }
 }
 
-/// Whether a quota is set.
-pub(crate) fn has_quota(options: &KeyspaceOptions) -> bool {
-    options.quota_bytes.is_some() || !options.quotas.is_empty()
-}
-
 /// Rejects a keyspace whose ranges cannot be split, with the reason.
-fn check_can_split(
-    base: &wire::Catalog,
-    keyspace: &CatalogKeyspace,
-) -> Result<KeyspaceOptions, CatalogError> {
+fn check_can_split(keyspace: &CatalogKeyspace) -> Result<(), CatalogError> {
     let name = &keyspace.name;
     if keyspace.split == Splitting::Never.as_str() {
         let reason = format!(
@@ -166,36 +149,24 @@ fn check_can_split(
         );
         return Err(refused(reason));
     }
-    check_can_split_or_merge(keyspace, "split", |options| fixed_ranges_reason(base, options))
+    check_can_split_or_merge(keyspace, "split").map(drop)
 }
 
-/// Returns a keyspace's options, or rejects it if `reason_against` gives a reason for them.
+/// Returns a keyspace's options, or rejects it if they fix its ranges.
 /// `operation` names the requested operation in the error.
 pub(crate) fn check_can_split_or_merge(
     keyspace: &CatalogKeyspace,
     operation: &str,
-    reason_against: impl Fn(&KeyspaceOptions) -> Option<&'static str>,
 ) -> Result<KeyspaceOptions, CatalogError> {
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
-    match reason_against(&options) {
+    match unsupported_reason(&options) {
         Some(reason) => Err(unsupported_error(keyspace, operation, reason)),
         None => Ok(options),
     }
 }
 
 /// Why the ranges of a keyspace with these options can be neither split nor merged, if that is so.
-pub(crate) fn fixed_ranges_reason(
-    base: &wire::Catalog,
-    options: &KeyspaceOptions,
-) -> Option<&'static str> {
-    let is_fixed = has_quota(options) && version_of(base) < ONE_COPY_VERSION;
-    let quota =
-        is_fixed.then_some("its quota requires a single range until `quorate upgrade finish`");
-    unsupported_reason(options).or(quota)
-}
-
-/// Like [`fixed_ranges_reason`], but only for options that cannot be changed.
 pub(crate) fn unsupported_reason(options: &KeyspaceOptions) -> Option<&'static str> {
     if options.api == Api::Etcd {
         Some("it serves etcd clients, which need a single revision counter")
@@ -218,31 +189,23 @@ pub(crate) fn unsupported_error(
 /// Sets a keyspace's split policy in a catalog that is being changed.
 ///
 /// # Errors
-/// Not all nodes support splits, or the keyspace does not exist.
+/// The keyspace does not exist.
 pub fn set_splitting(
     next: &mut wire::Catalog,
     name: &str,
     splitting: Splitting,
 ) -> Result<(), CatalogError> {
-    // Every version behaves as `by-hand`.
-    if splitting != Splitting::ByHand {
-        require_splits_version(next)?;
-    }
     let keyspace = next.keyspaces.iter_mut().find(|existing| existing.name == name);
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
     if is_planted(Bug::AlterBreaksRestore) && splitting == Splitting::Auto {
-        check_can_split_or_merge(keyspace, "split", |options| {
-            unsupported_reason(options).or(has_quota(options).then_some("it has a quota"))
-        })?;
+        let options = check_can_split_or_merge(keyspace, "split")?;
+        if options.quota_bytes.is_some() || !options.quotas.is_empty() {
+            return Err(unsupported_error(keyspace, "split", "it has a quota"));
+        }
     }
     Ok(())
-}
-
-/// Splits may start only once every node supports them.
-fn require_splits_version(base: &wire::Catalog) -> Result<(), CatalogError> {
-    require_version(base, SPLITS_VERSION, "splits")
 }
 
 /// Rejects a range with a replica move or handoff in progress.
@@ -261,7 +224,6 @@ pub fn with_split(
     range: RangeId,
     at: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    require_splits_version(base)?;
     check_not_changing(base, range)?;
     let mut next = next_epoch(base);
     let missing = || refused(format!("range {range} does not exist"));
@@ -270,18 +232,8 @@ pub fn with_split(
     let mut keyspaces = next.keyspaces.iter();
     let keyspace = keyspaces.find(|one| one.id == parent.keyspace);
     let keyspace = keyspace.ok_or_else(missing)?;
-    let options = check_can_split(base, keyspace)?;
+    check_can_split(keyspace)?;
     check_split_key(&keyspace.together, at)?;
-    match options.mode {
-        Mode::Strong => {}
-        Mode::Mixed => {
-            require_version(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
-        }
-        Mode::Eventual => {
-            let feature = "splits of ranges in mode eventual";
-            require_version(base, EVENTUAL_SPLITS_VERSION, feature)?;
-        }
-    }
     check_no_pending_move(&parent)?;
     let is_inside = at > &parent.start[..] && (parent.end.is_empty() || at < &parent.end[..]);
     if !is_inside {
@@ -351,12 +303,11 @@ pub fn with_successor_started(
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::{NodeId, encode_key};
+    use quorate_types::{Mode, NodeId, encode_key};
 
     use super::*;
     use crate::catalog::moves::with_move;
     use crate::catalog::tests::nodes;
-    use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
 
     fn options() -> KeyspaceOptions {
@@ -365,8 +316,7 @@ mod tests {
 
     fn catalog(options: &KeyspaceOptions) -> wire::Catalog {
         let base = first_catalog("c", nodes(4), &[]).unwrap();
-        let raised = with_version_raised(&base, |_| Some(SPLITS_VERSION)).unwrap();
-        with_keyspace(&raised, "k", options).unwrap()
+        with_keyspace(&base, "k", options).unwrap()
     }
 
     fn view(catalog: &wire::Catalog, ended: &[u64]) -> CatalogView {
@@ -434,9 +384,6 @@ mod tests {
             "is moving",
         );
         refused(split(&base, ""), "not within");
-        let mut old = base.clone();
-        old.settings.clear();
-        refused(split(&old, "m"), "upgrade");
     }
 
     #[test]
@@ -450,13 +397,12 @@ mod tests {
     }
 
     #[test]
-    fn options_that_need_a_single_range_prevent_splits() {
-        let reason =
-            |options: KeyspaceOptions| split(&catalog(&options), "m").unwrap_err().to_string();
-        let with_mode = |mode| KeyspaceOptions { mode, ..options() };
-        assert!(reason(with_mode(Mode::Eventual)).contains("upgrade"));
-        assert!(reason(with_mode(Mode::Mixed)).contains("upgrade"));
-        let limited = KeyspaceOptions { quota_bytes: Some(1 << 20), ..options() };
-        assert!(reason(limited).contains("quota"));
+    fn only_options_that_fix_the_ranges_prevent_splits() {
+        let split_with = |options: KeyspaceOptions| split(&catalog(&options), "m");
+        split_with(KeyspaceOptions { mode: Mode::Eventual, ..options() }).unwrap();
+        split_with(KeyspaceOptions { mode: Mode::Mixed, ..options() }).unwrap();
+        split_with(KeyspaceOptions { quota_bytes: Some(1 << 20), ..options() }).unwrap();
+        let hashed = KeyspaceOptions { partitioning: Partitioning::Hash(4), ..options() };
+        assert!(split_with(hashed).unwrap_err().to_string().contains("hash-partitioned"));
     }
 }

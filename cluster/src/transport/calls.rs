@@ -114,9 +114,7 @@ impl Calls {
         if bytes > ENVELOPE_MAX_BYTES {
             tracing::warn!(%to, bytes, "response exceeds the peer message limit");
             let answer_bytes = bytes as u64;
-            // A message for older nodes that do not know `answer_bytes`.
-            let problem = CallError::ResponseTooLarge { bytes: answer_bytes }.to_string();
-            envelope.body = Some(Body::Failure(Failure { problem, answer_bytes }));
+            envelope.body = Some(Body::Failure(Failure { answer_bytes, ..Failure::default() }));
         }
         if let Err(error) = self.transport.send(to, class, envelope) {
             tracing::debug!(%to, %error, "failed to send a response");

@@ -538,7 +538,7 @@ impl Peer for PeerService {
                     return;
                 };
                 received.increment(frame.encoded_len() as u64);
-                // In every release, a stream starts with a heartbeat.
+                // A stream starts with a heartbeat.
                 let incarnation = *incarnation.get_or_insert_with(|| {
                     match frame.envelopes.first().and_then(|first| first.body.as_ref()) {
                         Some(Body::Beat(greeting)) => greeting.started,

@@ -4,7 +4,6 @@
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
-use quorate_cluster::version::REPLICATION_VERSION;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
 use quorate_types::limits::{REPLICATION_DEFAULT, REPLICATION_MAX};
@@ -117,7 +116,7 @@ impl Advice {
         // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
         let (urgency, headline) = match headline(availability) {
-            // The heartbeats of earlier releases do not show which replicas have no vote.
+            // Heartbeats arrive later than reports, and list only a limited number of ranges.
             (Urgency::Soon | Urgency::Note, _) if has_lost_ranges => {
                 (Urgency::Now, "Some ranges have no majority.".to_owned())
             }
@@ -445,8 +444,7 @@ fn flapping_notices(node: &NodeStatus) -> Vec<Notice> {
 /// Returns a notice for a keyspace that tolerates no failure, although there are enough nodes.
 fn replication_notice(keyspace: &KeyspaceView, catalog: &CatalogView) -> Option<Notice> {
     let (name, replicas) = (&keyspace.name, keyspace.options.replication);
-    let can_raise = catalog.cluster_version() >= REPLICATION_VERSION
-        && catalog.available_nodes().count() >= usize::from(REPLICATION_DEFAULT);
+    let can_raise = catalog.available_nodes().count() >= usize::from(REPLICATION_DEFAULT);
     if replicas >= REPLICATION_DEFAULT || keyspace.has_automatic_replication || !can_raise {
         return None;
     }
@@ -508,7 +506,6 @@ fn hot_key_notice(hot: &HotKey) -> Notice {
 mod tests {
     use quorate_cluster::catalog::first_catalog;
     use quorate_cluster::quorum::Quorum;
-    use quorate_cluster::version::with_version_raised;
     use quorate_proto::internal::CatalogNode;
 
     use super::*;
@@ -522,8 +519,7 @@ mod tests {
         let members = (1..=count).map(|id| CatalogNode { id, weight: 1, ..CatalogNode::default() });
         let voters = Vec::from_iter((1..=count.min(3)).map(NodeId));
         let first = first_catalog("c", members.collect(), &voters).unwrap();
-        let upgraded = with_version_raised(&first, |_| Some(REPLICATION_VERSION)).unwrap();
-        let catalog = CatalogView::new(upgraded).unwrap();
+        let catalog = CatalogView::new(first).unwrap();
         let mut nodes = Vec::from_iter((1..=count).map(healthy));
         nodes.iter_mut().take(affected).for_each(problem);
         let quorum = |range| Quorum::new(catalog.replicas(range), |_| true);

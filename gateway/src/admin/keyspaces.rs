@@ -205,7 +205,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// The meta range does not respond, or the cluster has not finished its upgrade.
+    /// The meta range does not respond.
     #[quorate_types::boxed_future]
     pub async fn secret_keys(
         &self,

@@ -3,11 +3,10 @@
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
 use quorate_cluster::dead_nodes::with_rebuilds_paused;
 use quorate_cluster::recovery::with_range_recovered;
-use quorate_cluster::version::HISTORY_START_VERSION;
 use quorate_proto::{internal as wire, v1};
 use quorate_raft::LostRange;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{Api, RangeId, Revision, boxed_future};
+use quorate_types::{RangeId, Revision, boxed_future};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
@@ -65,7 +64,7 @@ impl Admin {
         request: v1::PauseRebuildsRequest,
         deadline: Instant,
     ) -> Result<(), GatewayError> {
-        let change = |base: &wire::Catalog| with_rebuilds_paused(base, !request.resume);
+        let change = |base: &wire::Catalog| Ok(with_rebuilds_paused(base, !request.resume));
         self.change_topology(deadline, "resume", change).await.map(drop)
     }
 }
@@ -95,8 +94,7 @@ fn to_wire(view: &CatalogView, lost: &LostRange) -> v1::LostRange {
         range: lost.range.0,
         keyspace: keyspace.map(|it| it.name.clone()).unwrap_or_default(),
         is_old_copy: lost.survivor.is_some_and(|it| it.is_old_copy),
-        reuses_etcd_revisions: keyspace.is_some_and(|it| it.options.api == Api::Etcd)
-            && view.cluster_version() < HISTORY_START_VERSION,
+        reuses_etcd_revisions: false,
         missing: lost.missing.iter().map(|node| node.0).collect(),
         survivor: lost.survivor.map_or(0, |it| it.node.0),
         revision: lost.survivor.map_or(0, |it| it.revision.0),

@@ -11,7 +11,7 @@ use quorate_cluster::catalog::{CatalogError, CatalogView, with_node_removed};
 use quorate_cluster::dead_nodes::{is_lost, with_lost};
 use quorate_cluster::moves::{with_draining, with_move};
 use quorate_cluster::placement::{Placement, check_drainable, ranges_on_node};
-use quorate_cluster::version::{ClusterVersion, REPLICATION_VERSION, clear_skipped, version_of};
+use quorate_cluster::version::{ClusterVersion, clear_skipped, version_of};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -323,7 +323,7 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
     async fn rebuild_lost_node(&self, node: NodeId, deadline: Instant) -> Result<(), GatewayError> {
         let view = self.router.newest_or_local_catalog(deadline).await;
         let left = view.ranges_to_rebuild(node);
-        if left == 0 || view.cluster_version() < REPLICATION_VERSION {
+        if left == 0 {
             return Ok(());
         }
         let held_ranges = ranges_on_node(&view, node);

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use quorate_cluster::catalog::RangeView;
-use quorate_cluster::version::ONE_COPY_VERSION;
 use quorate_proto::internal::cache_scan::Cutoff;
 use quorate_proto::internal::transaction_answer::Answer;
 use quorate_proto::internal::transaction_step::Step;
@@ -96,22 +95,18 @@ pub(crate) async fn run(evictor: Weak<Evictor>) {
             if keyspace.evict_above_bytes == 0 || keyspace.is_closed() {
                 continue;
             }
-            // Older nodes measure only for themselves, so each range then has an equal share of the limit.
-            let count = keyspace.ranges.len().max(1);
-            let shares = if catalog.cluster_version() >= ONE_COPY_VERSION { 1 } else { count };
-            for ranges in keyspace.ranges.chunks(count / shares) {
-                let coordinator = ranges.iter().find_map(|range| evictor.first_reachable(range));
-                if coordinator != Some(evictor.node.node_id()) {
-                    continue;
-                }
-                let started = Instant::now();
-                let measured = evictor.measure_all(ranges, &mut earlier).await;
-                // Any further time was spent waiting for a failed node, which is no reason to pause.
-                let work: Duration = measured.values().map(|it| it.work).sum();
-                scan_time += started.elapsed().min(work);
-                evictor.evict(ranges, &measured, keyspace.evict_above_bytes / shares as u64).await;
-                latest.extend(measured);
+            let ranges = &keyspace.ranges;
+            let coordinator = ranges.iter().find_map(|range| evictor.first_reachable(range));
+            if coordinator != Some(evictor.node.node_id()) {
+                continue;
             }
+            let started = Instant::now();
+            let measured = evictor.measure_all(ranges, &mut earlier).await;
+            // Any further time was spent waiting for a failed node, which is no reason to pause.
+            let work: Duration = measured.values().map(|it| it.work).sum();
+            scan_time += started.elapsed().min(work);
+            evictor.evict(ranges, &measured, keyspace.evict_above_bytes).await;
+            latest.extend(measured);
         }
         drop(evictor);
         tokio::time::sleep(CHECK_INTERVAL.max(scan_time * PAUSE_FACTOR)).await;

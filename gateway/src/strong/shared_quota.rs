@@ -35,7 +35,7 @@ const ALLOWANCE_LIFETIME_PER_RANGE: Duration = Duration::from_millis(500);
 /// Whether a range has to check quotas together with other ranges.
 pub(super) fn has_shared_quotas(catalog: &CatalogView, group: &Group) -> bool {
     let found = catalog.range(group.range_id());
-    found.is_some_and(|(keyspace, _)| catalog.shares_quotas(keyspace) && keyspace.ranges.len() > 1)
+    found.is_some_and(|(keyspace, _)| keyspace.supports_splits() && keyspace.ranges.len() > 1)
 }
 
 /// A write that is being checked.

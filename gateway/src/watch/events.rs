@@ -204,8 +204,7 @@ impl Watches {
         }
         // The caller's catalog may predate a recovery that the local replica has applied.
         let catalog = self.node.catalog();
-        let start =
-            catalog.oldest_watch_position(catalog.keyspace(&keyspace.name).unwrap_or(keyspace));
+        let start = catalog.keyspace(&keyspace.name).unwrap_or(keyspace).oldest_watch_position();
         if let Some(after) = request.after.as_ref().filter(|it| it.complete_revision() < start) {
             let from = Revision(after.complete_revision().0 + 1);
             return Err(GatewayError::HistoryRestarted { range: range.id, from, start });

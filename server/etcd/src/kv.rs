@@ -1,7 +1,6 @@
 //! `etcdserverpb.KV`. The other etcd services use these operations too.
 
 use prost::Message;
-use quorate_cluster::version::{ETCD_LIMITS_VERSION, FULL_COMPACTION_VERSION};
 use quorate_gateway::request::request_ids::command_without_id;
 use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
@@ -142,10 +141,9 @@ impl EtcdStore {
             let catalog = self.gateway.node().catalog();
             command::Operation::Etcd(EtcdCommand {
                 prefix: prefix(find_keyspace(&catalog, &self.keyspace)?.0),
-                compacts_fully: matches!(request, Change::Compact(_))
-                    && catalog.cluster_version() >= FULL_COMPACTION_VERSION,
+                compacts_fully: matches!(request, Change::Compact(_)),
                 request: Some(request),
-                limits: (catalog.cluster_version() >= ETCD_LIMITS_VERSION).then_some(ETCD_LIMITS),
+                limits: Some(ETCD_LIMITS),
             })
         };
         let reply = self.propose(operation, deadline).await?;

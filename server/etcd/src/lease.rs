@@ -54,7 +54,7 @@ impl EtcdStore {
         let grant = LeaseGrant {
             id: id.cast_unsigned(),
             ttl: (ttl * MICROS_PER_SECOND).cast_unsigned(),
-            owner: self.gateway.node().catalog().lease_owner(self.author).0,
+            owner: self.author.0,
         };
         let operation = command::Operation::LeaseGrant(grant);
         let reply = self.propose(operation, deadline).await?;

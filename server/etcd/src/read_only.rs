@@ -1,6 +1,6 @@
 //! Transactions that only read. Any replica serves them like a `Range`, without a log entry.
 //!
-//! Between nodes they travel as commands, so a node of an earlier release still serves them, through its log.
+//! Between nodes they travel as commands.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -9,7 +9,6 @@ use quorate_cluster::access::change::with_users_restored;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
-use quorate_cluster::version::REVISION_LEAD_VERSION;
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
 use quorate_gateway::keyring::settings::set_needed_keys;
@@ -19,7 +18,7 @@ use quorate_gateway::request::secret_marks::check_secrets;
 use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
 use quorate_proto::v1;
 use quorate_types::{
-    Api, Author, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
+    Api, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
 };
 use tokio::time::Instant;
 
@@ -42,10 +41,6 @@ pub(super) async fn begin_restore(
         gateway.node().confirmed_catalog(deadline).await.ok_or(GatewayError::CatalogUnknown)?;
     let newest = Revision(request.newest_revision);
     let is_ahead = gateway.read_points().check_not_in_future(newest).is_err();
-    if is_ahead && catalog.cluster_version() < REVISION_LEAD_VERSION {
-        let problem = "the data is ahead of the cluster's clock; correct the clocks, or run `quorate upgrade finish`";
-        return Err(GatewayError::field("newest_revision", problem));
-    }
     if is_ahead && newest > RESTORED_REVISION_MAX {
         return Err(GatewayError::field("newest_revision", "is after the year 2255"));
     }
@@ -126,10 +121,7 @@ pub(super) async fn load_rows(
     if !keyspace.is_being_restored() {
         return Err(GatewayError::field("keyspace", "is not being restored"));
     }
-    let mut page = request.page.unwrap_or_default();
-    for lease in &mut page.leases {
-        lease.owner = catalog.lease_owner(Author(lease.owner)).0;
-    }
+    let page = request.page.unwrap_or_default();
     let newest = page.rows.iter().map(|row| row.revision).max();
     gateway.read_points().check_not_in_future(Revision(newest.unwrap_or(0)))?;
     let mut loads = split_by_range(keyspace, page);

@@ -4,7 +4,6 @@ use futures::future::join_all;
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_cluster::version::BACKUP_DIGESTS_VERSION;
 use quorate_eventual::{ScanRequest, SessionRequirement};
 use quorate_gateway::Gateway;
 use quorate_gateway::access::Principal;
@@ -49,7 +48,7 @@ pub(super) async fn survey(
         lead: clock.lead.as_micros() as u64,
         catalog: Some(saved),
         nodes: u32::try_from(nodes.count()).unwrap_or(u32::MAX),
-        computes_digests: catalog.cluster_version() >= BACKUP_DIGESTS_VERSION,
+        computes_digests: true,
     })
 }
 

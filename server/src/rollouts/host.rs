@@ -11,7 +11,6 @@ use quorate_client::{Client, ClientError, ClientOptions, InProcess};
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
-use quorate_cluster::version::{ONE_COPY_VERSION, ROLLOUT_MIRRORS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::access::Principal;
 use quorate_gateway::request::handler::Handler;
@@ -79,8 +78,7 @@ impl DriverHost for Host {
                 }
             }
             let catalog = self.gateway.node().catalog();
-            let keyspace =
-                catalog.keyspace(name).filter(|_| catalog.cluster_version() >= ONE_COPY_VERSION)?;
+            let keyspace = catalog.keyspace(name)?;
             let group = self.gateway.node().group(self.staged.range)?;
             let exceeded = self.gateway.strong().exceeded_quota(
                 keyspace,
@@ -92,10 +90,6 @@ impl DriverHost for Host {
             let problem = exceeded.await.ok()??;
             Some(format!("{}: {problem}", Reason::QuotaExceeded))
         })
-    }
-
-    fn has_mirrors(&self) -> bool {
-        self.gateway.node().catalog().cluster_version() >= ROLLOUT_MIRRORS_VERSION
     }
 
     fn on_end(&self, rollout: &Rollout) {

@@ -7,10 +7,9 @@ use quorate_types::{Timestamp, validate_keyspace_name};
 
 use super::view::{AccessView, Claim, Requirement};
 use super::{
-    ALL_KEYSPACES, NAME_MAX_BYTES, Permission, ROLE_ROOT, is_plain_name, name_as_argument,
-    validate_name, validate_user_name,
+    ALL_KEYSPACES, NAME_MAX_BYTES, Permission, ROLE_ROOT, name_as_argument, validate_name,
+    validate_user_name,
 };
-use crate::catalog::version::{ACCESS_VERSION, EXTERNAL_NAMES_VERSION, require_version};
 use crate::catalog::{CatalogError, next_epoch};
 
 /// Maximum number of users per cluster.
@@ -130,12 +129,10 @@ fn refused(reason: impl Into<String>) -> CatalogError {
 ///
 /// [`CatalogError::Refused`] explains why the change was rejected and what to do first.
 pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, ACCESS_VERSION, "users and roles")?;
     let mut next = next_epoch(base);
     let epoch = next.epoch;
     let access = next.access.get_or_insert_default();
     access.make(change, epoch)?;
-    check_names_supported(base, access)?;
     access.changes += 1;
     let view = AccessView::new(access);
     if view.is_enabled() && !view.has_administrator() {
@@ -145,18 +142,6 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
         )));
     }
     Ok(next)
-}
-
-/// Older nodes cannot verify the sessions of a user whose name is not plain, or restore that user.
-fn check_names_supported(
-    base: &wire::Catalog,
-    access: &wire::CatalogAccess,
-) -> Result<(), CatalogError> {
-    let Some(user) = access.users.iter().find(|user| !is_plain_name(&user.name)) else {
-        return Ok(());
-    };
-    let feature = format!("user names such as `{}`", user.name);
-    require_version(base, EXTERNAL_NAMES_VERSION, &feature)
 }
 
 /// Gives a catalog that is being changed the key for sessions and page tokens, unless it has one. `random` is
@@ -195,7 +180,6 @@ pub fn with_users_restored(
     saved: &wire::CatalogAccess,
     session_key: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    require_version(base, ACCESS_VERSION, "users and roles")?;
     let mut next = next_epoch(base);
     let generation = next.epoch;
     let access = next.access.get_or_insert_default();
@@ -211,7 +195,6 @@ pub fn with_users_restored(
             *access.user(&user.name)? = wire::CatalogUser { generation, ..user.clone() };
         }
     }
-    check_names_supported(base, access)?;
     access.enabled |= saved.enabled && AccessView::new(access).has_administrator();
     access.changes += 1;
     Ok(with_session_key(next, session_key))

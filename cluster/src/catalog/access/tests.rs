@@ -9,14 +9,12 @@ use super::keys::Keys;
 use super::secret::{NewToken, Session, hash};
 use super::view::{AccessError, AccessView, Claim, Requirement};
 use super::{Permission, ROLE_ROOT};
-use crate::catalog::version::{ACCESS_VERSION, EXTERNAL_NAMES_VERSION, with_version_raised};
 use crate::catalog::{CatalogError, first_catalog, tests::nodes};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000);
 
 fn catalog() -> wire::Catalog {
-    let first = first_catalog("c", nodes(1), &[]).unwrap();
-    with_version_raised(&first, |_| Some(ACCESS_VERSION)).unwrap()
+    first_catalog("c", nodes(1), &[]).unwrap()
 }
 
 fn apply_changes(base: &wire::Catalog, changes: &[Change]) -> wire::Catalog {
@@ -155,12 +153,6 @@ fn changes_that_cause_a_lockout_are_rejected() {
 }
 
 #[test]
-fn access_changes_require_the_cluster_version() {
-    let old = first_catalog("c", nodes(1), &[]).unwrap();
-    assert!(rejection_message(&old, &add_user("ann", &[])).contains("quorate upgrade finish"));
-}
-
-#[test]
 fn token_is_valid_until_expired_or_revoked() {
     let new_token = NewToken::generate({
         let mut count = 0;
@@ -229,7 +221,7 @@ fn password_change_or_user_removal_ends_sessions() {
 
 #[test]
 fn subjects_of_external_issuers_are_users_and_can_log_in() {
-    let base = with_version_raised(&catalog(), |_| Some(EXTERNAL_NAMES_VERSION)).unwrap();
+    let base = catalog();
     for name in [
         "spiffe://example.org/ns/shop/sa/app",
         "auth0|0123456789abcdef",
@@ -239,8 +231,6 @@ fn subjects_of_external_issuers_are_users_and_can_log_in() {
         "Zoë O'Neill",
         "%61",
     ] {
-        let early = rejection_message(&catalog(), &add_user(name, &[]));
-        assert!(early.contains("upgrade finish"), "{early}");
         let password = Change::SetPassword {
             user: name.to_owned(),
             hash: "hash".to_owned(),

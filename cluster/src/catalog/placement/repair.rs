@@ -9,7 +9,6 @@ use crate::catalog::CatalogView;
 use crate::catalog::dead_nodes::{is_lost, may_skip_fill};
 use crate::catalog::meta_voters::VOTERS_FEW;
 use crate::catalog::moves::{NO_NODE, is_pending};
-use crate::catalog::version::REPLICATION_VERSION;
 
 impl CatalogView {
     /// Whether a draining node's replica can be removed instead of moved.
@@ -32,11 +31,7 @@ impl Placement<'_> {
         let view = self.view;
         let live =
             |range: RangeId| view.replicas(range).iter().filter(|it| !view.is_dead(**it)).count();
-        let mut ranges = if view.cluster_version() >= REPLICATION_VERSION {
-            all_ranges(view)
-        } else {
-            vec![RangeId::META]
-        };
+        let mut ranges = all_ranges(view);
         ranges.retain(|range| {
             view.has_surplus(*range) || live(*range) < view.wanted_replicas(*range)
         });

@@ -13,14 +13,12 @@ use crate::catalog::moves::{
 use crate::catalog::placement::{Costs, check_drainable, plan_moves};
 use crate::catalog::restores::with_restore_started;
 use crate::catalog::tests::nodes;
-use crate::catalog::version::with_version_raised;
 
 const DEFAULT_RANGE: RangeId = RangeId(2);
 
 fn cluster(count: u64) -> wire::Catalog {
     let voters = Vec::from_iter((1..=count).map(NodeId));
-    let first = first_catalog("c", nodes(count), &voters).unwrap();
-    with_version_raised(&first, |_| Some(REPLICATION_VERSION)).unwrap()
+    first_catalog("c", nodes(count), &voters).unwrap()
 }
 
 fn settle(mut catalog: wire::Catalog) -> CatalogView {
@@ -60,10 +58,9 @@ fn an_etcd_keyspace_follows_the_members_unless_it_is_older_or_has_a_chosen_facto
     let sizes = |view: &CatalogView, names: [&str; 3]| {
         names.map(|name| view.keyspace(name).unwrap().ranges[0].replicas.len())
     };
-    let mut base = cluster(3);
-    base.settings.remove("founded-at-version");
-    base = create(&base, "older", Settings::default());
-    base = with_version_raised(&base, |_| Some(ETCD_REPLICATION_VERSION)).unwrap();
+    // Keyspaces that were created before cluster version 12 lack the setting.
+    let mut base = create(&cluster(3), "older", Settings::default());
+    base.settings.remove(&members_setting(base.next_keyspace - 1)).unwrap();
     base = create(&create(&base, "pinned", chosen()), "early", Settings::default());
     for (count, replicas) in [(4, 3), (7, 5), (5, 5)] {
         base.nodes = nodes(count);
@@ -129,9 +126,9 @@ fn the_catalog_survives_what_a_keyspace_survives() {
 fn a_dead_node_is_fenced_and_gets_no_replica_before_its_handoff() {
     let before = settle(cluster(5));
     let [dead, live, _] = before.replicas(DEFAULT_RANGE).try_into().unwrap();
-    let view = settle(with_dead(before.wire(), dead, true).unwrap());
+    let view = settle(with_dead(before.wire(), dead, true));
     assert!(!view.replicas(DEFAULT_RANGE).contains(&dead));
-    let returned = settle(with_dead(view.wire(), dead, false).unwrap());
+    let returned = settle(with_dead(view.wire(), dead, false));
     assert!(returned.accepts_generation(DEFAULT_RANGE, live, 0));
     assert!(!returned.accepts_generation(DEFAULT_RANGE, dead, 0));
     assert!(with_move(returned.wire(), DEFAULT_RANGE, live, dead).is_err());
@@ -143,7 +140,7 @@ fn the_catalog_sheds_dead_voters_down_to_three_and_takes_them_back() {
     for (node, is_dead, voters) in
         [(1, true, 4), (2, true, 3), (3, true, 3), (3, false, 3), (2, false, 3), (1, false, 5)]
     {
-        view = settle(with_dead(view.wire(), NodeId(node), is_dead).unwrap());
+        view = settle(with_dead(view.wire(), NodeId(node), is_dead));
         assert_eq!(view.meta_voters().len(), voters, "node {node}, {is_dead}");
         assert_eq!(view.wanted_replicas(RangeId::META), voters);
     }
@@ -157,13 +154,4 @@ fn a_lost_node_of_three_is_emptied_after_the_factor_is_lowered() {
     assert!(with_keyspace_altered(&base, KEYSPACE_DEFAULT, &options(4), chosen()).is_err());
     let lowered = with_keyspace_altered(&base, KEYSPACE_DEFAULT, &options(2), chosen()).unwrap();
     assert_eq!(settle(with_lost(&lowered, lost).unwrap()).ranges_to_rebuild(lost), 0);
-}
-
-#[test]
-fn nothing_is_resized_while_older_nodes_may_run() {
-    let mut base = first_catalog("c", nodes(1), &[NodeId(1)]).unwrap();
-    base.nodes = nodes(3);
-    assert_eq!(settle(base.clone()).epoch(), base.epoch);
-    assert!(with_keyspace_altered(&base, KEYSPACE_DEFAULT, &options(3), chosen()).is_err());
-    assert!(with_dead(&base, NodeId(2), true).is_err());
 }

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_cluster::version::ACCESS_VERSION;
 use quorate_etcd::{EtcdOptions, serve_etcd};
 use quorate_gateway::{AuditSink, Limits, recorder, serve_grpc};
 use quorate_proto::v1;
@@ -91,10 +90,6 @@ impl AuthCluster {
             http.0.into(),
             never(),
         ));
-        eventually("the cluster version supports users", || {
-            world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION
-        })
-        .await;
         let mut guarded = AuthCluster {
             world,
             grpc: grpc.1,

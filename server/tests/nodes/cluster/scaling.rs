@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_cluster::version::{CLUSTER_VERSION, REGIONS_VERSION};
+use quorate_cluster::catalog::next_epoch;
 use quorate_gateway::{GatewayError, Limits, is_scaled_down, recorder};
 use quorate_proto::v1;
 use quorate_raft::ReplaceError;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::upgrades::set_cluster_version;
 use crate::cluster::world::{TIMEOUT, TestCluster, deadline, eventually, run_simulated};
 use crate::requests::in_mode;
 
@@ -52,8 +51,18 @@ async fn meta_voters(world: &TestCluster) -> Vec<u64> {
     voters
 }
 
+/// Adds a setting to the catalog through the first node.
+async fn add_setting(world: &TestCluster, name: &str) {
+    let updated = world.nodes[0].update_catalog(deadline(), |base| {
+        let mut next = next_epoch(base);
+        next.settings.insert(name.to_owned(), String::new());
+        Ok(next)
+    });
+    updated.await.unwrap();
+}
+
 #[test]
-fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
+fn five_nodes_scale_down_to_three_miss_an_upgrade_and_scale_up() {
     run_simulated(async {
         let world = start(421, 5).await;
         world.put(0, "default", "key", "value").await;
@@ -65,16 +74,12 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
         // Two of the three remaining nodes are a majority.
         world.network.partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
         sleep(SETTLE).await;
-        set_cluster_version(&world, REGIONS_VERSION).await;
-        let finish = async || world.gateways[0].admin().finish_upgrade(deadline()).await;
-        let refused = finish().await.unwrap_err().to_string();
-        assert!(refused.contains("node 3 is unreachable"), "{refused}");
+        add_setting(&world, "upgrade-skipped-4").await;
         world.network.heal();
         world.network.partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
         sleep(SETTLE).await;
         let status = world.gateways[0].admin().status().await;
         assert_eq!(status.nodes.iter().filter(|it| is_scaled_down(it)).count(), 2);
-        assert_eq!(finish().await.unwrap(), CLUSTER_VERSION);
         let early = request_drain(&world, 4, true).await.unwrap_err().to_string();
         assert!(early.contains("start it with the new binary"), "{early}");
 
@@ -89,7 +94,7 @@ fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
         assert_eq!(meta_voters(&world).await, [1, 2, 3, 4, 5]);
         world.network.partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
         sleep(SETTLE).await;
-        set_cluster_version(&world, CLUSTER_VERSION).await;
+        add_setting(&world, "changed-by-three-of-five").await;
         world.network.heal();
         assert_eq!(world.value(4, "default", "key").await.unwrap(), "value");
     });

@@ -47,8 +47,6 @@ pub trait DriverHost: Send + Sync {
         user: Option<String>,
         writes: &'a [PlannedWrite],
     ) -> BoxFuture<'a, Option<String>>;
-    /// Whether all nodes understand mirrors.
-    fn has_mirrors(&self) -> bool;
     /// Called for a rollout that has ended, at most once in the cluster.
     fn on_end(&self, rollout: &Rollout);
 }
@@ -266,8 +264,7 @@ impl RolloutDriver {
     ) -> Result<Vec<Neighbor>, ConfigError> {
         let configs = match self.progress.neighbors.clone() {
             Some((round, configs)) if round == rollout.round => configs,
-            _ if self.host.has_mirrors() => self.config.overlapping(&known.changed).await?,
-            _ => Vec::new(),
+            _ => self.config.overlapping(&known.changed).await?,
         };
         let neighbors =
             read_neighbors(&configs, Some(&self.config.source(rollout)), &known.changed).await?;
