@@ -6,7 +6,6 @@ use prost::Message;
 use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
 use quorate_cluster::replication::with_growing_keyspace;
-use quorate_cluster::version::{COPY_LEASES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
@@ -50,7 +49,8 @@ pub(crate) async fn create_link(
         id: gateway.node().random().max(1),
         ..v1::Link::default()
     };
-    let described = call_remote_cluster(gateway, &link, Step::Describe(true), deadline).await?;
+    let described = async { Side::remote(gateway, &link)?.describe().await };
+    let described = await_remote_cluster(gateway, &link, described, deadline).await?;
     let remote_options = v1::KeyspaceOptions::decode(described.options.clone()).ok();
     let remote_options =
         remote_options.and_then(|options| from_wire(&options, KeyspaceOptions::default()).ok());
@@ -62,8 +62,10 @@ pub(crate) async fn create_link(
     })?;
     link.incarnation = described.incarnation;
     link.set_kind(if remote_options.mode == Mode::Strong { Kind::Copy } else { Kind::BothWays });
-    let problem = ambiguity(&catalog, &link, &described)
-        .or_else(|| incompatibility(&catalog, &link, &remote_options, request.overwrite));
+    if is_own_keyspace(&catalog, &link, &described) {
+        return Err(GatewayError::field("keyspace", "the endpoints belong to this cluster"));
+    }
+    let problem = incompatibility(&catalog, &link, &remote_options, request.overwrite);
     if let Some(problem) = problem {
         return Err(GatewayError::field("keyspace", problem));
     }
@@ -153,6 +155,9 @@ async fn await_remote_cluster<T>(
     let result = tokio::time::timeout_at(deadline - LOCAL_TIME_RESERVE, calls).await;
     let problem = match result {
         Ok(Ok(response)) => return Ok(response),
+        Ok(Err(error @ LinkError::Outdated(_))) => {
+            return Err(GatewayError::field("endpoints", error.to_string()));
+        }
         Ok(Err(error)) => chain(&error),
         Err(_) => format!(
             "node {} got no response from the other cluster at {}",
@@ -308,23 +313,11 @@ fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> Keys
     }
 }
 
-/// Returns the problem if the other keyspace is, or cannot be told from, the one in this cluster. Keyspaces that
-/// the first release created can have the same incarnation in different clusters.
-fn ambiguity(
-    catalog: &CatalogView,
-    link: &v1::Link,
-    remote: &v1::LinkStepResponse,
-) -> Option<String> {
-    catalog.keyspace(&link.keyspace).filter(|it| it.incarnation == remote.incarnation)?;
-    if remote.cluster_id == catalog.cluster_id() {
-        return Some("the endpoints belong to this cluster".to_owned());
-    }
-    let version = catalog.cluster_version().0.min(remote.cluster_version);
-    (version < LINK_DOTS_VERSION.0).then(|| {
-        "the endpoints may belong to this cluster; if they do not, upgrade both clusters and run `quorate \
-         upgrade finish` in each"
-            .to_owned()
-    })
+/// Whether the other keyspace is the one in this cluster. Keyspaces that the first release created can have the
+/// same incarnation in different clusters.
+fn is_own_keyspace(catalog: &CatalogView, link: &v1::Link, remote: &v1::LinkStepResponse) -> bool {
+    remote.cluster_id == catalog.cluster_id()
+        && catalog.keyspace(&link.keyspace).is_some_and(|it| it.incarnation == remote.incarnation)
 }
 
 /// Returns the reason why the two clusters' keyspaces cannot be linked, if there is one.
@@ -349,8 +342,6 @@ fn incompatibility(
             options.mode, options.conflict, options.partitioning
         )
     };
-    let applies_ttl =
-        local.ttl_default.is_some() && catalog.cluster_version() < COPY_LEASES_VERSION;
     if local.api != Api::Quorate || shape(local) != shape(remote_options) {
         Some(format!(
             "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \
@@ -363,11 +354,8 @@ fn incompatibility(
             "`{name}` already exists; --overwrite turns it into a copy and deletes the keys that the other \
              cluster lacks"
         ))
-    } else if is_copy && (applies_ttl || local.history.is_zero()) {
-        Some(format!(
-            "a copy must keep history and have no default TTL; run `quorate keyspace alter {name} --ttl 0 \
-             --history 5m`"
-        ))
+    } else if is_copy && local.history.is_zero() {
+        Some(format!("a copy must keep history; run `quorate keyspace alter {name} --history 5m`"))
     } else {
         None
     }
@@ -379,7 +367,6 @@ mod tests {
 
     use quorate_cluster::catalog::first_catalog;
     use quorate_cluster::replica_ids::set_cluster_id_if_missing;
-    use quorate_cluster::version::SETTING_VERSION;
     use quorate_proto::internal::CatalogNode;
 
     use super::*;
@@ -390,19 +377,16 @@ mod tests {
         let node = CatalogNode { id: 1, weight: 1, ..CatalogNode::default() };
         let mut upgraded = first_catalog("c", vec![node], &[]).unwrap();
         set_cluster_id_if_missing(&mut upgraded, 7);
-        upgraded.settings.insert(SETTING_VERSION.to_owned(), LINK_DOTS_VERSION.to_string());
         let catalog = CatalogView::new(upgraded).unwrap();
         let link = v1::Link { keyspace: "default".to_owned(), ..v1::Link::default() };
-        let described = |cluster_id, cluster_version| v1::LinkStepResponse {
+        let described = |cluster_id| v1::LinkStepResponse {
             incarnation: catalog.keyspace("default").unwrap().incarnation,
             cluster_id,
-            cluster_version,
             ..v1::LinkStepResponse::default()
         };
-        let is_refused =
-            |(id, version)| ambiguity(&catalog, &link, &described(id, version)).is_some();
-        assert_eq!([(8, 9), (7, 9), (8, 8), (0, 0)].map(is_refused), [false, true, true, true]);
-        let labels = Labels::new(&[described(7, 9), described(8, 9)]);
+        let is_own = |id| is_own_keyspace(&catalog, &link, &described(id));
+        assert_eq!([8, 7].map(is_own), [false, true]);
+        let labels = Labels::new(&[described(7), described(8)]);
         assert_ne!(labels.current[0], labels.current[1]);
     }
 }

@@ -11,7 +11,7 @@ use quorate_gateway::{Context, Gateway, GatewayError};
 use quorate_proto::internal::Rewrite;
 use quorate_proto::v1::link_step_request::expired;
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::{Amendments, KeyState, Value, log_dot};
+use quorate_types::causal::{Value, log_dot};
 use quorate_types::{Reason, Revision, decode_key, key_at, stable_hash};
 use tokio::time::Instant;
 
@@ -34,13 +34,6 @@ pub(super) fn missing_amendment(copy: &Value, other: &Value) -> Option<v1::Value
         rewritten_at: theirs.rewritten.0,
         payload: is_rewritten.then(|| other.payload.clone()),
     })
-}
-
-/// A key's state for a cluster that cannot decode amendments.
-pub(super) fn without_amendments(state: &KeyState) -> KeyState {
-    let live =
-        state.live().map(|(dot, it)| (*dot, Value { amendments: Amendments::NONE, ..it.clone() }));
-    KeyState::new(live, state.context().clone())
 }
 
 fn user_key(keyspace: &KeyspaceView, position: &[u8]) -> Result<Bytes, GatewayError> {

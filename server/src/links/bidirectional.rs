@@ -2,8 +2,7 @@
 //! differs between them is read from both, and `pairs` computes the changes that each side applies.
 //!
 //! A batch stores its new pairs, applies the changes, and then stores the resulting pairs. It can stop at any
-//! point. Until both clusters have reached [`LINK_DOTS_VERSION`], the first step is impossible, because the
-//! coordinators assign the dots.
+//! point.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -13,7 +12,6 @@ use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt, stream};
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::version::{KEY_EVALUATION_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::request::key::keyspace;
 use quorate_proto::v1::link_step_request::{Expired, Read, Step, Write, expired};
 use quorate_proto::v1::link_step_response::{self, Written};
@@ -26,7 +24,7 @@ use tokio::time::Instant;
 use super::actors::next_dot;
 use super::origins::Labels;
 use super::pairs::{Change, Key, Pair, Plan, dot_from_wire, dot_to_wire};
-use super::side::{Side, Sides, both_support, describe, next_update};
+use super::side::{Descriptions, Side, Sides, next_update};
 use super::state::LinkState;
 use super::{LinkError, compare, leases};
 
@@ -61,10 +59,8 @@ struct Replicator<'a> {
     state: &'a mut LinkState,
     keyspace: &'a KeyspaceView,
     labels: Labels,
-    /// The link's actors in each cluster. `None` if a cluster does not accept their dots yet.
-    actors: Option<[v1::LinkActors; 2]>,
-    /// Whether both clusters can amend values.
-    amends: bool,
+    /// The link's actors in each cluster.
+    actors: [v1::LinkActors; 2],
     /// The positions of the keys that need to be reconciled.
     pending: BTreeSet<Bytes>,
     /// The reason why a key was skipped since the last comparison started. Empty if none was.
@@ -74,6 +70,7 @@ struct Replicator<'a> {
 /// Replicates writes in both directions until an error occurs.
 pub(super) async fn replicate(
     sides: &Sides,
+    described: &Descriptions,
     state: &mut LinkState,
 ) -> Result<Infallible, LinkError> {
     let [local, remote] = sides;
@@ -83,13 +80,13 @@ pub(super) async fn replicate(
         try_join(local.changes(None, true), remote.changes(None, true)).await?;
     let mut changes = stream::select(local_data, remote_data).boxed();
     state.progress.is_comparing = true;
+    let actors = [state.actors(0).await?, state.actors(1).await?];
     let mut replicator = Replicator {
         sides,
         state,
         keyspace,
-        labels: Labels::default(),
-        actors: None,
-        amends: false,
+        labels: Labels::new(described),
+        actors,
         pending: BTreeSet::new(),
         refused: String::new(),
     };
@@ -120,9 +117,6 @@ pub(super) async fn replicate(
             replicator.refused.clear();
         }
         if let Some(ComparePass { position, started }) = pass.take() {
-            if position.is_empty() {
-                replicator.negotiate().await?;
-            }
             let end = replicator.compare(&position).await?;
             next_pass =
                 Instant::now() + COMPARE_PAUSE_MIN.max(started.elapsed() * COMPARE_PAUSE_FACTOR);
@@ -151,17 +145,6 @@ struct BatchKey<'a> {
 }
 
 impl Replicator<'_> {
-    /// Adopts the features that both clusters support. Either may have been upgraded since the last call.
-    async fn negotiate(&mut self) -> Result<(), LinkError> {
-        let described = describe(self.sides).await?;
-        self.labels = Labels::new(&described);
-        self.amends = both_support(&described, KEY_EVALUATION_VERSION);
-        if self.actors.is_none() && both_support(&described, LINK_DOTS_VERSION) {
-            self.actors = Some([self.state.actors(0).await?, self.state.actors(1).await?]);
-        }
-        Ok(())
-    }
-
     /// Compares one page, and queues the keys that differ between the clusters or from the link's stored
     /// state. Returns the end of the page.
     async fn compare(&mut self, start: &Bytes) -> Result<Bytes, LinkError> {
@@ -189,8 +172,7 @@ impl Replicator<'_> {
         // Read the pairs before the keys, so that no pair refers to a value newer than those read.
         let stored = self.state.keys(positions).await?;
         let (local_data, remote_data) =
-            try_join(read(local, positions, self.amends), read(remote, positions, self.amends))
-                .await?;
+            try_join(read(local, positions), read(remote, positions)).await?;
         self.state.check_not_recovered()?;
         let (mut batch, mut size) = (Vec::new(), 0);
         let sides = local_data.iter().zip(&remote_data);
@@ -216,9 +198,7 @@ impl Replicator<'_> {
         if batch.is_empty() {
             return Err(LinkError::Other("the response lacks the requested keys".to_owned()));
         }
-        if self.amends {
-            self.find_expired(&mut batch).await?;
-        }
+        self.find_expired(&mut batch).await?;
         for item in &mut batch {
             item.plan = item.key.plan(&pairs_of(&item.row));
         }
@@ -226,16 +206,14 @@ impl Replicator<'_> {
             // Fails if the copies may be those of a worker that has taken over since the pairs were read.
             self.state.save().await?;
         }
-        if self.actors.is_some() {
-            self.mark_leased_adds(&mut batch).await?;
-        }
+        self.mark_leased_adds(&mut batch).await?;
         self.store_pending_pairs(&mut batch).await?;
         let (received, sent) = try_join(write(local, 0, &batch), write(remote, 1, &batch)).await?;
         let progress = &mut self.state.progress;
         progress.keys_received += received.iter().flatten().count() as u64;
         progress.keys_sent += sent.iter().flatten().count() as u64;
         let mut rows = Vec::new();
-        for (at, item) in batch.iter_mut().enumerate() {
+        for (at, item) in batch.iter().enumerate() {
             let written = [&received[at], &sent[at]];
             if let Some(refused) = written.into_iter().flatten().find(|it| !it.refused.is_empty()) {
                 self.refused = format!(
@@ -245,7 +223,6 @@ impl Replicator<'_> {
                 );
                 continue;
             }
-            pair_up(&mut item.plan, written);
             self.pending.extend(item.plan.is_partial.then(|| item.position.clone()));
             let row = row_of(item.position, &item.key, &item.plan.pairs);
             if row != item.row && !(row.pairs.is_empty() && item.row.pairs.is_empty()) {
@@ -315,9 +292,7 @@ impl Replicator<'_> {
     /// Assigns the dots of a batch's new values, and stores their pairs together with the actors. The earlier
     /// pairs stay until the changes are applied.
     async fn store_pending_pairs(&mut self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
-        let Some(actors) = &mut self.actors else {
-            return Ok(());
-        };
+        let actors = &mut self.actors;
         let node = self.sides[0].gateway.node();
         let mut rows = Vec::new();
         for item in batch.iter_mut() {
@@ -343,7 +318,7 @@ impl Replicator<'_> {
         if is_planted(Bug::LinkWritesBeforePairing) {
             rows.clear();
         }
-        self.state.store(&rows, Some(&*actors)).await
+        self.state.store(&rows, Some(&self.actors)).await
     }
 }
 
@@ -372,18 +347,6 @@ fn row_of(position: &Bytes, key: &Key<'_>, pairs: &[Pair]) -> v1::LinkedKey {
     }
 }
 
-/// Pairs each copied value that had no dot yet with the one that its coordinator assigned.
-fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
-    for (side, written) in written.into_iter().enumerate() {
-        let dots = written.iter().flat_map(|item| &item.dots);
-        for (add, dot) in plan.changes[side].adds.iter().zip(dots) {
-            if add.dot.is_none() {
-                plan.pairs.push(Pair::of_copy(add.source, side, dot_from_wire(*dot), &add.value));
-            }
-        }
-    }
-}
-
 /// A key in one cluster.
 struct ReadKey {
     state: KeyState,
@@ -396,13 +359,9 @@ pub(super) fn decode_state(key: &link_step_response::Key) -> Result<KeyState, Li
 }
 
 /// Reads the state of keys from one side. The result may cover only the leading positions.
-async fn read(
-    side: &Side,
-    positions: &[Bytes],
-    accepts_amendments: bool,
-) -> Result<Vec<ReadKey>, LinkError> {
+async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<ReadKey>, LinkError> {
     let positions = positions.to_vec();
-    let response = side.step(Step::Read(Read { positions, accepts_amendments })).await?;
+    let response = side.step(Step::Read(Read { positions, accepts_amendments: true })).await?;
     let decode = |key: &link_step_response::Key| {
         let range = key.range;
         decode_state(key).map(|state| ReadKey { state, range })

@@ -9,7 +9,6 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::version::COPY_LEASES_VERSION;
 use quorate_proto::v1::link_step_request::{Read, Step};
 use quorate_proto::v1::{self, operation, pipeline_request::Request};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
@@ -17,7 +16,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Reason, Revision, Timestamp};
 use tokio::time::Instant;
 
-use super::side::{KeyChange, Sides, both_support, describe, next_update};
+use super::side::{KeyChange, Sides, describe, next_update};
 use super::state::LinkState;
 use super::{LinkError, STEP_TIMEOUT, compare, leases};
 use crate::links::execute_for_link;
@@ -33,7 +32,7 @@ const CHANGE_BYTES: usize = 128;
 /// Maximum number of watch messages received before any of them is applied.
 const ROUND_MESSAGES: usize = 64;
 const IDLE_WAIT: Duration = Duration::from_millis(250);
-/// The interval between checks for leases without keys, or for upgrades that let the link carry leases.
+/// The interval between checks for leases without keys.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The new value of each key, or `None` for a delete.
@@ -96,9 +95,9 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
     let from = Some(state.progress.complete).filter(|complete| *complete > 0);
     let mut changes = sides[1].changes(from.map(|complete| Revision(complete + 1)), false).await?;
     // A watch identifies its keyspace only by name, so check the incarnation too.
-    let mut with_leases = carries_leases(sides).await?;
-    let lacks_leases = with_leases && !state.progress.has_leases;
-    let mut position = (from.is_none() || lacks_leases).then(Bytes::new);
+    describe(sides).await?;
+    // A copy that was made before cluster version 9 gets its leases from a comparison.
+    let mut position = (from.is_none() || !state.progress.has_leases).then(Bytes::new);
     // A node that does not know the link yet could accept a write behind the comparison.
     let node = sides[0].gateway.node();
     let epoch = node.catalog().epoch();
@@ -121,35 +120,28 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
             && let Some((last, values)) = pending.take(u64::MAX, u64::MAX)
         {
             state.progress.whole_from = state.progress.whole_from.max(last);
-            apply(sides, state, values, with_leases).await?;
+            apply(sides, state, values).await?;
         }
         if let Some(start) = &position {
-            position = repair_page(sides, state, start, with_leases).await?;
-            state.progress.has_leases |= with_leases && position.is_none();
+            position = repair_page(sides, state, start).await?;
+            state.progress.has_leases |= position.is_none();
         } else if complete >= state.progress.applying {
             while let Some((last, values)) = pending.take(complete, state.progress.applying) {
                 state.progress.applying = state.progress.applying.max(last);
-                apply(sides, state, values, with_leases).await?;
+                apply(sides, state, values).await?;
                 state.progress.complete = last;
             }
             state.progress.complete = state.progress.complete.max(complete);
         }
         if maintained.elapsed() >= MAINTENANCE_INTERVAL {
             let received = Some(state.progress.keys_received);
-            if with_leases && std::mem::replace(&mut revoked_at, received) != received {
+            if std::mem::replace(&mut revoked_at, received) != received {
                 leases::revoke_unused(&sides[0], state).await?;
-            } else if !with_leases && carries_leases(sides).await? {
-                (with_leases, position) = (true, Some(Bytes::new()));
             }
             maintained = Instant::now();
         }
         state.save_if_due().await?;
     }
-}
-
-async fn carries_leases(sides: &Sides) -> Result<bool, LinkError> {
-    Ok(both_support(&describe(sides).await?, COPY_LEASES_VERSION)
-        && !is_planted(Bug::CopyWithoutLeases))
 }
 
 /// Records that the copy holds values that the source had at its time `now`, so that the copy is not
@@ -165,7 +157,6 @@ async fn repair_page(
     sides: &Sides,
     state: &mut LinkState,
     start: &Bytes,
-    with_leases: bool,
 ) -> Result<Option<Bytes>, LinkError> {
     let page = compare::page(sides, start).await?;
     record_read(state, page.now);
@@ -177,18 +168,13 @@ async fn repair_page(
         let values: Values = rest.iter().cloned().zip(keys).collect();
         rest = &rest[values.len().max(1)..];
         record_read(state, read.now);
-        apply(sides, state, values, with_leases).await?;
+        apply(sides, state, values).await?;
     }
     Ok(Some(page.end).filter(|end| !end.is_empty()))
 }
 
 /// Writes values to the copy, in one transaction if they fit.
-async fn apply(
-    sides: &Sides,
-    state: &mut LinkState,
-    values: Values,
-    with_leases: bool,
-) -> Result<(), LinkError> {
+async fn apply(sides: &Sides, state: &mut LinkState, values: Values) -> Result<(), LinkError> {
     let local = &sides[0];
     let mut values = values.into_iter().peekable();
     while values.peek().is_some() {
@@ -206,7 +192,7 @@ async fn apply(
             changes.push((key, value));
         }
         let mut lease_ids = Vec::new().into_iter();
-        if with_leases && !versions.is_empty() {
+        if !versions.is_empty() && !is_planted(Bug::CopyWithoutLeases) {
             lease_ids = leases::grant_for(sides, versions).await?.into_iter();
         }
         let count = changes.len() as u64;

@@ -31,6 +31,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_client::ClientError;
+use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_gateway::request::context::Context;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::response::OperationResponse;
@@ -44,8 +45,8 @@ use tokio::time::Instant;
 pub(crate) use self::admin::{create_link, drop_link, list_links};
 use self::leased_copies::{clean_up, cleanups};
 pub(crate) use self::leases::leases_on_replica;
-use self::recoveries::{StopAlarm, handle_recovery};
-use self::side::Side;
+use self::recoveries::{INCARNATION_CHANGED, StopAlarm, handle_recovery};
+use self::side::{Side, describe};
 use self::state::LinkState;
 pub(crate) use self::steps::link_step;
 
@@ -65,6 +66,14 @@ enum LinkError {
     Local(#[from] GatewayError),
     #[error("request to the other cluster failed")]
     Remote(#[from] ClientError),
+    /// A keyspace, which the field names, has lost the writes that the link has replicated.
+    #[error("{0} {INCARNATION_CHANGED}")]
+    HistoryEnded(&'static str),
+    #[error(
+        "the other cluster is at cluster version {0}, and links require {OLDEST_VERSION}; upgrade its nodes, then \
+         run `quorate upgrade finish` there"
+    )]
+    Outdated(ClusterVersion),
     #[error("{0}")]
     Other(String),
 }
@@ -130,9 +139,9 @@ async fn run_link(gateway: Gateway, link: v1::Link) {
     loop {
         match LinkState::take_over(&gateway, &link).await {
             Ok(mut state) => {
-                let Err(error) = replicate(&gateway, &link, &mut state).await;
+                let Err(error) = replicate(&gateway, &link, &mut state, &alarm).await;
                 let problem = chain(&error);
-                alarm.record(&problem);
+                alarm.record(&error);
                 if state.progress.problem.is_empty() {
                     tracing::warn!(
                         target: LOG_TARGET, link = link.name,
@@ -156,13 +165,16 @@ async fn replicate(
     gateway: &Gateway,
     link: &v1::Link,
     state: &mut LinkState,
+    alarm: &StopAlarm<'_>,
 ) -> Result<Infallible, LinkError> {
     let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
     handle_recovery(link, state).await?;
+    let described = describe(&sides).await?;
+    alarm.clear();
     match link.kind() {
         Kind::Copy => copy::replicate(&sides, state).await,
         Kind::BothWays | Kind::Joined | Kind::Unspecified => {
-            bidirectional::replicate(&sides, state).await
+            bidirectional::replicate(&sides, &described, state).await
         }
     }
 }

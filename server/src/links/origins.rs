@@ -4,7 +4,6 @@
 //! new link between the same keyspaces recognize the part. A restore or a third cluster gives the part
 //! another identity, so a link would add the same amount to a counter again. Such links are refused.
 
-use quorate_cluster::version::LINK_DOTS_VERSION;
 use quorate_proto::v1;
 use quorate_proto::v1::link_step_request::{List, Read, Step};
 use quorate_types::causal::{Actor, KeyState, Origin};
@@ -12,18 +11,18 @@ use quorate_types::stable_hash;
 
 use super::LinkError;
 use super::bidirectional::decode_state;
-use super::side::{Descriptions, Side, Sides, both_support};
+use super::side::{Descriptions, Side, Sides};
 
 /// Maximum number of keys in a sample, and of empty pages that are listed to find them.
 const SAMPLE_KEYS_MAX: usize = 256;
 const SAMPLE_PAGES_MAX: usize = 64;
 
 /// The labels of the two keyspaces of a link.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Labels {
     /// The labels that new origins get.
     pub(super) current: [u64; 2],
-    /// Links before cluster version 9 use the incarnations as labels.
+    /// The labels of origins that were stored before cluster version 9.
     pub(super) incarnations: [u64; 2],
 }
 
@@ -31,9 +30,8 @@ impl Labels {
     /// The first release numbered incarnations from 1 in every cluster, so such a number is qualified with
     /// the cluster's ID.
     pub(super) fn new(described: &Descriptions) -> Labels {
-        let can_qualify = both_support(described, LINK_DOTS_VERSION);
         let label = |it: &v1::LinkStepResponse| {
-            if can_qualify && u32::try_from(it.incarnation).is_ok() {
+            if u32::try_from(it.incarnation).is_ok() {
                 let parts = [it.cluster_id, it.incarnation].map(u64::to_be_bytes);
                 return stable_hash(parts.as_flattened());
             }
@@ -93,7 +91,8 @@ async fn sample(side: &Side) -> Result<Option<Vec<KeyState>>, LinkError> {
         if !page.rows.is_empty() {
             let rows = page.rows.into_iter().take(SAMPLE_KEYS_MAX);
             let positions = rows.map(|row| row.position).collect();
-            let keys = side.step(Step::Read(Read { positions, ..Read::default() })).await?.keys;
+            let keys =
+                side.step(Step::Read(Read { positions, accepts_amendments: true })).await?.keys;
             return keys.iter().map(decode_state).collect::<Result<_, _>>().map(Some);
         }
         if page.resume.is_empty() {

@@ -392,8 +392,8 @@ mod tests {
             self.store(side, WriteContext::Coordinator, &update, Timestamp(self.now));
         }
 
-        /// Runs one round of a link that assigns no dots. Each add is repeated `times` times, and pairs are stored only if
-        /// `stores_pairs`.
+        /// Runs one round of a link. Each add is repeated `times` times with a new dot, as by successive links, and
+        /// pairs are stored only if `stores_pairs`.
         fn run_round(&mut self, times: usize, stores_pairs: bool) {
             let [local, remote] = &self.states;
             let key = Key {
@@ -411,9 +411,12 @@ mod tests {
                     Timestamp(0),
                 );
                 for Add { source, value, .. } in change.adds {
-                    let (update, nothing) = (Update::Linked(value.payload.clone()), Dots::new());
                     let dots = (0..times).map(|_| {
-                        self.store(side, WriteContext::Client(&nothing), &update, value.timestamp)
+                        self.counters[side] += 1;
+                        let dot = Dot::new(ACTOR, self.counters[side]);
+                        let copy = KeyState::new([(dot, value.clone())], Dots::from_iter([dot]));
+                        self.states[side].join(&copy);
+                        dot
                     });
                     pairs.push(Pair::of_copy(
                         source,

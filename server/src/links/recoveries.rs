@@ -6,7 +6,7 @@
 use quorate_cluster::catalog::CatalogView;
 use quorate_gateway::Gateway;
 use quorate_proto::v1::{self, link::Kind};
-use quorate_types::{RangeId, Revision, Task};
+use quorate_types::{RangeId, Revision, Task, chain};
 
 use super::LinkError;
 use super::state::LinkState;
@@ -45,15 +45,29 @@ pub(super) struct StopAlarm<'a> {
 
 impl StopAlarm<'_> {
     /// Records why an attempt to run the link has failed.
-    pub(super) fn record(&self, problem: &str) {
-        let is_permanent = problem.contains(INCARNATION_CHANGED);
-        let error = is_permanent.then(|| format!("link {} has stopped: {problem}", self.link.name));
-        self.gateway.node().record_task(Task::Link(self.link.id), RangeId::META, error);
+    pub(super) fn record(&self, error: &LinkError) {
+        let state = match error {
+            LinkError::HistoryEnded(_) => "has stopped",
+            LinkError::Outdated(_) => "is paused",
+            LinkError::Local(_) | LinkError::Remote(_) | LinkError::Other(_) => {
+                return self.clear();
+            }
+        };
+        self.set(Some(format!("link {} {state}: {}", self.link.name, chain(error))));
+    }
+
+    /// Records that the link needs no operator.
+    pub(super) fn clear(&self) {
+        self.set(None);
+    }
+
+    fn set(&self, problem: Option<String>) {
+        self.gateway.node().record_task(Task::Link(self.link.id), RangeId::META, problem);
     }
 }
 
 impl Drop for StopAlarm<'_> {
     fn drop(&mut self) {
-        self.record("");
+        self.clear();
     }
 }

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use futures::future::try_join;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_client::{Client, ClientOptions, TlsOptions, WatchBatch, WatchKind, WatchOptions};
-use quorate_cluster::version::ClusterVersion;
+use quorate_cluster::version::{ClusterVersion, OLDEST_VERSION};
 use quorate_gateway::Gateway;
 use quorate_proto::v1::{self, link_step_request::Step};
 use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 
 use super::{LinkError, STEP_TIMEOUT};
-use crate::links::steps::link_step;
+use crate::links::steps::{ANY_INCARNATION, link_step};
 
 /// The interval between a watch's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -112,11 +112,35 @@ impl Side {
         })
     }
 
-    #[boxed_future]
+    /// Runs a step, which fails if the keyspace is no longer the one that was linked.
     pub(super) async fn step(&self, step: Step) -> Result<v1::LinkStepResponse, LinkError> {
+        self.send(step, self.incarnation).await
+    }
+
+    /// Describes the cluster and its keyspace.
+    ///
+    /// # Errors
+    ///
+    /// [`LinkError::Outdated`], [`LinkError::HistoryEnded`], or the failure of the step.
+    pub(super) async fn describe(&self) -> Result<v1::LinkStepResponse, LinkError> {
+        let described = self.send(Step::Describe(true), ANY_INCARNATION).await?;
+        let version = ClusterVersion(described.cluster_version);
+        if version < OLDEST_VERSION {
+            return Err(LinkError::Outdated(version));
+        }
+        if ![ANY_INCARNATION, described.incarnation].contains(&self.incarnation) {
+            let is_remote = self.client.is_some();
+            let subject = if is_remote { "the other cluster's keyspace" } else { "the keyspace" };
+            return Err(LinkError::HistoryEnded(subject));
+        }
+        Ok(described)
+    }
+
+    #[boxed_future]
+    async fn send(&self, step: Step, incarnation: u64) -> Result<v1::LinkStepResponse, LinkError> {
         let request = v1::LinkStepRequest {
             keyspace: self.keyspace.clone(),
-            incarnation: self.incarnation,
+            incarnation,
             link: self.link,
             step: Some(step),
         };
@@ -180,15 +204,9 @@ impl Side {
 /// The responses of both clusters to a `describe` step.
 pub(super) type Descriptions = [v1::LinkStepResponse; 2];
 
-/// Describes both clusters. Fails if a keyspace is no longer the one that was linked.
+/// Describes both clusters. Fails as [`Side::describe`] does.
 pub(super) async fn describe([local, remote]: &Sides) -> Result<Descriptions, LinkError> {
-    let step = || Step::Describe(true);
-    Ok(try_join(local.step(step()), remote.step(step())).await?.into())
-}
-
-/// Whether both clusters have reached a version.
-pub(super) fn both_support(described: &Descriptions, version: ClusterVersion) -> bool {
-    described.iter().all(|it| it.cluster_version >= version.0)
+    Ok(try_join(local.describe(), remote.describe()).await?.into())
 }
 
 fn to_update(batch: WatchBatch) -> WatchUpdate {

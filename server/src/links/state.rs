@@ -17,7 +17,7 @@ use quorate_types::limits::{CLOCK_OFFSET_MAX, KEY_MAX_BYTES};
 use quorate_types::{Revision, Timestamp, prefix_end, stable_hash};
 use tokio::time::Instant;
 
-use super::recoveries::{INCARNATION_CHANGED, last_recovery};
+use super::recoveries::last_recovery;
 use super::{LinkError, STEP_TIMEOUT};
 use crate::links::execute_for_link;
 
@@ -137,9 +137,7 @@ impl LinkState {
     /// Fails if [`LinkState::has_missed_recovery`].
     pub(super) fn check_not_recovered(&self) -> Result<(), LinkError> {
         if self.has_missed_recovery() {
-            return Err(LinkError::Other(format!(
-                "the keyspace or its state {INCARNATION_CHANGED}"
-            )));
+            return Err(LinkError::HistoryEnded("the keyspace or its state"));
         }
         Ok(())
     }

@@ -4,12 +4,11 @@
 //! writes.
 
 use bytes::Bytes;
-use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::links::with_link;
-use quorate_cluster::version::{COPY_LEASES_VERSION, KEY_EVALUATION_VERSION};
+use quorate_cluster::version::OLDEST_VERSION;
 use quorate_eventual::{
     EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
     WriteRung,
@@ -32,10 +31,10 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
-use super::amendments::{amend, has_expired, without_amendments};
+use super::amendments::{amend, has_expired};
 use super::leased_copies::{check_still_linked, supports_leases, with_link_dropped};
 use super::leases::{lease_ids, leases_of};
-use super::pairs::{ADDS_MAX, dot_from_wire, dot_to_wire, hash_of, hash_of_values};
+use super::pairs::{ADDS_MAX, dot_from_wire, hash_of, hash_of_values};
 use super::recoveries::INCARNATION_CHANGED;
 use crate::links::execute_for_link;
 
@@ -48,6 +47,9 @@ const CHECKSUM_PAGES_MAX: usize = 4;
 const CONCURRENCY: usize = 32;
 /// The bytes by which a part of a typed key may exceed the value size limit, for its field names and origin.
 const PART_BYTES_MAX: usize = 64 << 10;
+
+/// The incarnation in a step that applies to whichever keyspace has the name.
+pub(super) const ANY_INCARNATION: u64 = 0;
 
 /// Keys with their hashes, and the start of the next page (empty after the last page).
 type Page = (Vec<Row>, Bytes);
@@ -65,7 +67,7 @@ pub(crate) async fn link_step(
     gateway.router().learn_keyspace(&request.keyspace).await;
     let catalog = gateway.node().catalog();
     let keyspace = keyspace(&catalog, &request.keyspace)?;
-    if request.incarnation != 0 && request.incarnation != keyspace.incarnation {
+    if request.incarnation != ANY_INCARNATION && request.incarnation != keyspace.incarnation {
         let problem = INCARNATION_CHANGED;
         return Err(GatewayError::field("keyspace", problem));
     }
@@ -108,9 +110,17 @@ pub(crate) async fn link_step(
                 hashes(gateway, keyspace, list.start, &list.end, deadline).await?;
         }
         Step::Sum(sum) => response.sums = checksums(gateway, keyspace, sum, deadline).await?,
+        // Every write of a bidirectional link follows a read, so this pauses the link.
+        Step::Read(read) if link.is_some() && !read.accepts_amendments => {
+            let problem = format!(
+                "links require cluster version {OLDEST_VERSION}; upgrade the nodes of the cluster that runs \
+                 this link, then run `quorate upgrade finish` there"
+            );
+            return Err(GatewayError::field("accepts_amendments", problem));
+        }
         Step::Read(read) => {
-            let reads = stream::iter(read.positions)
-                .map(|at| read_key(gateway, keyspace, at, read.accepts_amendments, deadline));
+            let reads =
+                stream::iter(read.positions).map(|at| read_key(gateway, keyspace, at, deadline));
             let (mut reads, mut bytes) = (reads.buffered(CONCURRENCY), 0);
             while bytes < PAGE_BYTES
                 && let Some(key) = reads.try_next().await?
@@ -123,11 +133,8 @@ pub(crate) async fn link_step(
             }
         }
         Step::Leases(asked) => {
-            if asked.versions.len() > PAGE_KEYS || !reports_leases(gateway, keyspace) {
-                let problem = format!(
-                    "requires at most {PAGE_KEYS} keys of a keyspace with a log, and cluster version \
-                     {COPY_LEASES_VERSION}"
-                );
+            if asked.versions.len() > PAGE_KEYS || keyspace.options.mode == Mode::Eventual {
+                let problem = format!("requires at most {PAGE_KEYS} keys of a keyspace with a log");
                 return Err(GatewayError::field("leases", problem));
             }
             response.leases = leases_of(gateway, &keyspace.name, &asked.versions, deadline).await?;
@@ -224,11 +231,6 @@ pub(super) async fn scan_states(
     Ok((page.rows, position_of(&resume.unwrap_or_default())))
 }
 
-fn reports_leases(gateway: &Gateway, keyspace: &KeyspaceView) -> bool {
-    keyspace.options.mode != Mode::Eventual
-        && gateway.node().catalog().cluster_version() >= COPY_LEASES_VERSION
-}
-
 /// The hash of a strong key covers its expiry and its lease. A copy computes expiries with its own
 /// clock, so a key with a TTL always differs and is copied again.
 async fn strong_hashes(
@@ -239,15 +241,12 @@ async fn strong_hashes(
     deadline: Instant,
 ) -> Result<Page, GatewayError> {
     let (entries, resume) = scan_page(gateway, keyspace, &start, end, deadline).await?;
-    let mut leases = vec![0; entries.len()];
-    if reports_leases(gateway, keyspace) {
-        let versions = Vec::from_iter(
-            entries
-                .iter()
-                .map(|entry| v1::LinkVersion { key: entry.key.clone(), revision: entry.revision }),
-        );
-        leases = lease_ids(gateway, &keyspace.name, &versions, deadline).await?;
-    }
+    let versions = Vec::from_iter(
+        entries
+            .iter()
+            .map(|entry| v1::LinkVersion { key: entry.key.clone(), revision: entry.revision }),
+    );
+    let leases = lease_ids(gateway, &keyspace.name, &versions, deadline).await?;
     let rows = entries.into_iter().zip(leases).map(|(entry, lease)| Row {
         hash: hash_of(
             &entry.key,
@@ -344,7 +343,6 @@ async fn read_key(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     position: Bytes,
-    accepts_amendments: bool,
     deadline: Instant,
 ) -> Result<Key, GatewayError> {
     if keyspace.options.mode == Mode::Strong {
@@ -368,8 +366,7 @@ async fn read_key(
         deadline,
     });
     let state = visible(keyspace, &read.await?.state, gateway.node().expiry_clock());
-    let state = if accepts_amendments { state } else { without_amendments(&state) }.encode();
-    Ok(Key { state, value: None, range: range.0 })
+    Ok(Key { state: state.encode(), value: None, range: range.0 })
 }
 
 /// Applies a change to one key. The first added value replaces the removed ones in a single write, so
@@ -388,12 +385,6 @@ async fn apply_change(
         Err(error) => return Ok(refused(&error)),
     };
     if !change.amendments.is_empty() {
-        if gateway.node().catalog().cluster_version() < KEY_EVALUATION_VERSION {
-            return Err(GatewayError::field(
-                "amendments",
-                format!("require cluster version {KEY_EVALUATION_VERSION}"),
-            ));
-        }
         amend(gateway, keyspace, &change, deadline).await?;
         if change.adds.is_empty() && change.cancels.is_empty() && replaces.is_empty() {
             return Ok(Written::default());
@@ -406,7 +397,7 @@ async fn apply_change(
     let reservation = gateway.node().throttle_write(change.encoded_len(), deadline).await;
     reservation.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
     let context = Context::new(Instant::now(), deadline);
-    let write = |value: Option<&v1::LinkValue>, update: Update, seen: Dots| {
+    let write = |update: Update, seen: Dots| {
         let request = WriteRequest {
             range: keyspace.route_encoded(&key).id,
             key: key.clone(),
@@ -416,9 +407,8 @@ async fn apply_change(
             sent_at: None,
             prompt_until: None,
             attempt: quorate_eventual::AttemptKind::First,
-            expiry: value.filter(|item| item.expiry > 0).map(|item| Timestamp(item.expiry)),
-            timestamp: value
-                .map_or_else(|| gateway.node().clock(), |item| Timestamp(item.timestamp)),
+            expiry: None,
+            timestamp: gateway.node().clock(),
             author: Author::NONE,
             request_id: None,
             digest: 0,
@@ -434,29 +424,20 @@ async fn apply_change(
     };
     let deltas = assigned_deltas(&change, &replaces, gateway.node().clock());
     if !deltas.is_empty() {
-        write(None, Update::Assigned(deltas), Dots::new()).await?;
+        write(Update::Assigned(deltas), Dots::new()).await?;
         return Ok(Written {
             dots: change.adds.iter().filter_map(|value| value.dot).collect(),
             refused: String::new(),
         });
     }
-    let linked = |value: &v1::LinkValue| Update::Linked(value.payload.clone());
-    let first = change.adds.first();
-    let mut writes = vec![write(first, first.map_or(Update::Delete, linked), replaces)];
-    for value in change.adds.iter().skip(1) {
-        writes.push(write(Some(value), linked(value), Dots::new()));
-    }
-    match try_join_all(writes).await {
-        Ok(done) => Ok(Written {
-            dots: done.iter().take(change.adds.len()).map(|item| dot_to_wire(item.dot)).collect(),
-            refused: String::new(),
-        }),
+    match write(Update::Delete, replaces).await {
+        Ok(_) => Ok(Written::default()),
         Err(error @ EventualError::Write(_)) => Ok(refused(&error)),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Returns the deltas of a change whose dots the link has assigned, or none if it has not.
+/// Returns the deltas of the values that a change adds or cancels.
 fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> Vec<Delta> {
     let adds = change.adds.iter().filter_map(|value| {
         Some(Delta {
@@ -516,8 +497,8 @@ fn validate_change(
     let assigned: Vec<Dot> =
         assigned.chain(change.cancels.iter().copied()).map(dot_from_wire).collect();
     let valid: Dots = assigned.iter().copied().filter(|dot| dot.actor.is_link()).collect();
-    if !assigned.is_empty() && valid.len() != count as u64 {
-        let problem = "either no value has a dot, or each has a distinct dot of a link";
+    if valid.len() != count as u64 {
+        let problem = "each value must have a distinct dot of a link";
         return Err(GatewayError::field("adds", problem));
     }
     if !change.amendments.is_empty() && (is_typed || options.mode != Mode::Mixed) {

@@ -3,11 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use quorate_cluster::links::{state_keyspace_name, with_link};
-use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_simulate::{Cluster, NodeSettings, seeded_runtime};
 use quorate_types::rng::SeededRng;
 
 use super::*;
+
+mod outdated;
 
 const KEYSPACE: &str = "k";
 const NODES: usize = 3;
@@ -67,8 +68,8 @@ impl LinkedClusters {
         };
         for gateway in &gateways {
             let mut catalogs = gateway.node().watch_catalog();
-            let raised = catalogs.wait_for(|it| it.cluster_version() == CLUSTER_VERSION);
-            assert!(tokio::time::timeout(TIMEOUT, raised).await.is_ok());
+            let loaded = catalogs.wait_for(|it| it.cluster_id() != 0);
+            assert!(tokio::time::timeout(TIMEOUT, loaded).await.is_ok());
             create(gateway, KEYSPACE, mode, conflict).await;
             let join = |base: &_| with_link(base, &link);
             let joined = gateway.boxed().change_catalog(Instant::now() + TIMEOUT, KEYSPACE, &join);
@@ -87,8 +88,10 @@ impl LinkedClusters {
     async fn run_link(&self, time: Duration) {
         let sides = [0, 1].map(|side| Side::local(self.gateway(side), &self.link));
         let mut state = LinkState::take_over(self.gateway(0), &self.link).await.unwrap();
+        let described = describe(&sides).await.unwrap();
+        let worker = bidirectional::replicate(&sides, &described, &mut state);
         // A worker may also fail, for example during a split.
-        let _ = tokio::time::timeout(time, bidirectional::replicate(&sides, &mut state)).await;
+        let _ = tokio::time::timeout(time, worker).await;
     }
 
     async fn execute<T: OperationResponse>(&self, side: usize, request: Request) -> T {
