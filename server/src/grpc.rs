@@ -69,7 +69,7 @@ pub(crate) fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
 
 /// Keeps the health service up to date, until the node stops.
 async fn report_health(gateway: Gateway, reporter: HealthReporter) {
-    let is_ready = |gateway: &Gateway| gateway.admin().ready().is_ok();
+    let is_ready = |gateway: &Gateway| gateway.health().ready().is_ok();
     let tell = |ready| {
         let reporter = reporter.clone();
         async move { set_health(&reporter, ready).await }.boxed()

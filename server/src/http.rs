@@ -257,9 +257,9 @@ async fn show_readiness(
     let has_check = |check| {
         uri.query().is_some_and(|query| query.split('&').any(|parameter| parameter == check))
     };
-    let mut ready = shared.gateway.admin().ready();
+    let mut ready = shared.gateway.health().ready();
     if has_check("linearizable") {
-        ready = ready.and_then(|()| shared.gateway.admin().check_linearizable());
+        ready = ready.and_then(|()| shared.gateway.health().check_linearizable());
     }
     if ready.is_ok() && has_check("caught-up") {
         // Kubernetes probes imply `once`, or the failure of one node would make the others unready.

@@ -10,8 +10,8 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_types::{Mode, NodeId, RangeId};
 use serde_json::{Value, json};
 
-use super::explain::{Health, LevelQuery, RangeState, all_levels};
 use crate::admin::Admin;
+use crate::health::range_state::{Health, LevelQuery, RangeState, all_levels};
 use crate::request::consistency::explicit_level;
 
 /// The availability of one level across all ranges whose keyspaces support it.
@@ -65,31 +65,6 @@ impl RangeClass {
             is_fresh: state.is_fresh(),
             health: state.health.clone(),
             holders,
-        }
-    }
-}
-
-impl RangeState {
-    /// Returns the view after `node` has also failed and the others have had time to elect a leader.
-    fn after_failure(&self, node: NodeId) -> RangeState {
-        let mut state = self.clone();
-        let lost = state.holders.iter_mut().filter(|one| one.node == node);
-        lost.for_each(|one| one.reachable = false);
-        state.leader = state.leader.filter(|leader| *leader != node);
-        let peers = &mut state.health.peer_connections;
-        peers.retain(|(peer, _)| *peer != node);
-        for (_, connected) in peers {
-            connected.retain(|other| *other != node);
-        }
-        state.age = None;
-        state
-    }
-
-    /// Returns why a level is refused, now or after `without` also fails. `None` if it is served.
-    fn problem(&self, query: &LevelQuery, without: Option<NodeId>) -> Option<String> {
-        match without {
-            Some(node) => self.after_failure(node).availability(query).problem,
-            None => self.availability(query).problem,
         }
     }
 }
@@ -184,25 +159,6 @@ impl ClusterAvailability {
 }
 
 impl Admin {
-    /// Whether every range can serve linearizable requests through this node, by the rules of `explain`.
-    ///
-    /// # Errors
-    ///
-    /// The first range that cannot, and the reason.
-    pub fn check_linearizable(&self) -> Result<(), String> {
-        let catalog = self.node.catalog();
-        let keyspaces = catalog.keyspaces().iter();
-        let with_log = keyspaces.filter(|keyspace| keyspace.options.mode != Mode::Eventual);
-        for range in with_log.flat_map(|keyspace| &keyspace.ranges) {
-            if let Some(problem) =
-                self.range_state(range.id, &range.replicas).commit_availability().problem
-            {
-                return Err(format!("range {}: {problem}", range.id));
-            }
-        }
-        Ok(())
-    }
-
     /// Evaluates the availability of the catalog and of the keyspaces that `is_visible` accepts.
     pub(crate) fn availability(&self, is_visible: impl Fn(&str) -> bool) -> ClusterAvailability {
         let catalog = self.node.catalog();
@@ -210,7 +166,7 @@ impl Admin {
         let mut ranges = 0;
         for keyspace in catalog.keyspaces().iter().filter(|one| is_visible(&one.name)) {
             for range in &keyspace.ranges {
-                let state = self.range_state(range.id, &range.replicas);
+                let state = self.health.range_state(range.id, &range.replicas);
                 let class = RangeClass::new(keyspace.options.mode, &state);
                 classes.entry(class).or_insert((0, state)).0 += 1;
                 ranges += 1;
@@ -231,22 +187,9 @@ impl Admin {
         ClusterAvailability { levels, ranges }
     }
 
-    /// Returns why a range refuses linearizable requests now, by the rules of `explain`. `None` if it serves
-    /// them, or if its keyspace does not support them.
-    pub fn linearizable_problem(&self, range: RangeId) -> Option<String> {
-        let catalog = self.node.catalog();
-        let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
-        if keyspace.is_some_and(|keyspace| keyspace.options.mode == Mode::Eventual) {
-            return None;
-        }
-        let meta = catalog.meta_voters();
-        let replicas = if range == RangeId::META { &meta[..] } else { catalog.replicas(range) };
-        self.range_state(range, replicas).commit_availability().problem
-    }
-
     /// Evaluates whether the catalog (keyspaces, nodes, users and range placement) can be changed.
     fn catalog_availability(&self, catalog: &CatalogView, nodes: &[NodeId]) -> LevelAvailability {
-        let state = self.range_state(RangeId::META, &catalog.meta_voters());
+        let state = self.health.range_state(RangeId::META, &catalog.meta_voters());
         let mut summary = LevelAvailability {
             operation: "change",
             level: "linearizable".to_owned(),

@@ -1,15 +1,14 @@
 //! Creates and drops indexes by changing the catalog, and lists them with the progress that nodes report.
 //!
-//! `background::indexes` advances an index through its states.
+//! A background task of the gateway advances an index through its states.
 
 use quorate_cluster::catalog::{CatalogView, next_epoch};
 use quorate_cluster::indexes::{IndexView, State, add_index, check_index, without_index};
-use quorate_proto::internal::{IndexReport, StatusRequest};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use super::status::META_NAME;
 use crate::admin::Admin;
+use crate::health::reports::{index_reports, with_progress};
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_open};
 use crate::request::secret_marks::check_secrets;
@@ -98,38 +97,13 @@ impl Admin {
         let catalog = self.router.newest_or_local_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {
-            self.index_reports().await
+            index_reports(&self.node).await
         } else {
             Vec::new()
         };
         let indexes = all.iter().map(|view| with_progress(view, &reports)).collect();
         Ok(v1::ListIndexesResponse { indexes })
     }
-
-    /// Collects each reachable node's report on the unfinished indexes.
-    pub(crate) async fn index_reports(&self) -> Vec<Vec<IndexReport>> {
-        let request = StatusRequest { keyspace: META_NAME.to_owned(), ..StatusRequest::default() };
-        let reports = self.node.reports(&request).await.into_iter();
-        let index_reports = reports.filter_map(|(node, report)| match report {
-            Some(report) => Some(report.indexes),
-            // A reachable node that did not respond in time counts as having an empty report.
-            None => self.node.peer_reachable(node).then(Vec::new),
-        });
-        index_reports.collect()
-    }
-}
-
-/// Returns the client-facing description of an index, with its build progress.
-pub(crate) fn with_progress(index: &IndexView, reports: &[Vec<IndexReport>]) -> v1::Index {
-    let mut info = index.descriptor.clone();
-    if info.state() == State::Building {
-        info.nodes = u32::try_from(reports.len()).unwrap_or(u32::MAX);
-        for report in reports.iter().flatten().filter(|it| it.id == index.engine_index.id) {
-            info.rows_read += report.rows;
-            info.nodes_done += u32::from(report.is_built);
-        }
-    }
-    info
 }
 
 fn index<'a>(

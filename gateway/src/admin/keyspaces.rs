@@ -12,14 +12,14 @@ use quorate_cluster::etcd_alarms::without_alarms;
 use quorate_cluster::etcd_settings::{compacts_automatically, set_compaction};
 use quorate_cluster::indexes::IndexView;
 use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
-use quorate_proto::options::{OptionsError, from_wire, to_wire};
+use quorate_proto::options::{from_wire, to_wire};
 use quorate_proto::v1;
-use quorate_raft::UpdateError;
-use quorate_types::{Api, Effect, KeyspaceOptions, Splitting, Survive, validate_keyspace_name};
+use quorate_types::{Api, KeyspaceOptions, validate_keyspace_name};
 use tokio::time::Instant;
 
 use crate::access::Principal;
 use crate::admin::Admin;
+use crate::catalog_changes::{default_options, options_error, splitting};
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_catalog_loaded, check_open};
 use crate::request::secret_marks::{affected_prefix, check_secrets, marks};
@@ -217,22 +217,6 @@ impl Admin {
         Ok(keys)
     }
 
-    pub(crate) async fn change_catalog(
-        &self,
-        deadline: Instant,
-        name: &str,
-        change: impl Fn(
-            &quorate_proto::internal::Catalog,
-        ) -> Result<quorate_proto::internal::Catalog, CatalogError>
-        + Send
-        + Sync,
-    ) -> Result<std::sync::Arc<CatalogView>, GatewayError> {
-        self.node.update_catalog(deadline, change).await.map_err(|error| match error {
-            UpdateError::Refused(refused) => catalog_error(refused),
-            UpdateError::TimedOut => GatewayError::ChangeUnknown { name: name.to_owned() },
-        })
-    }
-
     async fn await_leaders(&self, keyspace: &KeyspaceView, until: Instant) {
         while Instant::now() < until {
             let local_ranges = keyspace
@@ -244,60 +228,6 @@ impl Admin {
                 return;
             }
             tokio::time::sleep(LEADERS_WAIT_INTERVAL).await;
-        }
-    }
-}
-
-/// Returns the default options of a new keyspace. The replication factor is the number of nodes, capped at
-/// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
-pub fn default_options(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
-    let options = KeyspaceOptions::default();
-    let current = || catalog.staying_nodes();
-    let nodes = u8::try_from(current().count()).unwrap_or(u8::MAX);
-    let replication = match survive {
-        Some(survive) => survive.replication(current().map(|node| node.region.as_str())),
-        None => nodes.clamp(1, options.replication),
-    };
-    KeyspaceOptions { replication, ..options }
-}
-
-/// Parses the `split` option of a request. Returns `None` if it is empty.
-pub fn splitting(text: &str) -> Result<Option<Splitting>, GatewayError> {
-    let parsed = (!text.is_empty()).then(|| text.parse::<Splitting>());
-    let parsed = parsed.transpose();
-    parsed.map_err(|error| GatewayError::field("split", error.to_string()))
-}
-
-fn options_error(error: OptionsError) -> GatewayError {
-    match error {
-        OptionsError::Field(field) => {
-            GatewayError::field(format!("options.{}", field.field), field.problem)
-        }
-        OptionsError::Parse(parse) => {
-            GatewayError::field(format!("options.{}", parse.what), parse.to_string())
-        }
-        OptionsError::TooLarge(field) => {
-            GatewayError::field(format!("options.{field}"), error.to_string())
-        }
-    }
-}
-
-/// Converts a rejected catalog change to the error that the client receives.
-pub fn catalog_error(error: CatalogError) -> GatewayError {
-    match error {
-        CatalogError::KeyspaceExists(name) => GatewayError::KeyspaceExists { name },
-        CatalogError::KeyspaceMissing(name) => GatewayError::KeyspaceNotFound { name },
-        CatalogError::Options(error) => options_error(error),
-        CatalogError::TooFewNodes { .. } => {
-            GatewayError::field("options.replication", error.to_string())
-        }
-        CatalogError::TooManyRanges => {
-            GatewayError::field("options.partitioning", error.to_string())
-        }
-        CatalogError::Refused(_) => GatewayError::field("name", error.to_string()),
-        CatalogError::Field { field, reason: why } => GatewayError::field(field, why),
-        CatalogError::Corrupt(_) => {
-            GatewayError::Internal { what: error.to_string(), effect: Effect::None }
         }
     }
 }

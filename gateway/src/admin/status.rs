@@ -8,26 +8,20 @@ use bytes::Bytes;
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
-use quorate_cluster::catalog::{KeyspaceView, NodeView, RangeView};
-use quorate_cluster::etcd_settings;
-use quorate_cluster::placement::ranges_on_node;
-use quorate_proto::internal::{ReplicaReport, StatusRequest, StatusResponse};
+use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_proto::internal::{ReplicaReport, StatusRequest};
 use quorate_proto::v1;
 use quorate_types::{NodeId, Partitioning, RangeId};
 
 use crate::access::Principal;
 use crate::admin::Admin;
+use crate::health::reports::{META_NAME, Reports, node_reports, node_statuses};
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::receipt::admin_receipt;
 
-/// The keyspace name that stands for the meta range.
-pub(super) const META_NAME: &str = "(meta)";
-
 /// Maximum number of hot keys in one response.
 const HOT_KEYS_MAX: usize = 5;
-
-type Reports = Vec<(NodeId, Option<StatusResponse>)>;
 
 impl Admin {
     /// Returns this node's view of all nodes, without hot keys.
@@ -55,27 +49,10 @@ impl Admin {
     /// Returns the status with all hot keys. The caller must remove those that the user may not read.
     async fn status_with_keys(&self) -> v1::StatusResponse {
         let catalog = self.node.catalog();
-        let request = StatusRequest { keyspace: META_NAME.to_owned(), ..StatusRequest::default() };
-        let reports = self.node.reports(&request).await;
+        let reports = node_reports(&self.node).await;
         let hot_keys = hot_keys(&reports);
-        let mut reported: HashMap<NodeId, v1::NodeStatus> =
-            reports.into_iter().filter_map(|(node, report)| Some((node, report?.node?))).collect();
-        let members = catalog.nodes().iter().filter(|node| !node.removed);
-        let nodes = members.map(|node| {
-            let mut status = reported.remove(&node.id).unwrap_or_else(|| unreachable_status(node));
-            status.clock_offset_ms = self.node.peer_clock_offset_ms(node.id).unwrap_or(0);
-            status.draining = node.draining;
-            if !status.reachable {
-                status.etcd = etcd_settings::endpoint_of(catalog.wire(), node.id).to_owned();
-            }
-            if node.draining && !status.reachable {
-                let ranges = ranges_on_node(&catalog, node.id).len();
-                status.ranges = u32::try_from(ranges).unwrap_or(u32::MAX);
-            }
-            status
-        });
         v1::StatusResponse {
-            nodes: nodes.collect(),
+            nodes: node_statuses(&self.node, &catalog, reports),
             cluster: self.node.cluster().to_owned(),
             catalog_epoch: catalog.epoch(),
             answered_by: self.node.node_id().0,
@@ -171,57 +148,6 @@ impl Admin {
             }
         });
         v1::RingResponse { shares: shares.collect() }
-    }
-
-    /// Whether a partial partition hides the leaders from this node, although its requests reach them.
-    fn serves_through_relays(&self) -> bool {
-        let catalog = self.node.catalog();
-        let has_relays = catalog.nodes().iter().any(|it| self.node.is_relayed(it.id));
-        has_relays && self.check_linearizable().is_ok()
-    }
-
-    /// Checks whether this node is ready to serve.
-    ///
-    /// # Errors
-    ///
-    /// The reason why it is not.
-    pub fn ready(&self) -> Result<(), String> {
-        if self.lifecycle.is_stopping() {
-            return Err("the node is stopping".to_owned());
-        }
-        if let Some(trouble) = self.node.problem() {
-            return Err(trouble);
-        }
-        if let Some(problem) = self.node.certificate_problem() {
-            return Err(problem);
-        }
-        if self.node.is_disk_stalled() {
-            return Err("the disk is stalled".to_owned());
-        }
-        if self.node.catalog().epoch() == 0 {
-            return Err("the catalog has not been loaded yet".to_owned());
-        }
-        let groups = self.node.groups();
-        let knows_leader = groups.iter().any(|group| group.leader().is_some());
-        if !groups.is_empty() && !knows_leader && !self.serves_through_relays() {
-            return Err("no range on this node has a leader".to_owned());
-        }
-        Ok(())
-    }
-}
-
-/// Returns the status of a node that is in the catalog but did not respond.
-fn unreachable_status(node: &NodeView) -> v1::NodeStatus {
-    v1::NodeStatus {
-        id: node.id.0,
-        endpoint: node.endpoint.clone(),
-        http: node.http.clone(),
-        region: node.region.clone(),
-        zone: node.zone.clone(),
-        weight: node.weight,
-        reachable: false,
-        trouble: "does not respond".to_owned(),
-        ..v1::NodeStatus::default()
     }
 }
 

@@ -18,8 +18,9 @@ use quorate_raft::UpdateError;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use super::status::META_NAME;
 use crate::admin::Admin;
+use crate::catalog_changes::topology_error;
+use crate::health::reports::META_NAME;
 use crate::request::errors::GatewayError;
 
 /// Maximum time to wait for live nodes to be detected as reachable.
@@ -398,23 +399,5 @@ let held_ranges = ranges_on_node(&view, node).len() + postponed.count();
             }
             changed => changed.map_err(|error| topology_error(field, error)),
         }
-    }
-
-    /// Updates the catalog. A rejected change is reported as an error of the request's `field`.
-    pub(crate) async fn change_topology(
-        &self,
-        deadline: Instant,
-        field: &'static str,
-        change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
-    ) -> Result<Arc<CatalogView>, GatewayError> {
-        let changed = self.node.update_catalog(deadline, change).await;
-        changed.map_err(|error| topology_error(field, error))
-    }
-}
-
-fn topology_error(field: &'static str, error: UpdateError) -> GatewayError {
-    match error {
-        UpdateError::Refused(refused) => GatewayError::field(field, refused.to_string()),
-        UpdateError::TimedOut => GatewayError::TopologyUnknown,
     }
 }

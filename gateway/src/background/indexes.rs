@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::indexes::{IndexView, State, with_state, with_unique_indexes_checking};
+use quorate_proto::internal::Catalog;
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::query::{span_to_wire, term_from_wire};
 use quorate_proto::v1;
@@ -19,8 +20,8 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{Term, TermSpan};
 use tokio::time::Instant;
 
-use crate::admin::Admin;
-use crate::admin::indexes::with_progress;
+use crate::catalog_changes::change_catalog;
+use crate::health::reports::{index_reports, with_progress};
 use crate::operations::Operations;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
@@ -73,7 +74,6 @@ pub(crate) struct IndexBuilder {
     node: RaftNode,
     strong: Arc<StrongPath>,
     operations: Arc<Operations>,
-    admin: Arc<Admin>,
 }
 
 impl IndexBuilder {
@@ -81,9 +81,8 @@ impl IndexBuilder {
         node: RaftNode,
         strong: Arc<StrongPath>,
         operations: Arc<Operations>,
-        admin: Arc<Admin>,
     ) -> IndexBuilder {
-        IndexBuilder { node, strong, operations, admin }
+        IndexBuilder { node, strong, operations }
     }
 
     /// Makes all ranges of a restored keyspace check writes against its unique indexes, before the keyspace
@@ -102,9 +101,8 @@ impl IndexBuilder {
         {
             return Ok(());
         }
-        let changed = self.admin.change_catalog(deadline, &keyspace.name, |base| {
-            Ok(with_unique_indexes_checking(base, keyspace.id))
-        });
+        let change = |base: &Catalog| Ok(with_unique_indexes_checking(base, keyspace.id));
+        let changed = change_catalog(&self.node, deadline, &keyspace.name, &change);
         // No write is in flight, so the last guard is enough.
         let [_, guard] = guards(changed.await?.epoch());
         self.guard_all(keyspace, Step::Guard(guard)).await
@@ -119,7 +117,7 @@ impl IndexBuilder {
     ) -> Result<(), GatewayError> {
         let (state, problem) = match index.descriptor.state() {
             State::Building => {
-                let info = with_progress(index, &self.admin.index_reports().await);
+                let info = with_progress(index, &index_reports(&self.node).await);
                 match (info.nodes_done == info.nodes, info.unique) {
                     (false, _) => return Ok(()),
                     (true, false) => (State::Ready, String::new()),
@@ -141,11 +139,9 @@ impl IndexBuilder {
             }
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
-        let changed =
-            self.admin.change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
-                with_state(base, &index.descriptor, state, &problem)
-            });
-        changed.await.map(drop)
+        let change = |base: &Catalog| with_state(base, &index.descriptor, state, &problem);
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        change_catalog(&self.node, deadline, &keyspace.name, &change).await.map(drop)
     }
 
     async fn guard_all(&self, keyspace: &KeyspaceView, step: Step) -> Result<(), GatewayError> {

@@ -1,6 +1,5 @@
 //! The gateway's background tasks: lease cleanup across ranges, transaction recovery, index builds, cache
-//! eviction, the closed timestamps of idle ranges, the clock check, and the metric for the recommended number
-//! of nodes.
+//! eviction, the closed timestamps of idle ranges, and the clock check.
 
 pub(crate) mod clock_check;
 pub(crate) mod eviction;

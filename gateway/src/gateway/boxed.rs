@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_cluster::access::change::Change;
-use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView};
+use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::version::ClusterVersion;
 use quorate_eventual::{EventualError, WriteRequest, WriteResult};
-use quorate_proto::internal::Catalog;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::UpdateError;
 use tokio::time::Instant;
@@ -19,12 +18,10 @@ use tokio::time::Instant;
 use crate::access::Principal;
 use crate::admin::advice::Overview;
 use crate::admin::repair::Repair;
+use crate::catalog_changes::{CatalogChange, change_catalog, change_topology};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-
-/// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
-type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
 
 /// A gateway whose operations return boxed futures. See [`Gateway::boxed`].
 #[derive(Clone, Copy, Debug)]
@@ -80,6 +77,26 @@ impl<'a> Boxed<'a> {
             async move { self.0.eventual_path().write_through_splits(&mut request, context).await },
         )
     }
+
+    /// Commits a change of the catalog that concerns the keyspace `name`.
+    pub fn change_catalog(
+        self,
+        deadline: Instant,
+        name: &'a str,
+        change: CatalogChange<'a>,
+    ) -> BoxFuture<'a, Result<Arc<CatalogView>, GatewayError>> {
+        Box::pin(change_catalog(self.0.node(), deadline, name, change))
+    }
+
+    /// Commits any other change of the catalog. A rejected one is reported as an error of the request's `field`.
+    pub fn change_topology(
+        self,
+        deadline: Instant,
+        field: &'static str,
+        change: CatalogChange<'a>,
+    ) -> BoxFuture<'a, Result<Arc<CatalogView>, GatewayError>> {
+        Box::pin(change_topology(self.0.node(), deadline, field, change))
+    }
 }
 
 /// Defines methods of [`Boxed`] that box the future of a component's method with the same name.
@@ -105,17 +122,7 @@ boxed! {
         principal: &'a Principal,
         aggregate: v1::change_access_request::Change,
     ) -> Result<Change, GatewayError>;
-    fn admin.change_catalog(
-        deadline: Instant,
-        name: &'a str,
-        change: CatalogChange<'a>,
-    ) -> Result<Arc<CatalogView>, GatewayError>;
     fn authorizer.change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
-    fn admin.change_topology(
-        deadline: Instant,
-        field: &'static str,
-        change: CatalogChange<'a>,
-    ) -> Result<Arc<CatalogView>, GatewayError>;
     fn admin.create_keyspace(
         request: v1::CreateKeyspaceRequest,
         deadline: Instant,

@@ -26,6 +26,7 @@ use crate::background::indexes::IndexBuilder;
 use crate::causality::Causality;
 use crate::eventual::EventualPath;
 use crate::expiry::wall_expiry;
+use crate::health::NodeHealth;
 use crate::keyring::Keyring;
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Meters;
@@ -72,6 +73,7 @@ struct Shared {
     slow_requests: SlowRequests,
     lifecycle: Arc<Lifecycle>,
     router: Arc<Router>,
+    health: Arc<NodeHealth>,
     causality: Arc<Causality>,
     read_points: Arc<ReadPoints>,
     strong: Arc<StrongPath>,
@@ -146,6 +148,11 @@ impl Gateway {
     /// Finds the replica or coordinator for a request, forwards to it, and refreshes the catalog.
     pub fn router(&self) -> &Router {
         &self.shared.router
+    }
+
+    /// What this node can serve now.
+    pub fn health(&self) -> &NodeHealth {
+        &self.shared.health
     }
 
     /// Tracks what a client has seen and written: sessions, causal contexts, fences and write IDs.

@@ -17,6 +17,7 @@ use crate::cache_scan::CacheScanner;
 use crate::causality::Causality;
 use crate::eventual::EventualPath;
 use crate::gateway::{Gateway, GatewayOptions};
+use crate::health::NodeHealth;
 use crate::keyring::Keyring;
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Meters;
@@ -60,6 +61,12 @@ impl Gateway {
 
         let lifecycle = Arc::new(Lifecycle::new(node.clone()));
         let router = Arc::new(Router::new(node.clone(), eventual_store.clone()));
+        let health = Arc::new(NodeHealth {
+            node: node.clone(),
+            eventual_store: eventual_store.clone(),
+            lifecycle: lifecycle.clone(),
+            router: router.clone(),
+        });
         let causality = Arc::new(Causality::new(
             node.clone(),
             eventual_store.clone(),
@@ -137,16 +144,12 @@ impl Gateway {
             schemas: schemas.clone(),
             keyring: keyring.clone(),
             latencies: latencies.clone(),
-            lifecycle: lifecycle.clone(),
+            health: health.clone(),
             router: router.clone(),
             authorizer: authorizer.clone(),
         });
-        let index_builder = Arc::new(IndexBuilder::new(
-            node.clone(),
-            strong.clone(),
-            operations.clone(),
-            admin.clone(),
-        ));
+        let index_builder =
+            Arc::new(IndexBuilder::new(node.clone(), strong.clone(), operations.clone()));
         let evictor = Arc::new(Evictor::new(node.clone(), cache_scanner.clone(), strong.clone()));
         let watches = Arc::new(Watches {
             node: node.clone(),
@@ -171,6 +174,7 @@ impl Gateway {
             slow_requests,
             lifecycle,
             router,
+            health,
             causality,
             read_points,
             strong,

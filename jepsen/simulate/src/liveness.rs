@@ -347,7 +347,7 @@ impl World {
                 .map(|range| self.obligation(state, node, range, Service::LinearizableRead));
             let obligations: Vec<Obligation> = obligations.collect();
             let (gateway, name) = (&process.gateway, node + 1);
-            match gateway.admin().ready().and_then(|()| gateway.admin().check_linearizable()) {
+            match gateway.health().ready().and_then(|()| gateway.health().check_linearizable()) {
                 Err(reason) if obligations.iter().all(|it| *it == Obligation::Serve) => {
                     problems.push(format!("unready node {name}: {reason}"));
                 }

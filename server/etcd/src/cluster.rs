@@ -1,5 +1,6 @@
 //! `etcdserverpb.Cluster`: lists the members. Membership changes are not supported.
 
+use quorate_gateway::health::reports::{node_reports, node_statuses};
 use quorate_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use quorate_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -42,7 +43,8 @@ impl Cluster for ClusterService {
         let query =
             EtcdLook { linearizable: request.into_inner().linearizable, ..EtcdLook::default() };
         let (reply, _) = self.0.query_state(query, deadline).await?;
-        let nodes = self.0.gateway.boxed().status().await.nodes.into_iter();
+        let local = self.0.gateway.node();
+        let nodes = node_statuses(local, &local.catalog(), node_reports(local).await).into_iter();
         Ok(Response::new(MemberListResponse {
             header: Some(self.0.header(reply.revision, reply.term)),
             members: nodes.map(|node| member(self.0.scheme, node)).collect(),

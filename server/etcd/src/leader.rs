@@ -52,7 +52,7 @@ impl EtcdStore {
         let node = self.gateway.node();
         let range = find_keyspace(&node.catalog(), &self.keyspace).ok()?.1.id;
         let is_connected = node.group(range).is_some_and(|group| node.has_working_leader(&group));
-        Some(is_connected || self.gateway.admin().linearizable_problem(range).is_none())
+        Some(is_connected || self.gateway.health().linearizable_problem(range).is_none())
     }
 
     async fn wait_until_leader_is_lost(self) -> Status {

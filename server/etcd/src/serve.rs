@@ -152,7 +152,7 @@ fn is_probe(path: &str) -> bool {
 async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthReporter) {
     let is_ready = |gateway: &Gateway| {
         let has_keyspace = find_keyspace(&gateway.node().catalog(), &keyspace).is_ok();
-        has_keyspace && gateway.admin().ready().is_ok() && gateway.check_clock().is_ok()
+        has_keyspace && gateway.health().ready().is_ok() && gateway.check_clock().is_ok()
     };
     let report = |ready| {
         let reporter = reporter.clone();

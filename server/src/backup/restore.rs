@@ -10,7 +10,7 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView};
 use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
 use quorate_gateway::Gateway;
-use quorate_gateway::admin::keyspaces::splitting;
+use quorate_gateway::catalog_changes::splitting;
 use quorate_gateway::keyring::settings::set_needed_keys;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;

@@ -67,7 +67,7 @@ fn range_to_json(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStat
         "size": leader.and_then(|leader| leader.size_bytes),
         "requests": range.replicas.iter().map(|one| one.requests_per_second).sum::<u64>(),
         "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_to_json(&hot.key, usize::MAX), "share": hot.share})),
-        "problem": gateway.admin().linearizable_problem(id),
+        "problem": gateway.health().linearizable_problem(id),
         "change": catalog.range(id).and_then(|(_, range)| describe_change(range)),
     })
 }

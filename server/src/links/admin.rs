@@ -7,7 +7,7 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
 use quorate_cluster::replication::with_growing_keyspace;
 use quorate_gateway::Gateway;
-use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
+use quorate_gateway::catalog_changes::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::check_catalog_loaded;
 use quorate_gateway::request::secret_marks::{check_secrets, is_mark};

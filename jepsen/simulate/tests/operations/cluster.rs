@@ -163,11 +163,8 @@ impl Cluster {
                 self.start_node(at).await?;
             }
         }
-        let admin = self.client("default").admin();
         let deadline = Instant::now() + TIMEOUT;
-        while !self.nodes.processes().all(|it| it.gateway.admin().ready().is_ok())
-            || admin.finish_upgrade().await.is_err()
-        {
+        while !self.nodes.processes().all(|it| it.gateway.health().ready().is_ok()) {
             if Instant::now() > deadline {
                 return Err(format!("cluster {} did not become ready", self.name));
             }

@@ -295,13 +295,13 @@ fn every_level_is_served_on_a_node_with_a_stalled_disk() {
                 sleep(Duration::from_millis(150)).await;
             }
             assert_eq!(alarms(&world, stalled).await, ["disk-stalled"]);
-            assert!(world.gateways[stalled].admin().ready().is_err());
+            assert!(world.gateways[stalled].health().ready().is_err());
             assert_ne!(world.leader("default", KEY).await, stalled);
             assert_eq!(mispredicted(&world, 0).await, [""; 0]);
 
             world.disks[stalled].set_sync_latency(Duration::ZERO);
             eventually("the node is ready again", || {
-                world.gateways[stalled].admin().ready().is_ok()
+                world.gateways[stalled].health().ready().is_ok()
             })
             .await;
             sleep(2 * RECOVERY).await;
@@ -356,7 +356,7 @@ fn a_node_that_is_cut_off_from_the_leader_serves_every_level() {
                 let write = put("default", KEY, "value").at(level);
                 world.request_with_timeout(node, RECOVERY, write).await.unwrap();
             }
-            assert_eq!(world.gateways[node].admin().check_linearizable(), Ok(()));
+            assert_eq!(world.gateways[node].health().check_linearizable(), Ok(()));
         }
     });
 }

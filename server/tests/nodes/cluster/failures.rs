@@ -210,9 +210,9 @@ fn a_stopping_node_rejects_requests_and_others_serve() {
     with_cluster(35, |world| async move {
         world.put(0, "default", "k", "v").await;
         let leader = world.leader("default", "k").await;
-        assert!(world.gateways[leader].admin().ready().is_ok());
+        assert!(world.gateways[leader].health().ready().is_ok());
         world.gateways[leader].stop();
-        assert!(world.gateways[leader].admin().ready().is_err());
+        assert!(world.gateways[leader].health().ready().is_err());
         let error = world.request(leader, put("default", "k", "v")).await.unwrap_err();
         assert_eq!((error.reason(), error.effect()), (Some(Reason::NodeStopping), Effect::None));
         world.nodes[leader].transfer_leaderships().await;

@@ -89,7 +89,7 @@ impl Cluster {
 
     async fn await_caught_up(&self, at: usize) {
         let (node, until) = (self.node(at), deadline());
-        while node.gateway.admin().ready().is_err()
+        while node.gateway.health().ready().is_err()
             || node.raft.find_lagging_range(until).await.is_some()
         {
             assert!(Instant::now() < until, "{:?}", node.raft.catalog().wire());
@@ -363,6 +363,6 @@ fn a_node_whose_replica_is_cut_off_from_the_leader_counts_a_new_voter() {
         world.network.partition(&[node_id(new)], &[node_id(other)]);
         sleep(DETECTION_TIME * 3).await;
         world.call(cut_off, put("default", "k", "v")).await;
-        world.gateways[cut_off].admin().check_linearizable().unwrap();
+        world.gateways[cut_off].health().check_linearizable().unwrap();
     });
 }
